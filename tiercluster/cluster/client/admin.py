@@ -84,9 +84,10 @@ class Admin:
         asked = Propose(encode_command(command))
         until = time.monotonic() + self._timeout
         tier_map, first = self._look()
-        others = (m.id for m in tier_map.members if m.state is NodeState.UP and m.id != first)
+        others = [m.id for m in tier_map.members if m.state is NodeState.UP and m.id != first]
         error: Unavailable | None = None
-        for node in [first, *others][:MAX_MEMBERS_TRIED]:
+        # The last member is asked again: the map that removes it may arrive before its answer.
+        for node in [first, *(others or [first])][:MAX_MEMBERS_TRIED]:
             left = until - time.monotonic()
             if left <= 0:
                 break

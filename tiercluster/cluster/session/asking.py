@@ -13,13 +13,14 @@ class Asking:
 
     __slots__ = (
         "cold", "doubt", "epoch", "hopped", "incarnation", "node", "not_before", "part", "polls",
-        "prior", "repeat_at", "repeats", "rid", "said", "shed", "stamp", "tries",
+        "prior", "repeat_at", "repeats", "rid", "said", "shed", "stamp", "tries", "was_up",
     )  # fmt: skip
 
     def __init__(self, part: Part) -> None:
         self.part = part
         self.node: str | None = None  # the node asked; None: waiting
         self.incarnation = ""
+        self.was_up = True  # by the map, when the node was asked
         self.cold = 0  # generation of the node's cold tier when it was asked
         # Node, incarnation and cold generation that may have applied an earlier request of this
         # part.
@@ -46,13 +47,17 @@ class Asking:
         self.tries += 1
 
     def is_gone(self, member: Member | None) -> bool:
-        """Whether the process asked has ended; ``member``: what the map says of its node."""
+        """Whether the process asked has ended; ``member``: what the map says of its node. One
+        that was not UP when it was asked, as by an operator who restores it, can still answer."""
+        if not self.was_up:
+            return False
         if member is None or member.state is not NodeState.UP:
             return True
         return member.incarnation != self.incarnation
 
     def note_incarnation(self, member: Member | None) -> None:
         self.incarnation = member.incarnation if member else ""
+        self.was_up = member is None or member.state is NodeState.UP
         self.cold = member.tier(Tier.COLD).generation if member else 0
 
     def doubt_node(self) -> None:

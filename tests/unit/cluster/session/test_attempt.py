@@ -14,7 +14,7 @@ from tiercluster.cluster.errors import DeadlineExceeded, ProtocolError, Unavaila
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.asking import Asking
 from tiercluster.cluster.session.operation import split
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, StoreOp
+from tiercluster.cluster.session.operations import DeleteOp, GetOp, NodeOp, StoreOp
 from tiercluster.cluster.wire import (
     LEFT_OUT,
     MAX_KEYS,
@@ -24,6 +24,7 @@ from tiercluster.cluster.wire import (
     Mode,
     Refusal,
     Status,
+    StatusQuery,
     Stored,
     Values,
 )
@@ -253,3 +254,13 @@ def test_no_piece_has_more_keys_than_a_message() -> None:
 def test_kinds_of_operations_are_those_of_their_requests() -> None:
     for operation, kind in ((GetOp(KEYS), Kind.GET), (incr(), Kind.INCR)):
         assert operation.kind is kind
+
+
+@pytest.mark.parametrize("was_up", [True, False])
+def test_a_member_is_given_up_only_if_it_goes_down_after_it_was_asked(was_up: bool) -> None:
+    world = world_of(NodeOp(Kind.STATUS, "n1", StatusQuery()))
+    world.router = Router(map_of() if was_up else map_of("n1"))
+    assert len(world.step()) == 1
+    world.router = Router(map_of("n1", version=11, incarnation=""))
+    world.step(0.01)
+    assert isinstance(world.attempt.error, Unavailable) is was_up
