@@ -27,6 +27,7 @@ from tiercluster.node.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan
 
 from .loop import Loop
@@ -34,6 +35,7 @@ from .loop import Loop
 INBOX_LIMIT = 2048
 SERVICE_S = (0.00005, 0.0008)  # of one operation on a disk that is well
 
+_PACKER = Packer()
 _KINDS = {"eio": FailureKind.IO_ERROR, "enospc": FailureKind.NO_SPACE}
 
 
@@ -180,7 +182,7 @@ class ColdModel:
         blocks = tuple(map(self._disk.blocks.get, read.numbers))
         failure = self._closed() or self._failure(writes=False, reads=any(blocks))
         if failure is None:
-            return ColdBlocks(read.token, blocks, took_s)
+            return ColdBlocks(read.token, _PACKER.cut(blocks, read.ordinals), took_s)
         if failure.kind is FailureKind.CORRUPT:
             return ColdBlocks(read.token, (None,) * len(blocks), took_s, failure)
         return ColdFailed(read.token, failure, took_s)

@@ -1,7 +1,7 @@
 """The messages between the shard and its cold process. All are frozen.
 
-The cold process stores *blocks*: opaque bytes under numbers that the node hands out. What a block
-holds, and which parts of it are still valid, only the node knows.
+The cold process stores *blocks* under numbers that the node hands out, and unpacks the entries that
+are asked for. Which of them are still valid, only the node knows.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ class ColdWrite:
 
 @dataclass(frozen=True, slots=True)
 class ColdRead:
-    """Read blocks; answered by ColdBlocks. Without numbers it only tests that the disk can be
-    read."""
+    """Read blocks, or of each the entry with that ordinal (`Packer.cut`); answered by ColdBlocks.
+    Without numbers it only tests that the disk can be read."""
 
     token: int
     numbers: tuple[int, ...]
+    ordinals: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +102,7 @@ class ColdWritten:
 
 @dataclass(frozen=True, slots=True)
 class ColdBlocks:
-    """The blocks that were asked for, in that order; None for one that is not there any more, or
+    """The blocks or entries that were asked for, in that order; None for one that is gone, or
     that is not what was written. ``damaged`` says so of the first of the latter."""
 
     token: int

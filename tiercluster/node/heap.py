@@ -12,16 +12,26 @@ import ctypes
 import os
 import time
 
-M_ARENA_MAX = -8  # malloc.h
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # malloc.h
 
 
 def share_one_heap() -> None:
     """Limit glibc to one heap; call this before threads start. Does nothing if the operator has set
     MALLOC_ARENA_MAX, or if the C library has no arenas."""
-    if "MALLOC_ARENA_MAX" in os.environ:
-        return
+    if "MALLOC_ARENA_MAX" not in os.environ:
+        _set(M_ARENA_MAX, 1)
+
+
+def keep_free_pages(size_bytes: int) -> None:
+    """Keep this much free memory, for a process that allocates and frees large buffers in turns:
+    it would otherwise take a page fault for each of their pages."""
+    _set(M_TRIM_THRESHOLD, size_bytes)
+    _set(M_MMAP_THRESHOLD, size_bytes // 2)
+
+
+def _set(option: int, value: int) -> None:
     try:
-        ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
+        ctypes.CDLL(None).mallopt(option, value)
     except (OSError, AttributeError):  # musl, macOS
         return
 

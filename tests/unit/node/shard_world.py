@@ -51,7 +51,7 @@ from tiercluster.node.messages import ShardReport
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, record_at
+from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import (
     TIERS,
@@ -120,11 +120,12 @@ class FakeCold:
                 while self.size_bytes > capacity:
                     del self.blocks[min(self.blocks)]
                 return ColdWritten(token, self.oldest, self.size_bytes, 0.001)
-            case ColdRead(token, numbers):
+            case ColdRead(token, numbers, ordinals):
                 if self.failing is FailureKind.CORRUPT and numbers:
                     damaged = Failure(FailureKind.CORRUPT)
                     return ColdBlocks(token, (None,) * len(numbers), 0.001, damaged)
-                return ColdBlocks(token, tuple(map(self.blocks.get, numbers)), 0.001)
+                parts = Packer().cut(map(self.blocks.get, numbers), ordinals)
+                return ColdBlocks(token, parts, 0.001)
             case ColdProbe(token):
                 self.closed = False
                 return ColdDone(token, 0.001)

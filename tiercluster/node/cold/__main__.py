@@ -10,13 +10,18 @@ import signal
 import sys
 from socket import socket
 
+from tiercluster.node.heap import keep_free_pages
+
 from .process import ColdWorker
+
+BUFFER_BYTES = 8 * 2**20  # what the blocks of one command take, in all their forms
 
 
 def main() -> None:
     # The node decides when this process ends, also when a terminal signals all of its processes.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
+    keep_free_pages(BUFFER_BYTES)
     commands, faults, was_mounted, directory = sys.argv[1:]
     ends = socket(fileno=int(commands)), socket(fileno=int(faults))
     worker = ColdWorker(directory, *ends, was_mounted=was_mounted == "1")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import errno
 import os
@@ -52,8 +51,10 @@ def read_cached(fd: int, start: int, size: int) -> bytes | None:
     if sys.platform != "linux":
         return None
     buffer = bytearray(size)
-    with contextlib.suppress(BlockingIOError):
+    try:
         if os.preadv(fd, (buffer,), start, os.RWF_NOWAIT) == size:
             return bytes(buffer)
+    except BlockingIOError:
+        pass
     os.posix_fadvise(fd, start, size, os.POSIX_FADV_WILLNEED)
     return None

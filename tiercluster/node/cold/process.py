@@ -30,6 +30,7 @@ from tiercluster.node.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.failures import Failure
+from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
 
 from .frames import LENGTH, ColdMounted, ColdNote, FrameReader, Message, decode, encode
@@ -52,6 +53,7 @@ class ColdWorker:
         self._faults = Faults(self._hold_up)
         self._store = ColdStore(directory, self._faults)
         self._store.was_mounted = was_mounted
+        self._packer = Packer()
         self._gone: Failure | None = None
         self._next_check = 0.0
 
@@ -145,13 +147,16 @@ class ColdWorker:
         self._tell(ColdWritten(command.token, oldest, size_bytes, took_s))
 
     def _read(self, command: ColdRead, started: float) -> None:
-        found = self._gone or self._store.read(command.numbers)
+        distinct = tuple(dict.fromkeys(command.numbers))
+        found = self._gone or self._store.read(distinct)
         took_s = time.monotonic() - started
         if isinstance(found, Failure):
             self._tell(ColdFailed(command.token, found, took_s))
-        else:
-            blocks, damaged = found
-            self._tell(ColdBlocks(command.token, blocks, took_s, damaged))
+            return
+        blocks, damaged = found
+        by_number = dict(zip(distinct, blocks, strict=True))
+        parts = self._packer.cut(map(by_number.get, command.numbers), command.ordinals)
+        self._tell(ColdBlocks(command.token, parts, took_s, damaged))
 
     def _open(self, command: ColdOpen, started: float) -> None:
         opened = self._store.open(wipe=command.wipe)

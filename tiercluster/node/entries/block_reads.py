@@ -10,11 +10,10 @@ from tiercluster.cluster.wire.codec import values_of
 from tiercluster.node.changes import Replication
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.peers.requests import PeerRequests
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_at
+from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import COLD, NEVER
 
 from .cold_queue import ColdQueue
-from .packed import PackedEntries
 from .sight import UNREADABLE, Below, Unreadable
 
 MAX_WAITING = 20_000  # entries that are waited for
@@ -36,14 +35,11 @@ class _Asked:
 class BlockReads:
     """``shed`` counts entries that were not read because too many were waited for."""
 
-    def __init__(
-        self, packed: PackedEntries, queue: ColdQueue, peers: PeerRequests, replicas: Replication
-    ) -> None:
-        self._packed = packed
+    def __init__(self, queue: ColdQueue, peers: PeerRequests, replicas: Replication) -> None:
         self._queue = queue
         self._peers = peers
         self._replicas = replicas
-        self._blocks: dict[int, list[tuple[Below, _Asked]]] = {}  # by number
+        self._on_disk: dict[int, list[_Asked]] = {}  # who waits, by address
         self._waiting = 0
         self.shed = 0
 
@@ -58,7 +54,7 @@ class BlockReads:
         remote: defaultdict[str, list[Below]] = defaultdict(list)
         for below in wanted:
             if below.place == COLD:
-                self._ask_disk(below, asked, now)
+                self._ask_disk(below.address, asked, now)
             else:
                 remote[self._replicas.replica_of(below.slot)].append(below)
         for node, keys in remote.items():
@@ -67,10 +63,10 @@ class BlockReads:
         return True
 
     def _arrived(
-        self, below: Below, asked: _Asked, found: Record | Unreadable | None, now: float
+        self, address: int, asked: _Asked, found: Record | Unreadable | None, now: float
     ) -> None:
         self._waiting -= 1
-        asked.results[below.address] = found
+        asked.results[address] = found
         self._one_less(asked, now)
 
     def _one_less(self, asked: _Asked, now: float) -> None:
@@ -80,40 +76,38 @@ class BlockReads:
 
     # --- the disk -------------------------------------------------------------------------------
 
-    def _ask_disk(self, below: Below, asked: _Asked, now: float) -> None:
-        number = below.address // MOST_ENTRIES
-        waiters = self._blocks.get(number)
-        if waiters is not None:
-            waiters.append((below, asked))
-            return
-        self._blocks[number] = [(below, asked)]
-        if not self._queue.read(number, lambda block, at: self._take(number, block, at), now):
-            del self._blocks[number]
+    def _ask_disk(self, address: int, asked: _Asked, now: float) -> None:
+        if address in self._on_disk:
+            self._on_disk[address].append(asked)
+        elif self._queue.read(address // MOST_ENTRIES, address % MOST_ENTRIES, self._take, now):
+            self._on_disk[address] = [asked]
+        else:
             self.shed += 1
-            self._arrived(below, asked, UNREADABLE, now)
+            self._arrived(address, asked, UNREADABLE, now)
 
-    def _take(self, number: int, block: bytes | Failure | None, now: float) -> None:
-        plain = self._packed.packer.unpack(block) if isinstance(block, bytes) else block
-        is_unreadable = isinstance(plain, Failure) and plain.kind is not FailureKind.CORRUPT
-        for below, asked in self._blocks.pop(number):
-            record = None
-            if isinstance(plain, bytes):
-                record = record_at(plain, below.address % MOST_ENTRIES)
-            self._arrived(below, asked, UNREADABLE if is_unreadable else record, now)
+    def _take(self, number: int, ordinal: int, entry: bytes | Failure | None, now: float) -> None:
+        found: Record | Unreadable | None
+        if isinstance(entry, Failure):
+            found = None if entry.kind is FailureKind.CORRUPT else UNREADABLE
+        else:
+            found = record_of(entry)
+        address = number * MOST_ENTRIES + ordinal
+        for asked in self._on_disk.pop(address):
+            self._arrived(address, asked, found, now)
 
     # --- replicas -------------------------------------------------------------------------------
 
     def _ask_replica(self, node: str, wanted: list[Below], asked: _Asked, now: float) -> None:
         def finish(reply: Reply | None, now: float) -> None:
             for below, record in zip(known, _records(reply, known, now), strict=True):
-                self._arrived(below, asked, record, now)
+                self._arrived(below.address, asked, record, now)
 
         # What a replica says before it has our last write must not take the place of that. Later
         # it is too late to ask: it may have the write by then, and its answer be from before.
         known: list[Below] = []
         for below in wanted:
             if self._replicas.is_behind(below.key):
-                self._arrived(below, asked, UNREADABLE, now)
+                self._arrived(below.address, asked, UNREADABLE, now)
             else:
                 known.append(below)
         if not known:

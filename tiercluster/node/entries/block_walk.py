@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tiercluster.node.failures import Failure
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, records_of
+from tiercluster.node.tiers.blocks import MOST_ENTRIES, WHOLE, Record, records_of
 from tiercluster.node.tiers.entry import COLD, WARM
 from tiercluster.node.tiers.warm import Blocks
 
@@ -44,7 +44,7 @@ class BlockWalk:
             return Step(records, after)
         waiting = len(on_disk)
 
-        def take(number: int, block: bytes | Failure | None, now: float) -> None:
+        def take(number: int, _: int, block: bytes | Failure | None, now: float) -> None:
             nonlocal waiting
             waiting -= 1
             plain = self._packed.packer.unpack(block) if isinstance(block, bytes) else None
@@ -55,8 +55,8 @@ class BlockWalk:
                 then(Step(records, after), now)
 
         for number in on_disk:
-            if not self._queue.read(number, _taking(take, number), now):
-                take(number, None, now)
+            if not self._queue.read(number, WHOLE, take, now):
+                take(number, WHOLE, None, now)
         return None
 
     def _next(self, first: int) -> tuple[list[tuple[int, Blocks]], list[int], int]:
@@ -75,9 +75,3 @@ class BlockWalk:
                 on_disk.append(number)
             number, looks = number + 1, looks - 1
         return in_memory, on_disk, number if number <= last else 0
-
-
-def _taking(
-    take: Callable[[int, bytes | Failure | None, float], None], number: int
-) -> Callable[[bytes | Failure | None, float], None]:
-    return lambda block, now: take(number, block, now)

@@ -18,4 +18,4 @@ class ColdDisk:
         self.newest = 0
 
     def __contains__(self, number: int) -> bool:
-        return max(self.first, self.oldest) <= number <= self.newest
+        return self.first <= number <= self.newest and number >= self.oldest

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from tiercluster.node.cold_messages import (
     UNASKED,
@@ -34,8 +35,8 @@ from tiercluster.node.latency import LatencyMeter, Pace
 from tiercluster.node.tiers.entry import COLD
 
 WINDOW = 8  # messages that read, in flight
-BATCH = 64  # blocks read by one of them
-MAX_WAITING = 4096  # blocks that wait to be read
+BATCH = 64  # blocks or entries read by one of them
+MAX_WAITING = 4096  # blocks or entries that wait to be read
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
 
 SHED = Failure(FailureKind.SHED, "too much cold work is waiting")
@@ -44,18 +45,10 @@ _LATE = Failure(FailureKind.TIMEOUT, "the cold store missed the deadline of an o
 
 Answered = ColdAnswer | Failure
 Finish = Callable[[Answered, float], None]
-TakeBlock = Callable[[bytes | Failure | None, float], None]
+Take = Callable[[int, int, bytes | Failure | None, float], None]  # number, ordinal, result, time
+_Wanted = tuple[int, int, Take, float]  # number, ordinal, for whom, since when
 
 _READS, _WRITES, _SERVICE = range(3)
-
-
-@dataclass(slots=True)
-class _Wanted:
-    """A block to be read."""
-
-    number: int
-    take: TakeBlock
-    since: float
 
 
 @dataclass(slots=True)
@@ -93,13 +86,13 @@ class ColdQueue:
 
     # --- asking ---------------------------------------------------------------------------------
 
-    def read(self, number: int, take: TakeBlock, now: float) -> bool:
-        """Read a block soon. ``take`` gets it, None if it is not there any more, or why it cannot
-        be read. False, without a call of ``take``, if too many wait."""
+    def read(self, number: int, ordinal: int, take: Take, now: float) -> bool:
+        """Read an entry of a block, or the WHOLE block, soon. ``take`` gets it, None if it is gone,
+        or why it cannot be read. False, without a call of ``take``, if too many wait."""
         if len(self._wanted) >= MAX_WAITING:
             self.sheds += 1
             return False
-        self._wanted.append(_Wanted(number, take, now))
+        self._wanted.append((number, ordinal, take, now))
         return True
 
     def write(
@@ -139,15 +132,15 @@ class ColdQueue:
         while self._wanted and self._reading < WINDOW:
             batch = [self._wanted.popleft() for _ in range(min(BATCH, len(self._wanted)))]
             self._reading += 1
+            token = self._begin(partial(self._hand_out, batch), now + self._deadline_s, _READS)
+            numbers, ordinals, _, _ = zip(*batch, strict=True)
+            self._effects.cold(ColdRead(token, numbers, ordinals))
 
-            def finish(answer: Answered, now: float, batch: list[_Wanted] = batch) -> None:
-                self._reading -= 1
-                blocks = answer.blocks if isinstance(answer, ColdBlocks) else None
-                for index, wanted in enumerate(batch):
-                    wanted.take(blocks[index] if blocks else _failure_of(answer), now)
-
-            token = self._begin(finish, now + self._deadline_s, _READS)
-            self._effects.cold(ColdRead(token, tuple([wanted.number for wanted in batch])))
+    def _hand_out(self, batch: list[_Wanted], answer: Answered, now: float) -> None:
+        self._reading -= 1
+        parts = answer.blocks if isinstance(answer, ColdBlocks) else None
+        for index, (number, ordinal, take, _) in enumerate(batch):
+            take(number, ordinal, parts[index] if parts else _failure_of(answer), now)
 
     # --- answers --------------------------------------------------------------------------------
 
@@ -215,9 +208,10 @@ class ColdQueue:
         if is_out:
             for meter in self._meters:  # the time before an outage says nothing about that after it
                 meter.forget()
-        while self._wanted and (is_out or self._wanted[0].since < now - self._deadline_s):
+        while self._wanted and (is_out or self._wanted[0][-1] < now - self._deadline_s):
             self.sheds += 1
-            self._wanted.popleft().take(_OUT if is_out else SHED, now)
+            number, ordinal, take, _ = self._wanted.popleft()
+            take(number, ordinal, _OUT if is_out else SHED, now)
         self.flush(now)
 
     def paces(self, now: float) -> tuple[Pace, Pace]:

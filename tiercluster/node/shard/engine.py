@@ -98,7 +98,7 @@ class ShardEngine:
         self._tiering = Tiering(store, self._writer, self._recovery, self.streams)
         self._recovery.watch((store.hot, store.packed.warm, store.packed.disk), self._tiering.evict)
         self._readonly = ReadOnlyWatch(store, self._queue, self._recovery, settings)
-        self._reads = BlockReads(store.packed, self._queue, self._peers, self.streams)
+        self._reads = BlockReads(self._queue, self._peers, self.streams)
         lookup = Lookup(store, self._reads, self._effects)
         placer = Placer(store, self._tiering, self._writer, self.streams)
         self._read = ReadVerbs(store, self._tiering, lookup, self._effects)

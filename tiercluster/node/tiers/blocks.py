@@ -9,7 +9,8 @@ The method says whether the rest is compressed, and seeds the checksum. An entry
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
 from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
@@ -17,19 +18,17 @@ from typing import NamedTuple
 import zstandard
 from xxhash import xxh3_64_digest
 
-from tiercluster.cluster.wire import MAX_VALUE_BYTES
 from tiercluster.node.failures import Failure, FailureKind
 
 LEVEL = 1
 MOST_ENTRIES = 64  # so that 6 bits name one of them
+WHOLE = -1  # in place of an ordinal: the block itself
 _HEAD = Struct("<QdBH")
 _COUNT = Struct("<B")
 _ENDS = tuple(Struct(f"<{count}I") for count in range(MOST_ENTRIES + 1))
 _STORED, _PACKED = b"\0", b"\1"
 _CHECK_BYTES = 8
-_LARGEST = (
-    MAX_VALUE_BYTES + 2**20
-)  # of an unpacked block: one value of full size, or many small ones
+_LARGEST = 2**24  # of an unpacked block: twice the largest value
 RECORD_BYTES = _HEAD.size + 4  # that an entry takes beside its key and value, before compression
 
 
@@ -75,6 +74,23 @@ class Packer:
             return Failure(FailureKind.CORRUPT, f"zstd: {error}")
         return plain
 
+    def cut(
+        self, blocks: Iterable[bytes | None], ordinals: Iterable[int]
+    ) -> tuple[bytes | None, ...]:
+        """Of each block the entry with that ordinal, for `record_of`; None if it has none, or is
+        damaged. For WHOLE, and where the ordinals end, the block as it is."""
+        parts: list[bytes | None] = []
+        unpacked: bytes | None = None
+        plain: bytes | Failure = b""
+        for block, ordinal in zip_longest(blocks, ordinals):
+            if block is None or ordinal is None or ordinal == WHOLE:
+                parts.append(block)
+                continue
+            if block is not unpacked:  # neighbours are often read together
+                unpacked, plain = block, self.unpack(block)
+            parts.append(_entry_at(plain, ordinal) if isinstance(plain, bytes) else None)
+        return tuple(parts)
+
 
 def _joined(records: Sequence[Record]) -> bytes:
     parts: list[bytes] = []
@@ -87,18 +103,32 @@ def _joined(records: Sequence[Record]) -> bytes:
     return b"".join((_COUNT.pack(len(ends)), _ENDS[len(ends)].pack(*ends), *parts))
 
 
+def _entry_at(plain: bytes, ordinal: int) -> bytes | None:
+    if not plain or ordinal >= plain[0]:
+        return None
+    first = 1 + 4 * plain[0]
+    try:
+        if ordinal:
+            start, end = _ENDS[2].unpack_from(plain, 4 * ordinal - 3)
+        else:
+            start, end = 0, *_ENDS[1].unpack_from(plain, 1)
+    except StructError:
+        return None
+    return plain[first + start : first + end]
+
+
+def record_of(entry: bytes | None) -> Record | None:
+    """An entry that was cut out of its block; None if this is none."""
+    if entry is None or len(entry) < _HEAD.size:
+        return None
+    version, expires, flags, key_size = _HEAD.unpack_from(entry)
+    value_at = _HEAD.size + key_size
+    return Record(entry[_HEAD.size : value_at], version, flags, expires, entry[value_at:])
+
+
 def record_at(plain: bytes, ordinal: int) -> Record | None:
     """The entry with this ordinal, from 0; None if the block has fewer."""
-    try:
-        count = plain[0]
-        first = 1 + 4 * count
-        start, end = (0, *_ENDS[count].unpack_from(plain, 1))[ordinal : ordinal + 2]
-        start, end = first + start, first + end
-        version, expires, flags, key_size = _HEAD.unpack_from(plain, start)
-    except (IndexError, ValueError, StructError):
-        return None
-    at = start + _HEAD.size
-    return Record(plain[at : at + key_size], version, flags, expires, plain[at + key_size : end])
+    return record_of(_entry_at(plain, ordinal))
 
 
 def records_of(plain: bytes) -> Iterator[Record]:

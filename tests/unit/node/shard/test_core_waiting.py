@@ -22,6 +22,7 @@ from tiercluster.cluster.wire import (
     Stored,
 )
 from tiercluster.node.cold_messages import ColdBlocks, ColdRead
+from tiercluster.node.tiers.blocks import Packer
 from tiercluster.tiermap import Health, Member, NodeState, Tier
 
 LARGE = bytes(200_000)  # for memory
@@ -126,8 +127,8 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
     waits = world.begin(2, Incr(name, 1, None, None) if asks == "incr" else Get((name,), False))
     read = next(command for command in world.cold if isinstance(command, ColdRead))
     world.use(map_of(3, N1, N2, N3))
-    (block,) = [data for _, data in asked.blocks]
-    world.front.cold_answered(ColdBlocks(read.token, (block,), 0.001), world.now, world.now)
+    parts = Packer().cut([data for _, data in asked.blocks], read.ordinals)
+    world.front.cold_answered(ColdBlocks(read.token, parts, 0.001), world.now, world.now)
     world.confirm()
     assert world.front._shard._store.directory.count == 0
     assert status(waits) is answer
