@@ -359,12 +359,12 @@ class World:
 
     # --- requests -------------------------------------------------------------------------------
 
-    def send(self, fields: Fields, body: bytes = b"") -> int:
+    def send(self, fields: Fields, body: bytes = b"", deadline: float = 0.0) -> int:
         """The request's id; its answer comes to `answers`, perhaps later."""
         self.rid += 1
         kind = KINDS[type(fields).__name__]
         request = Request(kind, self.rid, self.map.version, 0, CLIENT, False, fields, body)
-        answered = self.shard.handle(request, Origin(b"me", self.rid, kind), self.now)
+        answered = self.shard.handle(request, Origin(b"me", self.rid, kind, deadline), self.now)
         if answered is not None:
             self.answers[self.rid] = answered
         self.run()

@@ -1,4 +1,8 @@
-"""Reads what `PackedEntries.find` could not: from the disk, or from a replica if that is out."""
+"""Reads what `PackedEntries.find` could not: from the disk, or from a replica if that is out.
+
+A request for many entries reads them from the disk a portion at a time, so that others get their
+turn. It goes on while the disk answers and its deadline is far; what is left then counts as shed.
+"""
 
 from __future__ import annotations
 
@@ -16,47 +20,54 @@ from tiercluster.node.tiers.entry import COLD, NEVER
 from .cold_queue import ColdQueue
 from .sight import UNREADABLE, Below, Unreadable
 
-MAX_WAITING = 20_000  # entries that are waited for
+MAX_WAITING = 100_000  # entries that are waited for
+MAX_HELD_BYTES = 64 * 2**20  # of values read for unfinished requests; above it no portion follows
+PORTION = 256  # entries
 
 Results = dict[int, Record | Unreadable | None]
 Then = Callable[[Results, float], None]
 
 
 class _Asked:
-    """Entries that are waited for together."""
+    """Entries that are waited for together. ``waiting``: how many are being read. ``unsent``: the
+    addresses of later portions, none of which begins after ``until``."""
 
-    __slots__ = ("results", "then", "waiting")
+    __slots__ = ("held_bytes", "results", "then", "unsent", "until", "waiting")
 
-    def __init__(self, then: Then, waiting: int) -> None:
-        self.then, self.waiting = then, waiting
+    def __init__(self, then: Then, until: float) -> None:
+        self.then, self.until = then, until
+        self.waiting = self.held_bytes = 0
+        self.unsent: list[int] = []
         self.results: Results = {}
 
 
 class BlockReads:
-    """``shed`` counts entries that were not read because too many were waited for."""
+    """``shed`` counts entries that were not read for lack of room or time."""
 
     def __init__(self, queue: ColdQueue, peers: PeerRequests, replicas: Replication) -> None:
         self._queue = queue
         self._peers = peers
         self._replicas = replicas
         self._on_disk: dict[int, list[_Asked]] = {}  # who waits, by address
-        self._waiting = 0
+        self._waiting = self._held_bytes = 0
         self.shed = 0
 
-    def ask(self, wanted: Sequence[Below], then: Then, now: float) -> bool:
+    def ask(self, wanted: Sequence[Below], then: Then, now: float, deadline: float = 0.0) -> bool:
         """Read these; ``then`` gets what was found, by address. False, without a call of ``then``,
-        if too much is under way."""
+        if too much is under way. ``deadline``: of the request, in monotonic seconds; 0: none."""
         if self._waiting + len(wanted) > MAX_WAITING:
             self.shed += len(wanted)
             return False
-        asked = _Asked(then, len(wanted) + 1)
+        asked = _Asked(then, (now + deadline) / 2 if deadline else NEVER)
         self._waiting += len(wanted)
         remote: defaultdict[str, list[Below]] = defaultdict(list)
         for below in wanted:
             if below.place == COLD:
-                self._ask_disk(below.address, asked, now)
+                asked.unsent.append(below.address)
             else:
                 remote[self._replicas.replica_of(below.slot)].append(below)
+        asked.waiting = len(wanted) - len(asked.unsent) + 1
+        self._ask_portion(asked, now)
         for node, keys in remote.items():
             self._ask_replica(node, keys, asked, now)
         self._one_less(asked, now)
@@ -67,14 +78,34 @@ class BlockReads:
     ) -> None:
         self._waiting -= 1
         asked.results[address] = found
+        if found is UNREADABLE:
+            asked.until = now  # a sick tier holds up a request once, not for each portion
+        elif found is not None:
+            asked.held_bytes += len(found.value)
+            self._held_bytes += len(found.value)
         self._one_less(asked, now)
 
     def _one_less(self, asked: _Asked, now: float) -> None:
         asked.waiting -= 1
-        if not asked.waiting:
-            asked.then(asked.results, now)
+        if asked.waiting:
+            return
+        if asked.unsent and now < asked.until and self._held_bytes < MAX_HELD_BYTES:
+            asked.waiting = 1
+            self._ask_portion(asked, now)
+            self._one_less(asked, now)
+            return
+        self.shed += len(asked.unsent)
+        self._waiting -= len(asked.unsent)
+        self._held_bytes -= asked.held_bytes
+        asked.then(dict.fromkeys(asked.unsent, UNREADABLE) | asked.results, now)
 
     # --- the disk -------------------------------------------------------------------------------
+
+    def _ask_portion(self, asked: _Asked, now: float) -> None:
+        portion, asked.unsent = asked.unsent[:PORTION], asked.unsent[PORTION:]
+        asked.waiting += len(portion)
+        for address in portion:
+            self._ask_disk(address, asked, now)
 
     def _ask_disk(self, address: int, asked: _Asked, now: float) -> None:
         if address in self._on_disk:

@@ -76,7 +76,7 @@ class Lookup:
             if answered is not None:
                 self._effects.answer(origin, answered)
 
-        return None if self._reads.ask(below, arrived, now) else act(sights, now)
+        return None if self._reads.ask(below, arrived, now, origin.deadline) else act(sights, now)
 
     def _again(
         self, keys: Keys, act: Callable[[list[Sight], float], Answered | None], origin: Origin,

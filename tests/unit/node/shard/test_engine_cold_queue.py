@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import gc
 
+import pytest
+
 from tests.unit.node.shard_world import NOISE, World, key, noise, only
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.wire import Get, Store, Stored
 from tiercluster.node.cold_messages import ColdDied, ColdRead, ColdWrite
+from tiercluster.node.entries.block_reads import PORTION
 from tiercluster.node.entries.cold_queue import BATCH, WINDOW
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.latency import IDLE
@@ -66,6 +69,28 @@ def test_what_is_read_in_one_request_goes_to_the_disk_in_one_message() -> None:
     assert len(read.numbers) == 20
     world.release_cold()
     assert world.answers[rid][2] == b"v" * 20
+
+
+@pytest.mark.parametrize(
+    ("portion_s", "deadline_s", "portions"),
+    [(0.1, 60.0, 20), (0.2, 1.0, 3), (0.3, 60.0, 0)],
+    ids=["all of them", "for half of its time", "until the disk fails"],
+)
+def test_a_request_for_thousands_of_entries_reads(
+    portion_s: float, deadline_s: float, portions: int
+) -> None:
+    world, count = only(Tier.COLD), 20 * PORTION
+    keys = tuple(map(key, range(count)))
+    world.ask(Store(0, keys, (1,) * count, bytes(count), (None,)), b"v" * count)
+    world.hold_cold = True
+    began, rid = world.now, world.send(Get(keys), deadline=world.now + deadline_s)
+    while rid not in world.answers:
+        assert len(world.cold_waiting) < WINDOW  # others get their turn
+        world.tick(portion_s)
+        world.release_cold(WINDOW)
+    assert world.answers[rid][2] == b"v" * portions * PORTION
+    assert world.now - began == pytest.approx(max(portions, 1) * portion_s)
+    assert world.shard._reads._waiting == world.shard._reads._held_bytes == 0
 
 
 def test_no_more_than_a_window_is_in_flight_and_the_rest_waits() -> None:
