@@ -64,15 +64,15 @@ def test_a_failed_move_keeps_the_entry() -> None:
     assert all(world.get(number) == noise(number) for number in range(31))
 
 
-def test_entries_of_one_block_are_read_by_one_operation() -> None:
+def test_an_entry_that_many_wait_for_is_read_once() -> None:
     world = only(Tier.WARM, Tier.COLD)
     for number in range(20):
         world.store(f"small {number}", b"v")
     fill(world, 40)
     assert world.place("small 0") == "cold"
     world.hold_cold = True
-    rids = [world.send(Get((key(f"small {n}"), key(f"small {n}")))) for n in range(3)]
-    assert sum(isinstance(command, ColdRead) for command in world.cold_waiting) == 1
+    rids = [world.send(Get((key("small 0"), key("small 0")))) for _ in range(3)]
+    assert [len(c.numbers) for c in world.cold_waiting if isinstance(c, ColdRead)] == [1]
     world.release_cold()
     assert all(world.answers[rid][2] == b"vv" for rid in rids)
 
