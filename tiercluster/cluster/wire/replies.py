@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, TypeVar, dataclass_transform
 
@@ -80,7 +81,7 @@ class Stored(Result):
     """The version now stored for each key, or 0 if it was not stored. UNSTORED: the condition of an
     ADD, REPLACE or CAS held, but no tier took the value."""
 
-    versions: tuple[int, ...]
+    versions: Sequence[int]
     shape: ClassVar[str] = "V"
 
 

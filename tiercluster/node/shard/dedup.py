@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from array import array
 from collections import OrderedDict
 from typing import NamedTuple
 
 from tiercluster.cluster.wire import Flags, Result, Status, Stored
 
 LIMIT = 65_536  # of each kind
-KEYS_LIMIT = 1_000_000  # in the answers of each kind; some 36 MB
+KEYS_LIMIT = 1_000_000  # in the answers of each kind; 8 MB
 LONG_S = 10.0  # writes with a later deadline are kept separately
 
 
@@ -65,6 +66,14 @@ def _keys_in(answer: Answered) -> int:
     return len(fields.found) if type(fields) is Flags else 0
 
 
+def _compact(answer: Answered) -> Answered:
+    """The same, without an object for each version of a bulk write. Most follow each other."""
+    if type(answer.fields) is not Stored or len(versions := answer.fields.versions) < 2:
+        return answer
+    run = range(versions[0], versions[0] + len(versions))
+    return answer._replace(fields=Stored(run if versions == tuple(run) else array("q", versions)))
+
+
 class RequestDedup:
     """Answers by (client, request id), kept until the request's deadline; after that the request
     itself is refused. Past LIMIT or KEYS_LIMIT the oldest are forgotten, and a retry that may be
@@ -90,7 +99,7 @@ class RequestDedup:
         writes = self._soon if name in self._soon.by_name else self._late
         known = writes.by_name.get(name)
         if known is not None:
-            writes.put(name, known[0], answer)
+            writes.put(name, known[0], _compact(answer))
 
     def knows(self, client: bytes, rid: int) -> bool:
         """True if this write was begun, even if it has no answer yet."""
@@ -100,12 +109,15 @@ class RequestDedup:
         """The answer to this write; None if the write is unknown or not answered yet."""
         name = client, rid
         writes = self._soon if name in self._soon.by_name else self._late
-        return writes.by_name.get(name, (0.0, None))[1]
+        answer = writes.by_name.get(name, (0.0, None))[1]
+        if answer is not None and type(answer.fields) is Stored:
+            return answer._replace(fields=Stored(tuple(answer.fields.versions)))
+        return answer
 
     def may_have_forgotten(self, deadline: float) -> bool:
         return deadline <= max(self._soon.forgotten_until, self._late.forgotten_until)
 
-    def expire(self, now: float, most: int = 1000) -> None:
+    def expire(self, now: float, most: int = 4000) -> None:
         """Forget writes past their deadline, oldest first, at most ``most`` of each kind."""
         self._soon.expire(now, most)
         self._late.expire(now, most)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from tiercluster.cluster.wire import Ack, Flags, Status, Stored
+import pytest
+
+from tiercluster.cluster.wire import UNSTORED, Ack, Flags, Status, Stored
 from tiercluster.node.shard.dedup import LONG_S, Answered, RequestDedup
 
 ANSWER = Answered(Status.OK, Ack(), b"")
@@ -61,3 +63,11 @@ def test_long_answers_are_forgotten_before_they_fill_the_memory() -> None:
     log.begin(CLIENT, 99, 200.0, 100.0)
     log.finish(CLIENT, 99, Answered(Status.OK, Flags((True,) * 90), b""))
     assert log.knows(CLIENT, 99)
+
+
+@pytest.mark.parametrize("versions", [(7,), (7, 8, 9), (7, 0, 9), (0, 0), (UNSTORED, 2**62)])
+def test_the_answer_to_a_bulk_write_is_repeated_as_it_was(versions: tuple[int, ...]) -> None:
+    log, answer = RequestDedup(), Answered(Status.OK, Stored(versions), b"")
+    log.begin(CLIENT, 7, 1.0, 0.0)
+    log.finish(CLIENT, 7, answer)
+    assert log.answer(CLIENT, 7) == answer
