@@ -1,6 +1,6 @@
 """What the tiers of one node hold, what they cost, and how fast they are: a table.
 
-    python benchmarks/tiers.py [--entries 1000000] [--small 700000]
+    python benchmarks/tiers.py [--entries 1000000] [--small 2000000]
 
 ``--entries`` values of 1,000 bytes are loaded onto a disk with room for all of them, ``--small``
 of 100 bytes into memory. The memory is that of the whole process, as the system counts it. With
@@ -54,11 +54,18 @@ class Node:
         """Resident bytes of the node itself."""
         return resident(self.process.pid)
 
-    def entries(self) -> dict[str, int]:
+    @property
+    def beside_tiers(self) -> int:
+        """Resident bytes of both processes, without the entries in hot and warm."""
+        held = self.tiers("bytes")
+        return self.memory + resident(self.cold_process()) - held["hot"] - held["warm"]
+
+    def tiers(self, figure: str) -> dict[str, int]:
+        time.sleep(0.3)  # until the disk has what is on its way
         with Admin(self.address) as admin:
             said = admin.status_of(self.address)
         assert said is not None
-        return {tier["tier"]: tier["entries"] for tier in said["tiers"]}
+        return {tier["tier"]: tier[figure] for tier in said["tiers"]}
 
     def cold_process(self) -> int:
         pid = self.process.pid
@@ -96,7 +103,7 @@ def load(cache: Client, count: int, make: Callable[[int], bytes]) -> float:
     began = time.perf_counter()
     for first in range(0, count, BATCH):
         names = range(first, min(first + BATCH, count))
-        missing = cache.set_many({f"key:{n:09d}": make(n) for n in names})
+        missing = cache.set_many({f"key:{n:012d}": make(n) for n in names})
         assert not missing, f"{len(missing)} values were not stored"
     return count / (time.perf_counter() - began)
 
@@ -107,8 +114,8 @@ def kept(cache: Client, count: int, size: int) -> float:
     good = 0
     for first in range(0, len(names), BATCH):
         part = names[first : first + BATCH]
-        found = cache.get_many([f"key:{n:09d}" for n in part])
-        good += sum(found.get(f"key:{n:09d}") == noise(n, size) for n in part)
+        found = cache.get_many([f"key:{n:012d}" for n in part])
+        good += sum(found.get(f"key:{n:012d}") == noise(n, size) for n in part)
     return good / len(names)
 
 
@@ -131,19 +138,19 @@ def disk(count: int) -> None:
         directory = Path(temporary)
         with loaded(*SMALL_MEMORY, "--cold", "16GiB", directory=directory) as (one, cache):
             load(cache, 10_000, lambda n: noise(n, 1000))
-            before = one.memory
+            before = one.beside_tiers
             rate = load(cache, count, lambda n: noise(n, 1000))
             say(f"{count:,} values of 1 KB by set_many of {BATCH}", f"{rate:,.0f} a second")
             say("of these kept", f"{kept(cache, count, 1000):.2%}")
-            on_disk = one.entries()["cold"]
-            each = (one.memory - before) / max(on_disk - 10_000, 1)
+            on_disk = one.tiers("entries")["cold"]
+            each = (one.beside_tiers - before) / max(on_disk - 10_000, 1)
             say("memory for each entry on disk", f"{each:.0f} B")
             reads(cache, count)
             faults(one, cache)
         began = time.perf_counter()
         with loaded(*SMALL_MEMORY, "--cold", "16GiB", directory=directory) as (_, cache):
             ready = time.perf_counter()
-            assert cache.get("key:000000000") == noise(0, 1000), "it did not survive the restart"
+            assert cache.get("key:000000000000") == noise(0, 1000), "it did not survive the restart"
             took = time.perf_counter() - began
             say("start to first cold hit", f"{took:.2f} s ({ready - began:.2f} s to ready)")
 
@@ -156,7 +163,7 @@ def reads(cache: Client, count: int) -> None:
     rng = random.Random(3)
 
     def random_keys() -> object:
-        return cache.get_many([f"key:{n:09d}" for n in rng.sample(range(count), BATCH)])
+        return cache.get_many([f"key:{n:012d}" for n in rng.sample(range(count), BATCH)])
 
     on_disk = p50_us(random_keys)
     say(f"get_many of {BATCH}, all on disk", f"{on_disk:.0f} us, {on_disk / in_hot:.1f}x hot")
@@ -202,7 +209,7 @@ def redis_entry(count: int) -> float:
         client = redis.Redis(port=port)
         before = resident(pid)
         for first in range(0, count, BATCH):
-            client.mset({f"key:{n:09d}": noise(n, 100) for n in range(first, first + BATCH)})
+            client.mset({f"key:{n:012d}": noise(n, 100) for n in range(first, first + BATCH)})
         return (resident(pid) - before) / count
 
 
@@ -221,7 +228,7 @@ def warm() -> None:
 
     with loaded("--hot", "8MiB", "--warm", "8MiB", "--cold", "64MiB") as (one, cache):
         load(cache, 200_000, made)
-        entries = one.entries()
+        entries = one.tiers("entries")
     say("JSON values of 170 B in warm, beside hot", f"{entries['warm'] / entries['hot']:.1f}x")
 
 
@@ -232,7 +239,7 @@ def say(what: str, figure: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--entries", type=int, default=1_000_000)
-    parser.add_argument("--small", type=int, default=700_000)
+    parser.add_argument("--small", type=int, default=2_000_000)
     given = parser.parse_args()
     print("| one node | |\n| --- | --- |")
     disk(given.entries)

@@ -47,6 +47,7 @@ def trouble(cluster: FakeCluster, what: str) -> None:
         "read-only": {"n3": cold(note="read-only")},
         "latched": {"n3": cold(latched=True)},
         "sick voter": {"n3": {"voting": False, "note": "cannot write raft/journal: No space"}},
+        "index": {"n3": {"counters": {"index_excess_bytes": 5 * 2**20}}},
         "dropped": {"n3": {"counters": {"dropped_disk_too_slow": 1500}}},
     }
     cluster.said = other.get(what, {})
@@ -80,6 +81,7 @@ def trouble(cluster: FakeCluster, what: str) -> None:
         ("read-only", "tier n3/cold", "warn", "its disk is read-only"),
         ("drained", "tier n3/cold", "warn", "DRAINED on purpose"),
         ("sick voter", "vote of n3", "fail", "does not vote: cannot write raft/journal"),
+        ("index", "memory of n3", "warn", "takes 5.0 MiB more"),
         ("dropped", "disk of n3", "warn", "1,500 entries"),
         ("suspect", "tier n3/cold", "warn", "suspect: it fails (I/O errors)"),
         ("silent", "node n3", "fail", "no answer from 127.0.0.1:7703"),

@@ -9,6 +9,7 @@ from tiercluster.tiermap import ON_ETCD, Event, Member, NodeState, TierMap
 
 from .cluster_view import Said, View
 from .troubles import Page, new_voter_for, of_tiers
+from .units import short_size
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 LEVELS = (FAIL, WARN, OK)  # as they are printed
@@ -117,6 +118,9 @@ def _losses(node: str, counters: Said) -> Iterator[Finding]:
         text = f"did not take {dropped:,} entries in time since {node} started"
         advice = "if the number grows: `df` and `iostat -x 1` there"
         yield Finding(WARN, f"disk of {node}", text, advice, Page.SLOW_DISK)
+    if excess := counters.get("index_excess_bytes", 0):
+        text = f"the index of its disk takes {short_size(excess)} more than hot and warm can spare"
+        yield Finding(WARN, f"memory of {node}", text, "raise --warm, or lower --cold", Page.SIZES)
     if stale := counters.get("copies_stale", 0):
         text = f"{node} has found {stale} that are older than what their owners have"
         yield Finding(FAIL, "copies", text, NEVER, Page.DIGESTS)

@@ -145,6 +145,9 @@ def copy_notes(member: Member, said: Said) -> list[str]:
     if dropped := counters.get("dropped_disk_too_slow", 0):
         found.append(f"{member.id} has dropped {dropped:,} entries since it started, because its "
                      "disk did not take them in time")  # fmt: skip
+    if excess := counters.get("index_excess_bytes", 0):
+        found.append(f"{member.id} needs {short_size(excess)} more than hot and warm for the index "
+                     "of its disk; raise --warm, or lower --cold")  # fmt: skip
     if stale := counters.get("copies_stale", 0):
         found.append(f"{member.id} has found {stale} copies older than what their owners have; "
                      "this is a bug")  # fmt: skip

@@ -26,6 +26,7 @@ class Page(StrEnum):
     NO_QUORUM = "no-quorum"
     DISK_FULL = "disk-full"
     SLOW_DISK = "a-slow-disk"
+    SIZES = "how-many-nodes-what-sizes"
     CLOCK = "a-clock-is-wrong"
     DIGESTS = "members-disagree"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tiercluster.cluster.routing.ring import slot_of
 
 from .directory import BUCKETS
+from .pruning import IndexPruning
 from .store import EntryStore
 
 SHORTEST_PAUSE_S = 0.02  # between two buckets
@@ -13,22 +14,27 @@ LATEST_S = 0.25  # a late tick catches up on no more than this
 
 
 class ExpirySweep:
-    """Takes no more than about 2 % of the shard's time, however many entries there are."""
+    """Takes no more than a few percent of the shard's time, however many entries there are."""
 
     def __init__(self, store: EntryStore) -> None:
         self._store = store
         self._next = 0
-        self._due = 0.0
+        self._pruning = IndexPruning(store.packed)
+        self._due = self._index_due = 0.0
         self.swept = 0
 
     def tick(self, now: float) -> None:
-        """Sweep the buckets that are due."""
+        """Sweep the buckets, and the parts of the index, that are due."""
         self._due = max(self._due, now - LATEST_S)
         while now >= self._due:
             size = len(self._store.directory.buckets[self._next])
             self._due += max(SHORTEST_PAUSE_S, size * PAUSE_AN_ENTRY_S)
             self.sweep_bucket(now)
+        self._index_due = max(self._index_due, now - LATEST_S)
+        while now >= self._index_due:
+            self._index_due += SHORTEST_PAUSE_S
             self._store.packed.tidy(now)
+            self._pruning.step()
 
     def sweep_bucket(self, now: float) -> None:
         """Sweep the next bucket; BUCKETS calls cover every entry."""

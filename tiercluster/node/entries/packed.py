@@ -14,7 +14,7 @@ from array import array
 from collections import deque
 from collections.abc import Sequence
 
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
+from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
@@ -25,7 +25,7 @@ from tiercluster.node.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
 from .clears import Clears
 from .cold_disk import ColdDisk
 from .lost_blocks import REMEMBERED_S, LostBlocks
-from .packed_index import ADDRESS_BITS, BLOCK_MASK, WAS_READ, WORD_BYTES, PackedIndex, tag_of
+from .packed_index import ADDRESS_BITS, IndexSize, PackedIndex, tag_of
 from .sight import GONE, NOTHING, UNREADABLE, Below, Found, Seen, Sight, Unreadable
 
 MAX_RETIMED = 10_000  # entries that were touched since they were packed
@@ -48,11 +48,11 @@ class PackedEntries:
         self.lost = LostBlocks()
         self.clears = Clears()
         self.indexes: dict[bytes, PackedIndex] = {}  # by namespace, as keys begin with it
+        self.index_size = IndexSize()
         self.retimed: dict[bytes, tuple[int, float]] = {}  # key to version and new expiry
         # Entries of earlier processes, up to this block, expire so many seconds later here.
         self.clocks: list[tuple[int, float]] = []
         self._unreleased: deque[array[int]] = deque()  # words whose blocks do not know it yet
-        self._next_slot = 0
         self._lost_address = self._last_lost_address = 0
         self._lose_until = 0.0
 
@@ -114,9 +114,8 @@ class PackedEntries:
 
     def address(self, word: int) -> int:
         """The address in a word, with its higher bits: they are those of the newest blocks."""
-        address = word >> 1 & _ADDRESS_MASK
-        number, last = address // MOST_ENTRIES, self.numbers.last
-        return (last - (last - number & BLOCK_MASK)) * MOST_ENTRIES + address % MOST_ENTRIES
+        highest = self.numbers.last * MOST_ENTRIES + MOST_ENTRIES - 1
+        return highest - (highest - (word >> 1) & _ADDRESS_MASK)
 
     def place_of(self, number: int) -> int:
         """Where the block is: WARM, COLD, REMOTE if only a replica can have its entries, or
@@ -133,12 +132,7 @@ class PackedEntries:
     def note_read(self, key: bytes, slot: int) -> bool:
         """Count a read of a packed entry; True if it was read before."""
         index = self.indexes.get(key[: 1 + key[0]])
-        for word in index.find(slot, tag_of(key)) if index is not None else ():
-            if word & WAS_READ:
-                return True
-            assert index is not None
-            index.note_read(slot, word)
-        return False
+        return index is not None and index.note_read(slot, tag_of(key))
 
     def look_at(self, address: int, now: float) -> Record | Below | None:
         """What is packed at this address, whether or not it is still the key's entry. A Below has
@@ -177,7 +171,7 @@ class PackedEntries:
         namespace = key[: 1 + key[0]]
         index = self.indexes.get(namespace)
         if index is None:
-            index = self.indexes[namespace] = PackedIndex()
+            index = self.indexes[namespace] = PackedIndex(self.index_size)
         index.add(slot, tag_of(key), address & _ADDRESS_MASK)
 
     def lose(self, key: bytes, slot: int, now: float) -> None:
@@ -228,8 +222,9 @@ class PackedEntries:
 
     def forget_slots(self, slots: Sequence[int]) -> None:
         """Forget everything in these slots, at once."""
+        forgotten = set(slots)
         for index in self.indexes.values():
-            for slot in slots:
+            for slot in forgotten.intersection(index.slots):
                 self._unreleased.extend(index.clear(slot))
 
     def is_hidden(self, record: Record, slot: int, address: int) -> bool:
@@ -298,7 +293,7 @@ class PackedEntries:
     # --- tidying --------------------------------------------------------------------------------
 
     def tidy(self, now: float) -> None:
-        """Release words of slots that were forgotten, and drop words of blocks that are gone."""
+        """Release words of slots that were forgotten, and drop marks that are out of date."""
         left = TIDY_WORDS
         while self._unreleased and left > 0:
             words = self._unreleased.popleft()
@@ -306,39 +301,27 @@ class PackedEntries:
                 self._release(self.address(word))
             left -= len(words)
         self.lost.expire(now)
-        self._prune(self._next_slot)
-        self._next_slot = (self._next_slot + 1) % SLOTS
-        if not self._next_slot and self.clears:
+        if self.clears:
             self.clears.forget(self.oldest * MOST_ENTRIES)
 
-    def _prune(self, slot: int) -> None:
-        oldest = self.oldest
-
-        def is_gone(word: int) -> bool:
-            return self.address(word) // MOST_ENTRIES < oldest
-
-        for index in self.indexes.values():
-            index.prune(slot, is_gone)
+    def blocks_left(self) -> tuple[range, range]:
+        """All blocks that are not GONE are among these: the disk's, and the newest."""
+        disk, end = self.disk, self.numbers.last + 1
+        first = min(self.lost.first, self.warm.blocks.first, self.leaving.first)
+        return range(max(disk.first, disk.oldest), disk.newest + 1), range(first, end)
 
     @property
     def oldest(self) -> int:
         """No older block has anything to be read."""
-        numbers = [self.lost.first, max(self.disk.first, self.disk.oldest)]
-        for blocks in (self.warm.blocks, self.leaving):
-            numbers += blocks.numbers()[:1]
-        return min(numbers)
+        return min(blocks.start for blocks in self.blocks_left())
 
     # --- figures --------------------------------------------------------------------------------
 
     @property
     def count(self) -> int:
-        return sum(index.count for index in self.indexes.values())
+        return self.index_size.words
 
     def entries(self, place: int) -> int:
         """How many entries warm or cold has. Some of those on disk may have expired."""
         in_warm = self.warm.blocks.live
         return in_warm if place == WARM else max(0, self.count - in_warm)
-
-    @property
-    def index_bytes(self) -> int:
-        return int(self.count * WORD_BYTES)

@@ -10,11 +10,10 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
 
 from xxhash import xxh3_64_intdigest
-
-from tiercluster.cluster.routing.ring import SLOTS
 
 TAG_BITS = 29
 BLOCK_BITS = 28
@@ -22,7 +21,9 @@ ORDINAL_BITS = 6
 BLOCK_MASK = (1 << BLOCK_BITS) - 1
 ADDRESS_BITS = BLOCK_BITS + ORDINAL_BITS
 WAS_READ = 1
-WORD_BYTES = 8.5  # an array grows by a sixteenth
+WORD_BYTES = 10  # with the room that an array keeps to grow, and the holes that its growth leaves
+SLOT_BYTES = 280  # of a namespace's slot that has words, beside these
+_BLOCK_SHIFT = ORDINAL_BITS + 1
 _TAG_SHIFT = ADDRESS_BITS + 1
 MOST_WORDS = 4096  # of one array: longer ones are split, as each insertion moves half of it
 
@@ -31,91 +32,123 @@ def tag_of(key: bytes) -> int:
     return xxh3_64_intdigest(key) >> (64 - TAG_BITS)
 
 
+@dataclass(slots=True)
+class IndexSize:
+    """What the indexes of all namespaces hold together."""
+
+    words: int = 0
+    slots: int = 0
+
+    @property
+    def size_bytes(self) -> int:
+        return self.words * WORD_BYTES + self.slots * SLOT_BYTES
+
+
 class PackedIndex:
-    """The words of one namespace, by slot."""
+    """The words of one namespace, by slot. They are counted in ``total``."""
 
-    __slots__ = ("_slots", "count")
+    __slots__ = ("_slots", "_total")
 
-    def __init__(self) -> None:
-        self._slots: list[list[array[int]]] = [[] for _ in range(SLOTS)]
-        self.count = 0
+    def __init__(self, total: IndexSize) -> None:
+        self._slots: dict[int, list[array[int]]] = {}
+        self._total = total
+
+    @property
+    def slots(self) -> Collection[int]:
+        """Those that may have words."""
+        return self._slots.keys()
 
     def add(self, slot: int, tag: int, address: int) -> None:
         """``address``: block and ordinal, without their higher bits."""
+        if slot not in self._slots:
+            self.restore(slot, b"")
         parts = self._slots[slot]
-        if not parts:
-            parts.append(array("Q"))
         part = parts[tag * len(parts) >> TAG_BITS]
         insort(part, tag << _TAG_SHIFT | address << 1)
-        self.count += 1
+        self._total.words += 1
         if len(part) > MOST_WORDS:
             self._slots[slot] = _split(parts)
 
     def find(self, slot: int, tag: int) -> Sequence[int]:
         """The words with this tag, nearly always none or one."""
-        parts = self._slots[slot]
-        if not parts:
+        parts = self._slots.get(slot)
+        if parts is None:
             return ()
         part = parts[tag * len(parts) >> TAG_BITS]
-        at = bisect_left(part, tag << _TAG_SHIFT)
-        return _same(part, at, tag)
+        return _same(part, bisect_left(part, tag << _TAG_SHIFT), tag)
 
     def remove(self, slot: int, tag: int) -> Sequence[int]:
         """Remove and return the words with this tag."""
-        parts = self._slots[slot]
-        if not parts:
+        parts = self._slots.get(slot)
+        if parts is None:
             return ()
         part = parts[tag * len(parts) >> TAG_BITS]
         at = bisect_left(part, tag << _TAG_SHIFT)
         words = _same(part, at, tag)
         if words:
             del part[at : at + len(words)]
-            self.count -= len(words)
+            self._total.words -= len(words)
         return words
 
-    def note_read(self, slot: int, word: int) -> None:
-        """Set the bit that says that the entry was read."""
-        parts = self._slots[slot]
-        part = parts[(word >> _TAG_SHIFT) * len(parts) >> TAG_BITS] if parts else array("Q")
-        at = bisect_left(part, word)
-        if at < len(part) and part[at] == word:
-            part[at] = word | WAS_READ
+    def note_read(self, slot: int, tag: int) -> bool:
+        """Mark the first word with this tag as read; True if it was already."""
+        parts = self._slots.get(slot)
+        if parts is None:
+            return False
+        part = parts[tag * len(parts) >> TAG_BITS]
+        at = bisect_left(part, tag << _TAG_SHIFT)
+        if at == len(part) or (word := part[at]) >> _TAG_SHIFT != tag:
+            return False
+        part[at] = word | WAS_READ
+        return bool(word & WAS_READ)
 
     def words(self, slot: int) -> Iterator[int]:
-        for part in self._slots[slot]:
+        for part in self._slots.get(slot, ()):
             yield from part
 
     def size(self, slot: int) -> int:
-        return sum(map(len, self._slots[slot]))
+        return sum(map(len, self._slots.get(slot, ())))
 
     def joined(self, slot: int) -> bytes:
         """All words of the slot, for `restore`."""
-        return b"".join([part.tobytes() for part in self._slots[slot]])
+        return b"".join([part.tobytes() for part in self._slots.get(slot, ())])
 
     def restore(self, slot: int, joined: bytes) -> None:
         """Bring back the words of a slot that has none."""
         parts = [array("Q", joined)]
-        self.count += len(parts[0])
+        self._total.words += len(parts[0])
+        self._total.slots += 1
         while len(parts[0]) > MOST_WORDS:
             parts = _split(parts)
         self._slots[slot] = parts
 
     def clear(self, slot: int) -> list[array[int]]:
         """Remove all words of the slot at once, and return them."""
-        parts, self._slots[slot] = self._slots[slot], []
-        self.count -= sum(map(len, parts))
+        parts = self._slots.pop(slot, [])
+        self._total.words -= sum(map(len, parts))
+        self._total.slots -= bool(parts)
         return parts
 
-    def prune(self, slot: int, is_gone: Callable[[int], bool]) -> list[int]:
-        """Remove and return the words of which this is true."""
-        gone = [word for word in self.words(slot) if is_gone(word)]
-        if gone:
-            dead = set(gone)
-            self._slots[slot] = [
-                array("Q", [w for w in part if w not in dead]) for part in self._slots[slot]
-            ]
-            self.count -= len(gone)
-        return gone
+    def arrays(self, slot: int) -> int:
+        """How many arrays hold the words of the slot."""
+        return len(self._slots.get(slot, ()))
+
+    def prune(self, slot: int, at: int, on_disk: range, newest: range) -> int:
+        """Keep in one array of the slot only the words of these blocks; ``newest`` ends with the
+        last block that there is. Return how many words were looked at."""
+        parts, last = self._slots[slot], newest.stop - 1
+        part, young = parts[at], len(newest)
+        least, most = last - on_disk.stop, last - on_disk.start
+        kept = [
+            word for word in part
+            if least < (age := last - (word >> _BLOCK_SHIFT) & BLOCK_MASK) <= most or age < young
+        ]  # fmt: skip
+        if len(kept) < len(part):
+            parts[at] = array("Q", kept)
+            self._total.words -= len(part) - len(kept)
+        if not any(parts):
+            self.clear(slot)
+        return len(part)
 
 
 def _same(part: array[int], at: int, tag: int) -> Sequence[int]:

@@ -4,6 +4,8 @@
      ^-------------- read twice -------------'
 
 If no lower tier takes an entry, it is dropped, and reads ask a replica for it.
+
+The index of the packed entries is paid for by the tiers in memory: first by warm, then by hot.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ from .store import EntryStore
 
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
+FREE_INDEX_BYTES = 2**19  # about what an index without words takes
+WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
 LONGEST_WAIT_S = 1.0  # of a writer without a deadline
 
 
@@ -41,12 +45,15 @@ class Tiering:
         self._recovery = recovery
         self._replicas = replicas
         self._waiting: list[tuple[float, Callable[[float], None]]] = []  # for room
+        self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = self.dropped = self.outrun = 0
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (
             ("demoted", self.demoted), ("promoted", self.promoted),
             ("dropped", self.dropped), ("dropped_disk_too_slow", self.outrun),
+            ("index_bytes", self._packed.index_size.size_bytes),
+            ("index_excess_bytes", self._index_beyond),
         )  # fmt: skip
 
     # --- down -----------------------------------------------------------------------------------
@@ -54,11 +61,11 @@ class Tiering:
     def make_room(self, now: float) -> bool:
         """Bring every tier in memory below its limit. True: `is_full`."""
         hot, warm = self._store.hot, self._packed.warm
-        policy = hot.policy
-        while policy.size_bytes > hot.capacity and (victim := policy.victim()):
+        policy, room = hot.policy, hot.capacity - self._index_in_hot
+        while policy.size_bytes > room and (victim := policy.victim()):
             self.demote(victim, slot_of(victim.key), now)
         capacity = warm.capacity  # which a failed demotion may just have lowered
-        excess = warm.blocks.size_bytes - capacity + capacity // LEAVING_SHARE
+        excess = warm.blocks.size_bytes + self._index_in_warm - capacity + capacity // LEAVING_SHARE
         if excess <= 0 and not self._packed.leaving.size_bytes:
             return False
         self._relieve_warm(excess, now)
@@ -67,7 +74,15 @@ class Tiering:
     def evict(self, place: int, now: float) -> None:
         """The tier's limit has dropped. The disk keeps to its own with the next write."""
         if place != COLD:
+            self._charge_index()
             self.make_room(now)
+
+    def _charge_index(self) -> None:
+        left = max(0, self._packed.index_size.size_bytes - FREE_INDEX_BYTES)
+        self._index_in_warm = min(left, int(self._packed.warm.capacity * WARM_INDEX_SHARE))
+        left -= self._index_in_warm
+        self._index_in_hot = min(left, int(self._store.hot.capacity * HOT_INDEX_SHARE))
+        self._index_beyond = left - self._index_in_hot
 
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry out of hot; False if no tier takes it."""
@@ -128,7 +143,7 @@ class Tiering:
         """Begin to move the oldest blocks to disk in good time, and drop them at the limit."""
         warm = self._packed.warm
         self._writer.write(excess, now)
-        while warm.size_bytes > warm.capacity:
+        while warm.size_bytes > max(0, warm.capacity - self._index_in_warm):
             number, count = warm.blocks.drop_oldest()
             if COLD in self._tier_health.writable:
                 self.outrun += count
@@ -142,7 +157,9 @@ class Tiering:
     def is_full(self) -> bool:
         """Whether warm is full of blocks that the disk has not taken yet."""
         warm = self._packed.warm
-        is_above = warm.size_bytes > warm.capacity - warm.capacity // FULL_SHARE
+        is_above = (
+            warm.size_bytes + self._index_in_warm > warm.capacity - warm.capacity // FULL_SHARE
+        )
         return is_above and COLD in self._tier_health.writable
 
     def wait_for_room(self, then: Callable[[float], None], deadline: float, now: float) -> None:
@@ -151,6 +168,7 @@ class Tiering:
         self._waiting.append((until, then))
 
     def tick(self, now: float) -> None:
+        self._charge_index()
         self.make_room(now)
         self.release(now)
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import cbor2
 
-from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.node.entries.packed import PackedEntries
 from tiercluster.node.entries.packed_index import PackedIndex
 
@@ -15,11 +14,10 @@ from tiercluster.node.entries.packed_index import PackedIndex
 def saved(packed: PackedEntries, owned: bytes, version: int, wall_offset_s: float) -> bytes:
     """All that finds the entries of the owned slots. ``version``: of the newest write.
     ``wall_offset_s``: the wall clock minus the monotonic one, on which entries expire."""
-    slots = [slot for slot in range(SLOTS) if owned[slot]]
     for key in list(packed.retimed):  # whose expiry on the disk is outdated
         packed.forget_key(key)
     indexes = {
-        namespace: {slot: words for slot in slots if (words := index.joined(slot))}
+        namespace: {slot: index.joined(slot) for slot in index.slots if owned[slot]}
         for namespace, index in packed.indexes.items()
     }
     return cbor2.dumps(
@@ -45,7 +43,7 @@ def restore(
     packed.clocks = [(last, before + shift) for last, before in found["clocks"]]
     packed.clocks.append((found["last"], shift))
     for namespace, slots in found["indexes"].items():
-        restored = packed.indexes.setdefault(namespace, PackedIndex())
+        restored = packed.indexes.setdefault(namespace, PackedIndex(packed.index_size))
         for slot, words in slots.items():
             if is_mine(slot):
                 restored.restore(slot, words)

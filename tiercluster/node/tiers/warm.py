@@ -163,6 +163,11 @@ class Blocks:
         """The packed blocks, oldest first. They must not change during the iteration."""
         return iter(self._sealed.items())
 
+    @property
+    def first(self) -> int:
+        """The number of the oldest block; without one, that of the next."""
+        return next(iter(self._sealed), self._number if self._open else self._numbers.last + 1)
+
     def numbers(self) -> list[int]:
         """Of all blocks, the open one included."""
         return [*self._sealed, *([self._number] if self._open else ())]
