@@ -20,11 +20,12 @@ from tiercluster.cluster.errors import TierclusterError, Unauthorized
 from tiercluster.cluster.wire import Reply
 from tiercluster.cluster.wire.codec import decode_reply
 from tiercluster.names import NAMES
+from tiercluster.tiermap.sockets.frames import NOBLOCK, is_readable, receive_frames, send_frames
 
 from .dealer import tune
 from .direct import Direct
 from .monitor import DOUBTFUL, OTHER_KEY, WATCHED, events
-from .sockets import NOBLOCK, Context, Socket, is_readable, receive_frames, send_frames
+from .sockets import Context, Socket
 
 TURN_S = 0.5  # how long one IP address of a host name is tried, if it does not answer
 RETRY_S = 1.0

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 
 import zmq
 
+from tiercluster.tiermap.sockets.frames import is_readable
 from tiercluster.tiermap.sockets.monitor import event_and_value
 
-from .sockets import Socket, is_readable
+from .sockets import Socket
 
 # Caused by a wrong server key, but also by a member that dies during the handshake.
 OTHER_KEY = {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL}

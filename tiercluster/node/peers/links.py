@@ -3,12 +3,11 @@ nodes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 import zmq
 
-from tiercluster.cluster.session.sockets import is_readable
 from tiercluster.cluster.wire import (
     CLIENT_ID_BYTES,
     Fields,
@@ -20,6 +19,7 @@ from tiercluster.cluster.wire import (
 from tiercluster.cluster.wire.codec import decode_reply, encode_request
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.raft import Open, Outlet
+from tiercluster.tiermap.sockets.frames import is_readable
 
 from .sockets import Curve, dealer, servers_of
 
@@ -98,15 +98,20 @@ class PeerLinks:
         request = Request(kind, rid, version, 0, bytes(CLIENT_ID_BYTES), False, fields, body)
         return link.outlet.send(encode_request(request))
 
+    def sockets_to(self, node: str) -> Iterable[zmq.Socket[bytes]]:
+        """The sockets that `send` may use."""
+        link = self._links.get(node)
+        return link.outlet.sockets if link is not None else ()
+
     def owns(self, socket: object) -> bool:
         return socket in self._by_socket
 
     def receive(self, socket: zmq.Socket[bytes]) -> Iterator[tuple[str, Reply]]:
         """The replies waiting on this link, each with the member that it came from."""
         node = self._by_socket[socket]
-        for _ in range(RECEIVE_TURN):
+        for count in range(RECEIVE_TURN):
             # Handling a reply may have led to a send, and that to a new connection.
-            if socket.closed or not is_readable(socket):
+            if socket.closed or (count and not is_readable(socket)):
                 return
             try:
                 first = socket.recv(zmq.DONTWAIT, copy=False)

@@ -2,7 +2,8 @@
 
 ZeroMQ's own poller looks at each of its sockets twice in a turn, which takes a dozen system calls.
 The descriptor of such a socket signals only what arrives after the socket was last used. So this
-poller looks at them only if one may have been used since the last wait, and else makes one call.
+poller looks only at those that were used since the last wait: a turn costs the same with a hundred
+members as with three.
 """
 
 from __future__ import annotations
@@ -12,23 +13,26 @@ from typing import Any
 
 import zmq
 
-from tiercluster.cluster.session.sockets import Socket, is_readable
+from tiercluster.cluster.session.sockets import Socket
+from tiercluster.tiermap.sockets.frames import is_readable
 
 
 class Poller(zmq.Poller):
-    """``has_used_zmq``: a ZeroMQ socket was used in this turn, though it was not ready. Whoever
-    does that must say so, or an answer may wait until the next timer."""
+    """Whoever uses a ZeroMQ socket that was not ready in this turn must say so, or an answer may
+    wait until the next timer: by adding it to ``used``, or by ``has_used_zmq`` for any of them."""
 
     def __init__(self) -> None:
         super().__init__()
         self._selector = selectors.DefaultSelector()
         self._of_zmq: dict[Socket, int] = {}
+        self.used: set[Socket] = set()
         self.has_used_zmq = True
 
     def register(self, socket: object, flags: int = zmq.POLLIN) -> None:
         """Watch a ZeroMQ socket or a descriptor, or change what it is watched for."""
         if isinstance(socket, zmq.Socket):
             descriptor = self._of_zmq[socket] = socket.fileno()
+            self.used.add(socket)
         else:
             descriptor = socket if isinstance(socket, int) else socket.fileno()  # type: ignore[attr-defined]
             socket = descriptor
@@ -52,17 +56,20 @@ class Poller(zmq.Poller):
         """What is ready, with its events: sockets of ZeroMQ, descriptors, and the ``data`` of
         everything else. Empty after so many seconds."""
         ready: dict[Any, int] = {}
-        of_zmq = self._of_zmq
-        if self.has_used_zmq:
-            ready = {socket: zmq.POLLIN for socket in of_zmq if is_readable(socket)}
-        self.has_used_zmq = bool(ready)
+        of_zmq, used = self._of_zmq, self.used
+        if used or self.has_used_zmq:
+            for socket in of_zmq if self.has_used_zmq else used:
+                if socket in of_zmq and is_readable(socket):
+                    ready[socket] = zmq.POLLIN
+            used.clear()
+            used.update(ready)
+            self.has_used_zmq = False
         for key, events in self._selector.select(0 if ready else max(seconds, 0.0)):
             if key.data not in of_zmq:
                 ready[key.data] = events
             elif is_readable(key.data):
                 ready[key.data] = events
-                self.has_used_zmq = True
-        self.has_used_zmq = self.has_used_zmq or not ready
+                used.add(key.data)
         return ready
 
     def close(self) -> None:

@@ -15,7 +15,6 @@ from typing import Any
 import structlog
 import zmq
 
-from tiercluster.cluster.session.sockets import NOBLOCK, is_readable, receive_frames, send_frames
 from tiercluster.cluster.wire import KINDS, Fields, Kind, NodeFault, Reply, Role, WireError
 from tiercluster.cluster.wire.codec import decode_request, encode_reply
 from tiercluster.node.descriptors import REMEDY, client_places, tcp_places
@@ -37,6 +36,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.raft import Connections, Inlet, hang_up, source_of
+from tiercluster.tiermap.sockets.frames import NOBLOCK, is_readable, receive_frames, send_frames
 
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
@@ -48,6 +48,7 @@ REQUEST_TURN = 64  # requests handled before timers and inboxes are checked agai
 ORDERS_LIMIT = 10_000
 COLD_PATIENCE_S = 1.0  # for the cold process to end with the node
 FULL_EACH_S = 60.0  # between two warnings that there is no room for connections
+LOOK_AT_ALL_S = 0.1  # between two looks at every ZeroMQ socket, used or not
 _CLIENTS = frozenset((TcpClient,))
 
 log = structlog.get_logger("tiercluster.shard")
@@ -78,6 +79,7 @@ class ShardWorker:
         )
         self._address = settings.listen
         self._direct_port = 0
+        self._look_at_all_at = 0.0
         self._full_said_at = -FULL_EACH_S
         self._shown = keys.server if keys else None
         self._access = (
@@ -177,6 +179,8 @@ class ShardWorker:
         if self._router in ready:
             self._serve_requests()
         self._port.mend()
+        if now >= self._look_at_all_at:  # binding a port anew uses its socket, too
+            self._look_at_all_at, self._poller.has_used_zmq = now + LOOK_AT_ALL_S, True
         self._faults.tick(now)
         return int(self._router in ready)
 
@@ -210,8 +214,8 @@ class ShardWorker:
             self._port.show(keys.server.public, keys.server.secret)
 
     def _serve_requests(self) -> None:
-        for _ in range(REQUEST_TURN):
-            if not is_readable(self._router):
+        for count in range(REQUEST_TURN):
+            if count and not is_readable(self._router):
                 return
             try:
                 if self._access is None and not self._connections.without_room:
@@ -269,7 +273,7 @@ class ShardWorker:
             return self._redis is not None and self._redis.answered(reply)
         if len(identity) == ID_BYTES:
             return self._direct is not None and self._direct.reply(identity, encode_reply(reply))
-        self._poller.has_used_zmq = True
+        self._poller.used.add(self._router)
         try:
             send_frames(self._router, [identity, *encode_reply(reply)])
         except zmq.Again:
@@ -284,9 +288,9 @@ class ShardWorker:
 
     def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
                   body: bytes) -> bool:  # fmt: skip
-        self._poller.has_used_zmq = True
         if self._faults.is_cut_off(time.monotonic()):
             return True  # lost on the way: no sender is told
+        self._poller.used.update(self._peers.sockets_to(node))
         return self._peers.send(node, kind, rid, version, fields, body)
 
     def link_peers(self, tier_map: TierMap) -> None:

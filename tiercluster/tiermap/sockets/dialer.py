@@ -18,7 +18,7 @@ import zmq
 
 from tiercluster.names import NAMES
 
-Socket = zmq.Socket[bytes]
+from .frames import Socket, send_frames
 
 
 class Way(NamedTuple):
@@ -60,6 +60,12 @@ class Outlet:
         self._leaving: Socket | None = None
         self._leaves_at = self._anew_at = 0.0
         self._search()
+
+    @property
+    def sockets(self) -> tuple[Socket, ...]:
+        """Those that `send` may use."""
+        trying = self._trying.values()
+        return (*trying,) if self._socket is None else (*trying, self._socket)
 
     def renew(self, open_: Open, keys: Sequence[bytes | None]) -> None:
         """Connect with these keys from now on. The socket in use stays until a new one has
@@ -127,7 +133,7 @@ class Outlet:
 
 def _sent(socket: Socket, frames: Sequence[bytes]) -> bool:
     try:
-        socket.send_multipart(frames, zmq.DONTWAIT)
+        send_frames(socket, frames)
     except zmq.Again:
         return False
     return True

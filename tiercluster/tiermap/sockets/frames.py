@@ -1,0 +1,34 @@
+"""The frames of messages on ZeroMQ sockets."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import zmq
+
+Socket = zmq.Socket[bytes]
+# As plain integers: combining pyzmq's enums costs as much as sending a frame.
+NOBLOCK = int(zmq.NOBLOCK)
+_MORE = int(zmq.SNDMORE) | NOBLOCK
+_RCVMORE = int(zmq.RCVMORE)
+_EVENTS, _POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
+
+
+def send_frames(socket: Socket, frames: Sequence[bytes]) -> None:
+    """Like send_multipart with NOBLOCK, but faster; zmq.Again if nothing was sent."""
+    for frame in frames[:-1]:
+        socket.send(frame, _MORE)
+    socket.send(frames[-1], NOBLOCK)
+
+
+def is_readable(socket: Socket) -> bool:
+    """Whether a message is waiting; costs a third of handling zmq.Again."""
+    return bool(int(socket.get(_EVENTS)) & _POLLIN)
+
+
+def receive_frames(socket: Socket, flags: int = 0) -> list[bytes]:
+    """Like recv_multipart, but faster; zmq.Again if nothing came."""
+    frames = [socket.recv(flags)]
+    while socket.get(_RCVMORE):
+        frames.append(socket.recv(flags))
+    return frames
