@@ -196,6 +196,11 @@ class ColdQueue:
 
     # --- time -----------------------------------------------------------------------------------
 
+    def held_up(self, seconds: float) -> None:
+        """The shard neither sent nor listened for so long: that is not the disk's fault."""
+        for sent in self._in_flight.values():
+            sent.due += seconds
+
     def tick(self, now: float) -> None:
         late = [token for token, sent in self._in_flight.items() if sent.due <= now]
         for token in late:

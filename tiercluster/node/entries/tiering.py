@@ -20,6 +20,7 @@ from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, WARM, Entry
 
+from .backpressure import Backpressure
 from .block_writer import MOST_LEAVING_BYTES, BlockWriter
 from .sight import Found
 from .store import EntryStore
@@ -28,7 +29,6 @@ LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to mo
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
 FREE_INDEX_BYTES = 2**19  # about what an index without words takes
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
-LONGEST_WAIT_S = 1.0  # of a writer without a deadline
 
 
 class Tiering:
@@ -44,7 +44,7 @@ class Tiering:
         self._writer = writer
         self._recovery = recovery
         self._replicas = replicas
-        self._waiting: list[tuple[float, Callable[[float], None]]] = []  # for room
+        self.backpressure = Backpressure()
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = self.dropped = self.outrun = 0
 
@@ -68,7 +68,10 @@ class Tiering:
         excess = warm.blocks.size_bytes + self._index_in_warm - capacity + capacity // LEAVING_SHARE
         if excess <= 0 and not self._packed.leaving.size_bytes:
             return False
-        self._relieve_warm(excess, now)
+        self._writer.write(excess, now)
+        if COLD in self._tier_health.writable:
+            self.backpressure.lend(self._overflow - self.backpressure.lent_bytes)
+        self._drop_overflow(self.backpressure.lent_bytes, now)
         return self.is_full
 
     def evict(self, place: int, now: float) -> None:
@@ -76,6 +79,8 @@ class Tiering:
         if place != COLD:
             self._charge_index()
             self.make_room(now)
+        if place == WARM:
+            self._drop_overflow(0, now)
 
     def _charge_index(self) -> None:
         left = max(0, self._packed.index_size.size_bytes - FREE_INDEX_BYTES)
@@ -107,8 +112,7 @@ class Tiering:
         for place in self._tier_health.writable:
             if place == WARM and self.put_warm(record, slot, now):
                 return True
-            if place == COLD and self._has_way_to_disk(record):
-                self._packed.add(record, slot, self._packed.leaving)
+            if place == COLD and self._put_leaving(record, slot):
                 return True
         return False
 
@@ -121,9 +125,15 @@ class Tiering:
         failure = put()
         return failure is None or self.try_again(WARM, put, failure, now) is None
 
-    def _has_way_to_disk(self, record: Record) -> bool:
-        is_small = len(record.value) <= self._packed.disk.largest
-        return is_small and self._packed.leaving.size_bytes < MOST_LEAVING_BYTES
+    def _put_leaving(self, record: Record, slot: int) -> bool:
+        """Send an entry to the disk past warm; False if too much is on that way."""
+        leaving, lent = self._packed.leaving, self.backpressure.lent_bytes
+        is_large = len(record.value) > self._packed.disk.largest
+        if is_large or leaving.size_bytes > MOST_LEAVING_BYTES + lent:
+            return False
+        self._packed.add(record, slot, leaving)
+        self.backpressure.lend(leaving.size_bytes - MOST_LEAVING_BYTES // 2 - lent)
+        return True
 
     def try_again(
         self, place: int, store: Callable[[], Failure | None], failure: Failure, now: float
@@ -139,11 +149,15 @@ class Tiering:
             failure = again
         return failure
 
-    def _relieve_warm(self, excess: int, now: float) -> None:
-        """Begin to move the oldest blocks to disk in good time, and drop them at the limit."""
+    @property
+    def _overflow(self) -> int:
+        """By how many bytes warm is above its limit; negative below it."""
         warm = self._packed.warm
-        self._writer.write(excess, now)
-        while warm.size_bytes > max(0, warm.capacity - self._index_in_warm):
+        return warm.blocks.size_bytes + self._index_in_warm - warm.capacity
+
+    def _drop_overflow(self, allowed_bytes: int, now: float) -> None:
+        warm = self._packed.warm
+        while warm.size_bytes and self._overflow > allowed_bytes:
             number, count = warm.blocks.drop_oldest()
             if COLD in self._tier_health.writable:
                 self.outrun += count
@@ -155,37 +169,19 @@ class Tiering:
 
     @property
     def is_full(self) -> bool:
-        """Whether warm is full of blocks that the disk has not taken yet."""
-        warm = self._packed.warm
-        is_above = (
-            warm.size_bytes + self._index_in_warm > warm.capacity - warm.capacity // FULL_SHARE
+        """Whether memory is full of blocks that the disk has not taken yet."""
+        packed = self._packed
+        return COLD in self._tier_health.writable and (
+            self._overflow > -(packed.warm.capacity // FULL_SHARE)
+            or packed.leaving.size_bytes > MOST_LEAVING_BYTES // 2
         )
-        return is_above and COLD in self._tier_health.writable
-
-    def wait_for_room(self, then: Callable[[float], None], deadline: float, now: float) -> None:
-        """Call ``then`` when there is room again, or shortly before the deadline."""
-        until = (now + deadline) / 2 if deadline else now + LONGEST_WAIT_S
-        self._waiting.append((until, then))
 
     def tick(self, now: float) -> None:
         self._charge_index()
-        self.make_room(now)
-        self.release(now)
-
-    @property
-    def is_idle(self) -> bool:
-        return not self._waiting
-
-    def release(self, now: float) -> None:
-        """Go on with the writers that need not wait any more."""
-        if not self._waiting:
-            return
-        is_full, waiting, self._waiting = self.is_full, self._waiting, []
-        for until, then in waiting:
-            if is_full and now < until:
-                self._waiting.append((until, then))
-            else:
-                then(now)
+        is_full = self.make_room(now)
+        if not self.backpressure.is_idle:
+            self.backpressure.release(is_full, now)
+            self._drop_overflow(self.backpressure.lent_bytes, now)
 
     # --- up -------------------------------------------------------------------------------------
 

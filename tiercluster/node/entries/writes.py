@@ -158,7 +158,7 @@ class WriteVerbs:
                 self._store_one(storing, index, key, slot, value, flags, expires, name, now)
             if index % ROOM_EACH == ROOM_EACH - 1:
                 self._tiering.make_room(now)
-        if self._tiering.make_room(now):
+        if self._tiering.make_room(now) and any(version > 0 for version in versions):
             self._wait_for_room(storing, now)
         return None if storing.waiting else storing.answer()
 
@@ -169,7 +169,7 @@ class WriteVerbs:
             self._one_less(storing)
 
         storing.waiting += 1
-        self._tiering.wait_for_room(go_on, storing.origin.deadline, now)
+        self._tiering.backpressure.wait(go_on, storing.origin.deadline, now)
 
     def _one_less(self, storing: _Storing) -> None:
         storing.waiting -= 1

@@ -55,6 +55,7 @@ from .status import StatusReports
 STATS_PERIOD_S = 1.0
 TICK_S = 0.01  # while the shard has work under way
 TIDY_S = 0.25  # otherwise, for expiries
+LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of the disk
 
 
 class ShardCore:
@@ -114,11 +115,13 @@ class ShardCore:
 
     def _notice_stop(self, now: float) -> None:
         """Detect that this process was suspended, between two turns or within one. Called for every
-        input, before the silence of other nodes is held against them."""
-        if now - self._last_moment > self._stall_s:
+        input, before the silence of other nodes, or of the disk, is held against them."""
+        gap_s, self._last_moment = now - self._last_moment, now
+        if gap_s > LONG_TURN_S:
+            self._shard.held_up(gap_s - LONG_TURN_S)
+        if gap_s > self._stall_s:
             self._lease.stalled(now)
             self._streams.stalled(now)
-        self._last_moment = now
 
     def end_turn(self, now: float, is_answered: bool) -> None:
         """End a turn of the loop. ``is_answered``: answers arrived in it, so background work may

@@ -89,6 +89,7 @@ class ShardEngine:
         self._tier_health = TierHealth(settings, self._effects)
         self._recovery = Recovery(settings, self._tier_health, self._effects)
         self._queue = ColdQueue(cold_s, self._tier_health, self._recovery, self._effects, pace_s)
+        self.held_up = self._queue.held_up
         self._watches = watches or InvalidationTable()
         self._store = store = EntryStore(settings, self._tier_health, self._watches)
         self._peers = PeerRequests(cold_s, self._effects)
@@ -246,7 +247,7 @@ class ShardEngine:
         """True while work is under way that an answer may let `tick` continue at once."""
         is_idle = (
             (self._queue.is_idle and self._peers.is_idle)
-            and (self._writer.is_idle and self._tiering.is_idle)
+            and (self._writer.is_idle and self._tiering.backpressure.is_idle)
             and self._backfill.is_idle
             and self._drains.is_idle
             and self.replica_state.is_whole

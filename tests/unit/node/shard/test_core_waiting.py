@@ -132,3 +132,15 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
     world.confirm()
     assert world.front._shard._store.directory.count == 0
     assert status(waits) is answer
+
+
+@pytest.mark.parametrize(("turns", "is_given_up"), [(1, False), (28, True)])
+def test_the_disk_is_late_only_by_the_time_in_which_the_shard_listened(
+    turns: int, is_given_up: bool
+) -> None:
+    world = World()
+    world.begin(1, put(key_of("n1", "n2"), LARGE), LARGE)
+    for _ in range(turns):
+        world.now += 0.28 / turns
+        world.front.tick(world.now)
+    assert world.front._shard._queue.is_idle is is_given_up

@@ -10,7 +10,9 @@ from tests.unit.node.shard_world import NOISE, World, key, noise, only
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.wire import Get, Store, Stored
 from tiercluster.node.cold_messages import ColdDied, ColdRead, ColdWrite
+from tiercluster.node.entries import backpressure
 from tiercluster.node.entries.block_reads import PORTION
+from tiercluster.node.entries.block_writer import MOST_LEAVING_BYTES
 from tiercluster.node.entries.cold_queue import BATCH, WINDOW
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.latency import IDLE
@@ -203,6 +205,52 @@ def test_a_writer_waits_no_longer_than_its_deadline_allows() -> None:
     assert any(rid not in world.answers for rid in rids)
     world.tick(0.1, 12)
     assert all(rid in world.answers for rid in rids)
+
+
+def burst(world: World, writers: int) -> list[int]:
+    """So many requests at once, each three times as large as warm."""
+    rids = []
+    for first in range(1000, 1000 + 100 * writers, 100):
+        keys = tuple(key(first + n) for n in range(100))
+        values = [noise(first + n) for n in range(100)]
+        asked = Store(0, keys, tuple(map(len, values)), bytes(100), (None,))
+        rids.append(world.send(asked, b"".join(values), deadline=world.now + 0.2))
+    return rids
+
+
+@pytest.mark.parametrize("memory", [(Tier.HOT, Tier.WARM), (Tier.HOT,), (Tier.WARM,)])
+def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> None:
+    world = only(*memory, Tier.COLD, config=node_settings(cold=64 * MiB))
+    world.hold_cold = True
+    rids = burst(world, 8)
+    assert rids[-1] not in world.answers
+    world.hold_cold = False
+    world.run()
+    assert all(rid in world.answers for rid in rids)
+    assert world.shard._tiering.backpressure.lent_bytes == 0
+    assert all(world.get(number) == noise(number) for number in range(1000, 1800))
+
+
+@pytest.mark.parametrize("below", [(Tier.WARM, Tier.COLD), (Tier.COLD,)])
+def test_memory_is_lent_only_to_writers_that_still_wait(below: tuple[Tier, ...]) -> None:
+    world = only(Tier.HOT, *below, config=node_settings(cold=64 * MiB))
+    world.hold_cold = True
+    packed = world.shard._store.packed
+    for _ in range(6):
+        rids = burst(world, 4)
+        world.tick(0.11)
+        assert all(rid in world.answers for rid in rids)
+        assert packed.warm.size_bytes <= MiB
+        assert packed.leaving.size_bytes <= MOST_LEAVING_BYTES + 12 * MiB
+
+
+def test_no_more_is_lent_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backpressure, "MOST_LENT_BYTES", 2 * MiB)
+    world = World()
+    world.hold_cold = True
+    burst(world, 4)
+    assert 2 * MiB < world.shard._store.packed.warm.size_bytes <= 3 * MiB
+    assert world.shard._tiering.outrun
 
 
 def test_a_read_leaves_no_cycle_behind() -> None:

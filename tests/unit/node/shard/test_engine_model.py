@@ -320,7 +320,8 @@ class ShardAgainstHistories(RuleBasedStateMachine):
         hot, packed = store.hot, store.packed
         assert sum(e.cost for e in store.directory) == hot.size_bytes <= hot.capacity
         assert sum(1 for _ in store.directory) == store.directory.count
-        assert packed.warm.size_bytes <= packed.warm.capacity
+        lent = self.world.shard._tiering.backpressure.lent_bytes
+        assert packed.warm.size_bytes <= packed.warm.capacity + lent
         for entry in store.directory:
             slot = slot_of(entry.key)
             assert not isinstance(packed.find(entry.key, slot, self.world.now), Found), entry
