@@ -33,6 +33,7 @@ from tiercluster.node.peers.sockets import own_curve, server_curve, tune
 from tiercluster.node.security.keys import NodeKeys
 from tiercluster.node.security.permissions import Access, Strangers
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.shard.backlog import TURN_S, Backlog
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.raft import Connections, Inlet, hang_up, source_of
@@ -91,6 +92,8 @@ class ShardWorker:
             on_bad_reply=lambda: self._front.reports.count("bad_replies"),
         )  # fmt: skip
         self._front = ShardCore(settings, token, self, time.monotonic())
+        self._backlog = Backlog(self._front.request, time.monotonic)
+        self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._redis = (
             RedisDoor(settings, self._context, self._poller, self._front, keys,
                       self._front.reports.counters, tcp_places())
@@ -144,14 +147,15 @@ class ShardWorker:
         front = self._front
         for readable in (self._router, self.orders, self._connections.monitor):
             self._poller.register(readable, zmq.POLLIN)
-        redis, direct = self._redis, self._direct
+        redis, direct, waiting = self._redis, self._direct, self._backlog.waiting
         front.turn(time.monotonic(), time.time())
         front.start()
         while not front.is_stopped:
             redis_due = redis.due if redis is not None else math.inf
             due = min(front.due, redis_due, direct.due if direct is not None else math.inf)
-            ready = self._poller.wait(due - time.monotonic())
+            ready = self._poller.wait(0.0 if waiting else due - time.monotonic())
             now, requests = time.monotonic(), 0
+            self._bulk_until = 0.0 if waiting else now + TURN_S
             if now >= front.due or not _CLIENTS.issuperset(map(type, ready)):
                 front.turn(now, time.time())
                 requests = self._hear(ready, now)
@@ -159,6 +163,8 @@ class ShardWorker:
                 requests += direct.turn(ready, now)
             if redis is not None and (requests < len(ready) or now >= redis_due):
                 requests += redis.turn(ready, time.monotonic(), time.time())
+            if waiting:
+                self._backlog.serve_some()
             front.end_turn(time.monotonic(), len(ready) > requests)
 
     def _hear(self, ready: dict[Any, int], now: float) -> int:
@@ -257,7 +263,9 @@ class ShardWorker:
         elif isinstance(request.fields, NodeFault):
             answer = self._faults.answer(request.fields, now)
             self._front.replies.say(identity, request.rid, request.kind, *answer, b"", now)
-        elif not self._faults.drops(request.kind, now):
+        elif self._faults.drops(request.kind, now):
+            return
+        elif now < self._bulk_until or not has_room or not self._backlog.takes(identity, request):
             self._front.request(identity, request, now, has_room)
 
     def _read_peer(self, socket: zmq.Socket[bytes]) -> None:
