@@ -32,6 +32,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "sick_stores": ("--only", "our log", "eio"),
     "stores": ("--mib", "8"),
     "switch_interval": (),
+    "bulk_load": ("--mb", "2"),
     "tiers": ("--entries", "5000", "--small", "5000"),
 }
 NEEDS = {
