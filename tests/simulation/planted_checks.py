@@ -114,7 +114,7 @@ def _in_another_order(original: Any) -> Any:
 
 def _any_other(self: ReplicationSender, slot: int) -> str:
     """A replica that may have lost writes, or be out itself."""
-    return next((node for node in self._table[slot] if node != self._node), "")
+    return next(iter(self.owned.replicas.get(slot, ())), "")
 
 
 def _without_flags(original: Any) -> Any:

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from tiercluster.cluster.routing.ring import SLOTS, Choices, slots_of
+from tiercluster.cluster.routing.ring import Choices
 from tiercluster.cluster.wire import Confirmed, Kind, OpKind
 from tiercluster.node.changes import NO_NAME
 from tiercluster.node.effects import Answered, Effects, Origin, ToPeer
@@ -29,6 +29,7 @@ from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, TierMap
 
 from .contact import Contact
+from .owned_slots import OwnedSlots
 from .pending_acks import PendingAcks, Release
 from .stream import Message, Op, Stream, packed
 
@@ -45,9 +46,8 @@ class ReplicationSender:
         self._waits = waits
         self._incarnation = ""
         self._ring_version = 0
-        self._table: Choices = ((),) * SLOTS
+        self.owned = OwnedSlots(node)
         self._streams: dict[str, Stream] = {}
-        self._targets: dict[tuple[str, ...], tuple[Stream, ...]] = {}
         self._epoch = 0
         self.is_let_go = False
         self._lost: set[str] = set()  # peers that lack writes of ours and do not know it yet
@@ -70,8 +70,7 @@ class ReplicationSender:
             self._lost.clear()
             self.contact.clear()
             self._incarnation, self.is_let_go = incarnation, False
-        self._table = table
-        self._targets = {}
+        self.owned = OwnedSlots(self._node, table)
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
         self._give_up_moved(is_same_ring)
@@ -82,14 +81,11 @@ class ReplicationSender:
             if member is None or member.incarnation != stream.to:
                 self._end(stream)
                 self._lost.discard(node)  # what it had is gone, or invisible to its new incarnation
-        mine = [kept_by for kept_by in dict.fromkeys(table) if kept_by[:1] == (self._node,)]
-        for node in [node for node in self._streams if not any(node in who for who in mine)]:
+        for node in [node for node in self._streams if node not in self.owned.peers]:
             self._end(self._streams[node])
-        for kept_by in mine:
-            for node in kept_by[1:]:
-                if node not in self._streams:
-                    self._begin(node, up[node].incarnation, now)
-            self._targets[kept_by] = tuple([self._streams[node] for node in kept_by[1:]])
+        for node in self.owned.peers:
+            if node not in self._streams:
+                self._begin(node, up[node].incarnation, now)
         self._forget_moved()
 
     def _begin(self, node: str, to: str, now: float) -> None:
@@ -109,25 +105,17 @@ class ReplicationSender:
         """Give up answers about keys that this node no longer owns. Call this before a stream ends,
         because that counts as a confirmation. If the ring has changed, answers about all keys are
         given up too: they may miss keys that this node has gained."""
+        owns = self.owned.has_all
         self._answers.give_up(
-            lambda held: not self.owns(held.origin.keys) or not (held.origin.keys or is_same_ring)
+            lambda held: not owns(held.origin.keys) or not (held.origin.keys or is_same_ring)
         )
 
     def _forget_moved(self) -> None:
         """Drop changes of slots that this node no longer owns or the peer no longer replicates;
         messages keep their numbers."""
         for node, stream in self._streams.items():
-            gone = stream.forget(partial(self._is_kept_by, node))
+            gone = stream.forget(partial(self.owned.is_kept_by, node))
             self._answers.arrived([op.key for op in gone])
-
-    def _is_kept_by(self, peer: str, slot: int) -> bool:
-        """Whether this node owns the slot and the peer replicates it."""
-        kept_by = self._table[slot]
-        return kept_by[:1] == (self._node,) and peer in kept_by
-
-    def owns(self, keys: Sequence[bytes]) -> bool:
-        """Whether this node owns all of these keys."""
-        return all(self._table[slot][:1] == (self._node,) for slot in slots_of(keys))
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -141,7 +129,7 @@ class ReplicationSender:
         answered."""
         if self.is_let_go:
             return ""
-        others = (s.node for s in self._targets.get(self._table[slot], ()))
+        others = self.owned.replicas.get(slot, ())
         return next((node for node in others if node not in self._lost), "")
 
     def is_behind(self, key: bytes) -> bool:
@@ -153,7 +141,7 @@ class ReplicationSender:
         """Whether a replica of one of these slots is too far behind to take more."""
         self._spread()
         for stream in self._streams.values():
-            if stream.is_full and any(stream.node in self._table[slot][1:] for slot in slots):
+            if stream.is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
                 return True
         return False
 
@@ -176,13 +164,13 @@ class ReplicationSender:
         if not self._fresh:
             return
         ops, self._fresh = self._fresh, []
-        table = self._table
+        replicas = self.owned.replicas
         parts: dict[tuple[str, ...], list[Op]] = {}
         for op in ops:
-            parts.setdefault(table[op.slot], []).append(op)
-        for kept_by, part in parts.items():
-            for stream in self._targets.get(kept_by, ()):
-                self._queue(stream, part)
+            parts.setdefault(replicas.get(op.slot, ()), []).append(op)
+        for nodes, part in parts.items():
+            for node in nodes:
+                self._queue(self._streams[node], part)
 
     def _queue(self, stream: Stream, ops: list[Op]) -> None:
         if self.is_let_go:
@@ -203,14 +191,14 @@ class ReplicationSender:
         """Send one node an entry that has existed for longer."""
         self._spread()
         stream = self._streams.get(node)
-        if stream is not None and self._is_kept_by(node, slot):
+        if stream is not None and self.owned.is_kept_by(node, slot):
             self._queue(stream, [Op(_PUT, slot, key, version, flags, expires, value, NO_NAME)])
 
     def filled(self, node: str, slots: tuple[int, ...]) -> None:
         """Tell the node that it has been sent all entries of these slots."""
         self._spread()
         stream = self._streams.get(node)
-        good = tuple([slot for slot in slots if self._is_kept_by(node, slot)])
+        good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
         if stream is not None and good and not self.is_let_go:
             stream.message(self.now).filled += good  # after the ops of the message
 
@@ -349,11 +337,6 @@ class ReplicationSender:
         self.is_let_go = False
         for node, stream in list(self._streams.items()):
             self._begin(node, stream.to, now)
-        by_name = self._streams
-        self._targets = {
-            kept_by: tuple(by_name[s.node] for s in streams)
-            for kept_by, streams in self._targets.items()
-        }
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (

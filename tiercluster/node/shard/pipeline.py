@@ -243,7 +243,7 @@ class RequestPipeline:
         if self._copies == 1:
             return False
         slots = slots_of(origin.keys)
-        is_ours = self._streams.owns(origin.keys)
+        is_ours = self._streams.owned.has_all(origin.keys)
         return not is_ours or self._gate.has_gained(slots, origin.under)
 
     def _say_moved(self, origin: Origin, now: float) -> None:
