@@ -33,6 +33,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "stores": ("--mib", "8"),
     "switch_interval": (),
     "bulk_load": ("--mb", "2"),
+    "hierarchy": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
     "tiers": ("--entries", "5000", "--small", "5000"),
 }
 NEEDS = {

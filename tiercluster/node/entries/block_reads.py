@@ -42,7 +42,8 @@ class _Asked:
 
 
 class BlockReads:
-    """``shed`` counts entries that were not read for lack of room or time."""
+    """``shed`` counts entries that were not read for lack of room or time, ``bytes_read`` the
+    unpacked size of those that came from the disk."""
 
     def __init__(self, queue: ColdQueue, peers: PeerRequests, replicas: Replication) -> None:
         self._queue = queue
@@ -50,7 +51,7 @@ class BlockReads:
         self._replicas = replicas
         self._on_disk: dict[int, list[_Asked]] = {}  # who waits, by address
         self._waiting = self._held_bytes = 0
-        self.shed = 0
+        self.shed = self.bytes_read = 0
 
     def ask(self, wanted: Sequence[Below], then: Then, now: float, deadline: float = 0.0) -> bool:
         """Read these; ``then`` gets what was found, by address. False, without a call of ``then``,
@@ -122,6 +123,7 @@ class BlockReads:
             found = None if entry.kind is FailureKind.CORRUPT else UNREADABLE
         else:
             found = record_of(entry)
+            self.bytes_read += len(entry or b"")
         address = number * MOST_ENTRIES + ordinal
         for asked in self._on_disk.pop(address):
             self._arrived(address, asked, found, now)

@@ -42,6 +42,7 @@ class BlockWriter:
         self._queue = queue
         self._tier_health = tier_health
         self._under_way: tuple[int, ...] = ()
+        self._bytes_under_way = 0
         self._pause_until = 0.0
         self._direct: list[_Direct] = []
         self.written = self.bytes_written = 0
@@ -75,6 +76,7 @@ class BlockWriter:
                 break
         if blocks:
             blocks.sort()
+            self._bytes_under_way = size
             self._under_way = tuple([number for number, _ in blocks])
             self._queue.write(tuple(blocks), self._packed.disk.capacity, self._finish, now)
 
@@ -97,6 +99,7 @@ class BlockWriter:
     def _finish(self, answer: Answered, now: float) -> None:
         numbers, self._under_way = self._under_way, ()
         if isinstance(answer, ColdWritten):
+            self.bytes_written += self._bytes_under_way
             self._settle(numbers, answer, now)
             return
         self._pause_until = now + PAUSE_S

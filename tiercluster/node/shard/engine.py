@@ -331,6 +331,8 @@ class ShardEngine:
             *self._write.counters(),
             *self._tiering.counters(),
             ("written_to_disk", self._writer.written),
+            ("cold_bytes_written", self._writer.bytes_written),
+            ("cold_bytes_read", self._reads.bytes_read),
             ("swept", self._sweep.swept),
             ("cold_reads_shed", self._reads.shed),
             ("cold_operations_shed", self._queue.sheds),
