@@ -17,7 +17,7 @@ from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import COLD, NEVER
 
-from .cold_queue import ColdQueue
+from .cold_queue import PATIENCE_S, ColdQueue
 from .sight import UNREADABLE, Below, Unreadable
 
 MAX_WAITING = 100_000  # entries that are waited for
@@ -59,7 +59,7 @@ class BlockReads:
         if self._waiting + len(wanted) > MAX_WAITING:
             self.shed += len(wanted)
             return False
-        asked = _Asked(then, (now + deadline) / 2 if deadline else NEVER)
+        asked = _Asked(then, (now + deadline) / 2 if deadline else now + PATIENCE_S)
         self._waiting += len(wanted)
         remote: defaultdict[str, list[Below]] = defaultdict(list)
         for below in wanted:
@@ -79,9 +79,7 @@ class BlockReads:
     ) -> None:
         self._waiting -= 1
         asked.results[address] = found
-        if found is UNREADABLE:
-            asked.until = now  # a sick tier holds up a request once, not for each portion
-        elif found is not None:
+        if isinstance(found, Record):
             asked.held_bytes += len(found.value)
             self._held_bytes += len(found.value)
         self._one_less(asked, now)
@@ -111,10 +109,11 @@ class BlockReads:
     def _ask_disk(self, address: int, asked: _Asked, now: float) -> None:
         if address in self._on_disk:
             self._on_disk[address].append(asked)
-        elif self._queue.read(address // MOST_ENTRIES, address % MOST_ENTRIES, self._take, now):
+        elif self._queue.read(*divmod(address, MOST_ENTRIES), self._take, now, asked.until):
             self._on_disk[address] = [asked]
         else:
             self.shed += 1
+            asked.until = now
             self._arrived(address, asked, UNREADABLE, now)
 
     def _take(self, number: int, ordinal: int, entry: bytes | Failure | None, now: float) -> None:
@@ -126,6 +125,8 @@ class BlockReads:
             self.bytes_read += len(entry or b"")
         address = number * MOST_ENTRIES + ordinal
         for asked in self._on_disk.pop(address):
+            if found is UNREADABLE:
+                asked.until = now  # a sick disk holds up a request once, not for each portion
             self._arrived(address, asked, found, now)
 
     # --- replicas -------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from tiercluster.node.tiers.blocks import MOST_ENTRIES, WHOLE, Record, records_o
 from tiercluster.node.tiers.entry import COLD, WARM
 from tiercluster.node.tiers.warm import Blocks
 
-from .cold_queue import ColdQueue
+from .cold_queue import PATIENCE_S, ColdQueue
 from .packed import PackedEntries
 
 BLOCKS = 32  # read in one step
@@ -55,7 +55,7 @@ class BlockWalk:
                 then(Step(records, after), now)
 
         for number in on_disk:
-            if not self._queue.read(number, WHOLE, take, now):
+            if not self._queue.read(number, WHOLE, take, now, now + PATIENCE_S):
                 take(number, WHOLE, None, now)
         return None
 

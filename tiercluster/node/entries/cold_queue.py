@@ -32,11 +32,13 @@ from tiercluster.node.failover.recovery import Recovery, Trial
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.latency import LatencyMeter, Pace
-from tiercluster.node.tiers.entry import COLD
+from tiercluster.node.tiers.entry import COLD, NEVER
 
 WINDOW = 8  # messages that read, in flight
 BATCH = 64  # blocks or entries read by one of them
-MAX_WAITING = 4096  # blocks or entries that wait to be read
+MAX_WAITING = 2**17  # blocks or entries that wait to be read
+PATIENCE_S = 2.0  # for a place in the window, of a reader without a deadline
+SHED_EACH_S = 0.05  # between two looks for what has waited too long
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
 
 SHED = Failure(FailureKind.SHED, "too much cold work is waiting")
@@ -46,7 +48,7 @@ _LATE = Failure(FailureKind.TIMEOUT, "the cold store missed the deadline of an o
 Answered = ColdAnswer | Failure
 Finish = Callable[[Answered, float], None]
 Take = Callable[[int, int, bytes | Failure | None, float], None]  # number, ordinal, result, time
-_Wanted = tuple[int, int, Take, float]  # number, ordinal, for whom, since when
+_Wanted = tuple[int, int, Take, float]  # number, ordinal, for whom, until when
 
 _READS, _WRITES, _SERVICE = range(3)
 
@@ -82,17 +84,19 @@ class ColdQueue:
         self._reading = 0  # messages
         self._token = 0  # 0 is the shell's
         self._meters = (LatencyMeter(pace_window_s), LatencyMeter(pace_window_s))
+        self._shed_at = 0.0
         self.sheds = 0
 
     # --- asking ---------------------------------------------------------------------------------
 
-    def read(self, number: int, ordinal: int, take: Take, now: float) -> bool:
+    def read(self, number: int, ordinal: int, take: Take, now: float, until: float) -> bool:
         """Read an entry of a block, or the WHOLE block, soon. ``take`` gets it, None if it is gone,
-        or why it cannot be read. False, without a call of ``take``, if too many wait."""
+        or why it cannot be read. False, without a call of ``take``, if too many wait. While the
+        disk answers, it waits for its turn ``until`` then, or for as long as one read may take."""
         if len(self._wanted) >= MAX_WAITING:
             self.sheds += 1
             return False
-        self._wanted.append((number, ordinal, take, now))
+        self._wanted.append((number, ordinal, take, max(until, now + self._deadline_s)))
         return True
 
     def write(
@@ -213,11 +217,21 @@ class ColdQueue:
         if is_out:
             for meter in self._meters:  # the time before an outage says nothing about that after it
                 meter.forget()
-        while self._wanted and (is_out or self._wanted[0][-1] < now - self._deadline_s):
-            self.sheds += 1
-            number, ordinal, take, _ = self._wanted.popleft()
-            take(number, ordinal, _OUT if is_out else SHED, now)
+        if self._wanted and (is_out or late):
+            self._shed(NEVER, _OUT if is_out else SHED, now)
+        elif self._wanted and now >= self._shed_at:
+            self._shed(now, SHED, now)
         self.flush(now)
+
+    def _shed(self, before: float, why: Failure, now: float) -> None:
+        """Give up the waiting reads whose time ends before this."""
+        self._shed_at = now + SHED_EACH_S
+        waited = self._wanted
+        self._wanted = deque([wanted for wanted in waited if wanted[-1] >= before])
+        for number, ordinal, take, until in waited:
+            if until < before:
+                self.sheds += 1
+                take(number, ordinal, why, now)
 
     def paces(self, now: float) -> tuple[Pace, Pace]:
         """How long reads and writes took in the store, without their wait in the queue."""

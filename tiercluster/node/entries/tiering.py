@@ -19,6 +19,7 @@ from tiercluster.node.failover.recovery_table import ShrinkTier
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, WARM, Entry
+from tiercluster.node.tiers.warm import OPEN_OVERHEAD
 
 from .backpressure import Backpressure
 from .block_writer import MOST_LEAVING_BYTES, BlockWriter
@@ -27,6 +28,7 @@ from .store import EntryStore
 
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
+FULL_LEAVING_BYTES = MOST_LEAVING_BYTES // 2  # and above this much on the way past warm
 FREE_INDEX_BYTES = 2**19  # about what an index without words takes
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
 
@@ -45,6 +47,7 @@ class Tiering:
         self._recovery = recovery
         self._replicas = replicas
         self.backpressure = Backpressure()
+        self._is_leaving_full = False  # as a demotion found it: a large value alone holds up nobody
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = self.dropped = self.outrun = 0
 
@@ -128,12 +131,15 @@ class Tiering:
     def _put_leaving(self, record: Record, slot: int) -> bool:
         """Send an entry to the disk past warm; False if too much is on that way."""
         leaving, lent = self._packed.leaving, self.backpressure.lent_bytes
-        is_large = len(record.value) > self._packed.disk.largest
-        if is_large or leaving.size_bytes > MOST_LEAVING_BYTES + lent:
+        if len(record.value) > self._packed.disk.largest:
             return False
-        self._packed.add(record, slot, leaving)
-        self.backpressure.lend(leaving.size_bytes - MOST_LEAVING_BYTES // 2 - lent)
-        return True
+        has_room = leaving.size_bytes <= MOST_LEAVING_BYTES + lent
+        if has_room:
+            self._packed.add(record, slot, leaving)
+        self._is_leaving_full = leaving.size_bytes > FULL_LEAVING_BYTES
+        if has_room and self._is_leaving_full:
+            self.backpressure.lend(len(record.key) + len(record.value) + OPEN_OVERHEAD)
+        return has_room
 
     def try_again(
         self, place: int, store: Callable[[], Failure | None], failure: Failure, now: float
@@ -170,14 +176,12 @@ class Tiering:
     @property
     def is_full(self) -> bool:
         """Whether memory is full of blocks that the disk has not taken yet."""
-        packed = self._packed
-        return COLD in self._tier_health.writable and (
-            self._overflow > -(packed.warm.capacity // FULL_SHARE)
-            or packed.leaving.size_bytes > MOST_LEAVING_BYTES // 2
-        )
+        is_above = self._overflow > -(self._packed.warm.capacity // FULL_SHARE)
+        return (is_above or self._is_leaving_full) and COLD in self._tier_health.writable
 
     def tick(self, now: float) -> None:
         self._charge_index()
+        self._is_leaving_full &= self._packed.leaving.size_bytes > FULL_LEAVING_BYTES
         is_full = self.make_room(now)
         if not self.backpressure.is_idle:
             self.backpressure.release(is_full, now)

@@ -259,7 +259,7 @@ def test_in_a_minority_a_peer_is_not_told_what_it_has_no_copy_of() -> None:
     for _ in range(12):
         world.pass_by(0.1)
     assert world.front._streams.is_let_go
-    mine = next(k for k in map(key, map(str, range(99))) if world.front._streams.owns([k]))
+    mine = next(k for k in map(key, map(str, range(99))) if world.front._streams.owned.has_all([k]))
     peek = Peek((mine,))
     assert world.ask(1, peek, client=bytes(CLIENT_ID_BYTES)).status is Status.RETRY
     assert world.ask(2, peek).status is Status.OK

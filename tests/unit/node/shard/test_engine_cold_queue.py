@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import random
 
 import pytest
 
@@ -207,10 +208,10 @@ def test_a_writer_waits_no_longer_than_its_deadline_allows() -> None:
     assert all(rid in world.answers for rid in rids)
 
 
-def burst(world: World, writers: int) -> list[int]:
+def burst(world: World, writers: int, first_key: int = 1000) -> list[int]:
     """So many requests at once, each three times as large as warm."""
     rids = []
-    for first in range(1000, 1000 + 100 * writers, 100):
+    for first in range(first_key, first_key + 100 * writers, 100):
         keys = tuple(key(first + n) for n in range(100))
         values = [noise(first + n) for n in range(100)]
         asked = Store(0, keys, tuple(map(len, values)), bytes(100), (None,))
@@ -236,12 +237,48 @@ def test_memory_is_lent_only_to_writers_that_still_wait(below: tuple[Tier, ...])
     world = only(Tier.HOT, *below, config=node_settings(cold=64 * MiB))
     world.hold_cold = True
     packed = world.shard._store.packed
-    for _ in range(6):
-        rids = burst(world, 4)
+    for number in range(6):
+        rids = burst(world, 4, 400 * number)
         world.tick(0.11)
         assert all(rid in world.answers for rid in rids)
         assert packed.warm.size_bytes <= MiB
         assert packed.leaving.size_bytes <= MOST_LEAVING_BYTES + 12 * MiB
+
+
+def test_a_loan_that_has_ended_is_not_made_again_for_the_next_writer() -> None:
+    world = only(Tier.HOT, Tier.COLD, config=node_settings(cold=64 * MiB))
+    world.hold_cold = True
+    for number in range(600):
+        value = noise(number)
+        world.send(Store(0, (key(number),), (len(value),), b"\0", (None,)), value, world.now + 0.2)
+        world.shard.held_up(0.01)  # the disk is slow, and never late
+        world.tick(0.01)
+    assert world.shard._store.packed.leaving.size_bytes < MOST_LEAVING_BYTES + MiB
+
+
+def test_a_large_value_on_its_way_to_the_disk_holds_up_no_other_write() -> None:
+    world = World(node_settings(cold=256 * MiB))
+    world.hold_cold = True
+    large = random.Random(1).randbytes(5 * MiB)
+    assert (
+        world.send(Store(0, (key(0),), (len(large),), b"\0", (None,)), large) not in world.answers
+    )
+    assert world.store("small", b"v")
+
+
+def test_many_bulk_reads_wait_for_a_disk_that_answers_each_as_long_as_it_can() -> None:
+    world, count = only(Tier.COLD), 25 * PORTION
+    keys = tuple(map(key, range(count)))
+    world.ask(Store(0, keys, (1,) * count, bytes(count), (None,)), b"v" * count)
+    world.hold_cold = True
+    *patient, hurried = (Get(keys[at : at + PORTION]) for at in range(0, count, PORTION))
+    rids = [world.send(asked, deadline=world.now + 30) for asked in patient]
+    last = world.send(hurried, deadline=world.now + 1)
+    for step in range(12):
+        world.tick(0.15)
+        assert (last in world.answers) is (step >= 3)
+        world.release_cold(WINDOW)
+    assert [len(world.answers[rid][2]) for rid in (*rids, last)] == [PORTION] * 24 + [0]
 
 
 def test_no_more_is_lent_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
