@@ -153,7 +153,7 @@ CHECK_BUGS: dict[str, Bug] = {
         NO_WAIT, 0, only(STALE), ("cut", "one_way", "kill", "flap"), every_s=0.5, spikes=0.1,
         mute=COPIES),
     "no floors, by what is read": Bug(
-        NO_FLOORS, 40, only(STALE), ("pause",), ("n2",), 1.0, mute=COPIES),
+        NO_FLOORS, 2, only(STALE), ("pause",), ("n2",), 1.0, replicas=1, mute=COPIES),
     "versions start anew, by what is written": Bug(
         SAME_VERSIONS, 1, only(GROW), mute=COPIES),
 }  # fmt: skip
