@@ -73,3 +73,4 @@ nav:
       - decisions/0019-voters.md
       - decisions/0020-foreseeing-a-drain.md
       - decisions/0021-map-on-etcd.md
+      - decisions/0022-bulk-loads.md
