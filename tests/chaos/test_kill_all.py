@@ -96,9 +96,9 @@ def test_a_full_disk_below_the_journal_leaves_the_node_alive_and_says_so(tmp_pat
         filler = fill(journal)
         operator = Operator("n2/cold")
         with Admin(cluster.address("n3")) as admin:
-            for _ in range(6):
+            for _ in range(24):  # more than fit into the page that the journal has already
                 operator.step(admin)
-                time.sleep(0.3)
+                time.sleep(0.1)
         with cluster.client() as client:
             keys = owned_by(client, "n1", 50)
             unstored = client.set_many(dict.fromkeys(keys, "v"))
@@ -116,7 +116,7 @@ def test_a_full_disk_below_the_journal_leaves_the_node_alive_and_says_so(tmp_pat
         status_exit=reads.code, version_after=agreed.version,
     )  # fmt: skip
     assert alive
-    assert operator.decisions == 6, "the other two are a quorum"
+    assert operator.decisions == 24, "the other two are a quorum"
     assert reads.code == 0
     assert (unstored, lost) == ([], []), "it follows the others, so it serves its keys"
     assert drained.code == 0, "and its operators are heard"
