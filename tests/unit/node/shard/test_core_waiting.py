@@ -144,3 +144,19 @@ def test_the_disk_is_late_only_by_the_time_in_which_the_shard_listened(
         world.now += 0.28 / turns
         world.front.tick(world.now)
     assert world.front._shard._queue.is_idle is is_given_up
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="decision 0010, what was left")
+def test_a_set_whose_key_leaves_and_comes_back_is_applied_once() -> None:
+    world, name = World(EARLIER), key_of("n2", "n1")
+    world.begin(1, put(name, b"A"), b"A")
+    world.use(LATER)
+    world.granted()
+    world.use(map_of(3, N1, down(N2, 3), N3))
+    settle(world)
+    reads = [world.get(10, name)]
+    for rid, value, prior in ((2, b"B", 0), (3, b"A", 1)):
+        world.begin(rid, put(name, value), value, prior=prior)
+        reads.append(world.get(10 + rid, name))
+        world.confirm()
+    assert [reply.body for read in reads if (reply := read())] != [b"A", b"B", b"A"]
