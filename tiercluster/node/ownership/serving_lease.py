@@ -54,6 +54,7 @@ class Lease:
         self._version = 0
         self._granted: dict[str, float] = {}  # by node: until when
         self._early: dict[str, tuple[int, float]] = {}  # grants under maps not applied here yet
+        self._joined_at: dict[str, int] = {}  # by node: grants under older maps are void
         self._answered: dict[str, float] = {}
         self._newest_seen = 0
         self._waiting_since = -math.inf
@@ -85,6 +86,14 @@ class Lease:
                 self._grant(node, until)
         self._recompute()
 
+    def joined(self, node: str, version: int) -> None:
+        """The member began a new incarnation in the map of ``version``; call this before `use_map`.
+        It does not remember what it granted before, and may report this node while that lasts."""
+        self._joined_at[node] = version
+        self._granted.pop(node, None)
+        if node in self._early and self._early[node][0] < version:
+            del self._early[node]
+
     def use_quorum(self, has_quorum: bool) -> None:
         """``has_quorum``: this node hears of every new map."""
         self._has_quorum = has_quorum
@@ -99,7 +108,7 @@ class Lease:
         count."""
         self._answered[node] = now
         self._newest_seen = max(self._newest_seen, version)
-        if not lease_s or not trusted:
+        if not lease_s or not trusted or version < self._joined_at.get(node, 0):
             return
         if version > self._version:
             self._early[node] = (version, sent_at + lease_s)

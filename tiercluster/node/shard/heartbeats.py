@@ -48,8 +48,10 @@ class Heartbeats:
     def use_map(self, new: TierMap, now: float) -> None:
         before, self._map = {m.id: m.incarnation for m in self._map.members}, new
         others = self.others_up()
-        joined = [m.id for m in new.members if before.get(m.id) != m.incarnation]
-        self._grants.use_members(others, joined)
+        joined = [m for m in new.members if before.get(m.id) != m.incarnation]
+        self._grants.use_members(others, [m.id for m in joined])
+        for member in joined:
+            self._lease.joined(member.id, member.since_version)
         if new.voters_since:
             me = new.member(self._settings.id)
             self._lease.is_voter = me is not None and bool(me.raft)

@@ -167,3 +167,16 @@ def test_without_etcd_all_others_must_grant(
     assert (lease.state(10.1) is LeaseState.HELD) is with_etcd
     lease.use_quorum(False)
     assert (lease.state(10.1) is LeaseState.HELD) is without
+
+
+@pytest.mark.parametrize("arrives_late", [False, True])
+@pytest.mark.parametrize("under", [1, 2, 3])
+def test_what_a_member_granted_before_it_restarted_is_void(under: int, arrives_late: bool) -> None:
+    lease = lease_of("n2", "n3")
+    if not arrives_late:
+        lease.pong("n2", 10.0, 8 * LEASE_S, under, 10.0, trusted=True)
+    lease.joined("n2", 3)
+    lease.use_map(3, ("n2", "n3"), 10.1)
+    if arrives_late:
+        lease.pong("n2", 10.0, 8 * LEASE_S, under, 10.2, trusted=True)
+    assert (lease.state(10.3) is LeaseState.HELD) is (under == 3)
