@@ -30,6 +30,7 @@ from .sight import GONE, NOTHING, UNREADABLE, Below, Found, Seen, Sight, Unreada
 
 MAX_RETIMED = 10_000  # entries that were touched since they were packed
 TIDY_WORDS = 2000  # released at once
+CLEARS_EACH_S = 20.0  # between two looks for outdated marks, which read every slot of each
 LOST_BLOCKS = 1024  # numbers that lost entries use up at a time
 
 _ADDRESS_MASK = (1 << ADDRESS_BITS) - 1
@@ -54,7 +55,7 @@ class PackedEntries:
         self.clocks: list[tuple[int, float]] = []
         self._unreleased: deque[array[int]] = deque()  # words whose blocks do not know it yet
         self._lost_address = self._last_lost_address = 0
-        self._lose_until = 0.0
+        self._lose_until = self._clears_due = 0.0
 
     # --- finding --------------------------------------------------------------------------------
 
@@ -301,7 +302,8 @@ class PackedEntries:
                 self._release(self.address(word))
             left -= len(words)
         self.lost.expire(now)
-        if self.clears:
+        if self.clears and now >= self._clears_due:
+            self._clears_due = now + CLEARS_EACH_S
             self.clears.forget(self.oldest * MOST_ENTRIES)
 
     def blocks_left(self) -> tuple[range, range]:

@@ -28,7 +28,7 @@ _COUNT = Struct("<B")
 _ENDS = tuple(Struct(f"<{count}I") for count in range(MOST_ENTRIES + 1))
 _STORED, _PACKED = b"\0", b"\1"
 _CHECK_BYTES = 8
-_LARGEST = 2**24  # of an unpacked block: twice the largest value
+_LARGEST = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
 RECORD_BYTES = _HEAD.size + 4  # that an entry takes beside its key and value, before compression
 
 
