@@ -2,6 +2,7 @@
 
     IN_USE --out, by the map or by the breaker--> HOLDING --hold-down over--> PROBING
     PROBING --probe failed--> HOLDING (a relapse if one had succeeded before)
+    PROBING --its breaker trips--> HOLDING
     PROBING --not now, its breaker is open--> PROBING, the next probe when it is half-open
     PROBING --N successes in a row over a stable time--> TierRecovered proposed and applied: IN_USE
     IN_USE --out again--> HOLDING, the hold-down doubled (a relapse)
@@ -129,6 +130,14 @@ class Prober:
             self._fail(watch, "", now, jitter)
         elif watch.phase is Phase.LATCHED and record.suspect:
             self._hold(watch, now, jitter)
+
+    def tripped(self, tier: Tier, now: float) -> None:
+        """Requests failed in the tier. If it is being probed already, as a suspect one is while it
+        serves, the probes so far prove nothing and the hold-down begins again."""
+        watch = self._watches[tier]
+        if watch.phase in (Phase.HOLDING, Phase.PROBING):
+            watch.phase, watch.asked_at, watch.streak = Phase.HOLDING, None, 0
+            watch.due = max(watch.due, now + self.hold_down_s(tier))
 
     def probed(self, tier: Tier, failure: str, now: float, jitter: float) -> None:
         """The result of a probe; ``failure`` is empty if it succeeded."""

@@ -125,6 +125,7 @@ class TierFailover:
         ref, until = TierRef(self._node, tier), now + self._timeout_s
         self._attempts[tier] = FailoverAttempt(ref, record.generation, now, until)
         self._codes.pop(tier, None)
+        self.prober.tripped(tier, now)
 
     def stats(self, stats: ShardStats, now: float) -> None:
         """Successful reads shrink the hold-down. A breaker that stays open without a known trip

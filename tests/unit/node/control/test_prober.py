@@ -182,6 +182,17 @@ def test_a_suspect_tier_is_never_latched_for_no_operator_could_restore_it() -> N
     assert len(world.recovered) == 4
 
 
+@given(st.floats(TICK, RULES.hold_down_s + RULES.stable_s - TICK))
+def test_a_suspect_tier_that_trips_is_held_down_from_then_on(suspect_s: float) -> None:
+    world = World()
+    world.change(suspect=True)
+    world.run(suspect_s)
+    world.is_tripped, tripped_at = True, world.now
+    world.prober.tripped(Tier.COLD, tripped_at)
+    world.run(20)
+    assert world.recovered[0] >= tripped_at + RULES.hold_down_s + RULES.stable_s - 1e-9
+
+
 def test_a_restore_is_answered_by_a_probe_at_once_even_in_the_hold_down() -> None:
     world = World()
     world.disk_works = False
