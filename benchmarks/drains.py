@@ -66,7 +66,7 @@ class Node:
 
     def foreseen(self, tier: Tier) -> Forecast | None:
         shard = self.world.shard
-        _, said, _ = sampled(shard._read.sample, shard._store, has_replicas=False)
+        _, said, _ = sampled(shard._read.sample, shard._store, shard._tiering, has_replicas=False)
         assert isinstance(said, Report)
         return forecast(cbor2.loads(said.data), TIERS, tier)
 

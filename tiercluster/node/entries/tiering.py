@@ -59,6 +59,12 @@ class Tiering:
             ("index_excess_bytes", self._index_beyond),
         )  # fmt: skip
 
+    @property
+    def room_bytes(self) -> tuple[int, int]:
+        """What the index leaves to the entries, of hot and of warm."""
+        hot, warm = self._store.hot, self._packed.warm
+        return hot.capacity - self._index_in_hot, warm.capacity - self._index_in_warm
+
     # --- down -----------------------------------------------------------------------------------
 
     def make_room(self, now: float) -> bool:

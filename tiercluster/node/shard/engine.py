@@ -213,7 +213,7 @@ class ShardEngine:
                 is_allowed = self._settings.allow_faults
                 return inject(asked, self._store, self._effects, now) if is_allowed else _NO_FAULTS
             case _ if request.kind is Kind.READ_SAMPLE:
-                return sampled(self._read.sample, self._store, self.streams.is_on)
+                return sampled(self._read.sample, self._store, self._tiering, self.streams.is_on)
             case _:
                 return _NOT_OURS
 

@@ -11,6 +11,7 @@ from tiercluster.node.entries.cold_queue import ColdQueue
 from tiercluster.node.entries.read_sample import ReadSample
 from tiercluster.node.entries.reads import ReadVerbs
 from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failover.recovery import Recovery
 from tiercluster.node.latency import IDLE
 from tiercluster.node.messages import ShardStats, TierStats
@@ -50,10 +51,12 @@ def shard_stats(
     )
 
 
-def sampled(sample: ReadSample, store: EntryStore, has_replicas: bool) -> Answered:
+def sampled(
+    sample: ReadSample, store: EntryStore, tiering: Tiering, has_replicas: bool
+) -> Answered:
     """The newest whole sample, if there is one, and how many entries fit into each tier."""
     last = sample.last
-    found = {"room": _room(store), "replicas": has_replicas}
+    found = {"room": _room(store, *tiering.room_bytes), "replicas": has_replicas}
     if last is not None:
         found |= {
             "reads": last.reads.tobytes(), "share": last.share, "half": last.half,
@@ -62,14 +65,14 @@ def sampled(sample: ReadSample, store: EntryStore, has_replicas: bool) -> Answer
     return Status.OK, Report(cbor2.dumps(found)), b""
 
 
-def _room(store: EntryStore) -> tuple[float, float, float]:
+def _room(store: EntryStore, hot_bytes: int, warm_bytes: int) -> tuple[float, float, float]:
     """Entries of the size that they have now. Those on the disk are packed as in warm."""
     hot, warm, disk = store.hot, store.packed.warm, store.packed.disk
     in_hot = hot.size_bytes / hot.policy.count if hot.policy.count else 0.0
     count = warm.blocks.count
     packed = warm.size_bytes / count if count else max(1.0, in_hot - OVERHEAD_BYTES)
     return (
-        hot.capacity / (in_hot or packed + OVERHEAD_BYTES),
-        warm.capacity / packed,
-        (disk.capacity / packed),
+        hot_bytes / (in_hot or packed + OVERHEAD_BYTES),
+        warm_bytes / packed,
+        disk.capacity / packed,
     )
