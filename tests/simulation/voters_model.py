@@ -197,14 +197,15 @@ class ConsensusOfGroups(Consensus):
         part.is_following = is_following or not part.has_replica
 
     def _follow_others(self, name: str, part: Part) -> None:
-        """Any member's map will do, whether anybody leads or not; the first is told as a whole."""
+        """Any member's map will do, whether anybody leads or not. A node that has a map is told
+        each change since."""
         seat = self.seats[name]
         others = self._reach(name, tuple(other for other in self.seats if other != name))
         if not others or self._loop.now < seat.lags_until:
             return
-        last, is_first = self.seats[self._loop.random.choice(others)].applied, not part.has_map
+        last = self.seats[self._loop.random.choice(others)].applied
         part.has_map = True
-        if last > seat.applied and is_first:
+        if last > seat.applied and not self.states[seat.applied].map.version:
             seat.applied = last
             seat.voter.replica_says(Applied(self.states[last]))
         elif last > seat.applied:

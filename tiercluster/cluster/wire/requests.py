@@ -118,10 +118,12 @@ class Hello(Fields):
 
 @message
 class Subscribe(Fields):
-    """Push map changes to this connection from ``version`` on; renewed every few seconds."""
+    """Push map changes to this connection from ``version`` on; renewed every few seconds.
+    ``replay``: first push each change since then, if the member still has them."""
 
     version: int
-    shape: ClassVar[str] = "i"
+    replay: bool = False
+    shape: ClassVar[str] = "i b"
 
 
 @message

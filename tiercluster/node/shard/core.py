@@ -218,7 +218,7 @@ class ShardCore:
             case Route.HEARTBEATS:
                 self._hear_peer(origin, request, now)
             case Route.SUBSCRIBERS:
-                self.replies.subscribe(origin, now)
+                self.replies.subscribe(origin, request, now)
             case Route.NEAR_CACHE:
                 self._data.renew_near(origin, request, now)
             case Route.CONTROL:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
+from itertools import dropwhile
+
 from tiercluster.cluster.wire import (
     Invalidated,
     Kind,
@@ -12,6 +15,7 @@ from tiercluster.cluster.wire import (
     Result,
     Role,
     Status,
+    Subscribe,
 )
 from tiercluster.node.effects import Origin
 from tiercluster.node.outbound import Outbound
@@ -20,12 +24,16 @@ from tiercluster.tiermap import TierMap, diff, encode_delta, encode_map
 from .status import StatusReports
 from .subscribers import Subscribers
 
+KEPT_CHANGES = 1024  # of the map; a death takes one for each report, by half of all members
+REPLAYED_CHANGES = 64  # for one request; they must fit into the connection's send queue
+
 
 class Replies:
     def __init__(self, outbound: Outbound, reports: StatusReports) -> None:
         self._outbound = outbound
         self._reports = reports
         self._map = TierMap()
+        self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
         self.subscribers = Subscribers()
 
     def send(self, origin: Origin, status: Status, fields: Result, body: bytes,
@@ -60,10 +68,24 @@ class Replies:
         self._reports.count("forbidden")
         self.subscribers.drop(identity)
 
-    def subscribe(self, origin: Origin, now: float) -> None:
-        """Send the map to this connection, and every change from now on."""
+    def subscribe(self, origin: Origin, request: Request, now: float) -> None:
+        """Send the map to this connection, and every change from now on. A follower first gets the
+        changes that it has missed: a node that skips a map must drop its replicas. If they are too
+        many, the answer is the newest change, which shows the follower that it must ask again."""
+        asked = request.fields
+        assert isinstance(asked, Subscribe)
+        missed = self._changes_since(asked.version) if asked.replay else []
+        for change in missed[:REPLAYED_CHANGES]:
+            self.say(origin.identity, 0, Kind.MAP_PUSH, Status.OK, change, b"", now)
         self.subscribers.add(origin.identity, now)
-        self.send(origin, Status.OK, self._snapshot(), b"", now)
+        answer = missed[-1] if len(missed) > REPLAYED_CHANGES else self._snapshot()
+        self.send(origin, Status.OK, answer, b"", now)
+
+    def _changes_since(self, version: int) -> list[MapUpdate]:
+        """Empty if the first of them is not kept."""
+        if not 0 < version < self._map.version:
+            return []
+        return list(dropwhile(lambda change: change.base != version, self._changes))
 
     def recall(self, identity: bytes, news: Invalidated, now: float) -> None:
         """Tell a client that entries in its near cache are out of date."""
@@ -76,6 +98,7 @@ class Replies:
     def push(self, old: TierMap, now: float) -> None:
         """Send the changes since ``old`` to all subscribers."""
         update = MapUpdate(old.version, encode_delta(diff(old, self._map)))
+        self._changes.append(update)
         reply = Reply(Kind.MAP_PUSH, 0, self._map.version, int(now * 1000), Status.OK, update)
         for identity in self.subscribers.identities():
             self._outbound.reply(identity, reply)

@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from tiercluster.cluster.errors import Unauthorized
 from tiercluster.cluster.session.connection import CurveKeys, Link
@@ -46,9 +46,9 @@ from tiercluster.node.security.keys import NodeKeys
 from tiercluster.tiermap import (
     Barrier,
     MapState,
-    NodeState,
     Outcome,
     OutcomeCode,
+    ReportUnreachable,
     decode_command,
     decode_event,
     encode_command,
@@ -61,9 +61,9 @@ from tiercluster.tiermap.raft import (
 )
 
 from .followed_map import FollowedMap
+from .upstream import Upstream
 
 RENEW_S = 1.0  # between renewals of the subscription, which also prove that the member is alive
-SILENCE_S = 2.5  # without news of a quorum: try another member
 PROPOSAL_S = 2.0  # a proposal without an answer is dropped; its proposer tries again
 PROPOSALS_LIMIT = 1000
 POLL_S = 0.1
@@ -72,6 +72,15 @@ OWN_BARRIER = "barrier:"  # begins the id of each that this node asks for itself
 SAY_EACH_S = 10.0  # between reports that a member does not know our key
 
 log = logging.getLogger(__name__)
+
+
+class _Proposal(NamedTuple):
+    """``barrier``: the token, if it is a barrier of this node's own."""
+
+    until: float
+    command_id: str
+    barrier: str
+    frame: bytes
 
 
 class MapFollower:
@@ -96,11 +105,11 @@ class MapFollower:
         self._inbox: Inbox[bytes] = Inbox(PROPOSALS_LIMIT)
         self._stopping = threading.Event()
         self._followed = FollowedMap(state or MapState(), deliver)
-        self._waiting: dict[int, tuple[float, str, str]] = {}  # rid: until, command id, barrier
+        self._waiting: dict[int, _Proposal] = {}  # by request id
         self._rid = 0
-        self._next_address = 0
+        self._upstream = Upstream(node)
         self._cut_until = 0.0
-        self._heard = self._renewed = 0.0
+        self._renewed = 0.0
         self._is_ours = False  # whether that member is of our own cluster
         self._context = new_context()
         self._link: Link | None = None
@@ -146,19 +155,21 @@ class MapFollower:
             self._keys = curve_keys(self._new_keys.popleft())
             if self._link is not None:
                 self._link.use_keys(self._keys)
-        if self._link is None or now - self._heard > SILENCE_S:
-            self._connect(now)
         if self._link is not None:
             self._look_after(self._link, now)
             self._receive(self._link, now)
         for frame in self._inbox.drain():
             self._send_proposal(frame)
+        if now > self._upstream.leave_at:
+            self._connect(now)
         self._expire(now)
 
     def _look_after(self, link: Link, now: float) -> None:
         """Renew the subscription when it is due, and on each new connection."""
         epoch = link.epoch
         link.read_monitor(now)
+        if not link.is_up:
+            self._upstream.disconnected()
         if link.epoch != epoch or now - self._renewed > RENEW_S:
             self._renew(now)
         if isinstance(link.refusal, Unauthorized) and now >= self._say_at:
@@ -174,11 +185,6 @@ class MapFollower:
             self._link.close()
             self._link = None
 
-    def _addresses(self) -> list[str]:
-        others = [m for m in self._followed.map.present if m.id != self._node]
-        others.sort(key=lambda m: m.state is not NodeState.UP)
-        return [*self._seeds(), *(m.address for m in others if m.address != self._seed)]
-
     def _seeds(self) -> tuple[str, ...]:
         """One name may lead to all members, and to this node itself."""
         if not self._seed:
@@ -190,18 +196,16 @@ class MapFollower:
         if self._link is not None:
             self._hang_up()
             self._deliver(LeaderStatus(None, False, False, 0))
-        addresses = self._addresses()
-        if not addresses:
+        address = self._upstream.choose(self._followed.map, self._seeds(), now)
+        if address is None:
             return
-        address = addresses[self._next_address % len(addresses)]
-        self._next_address += 1
         self._link = Link(self._context, address, self._keys)
-        self._heard, self._renewed = now, 0.0
+        self._renewed = 0.0
         self._is_ours = not self._followed.map.members
 
     def _renew(self, now: float) -> None:
         """Renew the subscription. If there is no connection yet, the next round tries again."""
-        subscribe = Subscribe(self._followed.map.version)
+        subscribe = Subscribe(self._followed.map.version, replay=True)
         if self._send(Kind.SUBSCRIBE, subscribe) and self._send(Kind.STATUS, StatusQuery()):
             self._renewed = now
 
@@ -221,18 +225,21 @@ class MapFollower:
 
     def _send_proposal(self, frame: bytes) -> None:
         command = decode_command(frame)
-        rid = self._send(Kind.PROPOSE, Propose(frame))
+        if isinstance(command, ReportUnreachable):
+            self._upstream.suspected(command.node, time.monotonic())
         _, is_own, token = command.id.partition(OWN_BARRIER)
         barrier = token if is_own else ""  # an operator's is a command like any other
-        if rid:
-            self._waiting[rid] = (time.monotonic() + PROPOSAL_S, command.id, barrier)
-        elif barrier:
-            self._deliver(BarrierDone(barrier, ok=False))
+        self._pass_on(_Proposal(time.monotonic() + PROPOSAL_S, command.id, barrier, frame))
+
+    def _pass_on(self, proposal: _Proposal) -> None:
+        if rid := self._send(Kind.PROPOSE, Propose(proposal.frame)):
+            self._waiting[rid] = proposal
+        elif proposal.barrier:
+            self._deliver(BarrierDone(proposal.barrier, ok=False))
 
     def _expire(self, now: float) -> None:
-        for rid in [r for r, (until, _, _) in self._waiting.items() if until < now]:
-            _, _, barrier = self._waiting.pop(rid)
-            if barrier:
+        for rid in [r for r, proposal in self._waiting.items() if proposal.until < now]:
+            if barrier := self._waiting.pop(rid).barrier:
                 self._deliver(BarrierDone(barrier, ok=False))
 
     # --- replies of the member ------------------------------------------------------------------
@@ -265,21 +272,25 @@ class MapFollower:
                 self._turned_down(reply)
 
     def _update(self, update: MapUpdate) -> None:
+        known, was_ours = self._followed.map, self._is_ours
         try:
             new = self._followed.updated(update)
         except ValueError:
-            self._renewed = 0.0  # a gap: ask for a snapshot at once
+            if update.base > known.version and was_ours:
+                self._renewed = 0.0  # a gap: ask for what is missing at once
             return
-        known = self._followed.map
         self._is_ours = not known.members or new.identity == known.identity
         if self._is_ours and new.version > known.version:
             since = self._followed.newest_event
             self._followed.use_map(new)
             self._send(Kind.EVENTS, EventsQuery(since))
+        if self._is_ours and not was_ours:  # the last member has left these unanswered
+            for rid in list(self._waiting):
+                self._pass_on(self._waiting.pop(rid))
         self._followed.catch_up()
 
     def _decided(self, rid: int, code: OutcomeCode, reason: str, version: int) -> None:
-        _, command_id, barrier = self._waiting.pop(rid, (0.0, "", ""))
+        _, command_id, barrier, _ = self._waiting.pop(rid, _Proposal(0.0, "", "", b""))
         if barrier:
             self._followed.barrier_decided(barrier, version)
         elif command_id:
@@ -289,7 +300,7 @@ class MapFollower:
     def _turned_down(self, reply: Reply) -> None:
         """REFUSED and UNKNOWN_REF are outcomes. Any other status means that the command is
         undecided and has to be proposed again."""
-        _, command_id, barrier = self._waiting.pop(reply.rid)
+        _, command_id, barrier, _ = self._waiting.pop(reply.rid)
         text = getattr(reply.fields, "text", "")
         codes = {Status.REFUSED: OutcomeCode.REFUSED, Status.UNKNOWN_REF: OutcomeCode.UNKNOWN}
         if barrier:
@@ -308,7 +319,7 @@ class MapFollower:
         # Every time: a replica that fails to heal reports in between that it sees no quorum.
         self._deliver(LeaderStatus(leader if type(leader) is str else None, False, has_quorum, 0))
         if has_quorum and report.get("voting") is True:
-            self._heard = time.monotonic()
+            self._upstream.confirmed(str(report.get("id")), time.monotonic())
 
 
 def curve_keys(keys: NodeKeys) -> CurveKeys:

@@ -13,6 +13,7 @@ from tiercluster.cluster.wire import (
     Decided,
     Kind,
     MapUpdate,
+    Propose,
     Reply,
     Report,
     Result,
@@ -21,6 +22,7 @@ from tiercluster.cluster.wire import (
 from tiercluster.cluster.wire.codec import decode_reply, decode_request, encode_reply
 from tiercluster.node.workers import map_follower
 from tiercluster.node.workers.map_follower import MapFollower
+from tiercluster.node.workers.upstream import SILENCE_S
 from tiercluster.tiermap import (
     PROTOCOL,
     Barrier,
@@ -30,7 +32,9 @@ from tiercluster.tiermap import (
     OutcomeCode,
     ReportUnreachable,
     TierMap,
+    diff,
     encode_command,
+    encode_delta,
     encode_map,
 )
 from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus
@@ -53,7 +57,6 @@ class World:
 
     def connect(self) -> None:
         self.follower._connect(self.now)
-        self.follower._heard = self.now
         assert self.follower._link is not None
         self.follower._link.close()
         self.follower._link = self  # type: ignore[assignment]
@@ -85,7 +88,7 @@ class World:
     @property
     def stays(self) -> bool:
         """Whether what was said counts as a word of a member that is worth following."""
-        return self.follower._heard != self.now
+        return self.follower._upstream.leave_at != self.now + SILENCE_S
 
     def proposes(self) -> bool:
         before = len(self.sent)
@@ -211,3 +214,25 @@ def test_an_operators_barrier_has_an_outcome_and_its_own_is_done(world: World) -
     applied, done = world.told
     assert [o.command_id for o in applied.state.outcomes] == ["cli-1"]
     assert done == BarrierDone("t", ok=True)
+
+
+def test_a_report_about_the_member_that_it_follows_goes_to_the_next(world: World) -> None:
+    world.hear_map(OURS)
+    world.hear_status(id="n2", quorum=True, voting=True)
+    report = encode_command(ReportUnreachable(id="r1", by="n1", node="n2", incarnation="n2#1"))
+    world.follower._send_proposal(report)
+    assert world.follower._upstream.leave_at < 0
+    world.connect()
+    world.sent.clear()
+    for _ in range(2):
+        world.hear_map(OURS)
+    assert [decode_request(frames).fields for frames in world.sent] == [Propose(report)]
+
+
+@pytest.mark.parametrize(("base", "asks_again"), [(49, False), (50, False), (51, True)])
+def test_only_a_gap_makes_it_ask_again_at_once(world: World, base: int, asks_again: bool) -> None:
+    world.hear_map(OURS)
+    world.follower._renew(world.now)
+    change = diff(replace(OURS, version=base), replace(OURS, version=base + 1))
+    world.hear(Kind.MAP_PUSH, MapUpdate(base, encode_delta(change)))
+    assert (world.follower._renewed < world.now) is asks_again

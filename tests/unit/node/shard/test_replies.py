@@ -1,0 +1,38 @@
+"""What a subscriber is told of the maps that it has missed."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from tiercluster.cluster.wire import Kind, Request, Subscribe
+from tiercluster.node.effects import Origin
+from tiercluster.node.shard.replies import KEPT_CHANGES, REPLAYED_CHANGES, Replies
+from tiercluster.tiermap import TierMap
+
+NEWEST = KEPT_CHANGES + 10
+
+
+@pytest.mark.parametrize(
+    ("asked", "bases"),
+    [
+        (Subscribe(NEWEST - 3, replay=True), [NEWEST - 3, NEWEST - 2, NEWEST - 1, 0]),
+        (Subscribe(10, replay=True), [*range(10, 10 + REPLAYED_CHANGES), NEWEST - 1]),
+        (Subscribe(9, replay=True), [0]),
+        (Subscribe(0, replay=True), [0]),
+        (Subscribe(NEWEST, replay=True), [0]),
+        (Subscribe(NEWEST - 3), [0]),
+    ],
+)
+def test_missed_changes_come_in_order_before_the_whole_map(
+    asked: Subscribe, bases: list[int]
+) -> None:
+    outbound = Mock()
+    replies = Replies(outbound, Mock())
+    for version in range(NEWEST):
+        replies.use_map(TierMap("c", version + 1))
+        replies.push(TierMap("c", version), 0.0)
+    request = Request(Kind.SUBSCRIBE, 1, 0, 0, bytes(8), False, asked)
+    replies.subscribe(Origin(b"follower", 1, Kind.SUBSCRIBE), request, 0.0)
+    assert bases == [call.args[1].fields.base for call in outbound.reply.call_args_list]
