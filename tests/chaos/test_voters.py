@@ -39,8 +39,7 @@ def test_a_dead_voter_is_replaced_and_then_another_one_may_die(tmp_path: Path) -
         cluster.kill("n3")
         cluster.wait_state("n3", "DOWN")
         cluster.join("n4")
-        order(cluster, "voter", "replace", "n3", "n4")
-        order(cluster, "node", "remove", "n3")
+        order(cluster, "node", "replace", "n3", "n4")
         order(cluster, "status", "--wait")
         cluster.kill("n1")
         cluster.wait_state("n1", "DOWN")  # which the new voters have decided

@@ -49,3 +49,26 @@ def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: FakeClu
     assert (found["vote of n3"]["level"], found["vote of n3"]["advice"]) == ("fail", what_to_do)
     assert run("voter", "remove", "n3").code == 0
     assert "vote of n3" not in run("doctor").out
+
+
+def test_a_node_joins_the_voters(run: Run, cluster: FakeCluster) -> None:
+    run("voter", "remove", "n3")
+    assert run("node", "join", "n3", "--json").json["voters"] == ["n1", "n2", "n3"]
+
+
+def test_a_dead_node_is_replaced_by_one_command(run: Run, cluster: FakeCluster) -> None:
+    assert "n2 is UP: stop it first" in run("node", "replace", "n2", "n3").err
+    run("voter", "remove", "n3")
+    cluster.apply(stopped("n2"))
+    assert "n1 has a vote already" in run("node", "replace", "n2", "n1").err
+    assert run("node", "replace", "n2", "n3", "--json").json["state"] == "LEFT"
+    assert run("node", "replace", "n2", "n3", "--json").json["already"]
+    assert [m.id for m in cluster.map.voters] == ["n1", "n3"]
+
+
+def test_replacing_a_node_without_a_vote_makes_no_voter(run: Run, cluster: FakeCluster) -> None:
+    for node in ("n2", "n3"):
+        run("voter", "remove", node)
+    cluster.apply(stopped("n2"))
+    assert "n2 has no vote" in run("node", "replace", "n2", "n3").err
+    assert [m.id for m in cluster.map.voters] == ["n1"]

@@ -6,7 +6,7 @@ import click
 
 from tiercluster.tiermap import NodeState, RemoveNode
 
-from . import proposals
+from . import proposals, voter
 from .admin_connection import look, open_admin
 from .cluster_view import node_list_document
 from .exit_codes import Code, Stop
@@ -18,7 +18,7 @@ from .troubles import new_voter_for
 
 @click.group()
 def node() -> None:
-    """Whole nodes: list them, take them out of service, put them back, remove them.
+    """Whole nodes: list them, take them out of service, put them back, replace or remove them.
 
     \b
     Example:
@@ -121,3 +121,53 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
         return
     word = "already " if already else ""
     click.echo(f"{member.id} is {word}{member.state} (map version {decided.version})")
+
+
+@node.command()
+@click.argument("id_", metavar="ID")
+@voter.timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def join(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
+    """Let a running node join the voters; the same as `voter add`.
+
+    To serve keys a node needs no vote: `start --join` is enough.
+
+    \b
+    Example:
+      tiercluster node join n4
+    """
+    ctx.invoke(voter.add, id_=id_, timeout=timeout, as_json=as_json)
+
+
+@node.command()
+@click.argument("old")
+@click.argument("new")
+@voter.timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: bool) -> None:
+    """Replace a dead voter for good: NEW gets its vote, then OLD is removed.
+
+    NEW runs already, started with --join.
+
+    \b
+    Example:
+      tiercluster node replace n3 n4
+    """
+    with open_admin(session_of(ctx)) as admin:
+        tier_map = admin.hello()
+        leaves, comes = (proposals.find_member(tier_map, id_) for id_ in (old, new))
+        if leaves.state is NodeState.UP:
+            text = f"{old} is UP: stop it first, or keep it with `voter replace {old} {new}`"
+            raise Stop(Code.REFUSED, text)
+        if leaves.votes and comes.votes:
+            raise Stop(Code.REFUSED, f"{new} has a vote already: name a node that has none")
+        if not leaves.votes and not comes.votes:
+            text = f"{old} has no vote: `node remove {old}`, and `node join {new}` if it is to vote"
+            raise Stop(Code.REFUSED, text)
+        voter.pass_vote(admin, old, new, timeout)
+    click.echo(f"{new} votes in place of {old}", err=True)
+    ctx.invoke(remove, id_=old, force=False, as_json=as_json)

@@ -93,12 +93,17 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
       tiercluster voter replace n3 n4
     """
     with open_admin(session_of(ctx)) as admin:
-        tier_map = admin.hello()
-        proposals.find_member(tier_map, old)
-        raft = _raft_of(admin, tier_map, new, timeout)
-        _change(admin, old, "", timeout)
-        _change(admin, new, raft, timeout)
+        pass_vote(admin, old, new, timeout)
         _tell(admin.hello(), as_json, old=old)
+
+
+def pass_vote(admin: AdminDoor, old: str, new: str, timeout: float) -> None:
+    """Nothing changes unless ``new`` answers. May be repeated after it was interrupted."""
+    tier_map = admin.hello()
+    proposals.find_member(tier_map, old)
+    raft = _raft_of(admin, tier_map, new, timeout)
+    _change(admin, old, "", timeout)
+    _change(admin, new, raft, timeout)
 
 
 def _raft_of(admin: AdminDoor, tier_map: TierMap, node: str, timeout: float) -> str:
