@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 S = TypeVar("S")
 
 FIRST_ENTRY: Entry = (NO_OP, 1, 0)  # the library starts every log with it
-MAX_PASSED = 32  # if a member catches up with more states, only the last are kept
+MAX_PASSED = 256  # versions in one tick; a death takes one for each report, by half of all members
 FORGOTTEN = "(forgotten)"  # stands for a vote that this member may have given and forgotten
 
 
@@ -98,8 +98,9 @@ class HardenedSyncObj(Elections, Leading, Following[S]):
         if frame[:1] == BARRIER:
             self.barriers.append(frame[1:])
         else:
-            self.passed.append(self.state)
-            self.state = self._machine.apply(self.state, frame[1:])
+            before, self.state = self.state, self._machine.apply(self.state, frame[1:])
+            if self._machine.version(self.state) != self._machine.version(before):
+                self.passed.append(before)
 
     @property
     def leader_id(self) -> str | None:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import zmq
 
-from tiercluster.tiermap.raft import MAX_FRAME_BYTES, BarrierDone, Counted, Healed, Sick
+from tiercluster.tiermap.raft import MAX_FRAME_BYTES, Applied, BarrierDone, Counted, Healed, Sick
 from tiercluster.tiermap.raft.member import Member
 
 from .raft_loopback import Loopback
@@ -284,3 +284,17 @@ def test_even_a_peer_can_send_a_bomb_only_into_a_refusal(
     alone.commit("n1", "still alive")
 
     assert not (tmp_path / "the bomb went off").exists()
+
+
+def test_every_version_of_a_burst_is_delivered(make: MakeLoopback) -> None:
+    """As when the leader of 300 nodes dies, and each repeats its report during the election."""
+    alone = make(1)
+    alone.machines["n1"] = lambda state, frame: tuple(dict.fromkeys((*state, frame.decode())))
+    alone.start()
+    alone.barrier("n1", "ready")
+    for number in range(450):
+        assert alone.replicas["n1"].propose(b"%d" % (number % 150))
+    alone.barrier("n1", "end")
+
+    versions = {len(e.state) for e in alone.ears["n1"].events if isinstance(e, Applied)}
+    assert versions >= set(range(1, 151))
