@@ -157,7 +157,10 @@ class MapFollower:
                 self._link.use_keys(self._keys)
         if self._link is not None:
             self._look_after(self._link, now)
+            known = self._followed.map
             self._receive(self._link, now)
+            if self._followed.map is not known:
+                self._send(Kind.EVENTS, EventsQuery(self._followed.newest_event))
         for frame in self._inbox.drain():
             self._send_proposal(frame)
         if now > self._upstream.leave_at:
@@ -281,9 +284,7 @@ class MapFollower:
             return
         self._is_ours = not known.members or new.identity == known.identity
         if self._is_ours and new.version > known.version:
-            since = self._followed.newest_event
             self._followed.use_map(new)
-            self._send(Kind.EVENTS, EventsQuery(since))
         if self._is_ours and not was_ours:  # the last member has left these unanswered
             for rid in list(self._waiting):
                 self._pass_on(self._waiting.pop(rid))

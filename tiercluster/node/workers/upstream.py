@@ -22,37 +22,40 @@ class Upstream:
     def __init__(self, node: str) -> None:
         self._node = node
         self._member = ""  # its id, if known
-        self._tried: list[str] = []  # addresses, since the last member that had a quorum
+        self._tried: set[str] = set()  # addresses, in this round
+        self._rounds = 0
         self._has_followed = self._is_confirmed = False
         self.leave_at = self._suspected_at = -math.inf
 
     def choose(self, tier_map: TierMap, seeds: Sequence[str], now: float) -> str | None:
-        """The address to try next; None if none is known. Each is tried once before any is tried
-        again. The seeds come first only at the start: a seed may be another name of the member
-        that has just failed."""
+        """The address to try next; None if none is known. A round has all voters, the seeds, and
+        one other member, which may know of new voters. The seeds come first only at the start: a
+        seed may be another name of the member that has just failed."""
         others = sorted((m for m in tier_map.present if m.id != self._node), key=self._rank)
-        ids = {member.address: member.id for member in others}
-        voters = [m.address for m in others if m.votes] if self._has_followed else []
-        addresses = [*voters, *seeds, *ids]
+        voters = [m.address for m in others if m.votes]
+        addresses = [*voters, *seeds] if self._has_followed else [*seeds, *voters]
+        if rest := sorted(m.address for m in others if not m.votes):
+            addresses.append(rest[self._rounds % len(rest)])
         if not addresses:
             return None
-        if set(addresses) <= set(self._tried):
-            self._tried = []
+        if self._tried.issuperset(addresses):
+            self._tried, self._rounds = set(), self._rounds + 1
         address = next(one for one in addresses if one not in self._tried)
-        self._tried.append(address)
+        self._tried.add(address)
+        ids = {member.address: member.id for member in others}
         self._member, self._is_confirmed = ids.get(address, ""), False
         self.leave_at = now + SILENCE_S
         return address
 
-    def _rank(self, member: Member) -> tuple[bool, bool, bool, int]:
-        """Voters first, the healthy ones before the others; each follower in its own order."""
+    def _rank(self, member: Member) -> tuple[bool, bool, int]:
+        """Healthy members first, not the one just left; each follower in its own order."""
         is_out = member.state is not NodeState.UP or member.id == self._member
         spread = xxh3_64_intdigest(f"{self._node} {member.id}".encode())
-        return not member.votes, is_out, bool(member.unreachable_by), spread
+        return is_out, bool(member.unreachable_by), spread
 
     def confirmed(self, member: str, now: float) -> None:
         """The member says that it votes and has a quorum."""
-        self._member, self._tried = member, self._tried[-1:]
+        self._member, self._tried = member, set()
         self._has_followed = self._is_confirmed = True
         self.leave_at = now + SILENCE_S
 

@@ -26,10 +26,16 @@ def test_the_followers_of_a_dead_voter_spread_over_the_other_voters() -> None:
     assert max(chosen.values()) < 1.5 * chosen.total() / 4
 
 
-def test_every_address_is_tried_before_one_is_tried_again() -> None:
+def test_the_only_voter_is_tried_again_at_once() -> None:
+    one_voter = TierMap("c", 9, 9, MAP.members[:1] + MAP.members[5:])
+    assert following_n1().choose(one_voter, SEEDS, 1.0) == "n1:1"
+
+
+def test_voters_are_tried_in_every_round_and_the_others_in_turn() -> None:
     upstream = following_n1()
-    assert len({upstream.choose(MAP, SEEDS, 1.0) for _ in range(99)}) == 99
-    assert len({upstream.choose(MAP, SEEDS, 1.0) for _ in range(100)}) == 100
+    rounds = [{upstream.choose(MAP, SEEDS, 1.0) for _ in range(7)} for _ in range(94)]
+    assert set.intersection(*rounds) == {*SEEDS, *(m.address for m in MAP.voters)}
+    assert len(set.union(*rounds)) == 100
     assert upstream.choose(TierMap(), (), 1.0) is None
 
 
