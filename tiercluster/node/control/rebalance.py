@@ -40,7 +40,8 @@ class RebalanceWatch:
             self._leaving[node] = incarnation
 
     def desires(self, tier_map: TierMap, now: float) -> list[Desire]:
-        """`Rebalanced`, if it is due and this node has to propose it."""
+        """`Rebalanced`, if it is due and this node has to propose it. Not while a member is
+        reported: right after the move, a new owner has the only valid copy of some keys."""
         if tier_map.old_ring != self._moving:
             self._moving, self._since = tier_map.old_ring, now
         serving = tier_map.serving
@@ -48,7 +49,7 @@ class RebalanceWatch:
             return []
         names, version = {m.id for m in serving}, tier_map.version
         has_all = all(
-            self._has_all(m, version) and names.isdisjoint(m.apart)
+            self._has_all(m, version) and names.isdisjoint(m.apart) and not m.unreachable_by
             for m in tier_map.members
             if m.serves or is_new(tier_map, m)
         )
