@@ -69,6 +69,7 @@ class _Peer:
     heard_at: float
     leased_until: float = 0.0  # by our grants
     is_leaving: bool = False
+    is_silent: bool = False  # found so, and not heard since
 
 
 class FailureDetector:
@@ -97,6 +98,7 @@ class FailureDetector:
         peer.heard_at = max(peer.heard_at, at)
         peer.leased_until = max(peer.leased_until, leased_until)
         peer.is_leaving |= leaving
+        peer.is_silent = False
 
     def shard_turned(self, at: float, withheld: frozenset[str]) -> float:
         """The shard's loop has turned, and grants nothing to ``withheld``. Returns how long it was
@@ -180,7 +182,9 @@ class FailureDetector:
         is_lost = silent_s > LOST * self._patience_s
         is_news = not is_reported or (is_lost and self._node not in member.lost_by)
         if is_overdue and is_news and self._may_be_reported(member):
+            self._peers[member.id].is_silent = True
             return Silent(member.id, member.incarnation, silent_s, is_lost)
-        if is_reported and not is_overdue:
+        # Neither a stall of our own nor grown patience is a sign of life.
+        if is_reported and not is_overdue and not self._peers[member.id].is_silent:
             return Back(member.id, member.incarnation)
         return None

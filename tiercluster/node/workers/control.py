@@ -135,33 +135,39 @@ class ControlWorker:
         poll.register(self.inbox.fileno(), select.POLLIN)
         while not self._is_finished:
             poll.poll(self._pause_s() * 1000)
-            for event in self.inbox.drain():
-                self._handle(event)
-            self._watch_replica()
-            self._carry_out(self._coordinator.tick(time.monotonic(), time.time()))
-            self._view = self._coordinator.view()
-            self._turned_at = time.monotonic()
+            self._turn()
+
+    def _turn(self) -> None:
+        """The clock is read once. What the members say during a long turn waits in the inbox, so by
+        a running clock they would all seem silent. This way such a turn counts as a stall."""
+        events, now = self.inbox.drain(), time.monotonic()
+        for event in events:
+            self._handle(event, now)
+        self._watch_replica(now)
+        self._carry_out(self._coordinator.tick(now, time.time()))
+        self._view = self._coordinator.view()
+        self._turned_at = time.monotonic()
 
     def _pause_s(self) -> float:
         return LOOK_S if self._late_looks else self._coordinator.pause_s(time.monotonic())
 
-    def _watch_replica(self) -> None:
+    def _watch_replica(self, now: float) -> None:
         """The replica's thread hangs when its disk does, and cannot say so itself. One late check
         proves nothing: the whole process may have been stopped."""
         was_stalled = self._late_looks >= LATE_LOOKS
         is_late = self.consensus.stalled_s > STALLED_S
         self._late_looks = self._late_looks + 1 if is_late else 0
         if (is_stalled := self._late_looks >= LATE_LOOKS) != was_stalled:
-            self._handle(Stalled(is_stalled))
+            self._handle(Stalled(is_stalled), now)
 
-    def _handle(self, event: ControlEvent | CutOff | UseKeys) -> None:
+    def _handle(self, event: ControlEvent | CutOff | UseKeys, now: float) -> None:
         match event:
             case CutOff(until):
                 self.consensus.cut_off(until)
             case UseKeys(keys):
                 self.consensus.use_keys(keys)
             case _:
-                self._carry_out(self._coordinator.handle(event, time.monotonic(), time.time()))
+                self._carry_out(self._coordinator.handle(event, now, time.time()))
 
     def _carry_out(self, actions: list[Action]) -> None:
         for action in actions:

@@ -92,6 +92,15 @@ def test_a_member_heard_again_is_withdrawn_and_granted_only_when_that_is_applied
     assert run.watch.withheld == set()
 
 
+def test_a_stall_of_our_own_withdraws_no_report() -> None:
+    run = Run(a_map(N2, N3))
+    assert run.run(0.6, "n3")
+    run.map = a_map(REPORTED, N3)
+    run.now += 2 * RULES.stall_s
+    assert run.tick() == ()
+    assert run.run(0.1, "n2", "n3") == (Back("n2", "n2#1"),)
+
+
 def test_while_a_report_is_under_way_there_is_no_grant_whatever_is_heard() -> None:
     run = Run(a_map(N2))
     run.detector.heard("n2", "n2#1", run.now, False)

@@ -6,6 +6,7 @@ import select
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -164,3 +165,12 @@ def test_a_replica_that_hangs_has_no_quorum_until_it_comes_round(bench: Bench) -
     wait_until(lambda: says_quorum(False), "what it said last counts no more")
     bench.replica.stalled_s = 0.0
     wait_until(lambda: says_quorum(True), "it counts again")
+
+
+def test_all_of_a_turn_is_judged_at_the_time_when_the_inbox_was_read() -> None:
+    worker = Bench().worker
+    for _ in range(3):
+        worker.inbox.tell(Applied(MapState()))
+    with patch.object(worker._coordinator, "tick", return_value=[]) as tick:
+        worker._turn()
+    assert [call.args[0] for call in tick.call_args_list] == [tick.call_args.args[0]] * 4
