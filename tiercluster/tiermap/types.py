@@ -269,7 +269,10 @@ class TierMap:
         return any(m.raft == ON_ETCD for m in self.members)
 
     def member(self, node: str) -> Member | None:
-        return next((m for m in self.members if m.id == node), None)
+        for member in self.members:
+            if member.id == node:
+                return member
+        return None
 
     def record(self, ref: TierRef) -> TierRecord | None:
         member = self.member(ref.node)

@@ -100,7 +100,8 @@ class Slowness:
 
     def _one(self, tier_map: TierMap, tier: Tier, at: int, now: float) -> Slow | None:
         work, mine = WORK[at], self._pace(tier_map, self._node, tier, at, now)
-        theirs = self._peers(tier_map, tier, at, now)
+        may_be_slow = mine is not None and mine.p95_s > self._settings.floor_s
+        theirs = self._peers(tier_map, tier, at, now) if may_be_slow else []
         bar_s = self._bar(median(theirs)) if theirs else float("inf")
         if mine is None or mine.p95_s <= bar_s:
             self._above_since.pop((tier, work), None)

@@ -90,6 +90,7 @@ class ShardCore:
         self._stall_s = detector.stall_s
         self._pulse = Pulse(detector, now)
         self._next_stats = self._next_tidy = self._ticked_at = 0.0
+        self._has_new_ring = False
         self._is_stirred = False  # whether more happened in this turn than reads from hot
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
@@ -166,7 +167,11 @@ class ShardCore:
         self.flush(now)
 
     def flush(self, now: float) -> None:
-        """Send the writes of this turn to the replicas, one message to each."""
+        """Send the writes of this turn to the replicas, one message to each. The other members
+        wait for a ping that confirms new owners; one does for all maps of the turn."""
+        if self._has_new_ring:
+            self._has_new_ring = False
+            self._heartbeats.ping_all(now, self._shard.replica_state.is_whole)
         self._streams.flush(now)
         self._data.carry_out(now)
 
@@ -325,8 +330,7 @@ class ShardCore:
         self._data.carry_out(now)
         if new.version != old.version:
             self.replies.push(old, now)
-            # The others wait for this confirmation.
-            self._heartbeats.ping_all(now, self._shard.replica_state.is_whole)
+            self._has_new_ring |= new.ring_version != old.ring_version
 
     def cold_answered(self, answer: ColdAnswer, now: float, wall: float) -> None:
         """Handle one answer of the cold worker."""

@@ -227,6 +227,8 @@ class MapFollower:
         return time.monotonic() < self._cut_until
 
     def _send_proposal(self, frame: bytes) -> None:
+        if any(proposal.frame == frame for proposal in self._waiting.values()):
+            return  # the member repeats it until it answers: our retries would multiply with its
         command = decode_command(frame)
         if isinstance(command, ReportUnreachable):
             self._upstream.suspected(command.node, time.monotonic())

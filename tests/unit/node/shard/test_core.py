@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -124,6 +125,16 @@ def test_who_subscribed_is_told_what_changes_in_the_map() -> None:
     assert isinstance(snapshot, MapUpdate)
     assert isinstance(pushed, MapUpdate)
     assert patch(decode_map(snapshot.data), decode_delta(pushed.data)) == newer
+
+
+@pytest.mark.parametrize(("ring_version", "pinged"), [(2, []), (3, [9])])
+def test_only_new_owners_are_confirmed_at_once(ring_version: int, pinged: list[int]) -> None:
+    world = FrontWorld()
+    with mock.patch.object(world, "send_peer") as send:
+        for version in range(3, 10):
+            world.use(replace(WITH_N2, version=version, ring_version=ring_version))
+        world.front.end_turn(world.now, False)
+    assert [c.args[3] for c in send.call_args_list if c.args[1] is Kind.PEER_PING] == pinged
 
 
 def test_a_copy_that_arrives_after_its_retry_was_refused_is_not_applied() -> None:

@@ -236,3 +236,11 @@ def test_only_a_gap_makes_it_ask_again_at_once(world: World, base: int, asks_aga
     change = diff(replace(OURS, version=base), replace(OURS, version=base + 1))
     world.hear(Kind.MAP_PUSH, MapUpdate(base, encode_delta(change)))
     assert (world.follower._renewed < world.now) is asks_again
+
+
+def test_a_proposal_is_not_repeated_while_the_member_has_it(world: World) -> None:
+    world.hear_map(OURS)
+    assert world.proposes()
+    assert not world.proposes()
+    world.follower._expire(float("inf"))
+    assert world.proposes()
