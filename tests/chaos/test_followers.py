@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cluster import PATIENCE_S, ClusterUnderTest
+from tests.harness.lab.clients import LIGHT, Clients
+from tests.harness.lab.verdict import judge
 
 VALUES = {f"k{number}": number for number in range(2000)}
 
@@ -30,3 +32,25 @@ def test_nothing_is_lost_with_the_voter_that_others_follow(
             cache.set_many({f"later{number}": number for number in range(100)})
             print(f"{fault}, {followers} followers: served after {time.monotonic() - began:.2f} s")
             assert len(cache.get_many(VALUES)) == len(VALUES)
+
+
+@pytest.mark.slow
+def test_sixteen_nodes_on_one_host_come_to_rest_after_a_death_and_a_return(tmp_path: Path) -> None:
+    """On two cores their pings alone make the host busy."""
+    with ClusterUnderTest(tmp_path, nodes=5) as cluster:
+        for number in range(6, 17):
+            cluster.join(f"n{number}")
+        assert cluster.order("status", "--wait").code == 0
+        began = cluster.status()["version"]
+        with Clients(("c1", "c2"), LIGHT, seed=1, nodes=cluster.addresses,
+                     directory=tmp_path) as clients:  # fmt: skip
+            cluster.kill("n1")
+            cluster.wait_state("n1", "DOWN")
+            cluster.restart("n1")
+            assert cluster.order("status", "--wait").code == 0
+        print(f"{cluster.status()['version'] - began} changes of the map")
+        with cluster.admin() as admin:
+            assert [event.ref for event in admin.events(0) if event.to_state == "DOWN"] == ["n1"]
+    verdict = judge(clients.histories)
+    verdict.report("sixteen_nodes")
+    assert (verdict.violations, verdict.lost) == (0, 0), (verdict.examples, verdict.missing)

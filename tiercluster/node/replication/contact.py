@@ -1,29 +1,49 @@
-"""When the other members last answered a ping of this node. Times are monotonic seconds."""
+"""When the other members last answered a ping, and with which map. Times are monotonic seconds."""
 
 from __future__ import annotations
+
+CATCHING_UP = 8.0  # times the usual patience with a replica
+_NO_MAP = 0, float("-inf")
 
 
 class Contact:
     def __init__(self) -> None:
         self._heard: dict[str, float] = {}  # by member
         self._incarnations: dict[str, str] = {}
+        self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
+        self._version, self._version_at = _NO_MAP  # of this node
 
-    def use_members(self, incarnations: dict[str, str], now: float) -> None:
-        """Take the members that are UP now. A new incarnation has not been pinged yet."""
+    def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
+        """Take the members that are UP in this map. A new incarnation has not been pinged yet."""
+        if version != self._version:
+            self._version, self._version_at = version, now
         known, self._incarnations = self._incarnations, incarnations
         self._heard = {
             node: self._heard.get(node, now) if known.get(node) == incarnation else now
             for node, incarnation in incarnations.items()
         }
+        self._maps = {node: seen for node, seen in self._maps.items() if node in incarnations}
 
     def clear(self) -> None:
         """This node is another incarnation, which has pinged nobody yet."""
         self._heard.clear()
 
-    def heard(self, node: str, now: float) -> None:
+    def heard(self, node: str, now: float, map_version: int = 0) -> None:
         """The member has answered."""
         if node in self._heard:
             self._heard[node] = now
+            if map_version > self._maps.get(node, _NO_MAP)[0]:
+                self._maps[node] = map_version, now
+
+    def is_overdue(self, node: str, sent_at: float, now: float, after_s: float) -> bool:
+        """Whether the member should have confirmed what was sent at ``sent_at``. It cannot while
+        its map differs from ours. Replacing it for that makes another map, which sets more members
+        behind. So it has more time while either map changes, or ours is the older one."""
+        version, version_at = self._maps.get(node, _NO_MAP)
+        is_catching_up = (
+            now - max(version_at, self._version_at) < after_s or version > self._version
+        )
+        return now - sent_at > after_s * (CATCHING_UP if is_catching_up else 1.0)
 
     def stalled(self, now: float) -> None:
         """This process was paused: the silence of the others says nothing yet."""

@@ -75,7 +75,7 @@ class ReplicationSender:
         self._ring_version = tier_map.ring_version
         self._give_up_moved(is_same_ring)
         up = {m.id: m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node}
-        self.contact.use_members({node: up[node].incarnation for node in up}, now)
+        self.contact.use_members({node: up[node].incarnation for node in up}, tier_map.version, now)
         for node, stream in list(self._streams.items()):
             member = up.get(node)
             if member is None or member.incarnation != stream.to:
@@ -312,7 +312,8 @@ class ReplicationSender:
         behind = {
             stream.node
             for stream in self._streams.values()
-            if stream.is_sending and now - stream.first_at > after_s
+            if stream.is_sending
+            and self.contact.is_overdue(stream.node, stream.first_at, now, after_s)
         }
         return frozenset(self.contact.silent(now, after_s) | behind)
 

@@ -26,6 +26,7 @@ MAX_BYTES = 32 * 2**20  # unconfirmed, per stream; above it writes are shed
 MAX_OPS = 200_000
 RESEND_S = 0.1  # of silence
 REFUSED_PAUSE_S = 0.01  # before a peer that has not applied our map yet is asked again
+REFUSED_SHARE = 0.25  # of the time that it has refused for, if that is longer; at most RESEND_S
 RESEND_MESSAGES = 32  # at one time
 WINDOW = 100  # messages sent but not confirmed: fewer than the link's queue takes
 OP_BYTES = 64  # counted for each op in addition to its key and value
@@ -187,7 +188,8 @@ class Stream:
             self.first_at = now
             self.resends = 0
         if is_refused:
-            self.paused_until = now + REFUSED_PAUSE_S
+            pause_s = min((now - self.first_at) * REFUSED_SHARE, RESEND_S)
+            self.paused_until = now + max(pause_s, REFUSED_PAUSE_S)
         elif taken:
             self.paused_until = 0.0
         return taken

@@ -135,7 +135,7 @@ class Heartbeats:
         lease_s = min(pong.lease_ms / 1000, LONGEST * self._settings.detector.lease_s)
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
         self._ownership.confirm(node, pong.incarnation, pong.map_version, now)
-        self._streams.contact.heard(node, now)
+        self._streams.contact.heard(node, now, pong.map_version)
 
     def paced(self, paced: Paced) -> tuple[Status, Result]:
         """Pass on a peer's paces, unless they make no sense."""

@@ -94,6 +94,16 @@ def test_what_is_refused_is_sent_again_after_a_short_pause_together_with_what_ca
     assert [m.seq for _, m in again] == [1, 2]
 
 
+def test_a_peer_that_goes_on_refusing_is_asked_less_and_less_often() -> None:
+    world = World()
+    world.put(world.key_to("n2"))
+    world.confirm(world.flush()[0], 0, "not yet")
+    for _ in range(200):
+        for message in world.tick(REFUSED_PAUSE_S):
+            world.confirm(message, 0, "not yet")
+    assert 20 < world.streams.refused < 35
+
+
 def test_a_long_queue_that_was_refused_is_sent_to_its_end() -> None:
     """Nothing new is written meanwhile that would push the rest."""
     world = World()
