@@ -49,7 +49,7 @@ class ControlSeat:
         random = Random(token)
         self._outbound = outbound
         self._count = 0
-        self._token = token
+        self._node, self._token = settings.id, token
         self.coordinator = Coordinator(settings, token, self._new_id, random.random, now)
 
     def _new_id(self) -> str:
@@ -75,7 +75,7 @@ class ControlSeat:
                     self._outbound.propose(frame)
                 case AskBarrier(token):
                     self._outbound.barrier(token)
-                case FollowFeed(state) if len(state.map.members) > 1:  # else nobody is known
+                case FollowFeed(state) if any(m.id != self._node for m in state.map.members):
                     self._outbound.follow(True)
                 case FollowReplica():
                     self._outbound.follow(False)

@@ -51,7 +51,7 @@ class Consensus:
     """For use by one thread. ``replica`` is None on a follower. ``make_feed`` makes a feed that
     starts from a state and tries an address first; ``use_keys`` passes new keys to the replica and
     to later feeds. ``next_replica`` makes that among other voters, None if this node has no vote;
-    ``group``: the map version that named the present ones."""
+    ``group``: the map version that named the present ones; ``node``: this node's id."""
 
     def __init__(
         self,
@@ -60,7 +60,9 @@ class Consensus:
         use_keys: Callable[[NodeKeys], None] = _no_keys,
         next_replica: Callable[[MapState, bool], Voter | None] = _no_replica,
         group: int = 0,
+        node: str = "",
     ) -> None:
+        self._node = node
         self._replica = replica
         self._next_replica, self._group = next_replica, group
         self._use_keys = use_keys
@@ -107,7 +109,7 @@ class Consensus:
 
     def follow_feed(self, state: MapState, first: str = "") -> None:
         """The replica is out or left behind: follow another member, if any is known."""
-        if self._feed is None and (first or len(state.map.members) > 1):
+        if self._feed is None and (first or any(m.id != self._node for m in state.map.members)):
             self._feed = self._make_feed(state, first)
             self._feed.cut_off(self._cut_until)
             self._feed.start()

@@ -91,9 +91,13 @@ def _make_consensus(
         return MapFollower(settings.id, settings.join or first, deliver, replicas.keys, state)
 
     if settings.map:
-        return Consensus(_map_on_etcd(settings, deliver), make_feed, replicas.use_keys)
+        return Consensus(
+            _map_on_etcd(settings, deliver), make_feed, replicas.use_keys, node=settings.id
+        )
     first = replicas.first()
-    return Consensus(first, make_feed, replicas.use_keys, replicas.next, replicas.group)
+    return Consensus(
+        first, make_feed, replicas.use_keys, replicas.next, replicas.group, settings.id
+    )
 
 
 def _map_on_etcd(settings: NodeSettings, deliver: Callable[[ReplicaEvent[Any]], None]) -> MapOnEtcd:

@@ -41,7 +41,7 @@ class World:
         self.log: list[str] = []
         self.states: list[MapState] = []
         replica = Source("replica", self.log) if votes else None
-        self.consensus = Consensus(replica, self._feed)
+        self.consensus = Consensus(replica, self._feed, node="n1")
         self.consensus.start()
 
     def _feed(self, state: MapState, first: str) -> Source:
@@ -76,6 +76,12 @@ def test_before_a_map_names_others_there_is_nobody_to_follow() -> None:
     for state in (MapState(), ALONE):
         world.consensus.follow_feed(state)
     assert world.log == ["replica starts"]
+
+
+def test_one_other_member_in_the_map_is_enough_to_follow() -> None:
+    world = World()
+    world.consensus.follow_feed(MapState(TierMap(members=STATE.map.members[1:2])))
+    assert world.log == ["replica starts", "feed starts"]
 
 
 def test_a_follower_has_no_replica_to_return_to() -> None:
