@@ -114,7 +114,7 @@ def redis_cluster(stack: ExitStack) -> Subject:
 
     folder = stack.enter_context(tempfile.TemporaryDirectory())
     commands = Commands(stack, folder)
-    ports = random.sample(range(16000, 30000), 6)
+    ports = random.sample(range(12000, 20000), 6)  # and +10,000, below the ephemeral range
     for port in ports:
         commands.start(str(port), [
             "redis-server", "--port", str(port), "--cluster-enabled", "yes", "--save", "",
