@@ -67,11 +67,12 @@ class RequestPipeline:
         self._outbound = outbound
         self._writes = RequestDedup()
         self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
-        self._copies = TierMap().copies
+        self._replicated_under = -1  # the newest version of the map that had replicas
 
     def use_map(self, new: TierMap) -> None:
         self._gate.map_version = new.version
-        self._copies = new.copies
+        if new.copies > 1:
+            self._replicated_under = new.version
 
     def expire(self, now: float) -> None:
         self._writes.expire(now)
@@ -239,8 +240,8 @@ class RequestPipeline:
     def _has_moved(self, origin: Origin) -> bool:
         """True if the keys changed owner while the request waited for the disk or a replica. That
         owner may never have seen a write that is to be confirmed, or that a read has found here.
-        Without replicas, `Placer` drops the entry."""
-        if self._copies == 1:
+        If there were no replicas all the while, the next owner begins empty."""
+        if origin.under > self._replicated_under:
             return False
         slots = slots_of(origin.keys)
         is_ours = self._streams.owned.has_all(origin.keys)

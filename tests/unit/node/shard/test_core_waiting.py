@@ -90,6 +90,17 @@ def test_of_two_cas_one_of_which_waits_while_another_owner_takes_the_other_one_w
     assert status(waiting) is Status.MOVED
 
 
+def test_a_write_that_waits_while_this_node_is_removed_from_three_has_moved() -> None:
+    """Two nodes keep no replicas, but n2 serves what it has: the value before this one."""
+    world, name = World(), key_of("n1", "n2")
+    version_of(world, name, b"v")
+    waiting = world.begin(2, put(name, LARGE), LARGE)
+    (asked,) = world.writes()
+    world.use(map_of(2, replace(N1, state=NodeState.LEFT, since_version=2), N2, N3))
+    world.written(asked)
+    assert status(waiting) is Status.MOVED
+
+
 def test_a_write_that_waits_while_this_node_is_out_and_comes_back_has_moved() -> None:
     world = World()
     name = key_of("n1", "n2")
