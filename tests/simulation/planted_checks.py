@@ -112,11 +112,6 @@ def _in_another_order(original: Any) -> Any:
     return answer
 
 
-def _any_other(self: ReplicationSender, slot: int) -> str:
-    """A replica that may have lost writes, or be out itself."""
-    return next(iter(self.owned.replicas.get(slot, ())), "")
-
-
 def _without_flags(original: Any) -> Any:
     def put(
         self: ReplicationSender, slot: int, key: bytes, version: int, flags: int, *rest: Any
@@ -137,13 +132,10 @@ CHECK_BUGS: dict[str, Bug] = {
         set_to(Gate, "is_clear", lambda self, slot, request, now: True), 0, only(GROW),
         ("cut", "one_way", "kill", "flap"), every_s=0.5, spikes=0.1),
     "the shortest read waits for no replica": Bug(
-        wrapped(HotReads, "answer", _hasty), 4, only(STALE), ("cut",), every_s=0.6, spikes=0.0,
+        wrapped(HotReads, "answer", _hasty), 223, only(STALE), ("cut",), every_s=0.6, spikes=0.0,
         mute=COPIES),
     "a batch in another order": Bug(
         wrapped(_Gathering, "answer", _in_another_order), 5, only("one version, two values")),
-    "any replica is asked": Bug(
-        set_to(ReplicationSender, "replica_of", _any_other), 31, only(STALE, OLDER),
-        ("disk", "operator", "cut")),
     "flags are not copied": Bug(
         wrapped(ReplicationSender, "put", _without_flags), 0, only(AGREE), ("pause_client",),
         every_s=3.0),

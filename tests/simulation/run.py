@@ -10,6 +10,7 @@ import traceback
 from collections.abc import Callable
 
 from .plan import Plan, direct_plan, etcd_plan, plan_of, planned_plan, starved_plan, voters_plan
+from .planted import BUGS
 from .promises import Violation
 from .world import World
 
@@ -26,10 +27,11 @@ def main() -> int:
     parser.add_argument("--direct", action="store_true", help="with direct connections of clients")
     parser.add_argument("--etcd", action="store_true", help="the map of each is on etcd")
     parser.add_argument("--voters", action="store_true", help="operators change who votes")
+    parser.add_argument("--rough", action="store_true", help="as for planted bugs, without any")
     arguments = parser.parse_args()
     kinds = {arguments.starved: starved_plan, arguments.planned: planned_plan,
              arguments.direct: direct_plan, arguments.etcd: etcd_plan,
-             arguments.voters: voters_plan}  # fmt: skip
+             arguments.voters: voters_plan, arguments.rough: _rough}  # fmt: skip
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:
         return _run_many(arguments.seed, arguments.count, kind)
@@ -38,6 +40,10 @@ def main() -> int:
 
 def _as_it_is(plan: Plan) -> Plan:
     return plan
+
+
+def _rough(plan: Plan) -> Plan:
+    return list(BUGS.values())[plan.seed % len(BUGS)].plan(plan.seed)
 
 
 def _world(seed: int, trace: bool, kind: Kind) -> World:

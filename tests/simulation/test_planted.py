@@ -14,6 +14,7 @@ import pytest
 
 from .planted import BUGS, found_in
 from .planting_table import invariant_cell
+from .world import World
 
 HERE = Path(__file__).parent
 DOCS = HERE.parents[1] / "docs" / "simulation.md"
@@ -37,6 +38,7 @@ def test_a_planted_bug_is_found(name: str) -> None:
         found = found_in(name, seed)
         assert found != "raises", f"{name}: a core raises in world {seed}"
         if found in bug.found:
+            World(seed, plan=bug.plan(seed)).run()  # else it has found a real one
             return
         others.add(found)
     pytest.fail(f"{name}: {sorted(bug.found)} not in worlds {bug.seed} to {seed}, but {others}")

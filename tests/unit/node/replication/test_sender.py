@@ -196,3 +196,15 @@ def test_who_answers_no_ping_is_unreachable_and_a_stall_of_our_own_proves_nothin
     assert world.streams.unreachable(world.now, 0.5) == {"n2"}
     world.streams.stalled(world.now)
     assert world.streams.unreachable(world.now, 0.5) == set()
+
+
+def test_a_replica_that_has_missed_writes_is_not_asked_until_it_knows() -> None:
+    world = World()
+    slot = slot_of(world.key_to("n2"))
+    world.streams.let_go()
+    assert world.streams.replica_of(slot) == ""
+    world.streams.take_up(world.now)
+    assert world.streams.replica_of(slot) == ""
+    for message in world.flush():
+        world.confirm(message)
+    assert world.streams.replica_of(slot) == "n2"
