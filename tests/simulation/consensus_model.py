@@ -29,6 +29,7 @@ from tiercluster.tiermap.raft.events import Applied, BarrierDone, LeaderStatus, 
 from .loop import Loop
 from .network import Network
 
+USUAL_LAGS = 0.03
 TICK_S = 0.08
 ELECTION_S = (0.4, 0.9)
 FALLBACK_S = 0.8  # without a leader's majority for so long: no quorum
@@ -87,7 +88,7 @@ class Consensus:
         self.losses = 0.02  # of proposals on their way
         self.late = 0.3  # of those whose leader lost its majority: committed later all the same
         self.doubles = 0.05
-        self.lags = 0.03  # that a member is late with a command
+        self.lags = USUAL_LAGS  # that a member is late with a command
         self.snapshots = 0.05  # that who is behind learns the newest state only, and no step before
 
     def seat(self, voter: Voter) -> None:

@@ -9,7 +9,7 @@ from tiercluster.node.tiers.injected_faults import FAULT_KINDS, FaultPlan
 from .busy_host import BusyHost
 from .checkers import Checkers
 from .client_model import SimClient
-from .consensus_model import ETCD, Consensus
+from .consensus_model import ETCD, USUAL_LAGS, Consensus
 from .loop import Loop
 from .network import Network
 from .node_model import SimNode
@@ -52,6 +52,7 @@ class Nemesis:
         self._is_on = self._host.is_busy = False
         self._loop.note("-", "everything is healed")
         self._network.heal_all()
+        self._consensus.lags = min(self._consensus.lags, USUAL_LAGS)
         for node in self._nodes:
             node.disk.plan = None
             node.thaw()
@@ -293,7 +294,7 @@ class Nemesis:
             self._once(lambda: not node.is_settled_member, lambda: self._heal_after(heal))
 
         self._once(is_reported, heal_first)
-        self._loop.after(0.2, cut_others)
+        self._loop.after(0.2, lambda: cut_others() if self._is_on else None)
 
     def _slow(self) -> None:
         a, b = self._pair()
