@@ -189,8 +189,9 @@ def test_what_became_of_a_report_is_told_after_the_map_that_it_made(world: World
     report = ReportUnreachable(id="r1", by="n1", node="n3", incarnation="n3#1")
     world.follower._send_proposal(encode_command(report))
     rid = decode_request(world.sent[-1]).rid
-    world.follower._send_proposal(encode_command(report))  # again, under the same id
+    world.follower._pass_on(world.follower._waiting[rid])  # again, under the same id
     again = decode_request(world.sent[-1]).rid
+    assert again != rid
     decided = Decided(OutcomeCode.DONE, "recorded", NEWER.version)
     for asked in (rid, again):
         world.arrived.append(encode_reply(Reply(Kind.PROPOSE, asked, 0, 0, Status.OK, decided)))
