@@ -34,6 +34,7 @@ class Log:
     voters: tuple[str, ...]
     begin: int
     end: int | None = None
+    term: int = 0  # the last one before it
 
 
 @dataclass(slots=True)
@@ -153,7 +154,7 @@ class ConsensusOfGroups(Consensus):
         self.log.append(self.log[-1])
         self.states.append(replace(self.state, outcomes=()))
         voters = tuple(member.id for member in tier_map.voters)
-        self._logs[self._group] = Log(voters, end + 1)
+        self._logs[self._group] = Log(voters, end + 1, term=self.term)
         self._loop.note(leader, f"has ended the log, next are {voters}")
         self.depose()
         for name in self._logs[group].voters:
@@ -234,11 +235,13 @@ class ConsensusOfGroups(Consensus):
 
     def _ask_for_vote(self, name: str, part: Part) -> None:
         """As `raft/admission.py` does: all others have answered, and their log is here. Of two
-        voters, the other one has all that was committed."""
+        voters, the other one has all that was committed; before the first leader, nothing was."""
         others = tuple(other for other in self.voters if other != name)
         near = self._reach(name, others)
         part.answered |= {other for other in near if self._takes_part(other, self._group)}
-        has_log = len(others) == 1 or self._hears_leader(self.seats[name])
+        are_few = 0 < 2 * sum(map(self._may_vote, others)) <= len(self.voters)
+        is_new = are_few and self.term == self._logs[self._group].term
+        has_log = len(others) == 1 or is_new or self._hears_leader(self.seats[name])
         if self._has_asked_all(part) and has_log:
             part.has_vote = True
             self._loop.note(name, "has its vote")

@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
+from tiercluster.tiermap.raft import groups
 from tiercluster.tiermap.raft.machine import Machine
 
 from .raft_world import Weather
-from .voters_world import VotersWorld
+from .voters_world import State, VotersWorld
 
 FIVE = ("a", "b", "c", "d", "e")
 WEATHERS = (
@@ -45,6 +46,30 @@ def test_nothing_is_lost_in_longer_worlds(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     live_through(seed, tmp_path, monkeypatch, steps=1000)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("voters", "with_vote"), [(3, 1), (4, 2), (5, 2)])
+def test_new_voters_agree_although_too_few_of_them_begin_with_a_vote(
+    voters: int, with_vote: int, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The others were named in quick succession, each while it restarted."""
+    names = FIVE[:voters]
+    world = VotersWorld(seed, tmp_path, monkeypatch, names, Weather(), first=names[:with_vote])
+    world.heal()
+    commands = (*world.order, "named")
+    state = State(len(commands), dict.fromkeys(names, -1), commands)
+    for name in names:
+        world.known[name] = state
+        world.take_up(name, state)
+    assert world.counts["began"] == with_vote
+    world.seed += 1  # names the command that all must agree on
+    until = world.clock.now + 60.0
+    late = groups.directory_of(tmp_path / names[-1], state.since)
+    while not world.commands_of(names[-1]) and world.clock.now < until:
+        assert groups.known_before(late), "a restart would leave it without any map"
+        world._step(1.0)
+    world.live(0)
 
 
 def _goes_on(machine: Machine[Any], since: int) -> Machine[Any]:

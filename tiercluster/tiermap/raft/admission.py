@@ -21,6 +21,10 @@ reached at once. A majority of empty members is enough after ``patience_s``, so 
 form while a minority has not been started yet. This is the only guess in the rule. It is wrong if a
 member was wiped, the members that remember are down, and the rest was never started. Losing a
 majority of the disks at once loses the cluster in any case.
+
+It also covers a later group (groups.py) in which too few have a vote to elect the first leader. If
+all others answer that no election has begun, there is nothing to catch up with. Such a member votes
+before it has the group's first state, but does not stand for election without it.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 EMPTY_INDEX = 1  # every log starts with the same no-op
+FIRST_TERM = 1  # of a later group, until its first election
 
 
 class Phase(Enum):
@@ -78,11 +83,16 @@ class Admission:
         self._since = now
         self._answers: dict[str, Answer] = {}
         self._target, self._least = EMPTY_INDEX, least
+        self._has_successor = False
         self.phase = Phase.VOTER if admitted else Phase.COLLECTING
 
     @property
     def may_vote(self) -> bool:
         return self.phase is Phase.VOTER
+
+    def may_lead(self, last_index: int) -> bool:
+        """Whether this member may stand for election with a log that ends at this index."""
+        return self.may_vote and last_index >= self._least
 
     @property
     def may_follow(self) -> bool:
@@ -99,8 +109,9 @@ class Admission:
                 self._answers[peer] = Answer(term, last_index)
 
     def heard_of_successor(self, peer: str) -> None:
-        """This peer votes with others by now: the cluster is not a new one."""
-        self.heard(peer, 1, EMPTY_INDEX)
+        """This peer votes with others by now: the group is not a new one."""
+        self._has_successor = True
+        self.heard(peer, FIRST_TERM, EMPTY_INDEX)
 
     def forget_answers(self) -> None:
         """Our session has changed; ask again."""
@@ -122,13 +133,22 @@ class Admission:
     def _adopt(self) -> Adopt:
         self.phase = Phase.CATCHING_UP
         answers = self._answers.values()
-        if len(self._peers) > 1:  # of two voters, the other one has whatever was committed
+        # Of two voters, the other one has whatever was committed.
+        if len(self._peers) > 1 and not self._is_needed_for_first_election():
             self._target = max(a.last_index for a in answers)
         return Adopt(max((a.term for a in answers), default=0), self._target)
 
     def _admit(self) -> Admit:
         self.phase = Phase.VOTER
         return Admit()
+
+    def _is_needed_for_first_election(self) -> bool:
+        """Not if a majority has the state: with two disks of five lost, first answers can hide an
+        election."""
+        answers = self._answers.values()
+        is_new = all(a.term <= FIRST_TERM and a.last_index <= self._least for a in answers)
+        with_state = sum(a.last_index == self._least for a in answers)
+        return is_new and not self._has_successor and 2 * with_state <= len(self._peers) + 1
 
     def _somebody_has_the_state(self) -> bool:
         is_first = self._least == EMPTY_INDEX

@@ -15,7 +15,7 @@ class Elections(Internals):
 
     def _SyncObj__connectedToAnyone(self) -> bool:
         """Whether to stand for election now; called when the election timeout has passed."""
-        if not self._admission.may_vote:
+        if not self._admission.may_lead(self._SyncObj__raftLog[-1][1]):
             return False
         now = self._clock()
         if self._prevote.has_won(now):

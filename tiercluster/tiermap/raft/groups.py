@@ -18,6 +18,7 @@ import re
 import shutil
 from pathlib import Path
 
+from .admission import FIRST_TERM
 from .data_directory import Directory, Marker, read_marker
 from .files import read_file, replace_durably, seal, sync_directory, unseal, wrote
 from .journal import Entry, Journal
@@ -27,7 +28,7 @@ from .snapshot import Snapshot, SnapshotStore
 
 _NAME = re.compile(r"raft-([1-9][0-9]{0,18})")
 # The log of a group begins beyond any empty one, so that empty members are sent the snapshot.
-FIRST: tuple[Entry, Entry] = ((NO_OP, 10, 1), (NO_OP, 11, 1))
+FIRST: tuple[Entry, Entry] = ((NO_OP, 10, FIRST_TERM), (NO_OP, 11, FIRST_TERM))
 KNOWN = b"tcK1"
 NOBODY = "(the last voters)"  # has the votes of term 1
 
@@ -81,10 +82,10 @@ def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
 
 
 def known_before(directory: Path) -> bytes | None:
-    """The state with which this member came to a group in which it has no vote yet; None if it has
-    one. JournalError if it cannot be read."""
+    """The state with which this member came to a group; None once it has both its vote and the
+    group's own state. JournalError if it cannot be read."""
     marker, path = read_marker(directory), directory / "known"
-    if marker is None or marker.admitted:
+    if marker is None or (marker.admitted and (directory / "snapshot").exists()):
         return None
     data = read_file(path, MAX_SNAPSHOT_BYTES)
     return None if data is None else unseal(path, KNOWN, data)

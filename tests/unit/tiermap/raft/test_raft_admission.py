@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tiercluster.tiermap.raft.admission import Admission, Admit, Adopt, Phase
 from tiercluster.tiermap.raft.prevote import PreVote
 
@@ -45,6 +47,33 @@ def test_one_peer_that_remembers_anything_forbids_beginning_without_the_rest() -
     assert member.decide(1, 100.0) is None
     assert not member.may_vote
     assert not member.may_follow
+
+
+@pytest.mark.parametrize(
+    ("answer", "votes"),
+    [
+        ((0, 1), True),
+        ((1, 1), True),
+        ((1, 11), False),
+        ((2, 1), False),
+        ((2, 11), False),
+        ((2, 12), False),
+        (None, False),
+    ],
+)
+def test_in_a_later_group_a_member_votes_at_once_if_the_first_election_needs_it(
+    answer: tuple[int, int] | None, votes: bool
+) -> None:
+    """No answer: that peer has gone on to the next group, so this one has decided something."""
+    member = Admission(PEERS, admitted=False, now=0.0, patience_s=3.0, least=11)
+    member.heard("b", 1, 11)
+    if answer is None:
+        member.heard_of_successor("c")
+    else:
+        member.heard("c", *answer)
+    while member.decide(1, 0.1):
+        pass
+    assert (member.may_vote, member.may_lead(11), member.may_lead(1)) == (votes, votes, False)
 
 
 def test_a_wiped_member_follows_without_a_vote_until_it_has_caught_up() -> None:
