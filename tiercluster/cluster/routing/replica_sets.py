@@ -12,6 +12,7 @@ that owner; the next node on the list does.
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import chain, islice
 
 from tiercluster.tiermap import TierMap
 
@@ -54,24 +55,27 @@ def _holders(
     apart: Apart,
     copies: int,
 ) -> Choices:
-    best = ring.leaders(serving, copies + len(apart))
     soon = ring.leaders(serving | filling, copies)
     later = upcoming.leaders(serving | filling, copies)
-    cut_off = dict(apart)
-    same: dict[tuple[str, ...], tuple[str, ...]] = {}
-    found = (
-        _one(now, (*next_, *last), copies, cut_off)
-        for now, next_, last in zip(best, soon, later, strict=True)
-    )
-    return tuple([same.setdefault(one, one) for one in found])
+    if not apart:
+        rows = list(zip(ring.leaders(serving, copies), soon, later, strict=True))
+        merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
+        return tuple(map(merged.__getitem__, rows))
+    # Each owner calls a member apart in a map of its own: compute only the slots that differ.
+    found = list(_holders(ring, upcoming, serving, filling, (), copies))
+    unreached = _by_owner(apart)
+    for slot, nodes in enumerate(found):
+        if nodes and (out := unreached.get(nodes[0])) and not out.isdisjoint(nodes):
+            best = (n for n in ring.preference(slot) if n in serving and n not in out)
+            wanted = (n for n in (*soon[slot], *later[slot]) if n not in out)
+            found[slot] = tuple(dict.fromkeys((*islice(best, copies), *wanted)))
+    return tuple(found)
 
 
-def _one(
-    best: tuple[str, ...], wanted: tuple[str, ...], copies: int, apart: dict[str, tuple[str, ...]]
-) -> tuple[str, ...]:
-    if not best:
-        return ()
-    owner = best[0]
-    kept = [node for node in best if owner not in apart.get(node, ())][:copies]
-    kept += [n for n in wanted if owner not in apart.get(n, ())]
-    return tuple(dict.fromkeys(kept))
+def _by_owner(apart: Apart) -> dict[str, set[str]]:
+    """The members that each owner does not reach."""
+    unreached: dict[str, set[str]] = {}
+    for node, owners in apart:
+        for owner in owners:
+            unreached.setdefault(owner, set()).add(node)
+    return unreached

@@ -15,15 +15,16 @@ docs/decisions/0013-placement.md has the figures.
 
 from __future__ import annotations
 
+from array import array
 from binascii import crc_hqx
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import islice
 from math import ceil, log
 
 from xxhash import xxh3_64_intdigest
 
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import MAX_MEMBERS, TierMap
 
 SLOTS = 1024
 SLOT_MASK = SLOTS - 1
@@ -113,38 +114,39 @@ def _choices(nodes: Nodes) -> Choices:
     ranked = [sorted(range(len(nodes)), key=row.__getitem__, reverse=True) for row in scores]
     total = sum(weight for _, weight in nodes)
     fair = [ceil(SLOTS * SPARE * weight / total) for _, weight in nodes]
-    chosen: list[list[int]] = [[] for _ in ranked]
-    for _ in range(min(LEVELLED, len(nodes))):
-        _choose(chosen, ranked, list(fair))
-    return tuple(
-        tuple([names[i] for i in (*first, *(i for i in order if i not in first))])
-        for first, order in zip(chosen, ranked, strict=True)
-    )
+    for rank in range(min(LEVELLED, len(nodes))):
+        _choose(ranked, rank, list(fair))
+    return tuple([tuple([names[i] for i in order]) for order in ranked])
 
 
-def _columns(nodes: Nodes) -> Iterable[list[float]]:
+def _columns(nodes: Nodes) -> Iterable[Sequence[float]]:
     """Each node's scores for all slots."""
     has_equal_weights = len({weight for _, weight in nodes}) == 1
-    slots = [slot.to_bytes(2, "big") for slot in range(SLOTS)]
     for node, weight in nodes:
-        prefix = f"{node}/".encode()  # node ids contain no slash, so each (node, slot) is unique
-        # 52 bits, so that u below is exact and neither 0 nor 1.
-        drawn = [xxh3_64_intdigest(prefix + slot) >> 12 for slot in slots]
+        drawn = _drawn(node, SLOTS)
         if has_equal_weights:  # the score grows with u, so the hashes give the same order
-            yield drawn  # type: ignore[misc]
+            yield drawn
         else:
             yield [-weight / log((h + 0.5) / 2**52) for h in drawn]
 
 
-def _choose(chosen: list[list[int]], ranked: list[list[int]], room: list[int]) -> None:
-    """Give every slot one more node: the best that has room. If none has room, which takes very
-    unequal weights, the best of all."""
-    for taken, order in zip(chosen, ranked, strict=True):
-        best = next((i for i in order if room[i] > 0 and i not in taken), None)
-        if best is None:
-            best = next(i for i in order if i not in taken)
-        room[best] -= 1
-        taken.append(best)
+@lru_cache(MAX_MEMBERS)
+def _drawn(node: str, slots: int) -> Sequence[float]:
+    """The node's hash for each slot, of 52 bits, so that u is exact and neither 0 nor 1."""
+    prefix = f"{node}/".encode()  # node ids contain no slash, so each (node, slot) is unique
+    return array(
+        "d", [xxh3_64_intdigest(prefix + s.to_bytes(2, "big")) >> 12 for s in range(slots)]
+    )
+
+
+def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
+    """In every slot's order, move the best remaining node that has room up to ``rank``. If none has
+    room, which takes very unequal weights, the best stays."""
+    for order in ranked:
+        if room[order[rank]] <= 0:
+            best = next((at for at in range(rank, len(order)) if room[order[at]] > 0), rank)
+            order.insert(rank, order.pop(best))
+        room[order[rank]] -= 1
 
 
 @lru_cache(CACHED)
