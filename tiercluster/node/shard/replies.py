@@ -32,7 +32,7 @@ class Replies:
     def __init__(self, outbound: Outbound, reports: StatusReports) -> None:
         self._outbound = outbound
         self._reports = reports
-        self._map = TierMap()
+        self._map, self._encoded = TierMap(), b""
         self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
         self.subscribers = Subscribers()
 
@@ -93,7 +93,7 @@ class Replies:
         self._outbound.reply(identity, reply)
 
     def use_map(self, new: TierMap) -> None:
-        self._map = new
+        self._map, self._encoded = new, b""
 
     def push(self, old: TierMap, now: float) -> None:
         """Send the changes since ``old`` to all subscribers."""
@@ -104,4 +104,5 @@ class Replies:
             self._outbound.reply(identity, reply)
 
     def _snapshot(self) -> MapUpdate:
-        return MapUpdate(0, encode_map(self._map))
+        self._encoded = self._encoded or encode_map(self._map)
+        return MapUpdate(0, self._encoded)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from tiercluster.cluster.wire import MapUpdate
@@ -24,6 +25,8 @@ from tiercluster.tiermap import (
     patch,
 )
 from tiercluster.tiermap.raft import Applied, BarrierDone, ReplicaEvent
+
+_decoded = lru_cache(1)(decode_map)  # each renewal of the subscription brings the map again
 
 
 class FollowedMap:
@@ -48,7 +51,7 @@ class FollowedMap:
     def updated(self, update: MapUpdate) -> TierMap:
         """The map after this update. ValueError if an earlier update is missing."""
         if update.base == 0:
-            return decode_map(update.data)
+            return _decoded(update.data)
         return patch(self._state.map, decode_delta(update.data))
 
     def use_map(self, new: TierMap) -> None:
