@@ -133,7 +133,7 @@ class Lease:
                    _newest(times, self._others & self._voters, voters))  # fmt: skip
 
     def pinged(self, now: float) -> None:
-        """All others have been pinged. If this is late, their silence since the last time does not
+        """The pings due have been sent. If this is late, their silence since the last time does not
         count."""
         if now - self._pinged_at > self._settings.stall_s:
             self._waiting_since = max(now, self._waiting_since)

@@ -145,7 +145,7 @@ class ShardCore:
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)
-            self._heartbeats.ping_all(now, self._shard.replica_state.is_whole)
+            self._heartbeats.ping_due(now, self._pulse.due, self._shard.replica_state.is_whole)
             self._watch_copies(now)
             self._ownership.tick(now)
             if self._ownership.is_settled:

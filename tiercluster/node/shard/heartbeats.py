@@ -24,6 +24,7 @@ from tiercluster.tiermap import NodeState, TierMap
 
 from .grants import Grants
 from .pace_talk import heard, told
+from .pulse import Renewals
 
 
 class Heartbeats:
@@ -31,9 +32,8 @@ class Heartbeats:
     ownership and the control worker. ``withheld``: members that get no grant; ``grants`` False:
     nobody does."""
 
-    def __init__(self, settings: NodeSettings, outbound: Outbound, lease: Lease, ownership:
-    SlotOwnership,
-                 streams: ReplicationSender) -> None:  # fmt: skip
+    def __init__(self, settings: NodeSettings, outbound: Outbound, lease: Lease,
+                 ownership: SlotOwnership, streams: ReplicationSender) -> None:  # fmt: skip
         self._settings = settings
         self._outbound = outbound
         self._lease = lease
@@ -41,6 +41,7 @@ class Heartbeats:
         self._streams = streams
         self._map = TierMap()
         self._grants = Grants(settings.detector)
+        self._renewals = Renewals(settings.detector)
         self.withheld: frozenset[str] = frozenset()
         self.grants = False
         self.is_leaving = False
@@ -50,6 +51,7 @@ class Heartbeats:
         others = self.others_up()
         joined = [m for m in new.members if before.get(m.id) != m.incarnation]
         self._grants.use_members(others, [m.id for m in joined])
+        self._renewals.keep(set(others).difference(m.id for m in joined))
         for member in joined:
             self._lease.joined(member.id, member.since_version)
         if new.voters_since:
@@ -89,6 +91,14 @@ class Heartbeats:
             self.tell(node, kind, fields)
 
     def ping_all(self, now: float, is_whole: bool = False) -> None:
+        self._ping(self.others_up(), now, is_whole)
+
+    def ping_due(self, now: float, next_beat: float, is_whole: bool) -> None:
+        """Ping the members whose grants are due for renewal."""
+        due = self._renewals.due(self.others_up(), self._lease.patience, next_beat)
+        self._ping(due, now, is_whole)
+
+    def _ping(self, nodes: list[str], now: float, is_whole: bool) -> None:
         me = self._ownership.incarnation
         if not me:
             return
@@ -96,8 +106,9 @@ class Heartbeats:
         version = self._map.version
         ping = Ping(self._settings.id, me, int(now * 1000), version, self._map.digest,
                     self.is_leaving, is_whole, self._long_ms(now))  # fmt: skip
-        for node in self.others_up():
-            self._outbound.send_peer(node, Kind.PEER_PING, 0, version, ping, b"")
+        for node in nodes:
+            if self._outbound.send_peer(node, Kind.PEER_PING, 0, version, ping, b""):
+                self._renewals.asked(node, now)
 
     def tell_paces(self, stats: ShardStats) -> None:
         """Send the paces of our tiers to the other members, for comparison with theirs."""
@@ -133,6 +144,7 @@ class Heartbeats:
         self._long_ms(now)
         # No member grants a longer lease than this.
         lease_s = min(pong.lease_ms / 1000, LONGEST * self._settings.detector.lease_s)
+        self._renewals.granted(node, lease_s)
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
         self._ownership.confirm(node, pong.incarnation, pong.map_version, now)
         self._streams.contact.heard(node, now, pong.map_version)

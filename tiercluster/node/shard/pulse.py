@@ -7,10 +7,19 @@ A pure core. Times are monotonic seconds.
 
 from __future__ import annotations
 
+import math
+
 from tiercluster.node.settings import DetectorSettings
 
 QUIET_S = 5.0
+MANY = 8  # other members; among more, a majority grants even if some pings are late
+ROUNDED_S = 0.001  # leases travel as whole milliseconds
 LATE_S = 0.05  # a heartbeat this late means a busy host, where pings must not be rare
+
+
+def _rarest(settings: DetectorSettings) -> int:
+    """Every second heartbeat is enough for a ping if a lease survives one late ping."""
+    return 2 if 4 * settings.heartbeat_s <= settings.lease_s else 1
 
 
 class Pulse:
@@ -18,9 +27,7 @@ class Pulse:
 
     def __init__(self, settings: DetectorSettings, now: float) -> None:
         self._usual_s = settings.heartbeat_s
-        # Half as often is enough if a lease survives one late ping.
-        is_enough = 4 * settings.heartbeat_s <= settings.lease_s
-        self._quiet_s = settings.heartbeat_s * (2 if is_enough else 1)
+        self._quiet_s = settings.heartbeat_s * _rarest(settings)
         self._interval_s = self._usual_s
         self.due = 0.0
         self.hurried_at = now
@@ -34,6 +41,45 @@ class Pulse:
 
     def join(self, now: float) -> None:
         """Another member pings: ping now too if our heartbeat is due soon. Members that ping at the
-        same time wake up once for all messages of the others."""
-        if now > self.due - self._interval_s / 2:
+        same time wake up once for all messages of the others. Only while quiet: on a busy host they
+        never fall into step, and would all ping twice as often."""
+        if self._interval_s > self._usual_s and now > self.due - self._interval_s / 2:
             self.due = now
+
+
+class Renewals:
+    """Which members a heartbeat pings. A lease of four times the usual length is renewed a quarter
+    as often. So the pings, which grow with the square of the members, give way on a busy host.
+    Among more than MANY, each member is pinged with every second heartbeat at most."""
+
+    def __init__(self, settings: DetectorSettings) -> None:
+        self._settings = settings
+        self._asked_at: dict[str, float] = {}
+        self._factors: dict[str, int] = {}  # each member's last grant, in usual leases
+
+    def keep(self, nodes: set[str]) -> None:
+        """Forget all other members."""
+        self._asked_at = {node: at for node, at in self._asked_at.items() if node in nodes}
+        self._factors = {node: factor for node, factor in self._factors.items() if node in nodes}
+
+    def asked(self, node: str, now: float) -> None:
+        self._asked_at[node] = now
+
+    def granted(self, node: str, lease_s: float) -> None:
+        self._factors[node] = int((lease_s + ROUNDED_S) / self._settings.lease_s)
+
+    def due(self, nodes: list[str], patience: float, next_beat: float) -> list[str]:
+        """The members that cannot wait for the next heartbeat. This node's own ``patience`` is a
+        limit too, because it expects answers that often. Pauses between pings count as silences, so
+        they stay far below the wait that they would otherwise keep long."""
+        quarter = self._settings.down_after_s / 4 / self._settings.heartbeat_s
+        most = int(patience * min(1.0, quarter))
+        least = _rarest(self._settings) if len(nodes) > MANY else 1
+        return [node for node in nodes if next_beat > self._due_at(node, least, most)]
+
+    def _due_at(self, node: str, least: int, most: int) -> float:
+        factor = self._factors.get(node, 0)
+        heartbeats = max(least, min(factor, most))
+        if not factor or heartbeats == 1:
+            return -math.inf
+        return self._asked_at.get(node, -math.inf) + (heartbeats + 0.5) * self._settings.heartbeat_s

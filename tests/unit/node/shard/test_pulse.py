@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tiercluster.node.control.patience import Patience
 from tiercluster.node.settings import DetectorSettings
-from tiercluster.node.shard.pulse import LATE_S, QUIET_S, Pulse
+from tiercluster.node.shard.pulse import LATE_S, MANY, QUIET_S, Pulse, Renewals
 
 RULES = DetectorSettings()
 USUAL_S = RULES.heartbeat_s
@@ -51,3 +52,51 @@ def test_who_would_ping_soon_does_it_with_the_others() -> None:
     assert pulse.due == due
     pulse.join(due - 0.8 * USUAL_S)
     assert pulse.due == due - 0.8 * USUAL_S
+
+
+def test_a_hurried_node_is_not_hurried_further_by_the_pings_of_others() -> None:
+    pulse = Pulse(RULES, 100.0)
+    pulse.beat(100.0)
+    pulse.join(100.0 + 0.6 * USUAL_S)
+    assert pulse.due == 100.0 + USUAL_S
+
+
+@pytest.mark.parametrize(
+    ("others", "leases", "patience", "pings"),
+    [
+        (2, 1, 1, 24), (2, 1.5, 1.5, 24), (2, 3, 3, 8), (2, 8, 8, 3),
+        (2, 1, 8, 24), (2, 8, 2, 12), (2, 0, 8, 24),
+        (MANY, 1, 1, 24), (MANY + 1, 1, 1, 12), (MANY + 1, 4, 4, 6), (MANY + 1, 0, 1, 24),
+    ],
+)  # fmt: skip
+def test_pings_in_24_heartbeats(others: int, leases: float, patience: float, pings: int) -> None:
+    renewals, nodes, count = Renewals(RULES), [f"n{i}" for i in range(others)], 0
+    for beat in range(24):
+        for node in renewals.due(nodes, patience, (beat + 1) * USUAL_S):
+            renewals.asked(node, beat * USUAL_S)
+            renewals.granted(node, int(leases * RULES.lease_s * 1000) / 1000)
+            count += 1
+    assert count == pings * others
+
+
+def test_a_member_that_has_restarted_is_pinged_at_once() -> None:
+    renewals = Renewals(RULES)
+    for node in "ab":
+        renewals.asked(node, 0.0)
+        renewals.granted(node, 8 * RULES.lease_s)
+    renewals.keep({"a"})
+    assert renewals.due(["a", "b"], 8.0, 2 * USUAL_S) == ["b"]
+
+
+@pytest.mark.parametrize("heartbeat_s", [0.05, 0.1, 0.2])
+def test_rare_pings_do_not_keep_the_patience_that_made_them_rare(heartbeat_s: float) -> None:
+    rules = DetectorSettings(heartbeat_s=heartbeat_s)
+    renewals, patience, pinged_at = Renewals(rules), Patience(rules), 0.0
+    for _ in range(8):
+        patience.ended(3.0, 0.0)
+    for now in (beat * heartbeat_s for beat in range(int(90 / heartbeat_s))):
+        if renewals.due(["a"], patience.factor(now), now + heartbeat_s):
+            patience.ended(now - pinged_at, now)
+            renewals.asked("a", pinged_at := now)
+            renewals.granted("a", patience.factor(now) * rules.lease_s)
+    assert patience.factor(90.0) == 1.0
