@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.node.messages import PeerHeard, PeerPaced, ShardReport, ShardTurn
+from tiercluster.node.messages import PeerHeard, PeerPaced, ShardReport, ShardStats, ShardTurn
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     Command,
@@ -20,7 +20,7 @@ from .proposals import Desire
 def may_wait(report: ShardReport) -> bool:
     """Whether the report is routine and need not wake the control worker."""
     match report:
-        case PeerPaced() | PeerHeard(leaving=False) | ShardTurn(is_news=False):
+        case PeerPaced() | ShardStats() | PeerHeard(leaving=False) | ShardTurn(is_news=False):
             return True
         case _:
             return False

@@ -35,7 +35,7 @@ MAX_QUEUED = 1000  # messages to or from one peer; more are lost, which Raft tol
 MAX_DRAINED = 2000  # messages in one go, so that a flood does not stop the ticks
 RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
 # After a partition, TCP takes long to give up its connections; heartbeats find the dead ones.
-HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 500, 2000
+HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 1000, 1500
 HANDSHAKE_MS = 1000
 MAX_UNREAD = 10_000  # messages of one peer
 MAX_UNREAD_BYTES = 64 * 1024
