@@ -107,7 +107,7 @@ class FailureDetector:
         self._obeyed = withheld
         if before is None or at - before <= self._settings.stall_s:
             return 0.0
-        self._patience.ended(at - before, at)
+        self._patience.stalled(at - before, at)
         for peer in self._peers.values():
             peer.heard_at = max(peer.heard_at, at)
         return at - before
@@ -150,6 +150,7 @@ class FailureDetector:
         self._ticked_at = now
         if late_s <= self._settings.stall_s:
             return 0.0
+        self._patience.stalled(late_s, now)
         for peer in self._peers.values():
             peer.heard_at = now
         return late_s

@@ -29,12 +29,19 @@ class Patience:
         self._usual_s = settings.down_after_s
         self._least_s = settings.heartbeat_s
         self._longest_s = self._at = 0.0
+        self._stalled_until = float("-inf")
 
     def ended(self, silence_s: float, now: float) -> None:
-        """A member was heard again after ``silence_s``, or this node did nothing for that long."""
+        """A member was heard again after ``silence_s``."""
         lately_s = self._lately(now)
         silence_s = min(silence_s, 2 * max(lately_s, self._least_s))
         self._longest_s, self._at = max(silence_s, lately_s), now
+
+    def stalled(self, stalled_s: float, now: float) -> None:
+        """A worker of this node did nothing for so long. A stop of several workers counts once."""
+        if now - stalled_s / 2 > self._stalled_until:
+            self._stalled_until = now
+            self.ended(stalled_s, now)
 
     def _lately(self, now: float) -> float:
         return float(self._longest_s * 0.5 ** ((now - self._at) / HALVED_S))

@@ -248,3 +248,10 @@ def test_a_shard_that_was_stopped_heard_nobody_and_says_nothing_about_them() -> 
     assert run.detector.shard_turned(run.now, frozenset({"n2"})) > RULES.stall_s
     assert run.run(0.4) == ()
     assert len(run.run(0.2)) == 1
+
+
+def test_a_control_worker_that_is_late_again_and_again_grows_patient() -> None:
+    detector = FailureDetector(RULES, "n1")
+    seen = [detector.tick(100.0 + second, a_map(N2), NOBODY).patience for second in range(5)]
+    assert seen[:2] == [1.0, 1.0]
+    assert seen[-1] * RULES.down_after_s > 2.0
