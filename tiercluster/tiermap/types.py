@@ -232,6 +232,11 @@ class TierMap:
         return self.replicas if self.replicas and is_enough else 1
 
     @property
+    def may_have_copies(self) -> bool:
+        """Whether entries are replicated, or were until members LEFT."""
+        return self.replicas > 1 and len(self.members) >= LEAST_FOR_COPIES
+
+    @property
     def present(self) -> tuple[Member, ...]:
         """The members that have not LEFT, UP or not."""
         return tuple([m for m in self.members if m.state is not NodeState.LEFT])

@@ -163,13 +163,13 @@ class Attempt:
         if self.operation.node is not None:
             self.fail(Unavailable(f"{self.operation.node} went down"))
         ask.doubt_node()
-        if router.tier_map.copies > 1:
+        if router.tier_map.may_have_copies:
             self._name_prior(ask)
         self._forget(ask, now, "its node went down")
 
     def _has_copies(self) -> bool:
         router = self.operation.router
-        return router is not None and router.tier_map.copies > 1
+        return router is not None and router.tier_map.may_have_copies
 
     def _name_prior(self, ask: Asking) -> None:
         """Name the old request in the new one: the new owner may have a copy of its write, under

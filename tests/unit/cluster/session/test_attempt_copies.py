@@ -14,7 +14,7 @@ from tiercluster.cluster.session.asking import Asking
 from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.cluster.session.operations import DeletePrefixOp, GetOp, OnceStoreOp, StoreOp
 from tiercluster.cluster.wire import PRIOR_S, Count, Counter, Mode, Refusal, Status, Stored
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import NodeState, TierMap
 
 KEY = KEYS[0]
 
@@ -155,3 +155,14 @@ def test_long_after_its_beginning_no_node_can_tell_what_another_has_done(operati
     else:
         assert sent == []
         assert_unknown(world)
+
+
+def test_the_next_owner_is_told_also_if_only_two_nodes_are_left() -> None:
+    world = world_of(incr())
+    rid, before = asked(world).rid, copied(version=11)
+    members = (
+        replace(m, state=NodeState.LEFT) if m.id == owner_of(KEY) else m for m in before.members
+    )
+    world.router = Router(replace(before, members=tuple(members)))
+    assert world.router.tier_map.copies == 1
+    assert asked(world, 0.5).prior == rid
