@@ -35,10 +35,13 @@ def test_nothing_is_lost_with_the_voter_that_others_follow(
 
 
 @pytest.mark.slow
-def test_sixteen_nodes_on_one_host_come_to_rest_after_a_death_and_a_return(tmp_path: Path) -> None:
+@pytest.mark.parametrize("nodes", [16, 24])
+def test_many_nodes_on_one_host_come_to_rest_after_a_death_and_a_return(
+    tmp_path: Path, nodes: int
+) -> None:
     """On two cores their pings alone make the host busy."""
     with ClusterUnderTest(tmp_path, nodes=5) as cluster:
-        for number in range(6, 17):
+        for number in range(6, nodes + 1):
             cluster.join(f"n{number}")
         assert cluster.order("status", "--wait").code == 0
         began = cluster.status()["version"]
@@ -52,5 +55,5 @@ def test_sixteen_nodes_on_one_host_come_to_rest_after_a_death_and_a_return(tmp_p
         with cluster.admin() as admin:
             assert [event.ref for event in admin.events(0) if event.to_state == "DOWN"] == ["n1"]
     verdict = judge(clients.histories)
-    verdict.report("sixteen_nodes")
+    verdict.report(f"{nodes}_nodes")
     assert (verdict.violations, verdict.lost) == (0, 0), (verdict.examples, verdict.missing)

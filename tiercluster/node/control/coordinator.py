@@ -250,10 +250,10 @@ class Coordinator:
             desires += [d for d in self._slow.desires(map_) if not self._tiers.is_known(d.subject)]
         probes += self._admin.probes_due(now)
         self._actions += [TellShard(RunProbe(tier)) for tier in dict.fromkeys(probes)]
-        is_caught_up = self._consensus.is_caught_up
+        is_caught_up, incarnation = self._consensus.is_caught_up, self._membership.incarnation
         if takes_part and is_caught_up:
-            desires += self._peers.desires(self._membership.incarnation)
-            desires += self._copies.desires(map_, self._membership.incarnation, now)
+            desires += self._peers.desires(incarnation)
+            desires += self._copies.desires(map_, incarnation, now, self._peers.patience)
             desires += self._rebalance.desires(map_, now)
             desires += self._rebalance.going_desires(map_, self.is_stopping)
         own_desires, actions = self._lifecycle.desires(self._state, is_caught_up, now, wall)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from tiercluster.node.settings import DetectorSettings
 
+MANY = 8  # other members; among more, what each does for every other makes a host busy
 LONGEST = 8.0  # times the usual wait
 STEPS = (1.0, 1.5, 2.0, 3.0, 4.0, 6.0, LONGEST)  # few, so that the shard is rarely told
 WORSE = 2.2  # times the longest recent silence: how long a member may be silent

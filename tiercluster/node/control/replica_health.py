@@ -19,6 +19,7 @@ from tiercluster.tiermap import (
 
 from .proposals import Desire
 from .rebalance import FILL_PATIENCE_S, is_new
+from .replica_damper import ReplicaDamper
 
 TOGETHER_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
 LONGEST_AFTER_S = 60.0
@@ -34,6 +35,7 @@ class ReplicaHealth:
         self._seen_at: dict[str, float] = {}  # when a peer was last unreachable
         self._together_after_s: dict[str, float] = {}  # of peers that were apart
         self._apart: frozenset[str] = frozenset()  # from this node, by the last map seen
+        self._damper = ReplicaDamper()
         self._is_whole = False
         self._told_version = 0  # of the map in the shard's last report
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is filling
@@ -44,7 +46,9 @@ class ReplicaHealth:
         self._unreachable, self._is_whole = turn.unreachable, turn.whole
         self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
-    def desires(self, tier_map: TierMap, incarnation: str, now: float) -> list[Desire]:
+    def desires(
+        self, tier_map: TierMap, incarnation: str, now: float, patience: float = 1.0
+    ) -> list[Desire]:
         """The commands that the map lacks; ``incarnation`` is this node's."""
         me = tier_map.member(self._node)
         if me is None or me.incarnation != incarnation or tier_map.copies == 1:
@@ -60,7 +64,12 @@ class ReplicaHealth:
             filled = NodeFilled(id="", by=self._node, node=self._node, incarnation=incarnation,
                                 known=tier_map.version, evidence=facts)  # fmt: skip
             found.append(Desire("filled", (incarnation, me.apart_version), filled))
-        is_cut_off = self._is_cut_off(tier_map)
+        changes = self._changes(tier_map, incarnation, now)
+        return found + self._damper.due(changes, tier_map, patience, now)
+
+    def _changes(self, tier_map: TierMap, incarnation: str, now: float) -> list[Desire]:
+        """The replicas to replace, and those to take back."""
+        found, is_cut_off = [], self._is_cut_off(tier_map)
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
                 continue

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import math
 
+from tiercluster.node.control.patience import MANY
 from tiercluster.node.settings import DetectorSettings
 
 QUIET_S = 5.0
-MANY = 8  # other members; among more, a majority grants even if some pings are late
 ROUNDED_S = 0.001  # leases travel as whole milliseconds
 LATE_S = 0.05  # a heartbeat this late means a busy host, where pings must not be rare
 
@@ -50,7 +50,8 @@ class Pulse:
 class Renewals:
     """Which members a heartbeat pings. A lease of four times the usual length is renewed a quarter
     as often. So the pings, which grow with the square of the members, give way on a busy host.
-    Among more than MANY, each member is pinged with every second heartbeat at most."""
+    Among more than MANY, each member is pinged with every second heartbeat at most: a majority
+    grants even if some pings are late."""
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
