@@ -149,6 +149,11 @@ def planned_plan(plan: Plan, late: int = 0) -> Plan:
                    touches=False, stop_grace_s=8.0)  # fmt: skip
 
 
+def many_plan(plan: Plan) -> Plan:
+    """Ten members, among which pings are rarer and changes of replicas wait."""
+    return replace(plan, nodes=10)
+
+
 def starved_plan(plan: Plan) -> Plan:
     """The same world on a busy host: every process is held up all the time, while members join, die
     and return."""

@@ -9,7 +9,16 @@ import time
 import traceback
 from collections.abc import Callable
 
-from .plan import Plan, direct_plan, etcd_plan, plan_of, planned_plan, starved_plan, voters_plan
+from .plan import (
+    Plan,
+    direct_plan,
+    etcd_plan,
+    many_plan,
+    plan_of,
+    planned_plan,
+    starved_plan,
+    voters_plan,
+)
 from .planted import BUGS
 from .promises import Violation
 from .world import World
@@ -28,9 +37,10 @@ def main() -> int:
     parser.add_argument("--etcd", action="store_true", help="the map of each is on etcd")
     parser.add_argument("--voters", action="store_true", help="operators change who votes")
     parser.add_argument("--rough", action="store_true", help="as for planted bugs, without any")
+    parser.add_argument("--many", action="store_true", help="ten members in each")
     arguments = parser.parse_args()
     kinds = {arguments.starved: starved_plan, arguments.planned: planned_plan,
-             arguments.direct: direct_plan, arguments.etcd: etcd_plan,
+             arguments.direct: direct_plan, arguments.etcd: etcd_plan, arguments.many: many_plan,
              arguments.voters: voters_plan, arguments.rough: _rough}  # fmt: skip
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:
