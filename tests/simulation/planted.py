@@ -123,7 +123,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | {
     "a lease too long": Bug(wrapped(Lease, "_recompute", _longer_lease), 41, only(OWNER)),
     "grants to the reported": Bug(wrapped(Heartbeats, "pinged", _grants_all), 23, only(OWNER),
                                     ("doubt",), every_s=3.0),
-    "late requests served": Bug(wrapped(Gate, "check", _no_deadline), 7, only(STALE),
+    "late requests served": Bug(wrapped(Gate, "check", _no_deadline), 3, only(STALE),
                                 ("cut_client",)),
     "one report is a majority": Bug(
         set_to(node_commands, "_is_voted_out",

@@ -120,7 +120,7 @@ COPY_BUGS: dict[str, Bug] = {
     "who is apart keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5),
     "let go, and the peers not told": Bug(
-        wrapped(ReplicationSender, "_begin", _as_if_nothing_was_lost), 9, only(OLDER),
+        wrapped(ReplicationSender, "_begin", _as_if_nothing_was_lost), 40, only(OLDER),
         ("pause_many",),
         every_s=1.5, on_quorum_loss="serve"),
     "an absent key is not dropped": Bug(
