@@ -151,6 +151,8 @@ def test_orders_reach_the_cluster_and_errors_are_told() -> None:
 
 
 SCRIPT = """
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in tests started with &
 from tests.cli.fakes import session
 from tiercluster.cli.main import cli
 cli(["top"], obj=session(), prog_name="tiercluster")
