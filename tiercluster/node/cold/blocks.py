@@ -9,6 +9,8 @@ from collections.abc import Sequence
 
 import xxhash
 
+from tiercluster.node.tiers.blocks import Buffer
+
 Block = tuple[int, bytes]  # number and content
 
 MAGIC = 0x434F4C44
@@ -36,7 +38,7 @@ def seal(blocks: Sequence[Block], seed: int) -> bytes:
     return b"".join(parts)
 
 
-def unseal(stored: bytes, number: int, seed: int) -> bytes:
+def unseal(stored: Buffer, number: int, seed: int) -> Buffer:
     """The content of the block ``number``; Damaged if this is not what was written."""
     if len(stored) < HEADER.size:
         raise Damaged("cut off")
@@ -49,7 +51,7 @@ def unseal(stored: bytes, number: int, seed: int) -> bytes:
     return content
 
 
-def _checksum(number: int, content: bytes, seed: int) -> int:
+def _checksum(number: int, content: Buffer, seed: int) -> int:
     return xxhash.xxh3_64_intdigest(content, (seed ^ number) % 2**64)
 
 

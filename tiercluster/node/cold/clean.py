@@ -13,7 +13,7 @@ from .blocks import Damaged, Segment
 from .disk import sync_directory, write_all
 
 NAME = "clean"
-MAGIC = 0x31_4E_41_45_4C_43  # "CLEAN1"; reads as another number where bytes are ordered otherwise
+MAGIC = 0x32_4E_41_45_4C_43  # "CLEAN2"; reads as another number where bytes are ordered otherwise
 HEAD = struct.Struct("=QQQQ")  # magic, checksum of all else, bytes of the table, bytes of the index
 FACTS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
 SEGMENT = struct.Struct("=QQQI")  # serial, first number, end, blocks

@@ -46,14 +46,14 @@ def forget(fd: int) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def read_cached(fd: int, start: int, size: int) -> bytes | None:
+def read_cached(fd: int, start: int, size: int) -> memoryview | None:
     """This part of a file, if it is in memory. Otherwise the disk begins to fetch it."""
     if sys.platform != "linux":
         return None
     buffer = bytearray(size)
     try:
         if os.preadv(fd, (buffer,), start, os.RWF_NOWAIT) == size:
-            return bytes(buffer)
+            return memoryview(buffer)
     except BlockingIOError:
         pass
     os.posix_fadvise(fd, start, size, os.POSIX_FADV_WILLNEED)

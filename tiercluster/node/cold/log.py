@@ -7,10 +7,11 @@ nothing behind but bytes that the next one overwrites.
 from __future__ import annotations
 
 import os
-from bisect import bisect_right, insort
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 
+from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults
 
 from .blocks import Block, Damaged, Segment, seal, stored_bytes, unseal
@@ -51,10 +52,11 @@ class BlockLog:
         self._faults = faults
         self.segments = list(segments)  # oldest first
         self._by_number = sorted(segments, key=_first)  # without one that is empty
+        self._firsts = list(map(_first, self._by_number))
         self._highest = max((segment.last for segment in segments), default=-1)
         self._size = sum(segment.end for segment in segments)
         self._serial = segments[-1].serial + 1 if segments else 1
-        self._open: dict[int, int] = {}  # descriptors by serial, least recently used first
+        self._open: dict[int, int] = {}  # descriptors by serial, in the order of their opening
         self._flusher = Flusher()
         self._unsynced = 0  # bytes at the end of the newest segment
 
@@ -89,7 +91,9 @@ class BlockLog:
             is_new = not segment
             segment.add(blocks)
             if is_new:
-                insort(self._by_number, segment, key=_first)
+                at = bisect_right(self._firsts, segment.first)
+                self._by_number.insert(at, segment)
+                self._firsts.insert(at, segment.first)
             self._highest = max(self._highest, segment.last)
             self._size += size
             self._unsynced += size
@@ -113,6 +117,7 @@ class BlockLog:
             self._size -= oldest.end
             del self.segments[0]
             self._by_number.remove(oldest)
+            self._firsts.remove(oldest.first)
 
     def _segment_for(self, blocks: Sequence[Block], size: int, capacity_bytes: int) -> Segment:
         """The newest segment, or a new one if it is full, or has higher numbers."""
@@ -146,7 +151,7 @@ class BlockLog:
 
     def read(
         self, numbers: Sequence[int], look: Callable[[], object] = lambda: None
-    ) -> tuple[list[bytes | None], str]:
+    ) -> tuple[list[Buffer | None], str]:
         """The blocks, None for each that is not there or damaged, and what is wrong with the first
         damaged one. If one cannot be read, ``look`` is called: it raises if no other can either."""
         places = [self.find(number) for number in numbers]
@@ -155,7 +160,7 @@ class BlockLog:
             if len(numbers) > 1
             else [None] * len(numbers)
         )
-        found: list[bytes | None] = []
+        found: list[Buffer | None] = []
         damage = ""
         for number, place, stored in zip(numbers, places, cached, strict=True):
             try:
@@ -173,13 +178,13 @@ class BlockLog:
             return None
         # The first look finds nearly all. Numbers that came late lie in a segment of their own,
         # among those of another.
-        for at in range(bisect_right(self._by_number, number, key=_first) - 1, -1, -1):
+        for at in range(bisect_right(self._firsts, number) - 1, -1, -1):
             segment = self._by_number[at]
             if place := segment.find(number):
                 return segment, *place
         return None
 
-    def _read_cached(self, place: Located | None) -> bytes | None:
+    def _read_cached(self, place: Located | None) -> Buffer | None:
         """A block as stored, if that needs no waiting. Otherwise the disk begins to fetch it, so
         that it fetches all blocks of one command at the same time."""
         if place is None:
@@ -190,7 +195,7 @@ class BlockLog:
         except OSError:
             return None  # told when it is read
 
-    def _read(self, number: int, place: Located, stored: bytes | None) -> bytes:
+    def _read(self, number: int, place: Located, stored: Buffer | None) -> Buffer:
         segment, start, size = place
         if stored is None:
             try:
@@ -205,10 +210,10 @@ class BlockLog:
         return path_of(self._directory, segment)
 
     def _fd(self, segment: Segment) -> int:
-        fd = self._open.pop(segment.serial, None)
+        fd = self._open.get(segment.serial)
         if fd is None:
             fd = os.open(self.path(segment), os.O_RDWR | os.O_CLOEXEC)
-        self._keep_open(segment.serial, fd)
+            self._keep_open(segment.serial, fd)
         return fd
 
     def _keep_open(self, serial: int, fd: int) -> None:

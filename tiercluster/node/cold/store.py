@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from tiercluster.node.failures import Failure, FailureKind, from_oserror
+from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults
 
 from . import clean, place
@@ -138,7 +139,7 @@ class ColdStore:
 
     def read(
         self, numbers: Sequence[int]
-    ) -> tuple[tuple[bytes | None, ...], Failure | None] | Failure:
+    ) -> tuple[tuple[Buffer | None, ...], Failure | None] | Failure:
         """The blocks, None for each that is not there or damaged, and what is wrong with the first
         damaged one. Without numbers it reads the store's identity from the disk."""
         if numbers:
@@ -151,7 +152,7 @@ class ColdStore:
         blocks, damage = found
         return tuple(blocks), Failure(FailureKind.CORRUPT, damage) if damage else None
 
-    def _look(self) -> tuple[list[bytes | None], str]:
+    def _look(self) -> tuple[list[Buffer | None], str]:
         there, _ = self._opened()
         if there.identity() != self._identity:
             raise Damaged("the store is another one")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from tiercluster.cluster.wire import Get, Kind, Reply, Status, Values
 from tiercluster.cluster.wire.codec import values_of
@@ -17,7 +18,7 @@ from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import COLD, NEVER
 
-from .cold_queue import PATIENCE_S, ColdQueue
+from .cold_queue import BATCH, PATIENCE_S, SHED, ColdQueue, Parts
 from .sight import UNREADABLE, Below, Unreadable
 
 MAX_WAITING = 100_000  # entries that are waited for
@@ -41,6 +42,9 @@ class _Asked:
         self.results: Results = {}
 
 
+_Joined = list[tuple[_Asked, int]]
+
+
 class BlockReads:
     """``shed`` counts entries that were not read for lack of room or time, ``bytes_read`` the
     unpacked size of those that came from the disk."""
@@ -49,7 +53,8 @@ class BlockReads:
         self._queue = queue
         self._peers = peers
         self._replicas = replicas
-        self._on_disk: dict[int, list[_Asked]] = {}  # who waits, by address
+        # By address of each entry that is being read: who else waits for one of its batch.
+        self._on_disk: dict[int, _Joined] = {}
         self._waiting = self._held_bytes = 0
         self.shed = self.bytes_read = 0
 
@@ -71,27 +76,25 @@ class BlockReads:
         self._ask_portion(asked, now)
         for node, keys in remote.items():
             self._ask_replica(node, keys, asked, now)
-        self._one_less(asked, now)
+        self._done(asked, 1, now)
         return True
 
-    def _arrived(
-        self, address: int, asked: _Asked, found: Record | Unreadable | None, now: float
-    ) -> None:
-        self._waiting -= 1
-        asked.results[address] = found
-        if isinstance(found, Record):
-            asked.held_bytes += len(found.value)
-            self._held_bytes += len(found.value)
-        self._one_less(asked, now)
+    def _arrived(self, asked: _Asked, count: int, results: Results, now: float) -> None:
+        size = sum([len(one.value) for one in results.values() if isinstance(one, Record)])
+        asked.results.update(results)
+        asked.held_bytes += size
+        self._held_bytes += size
+        self._waiting -= count
+        self._done(asked, count, now)
 
-    def _one_less(self, asked: _Asked, now: float) -> None:
-        asked.waiting -= 1
+    def _done(self, asked: _Asked, count: int, now: float) -> None:
+        asked.waiting -= count
         if asked.waiting:
             return
         if asked.unsent and now < asked.until and self._held_bytes < MAX_HELD_BYTES:
             asked.waiting = 1
             self._ask_portion(asked, now)
-            self._one_less(asked, now)
+            self._done(asked, 1, now)
             return
         self.shed += len(asked.unsent)
         self._waiting -= len(asked.unsent)
@@ -103,45 +106,59 @@ class BlockReads:
     def _ask_portion(self, asked: _Asked, now: float) -> None:
         portion, asked.unsent = asked.unsent[:PORTION], asked.unsent[PORTION:]
         asked.waiting += len(portion)
-        for address in portion:
-            self._ask_disk(address, asked, now)
+        on_disk = self._on_disk
+        for start in range(0, len(portion), BATCH):
+            batch: list[int] = []
+            joined: _Joined = []
+            for address in portion[start : start + BATCH]:
+                if address in on_disk:
+                    on_disk[address].append((asked, address))
+                else:
+                    on_disk[address] = joined
+                    batch.append(address)
+            if batch:
+                self._ask_disk(batch, asked, now)
 
-    def _ask_disk(self, address: int, asked: _Asked, now: float) -> None:
-        if address in self._on_disk:
-            self._on_disk[address].append(asked)
-        elif self._queue.read(*divmod(address, MOST_ENTRIES), self._take, now, asked.until):
-            self._on_disk[address] = [asked]
-        else:
-            self.shed += 1
-            asked.until = now
-            self._arrived(address, asked, UNREADABLE, now)
+    def _ask_disk(self, batch: list[int], asked: _Asked, now: float) -> None:
+        numbers = [address // MOST_ENTRIES for address in batch]
+        ordinals = [address % MOST_ENTRIES for address in batch]
+        take = partial(self._take, batch, asked)
+        if not self._queue.read(numbers, ordinals, take, now, asked.until):
+            self.shed += len(batch)
+            take(SHED, now)
 
-    def _take(self, number: int, ordinal: int, entry: bytes | Failure | None, now: float) -> None:
-        found: Record | Unreadable | None
-        if isinstance(entry, Failure):
-            found = None if entry.kind is FailureKind.CORRUPT else UNREADABLE
+    def _take(self, batch: list[int], asked: _Asked, read: Parts | Failure, now: float) -> None:
+        joined = self._on_disk[batch[0]]
+        for address in batch:
+            del self._on_disk[address]
+        results: Results
+        if not isinstance(read, Failure):
+            results = dict(zip(batch, map(record_of, read), strict=True))
+            self.bytes_read += sum(map(len, filter(None, read)))
+        elif read.kind is FailureKind.CORRUPT:
+            results = dict.fromkeys(batch)
         else:
-            found = record_of(entry)
-            self.bytes_read += len(entry or b"")
-        address = number * MOST_ENTRIES + ordinal
-        for asked in self._on_disk.pop(address):
-            if found is UNREADABLE:
-                asked.until = now  # a sick disk holds up a request once, not for each portion
-            self._arrived(address, asked, found, now)
+            results = dict.fromkeys(batch, UNREADABLE)
+            asked.until = now  # a sick disk holds up a request once, not for each portion
+            for other, _ in joined:
+                other.until = now
+        self._arrived(asked, len(batch), results, now)
+        for other, address in joined:
+            self._arrived(other, 1, {address: results[address]}, now)
 
     # --- replicas -------------------------------------------------------------------------------
 
     def _ask_replica(self, node: str, wanted: list[Below], asked: _Asked, now: float) -> None:
         def finish(reply: Reply | None, now: float) -> None:
             for below, record in zip(known, _records(reply, known, now), strict=True):
-                self._arrived(below.address, asked, record, now)
+                self._arrived(asked, 1, {below.address: record}, now)
 
         # What a replica says before it has our last write must not take the place of that. Later
         # it is too late to ask: it may have the write by then, and its answer be from before.
         known: list[Below] = []
         for below in wanted:
             if self._replicas.is_behind(below.key):
-                self._arrived(below.address, asked, UNREADABLE, now)
+                self._arrived(asked, 1, {below.address: UNREADABLE}, now)
             else:
                 known.append(below)
         if not known:

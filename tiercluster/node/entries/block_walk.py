@@ -10,7 +10,7 @@ from tiercluster.node.tiers.blocks import MOST_ENTRIES, WHOLE, Record, records_o
 from tiercluster.node.tiers.entry import COLD, WARM
 from tiercluster.node.tiers.warm import Blocks
 
-from .cold_queue import PATIENCE_S, ColdQueue
+from .cold_queue import PATIENCE_S, ColdQueue, Parts
 from .packed import PackedEntries
 
 BLOCKS = 32  # read in one step
@@ -42,22 +42,17 @@ class BlockWalk:
             ]
         if not on_disk:
             return Step(records, after)
-        waiting = len(on_disk)
 
-        def take(number: int, _: int, block: bytes | Failure | None, now: float) -> None:
-            nonlocal waiting
-            waiting -= 1
-            plain = self._packed.packer.unpack(block) if isinstance(block, bytes) else None
-            if isinstance(plain, bytes):
-                first = number * MOST_ENTRIES
-                records.extend(enumerate(records_of(plain), first))
-            if not waiting:
-                then(Step(records, after), now)
+        def take(read: Parts | Failure, now: float) -> None:
+            blocks = () if isinstance(read, Failure) else read
+            for number, block in zip(on_disk, blocks, strict=False):
+                plain = self._packed.packer.unpack(block) if block else None
+                if isinstance(plain, bytes):
+                    records.extend(enumerate(records_of(plain), number * MOST_ENTRIES))
+            then(Step(records, after), now)
 
-        for number in on_disk:
-            if not self._queue.read(number, WHOLE, take, now, now + PATIENCE_S):
-                take(number, WHOLE, None, now)
-        return None
+        is_asked = self._queue.read(on_disk, [WHOLE] * len(on_disk), take, now, now + PATIENCE_S)
+        return None if is_asked else Step(records, after)
 
     def _next(self, first: int) -> tuple[list[tuple[int, Blocks]], list[int], int]:
         packed = self._packed

@@ -11,7 +11,7 @@ process begins it, so a long queue does not look like a slow disk.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -47,8 +47,8 @@ _LATE = Failure(FailureKind.TIMEOUT, "the cold store missed the deadline of an o
 
 Answered = ColdAnswer | Failure
 Finish = Callable[[Answered, float], None]
-Take = Callable[[int, int, bytes | Failure | None, float], None]  # number, ordinal, result, time
-_Wanted = tuple[int, int, Take, float]  # number, ordinal, for whom, until when
+Parts = Sequence[bytes | None]  # None: it is gone
+Take = Callable[[Parts | Failure, float], None]
 
 _READS, _WRITES, _SERVICE = range(3)
 
@@ -62,6 +62,14 @@ class _Sent:
     kind: int
     epoch: int = 0
     shrinks: int = 0
+
+
+@dataclass(slots=True)
+class _Wanted:
+    numbers: Sequence[int]
+    ordinals: Sequence[int]
+    take: Take
+    until: float
 
 
 class ColdQueue:
@@ -80,6 +88,7 @@ class ColdQueue:
         self._recovery = recovery
         self._effects = effects
         self._wanted: deque[_Wanted] = deque()
+        self._waiting = 0  # blocks or entries in these
         self._in_flight: dict[int, _Sent] = {}
         self._reading = 0  # messages
         self._token = 0  # 0 is the shell's
@@ -89,14 +98,17 @@ class ColdQueue:
 
     # --- asking ---------------------------------------------------------------------------------
 
-    def read(self, number: int, ordinal: int, take: Take, now: float, until: float) -> bool:
-        """Read an entry of a block, or the WHOLE block, soon. ``take`` gets it, None if it is gone,
-        or why it cannot be read. False, without a call of ``take``, if too many wait. While the
-        disk answers, it waits for its turn ``until`` then, or for as long as one read may take."""
-        if len(self._wanted) >= MAX_WAITING:
-            self.sheds += 1
+    def read(
+        self, numbers: Sequence[int], ordinals: Sequence[int], take: Take, now: float, until: float
+    ) -> bool:
+        """Read an entry of each block, or the WHOLE block, soon; at most BATCH. ``take`` gets them,
+        or why they cannot be read. False, without a call of ``take``, if too many wait. While the
+        disk answers, they wait for their turn ``until`` then, or as long as one read may take."""
+        if self._waiting + len(numbers) > MAX_WAITING:
+            self.sheds += len(numbers)
             return False
-        self._wanted.append((number, ordinal, take, max(until, now + self._deadline_s)))
+        self._waiting += len(numbers)
+        self._wanted.append(_Wanted(numbers, ordinals, take, max(until, now + self._deadline_s)))
         return True
 
     def write(
@@ -134,17 +146,24 @@ class ColdQueue:
     def flush(self, now: float) -> None:
         """Send for the blocks that are wanted, as far as the window allows."""
         while self._wanted and self._reading < WINDOW:
-            batch = [self._wanted.popleft() for _ in range(min(BATCH, len(self._wanted)))]
+            batch = [self._wanted.popleft()]
+            numbers, ordinals = [*batch[0].numbers], [*batch[0].ordinals]
+            while self._wanted and len(numbers) + len(self._wanted[0].numbers) <= BATCH:
+                batch.append(wanted := self._wanted.popleft())
+                numbers += wanted.numbers
+                ordinals += wanted.ordinals
+            self._waiting -= len(numbers)
             self._reading += 1
             token = self._begin(partial(self._hand_out, batch), now + self._deadline_s, _READS)
-            numbers, ordinals, _, _ = zip(*batch, strict=True)
-            self._effects.cold(ColdRead(token, numbers, ordinals))
+            self._effects.cold(ColdRead(token, tuple(numbers), tuple(ordinals)))
 
     def _hand_out(self, batch: list[_Wanted], answer: Answered, now: float) -> None:
+        assert isinstance(answer, ColdBlocks | Failure)
         self._reading -= 1
-        parts = answer.blocks if isinstance(answer, ColdBlocks) else None
-        for index, (number, ordinal, take, _) in enumerate(batch):
-            take(number, ordinal, parts[index] if parts else _failure_of(answer), now)
+        end = 0
+        for wanted in batch:
+            start, end = end, end + len(wanted.numbers)
+            wanted.take(answer if isinstance(answer, Failure) else answer.blocks[start:end], now)
 
     # --- answers --------------------------------------------------------------------------------
 
@@ -227,17 +246,14 @@ class ColdQueue:
         """Give up the waiting reads whose time ends before this."""
         self._shed_at = now + SHED_EACH_S
         waited = self._wanted
-        self._wanted = deque([wanted for wanted in waited if wanted[-1] >= before])
-        for number, ordinal, take, until in waited:
-            if until < before:
-                self.sheds += 1
-                take(number, ordinal, why, now)
+        self._wanted = deque([wanted for wanted in waited if wanted.until >= before])
+        for wanted in waited:
+            if wanted.until < before:
+                self._waiting -= len(wanted.numbers)
+                self.sheds += len(wanted.numbers)
+                wanted.take(why, now)
 
     def paces(self, now: float) -> tuple[Pace, Pace]:
         """How long reads and writes took in the store, without their wait in the queue."""
         read, write = self._meters
         return read.pace(now), write.pace(now)
-
-
-def _failure_of(answer: Answered) -> Failure | None:
-    return answer if isinstance(answer, Failure) else None

@@ -26,6 +26,7 @@ from .clears import Clears
 from .cold_disk import ColdDisk
 from .lost_blocks import REMEMBERED_S, LostBlocks
 from .packed_index import ADDRESS_BITS, IndexSize, PackedIndex, tag_of
+from .read_marks import ReadMarks
 from .sight import GONE, NOTHING, UNREADABLE, Below, Found, Seen, Sight, Unreadable
 
 MAX_RETIMED = 10_000  # entries that were touched since they were packed
@@ -34,6 +35,7 @@ CLEARS_EACH_S = 20.0  # between two looks for outdated marks, which read every s
 LOST_BLOCKS = 1024  # numbers that lost entries use up at a time
 
 _ADDRESS_MASK = (1 << ADDRESS_BITS) - 1
+_new = tuple.__new__  # half the time of a named tuple's own constructor
 
 
 class PackedEntries:
@@ -48,6 +50,7 @@ class PackedEntries:
         self.disk = ColdDisk(settings.cold.capacity_bytes)
         self.lost = LostBlocks()
         self.clears = Clears()
+        self.marks = ReadMarks()
         self.indexes: dict[bytes, PackedIndex] = {}  # by namespace, as keys begin with it
         self.index_size = IndexSize()
         self.retimed: dict[bytes, tuple[int, float]] = {}  # key to version and new expiry
@@ -71,24 +74,20 @@ class PackedEntries:
             place = self.place_of(address // MOST_ENTRIES)
             if place == GONE:
                 continue
-            record = self._read(address, place, now, seen)
+            record = (seen[address] or True) if address in seen else self._read(address, place, now)
             if record is None:
-                sight = Below(key, slot, address, place)
+                sight = _new(Below, (key, slot, address, place))
             elif record is UNREADABLE:
                 sight = sight or UNREADABLE
             elif isinstance(record, Record) and record.key == key:
                 return self._alive(record, slot, address, place, now)
         return sight
 
-    def _read(
-        self, address: int, place: int, now: float, seen: Seen
-    ) -> Record | Unreadable | bool | None:
+    def _read(self, address: int, place: int, now: float) -> Record | Unreadable | bool | None:
         """The entry; True if there is none; None if it must be read from below."""
-        if address in seen:
-            return seen[address] or True
         if place == WARM:
             record = self.warm.read(address)
-        elif place == COLD and address // MOST_ENTRIES in self.leaving:
+        elif place == COLD and self.leaving.count and address // MOST_ENTRIES in self.leaving:
             record = self.leaving.read(address)
         else:
             return None
@@ -108,7 +107,7 @@ class PackedEntries:
             expires = retimed[1]
         if expires <= now or (self.clears and self.clears.covers(key, slot, address)):
             return None
-        return Found(version, flags, expires, value, place)
+        return _new(Found, (version, flags, expires, value, place, address))
 
     def _shift(self, number: int) -> float:
         return next((shift for last, shift in self.clocks if number <= last), 0.0)
@@ -116,7 +115,7 @@ class PackedEntries:
     def address(self, word: int) -> int:
         """The address in a word, with its higher bits: they are those of the newest blocks."""
         highest = self.numbers.last * MOST_ENTRIES + MOST_ENTRIES - 1
-        return highest - (highest - (word >> 1) & _ADDRESS_MASK)
+        return highest - (highest - word & _ADDRESS_MASK)
 
     def place_of(self, number: int) -> int:
         """Where the block is: WARM, COLD, REMOTE if only a replica can have its entries, or
@@ -126,14 +125,9 @@ class PackedEntries:
             return WARM if live[WARM] == self.warm.generation else REMOTE
         if self.lost and number in self.lost:
             return REMOTE
-        if number in self.leaving or number in self.disk:
+        if number in self.disk or number in self.leaving:
             return COLD if live[COLD] == self.disk.generation else REMOTE
         return GONE
-
-    def note_read(self, key: bytes, slot: int) -> bool:
-        """Count a read of a packed entry; True if it was read before."""
-        index = self.indexes.get(key[: 1 + key[0]])
-        return index is not None and index.note_read(slot, tag_of(key))
 
     def look_at(self, address: int, now: float) -> Record | Below | None:
         """What is packed at this address, whether or not it is still the key's entry. A Below has
@@ -141,7 +135,7 @@ class PackedEntries:
         place = self.place_of(address // MOST_ENTRIES)
         if place in (GONE, REMOTE):
             return None
-        record = self._read(address, place, now, NOTHING)
+        record = self._read(address, place, now)
         if record is None:
             return Below(b"", 0, address, place)
         return record if isinstance(record, Record) else None
@@ -204,6 +198,7 @@ class PackedEntries:
         self.forget(key, slot_of(key))
 
     def _release(self, address: int) -> None:
+        self.marks.clear(address)
         number = address // MOST_ENTRIES
         if number in self.warm.blocks:
             self.warm.blocks.release(address)
@@ -302,6 +297,8 @@ class PackedEntries:
                 self._release(self.address(word))
             left -= len(words)
         self.lost.expire(now)
+        if self.marks.has_grown:
+            self.marks.prune(*self.blocks_left())
         if self.clears and now >= self._clears_due:
             self._clears_due = now + CLEARS_EACH_S
             self.clears.forget(self.oldest * MOST_ENTRIES)

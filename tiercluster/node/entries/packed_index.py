@@ -1,7 +1,7 @@
 """Where the packed entries are: 8 bytes for each, without its key.
 
-A word is ``tag (29 bits) | block (28) | ordinal (6) | was read (1)``. The tag is a part of the
-key's hash. The words of a slot lie sorted in a few arrays, which are found by the first bits of the
+A word is ``tag (30 bits) | block (28) | ordinal (6)``. The tag is a part of the key's hash.
+The words of a slot lie sorted in a few arrays, which are found by the first bits of the
 tag. A word only says where to look. The entry there has its key, and is the right one only if that
 is the same: so two keys with one tag are never mixed up, and an outdated word finds nothing.
 """
@@ -15,16 +15,13 @@ from dataclasses import dataclass
 
 from xxhash import xxh3_64_intdigest
 
-TAG_BITS = 29
+TAG_BITS = 30
 BLOCK_BITS = 28
 ORDINAL_BITS = 6
 BLOCK_MASK = (1 << BLOCK_BITS) - 1
 ADDRESS_BITS = BLOCK_BITS + ORDINAL_BITS
-WAS_READ = 1
 WORD_BYTES = 10  # with the room that an array keeps to grow, and the holes that its growth leaves
 SLOT_BYTES = 280  # of a namespace's slot that has words, beside these
-_BLOCK_SHIFT = ORDINAL_BITS + 1
-_TAG_SHIFT = ADDRESS_BITS + 1
 MOST_WORDS = 4096  # of one array: longer ones are split, as each insertion moves half of it
 
 
@@ -64,7 +61,7 @@ class PackedIndex:
             self.restore(slot, b"")
         parts = self._slots[slot]
         part = parts[tag * len(parts) >> TAG_BITS]
-        insort(part, tag << _TAG_SHIFT | address << 1)
+        insort(part, tag << ADDRESS_BITS | address)
         self._total.words += 1
         if len(part) > MOST_WORDS:
             self._slots[slot] = _split(parts)
@@ -75,7 +72,7 @@ class PackedIndex:
         if parts is None:
             return ()
         part = parts[tag * len(parts) >> TAG_BITS]
-        return _same(part, bisect_left(part, tag << _TAG_SHIFT), tag)
+        return _same(part, bisect_left(part, tag << ADDRESS_BITS), tag)
 
     def remove(self, slot: int, tag: int) -> Sequence[int]:
         """Remove and return the words with this tag."""
@@ -83,24 +80,12 @@ class PackedIndex:
         if parts is None:
             return ()
         part = parts[tag * len(parts) >> TAG_BITS]
-        at = bisect_left(part, tag << _TAG_SHIFT)
+        at = bisect_left(part, tag << ADDRESS_BITS)
         words = _same(part, at, tag)
         if words:
             del part[at : at + len(words)]
             self._total.words -= len(words)
         return words
-
-    def note_read(self, slot: int, tag: int) -> bool:
-        """Mark the first word with this tag as read; True if it was already."""
-        parts = self._slots.get(slot)
-        if parts is None:
-            return False
-        part = parts[tag * len(parts) >> TAG_BITS]
-        at = bisect_left(part, tag << _TAG_SHIFT)
-        if at == len(part) or (word := part[at]) >> _TAG_SHIFT != tag:
-            return False
-        part[at] = word | WAS_READ
-        return bool(word & WAS_READ)
 
     def words(self, slot: int) -> Iterator[int]:
         for part in self._slots.get(slot, ()):
@@ -141,7 +126,7 @@ class PackedIndex:
         least, most = last - on_disk.stop, last - on_disk.start
         kept = [
             word for word in part
-            if least < (age := last - (word >> _BLOCK_SHIFT) & BLOCK_MASK) <= most or age < young
+            if least < (age := last - (word >> ORDINAL_BITS) & BLOCK_MASK) <= most or age < young
         ]  # fmt: skip
         if len(kept) < len(part):
             parts[at] = array("Q", kept)
@@ -154,10 +139,10 @@ class PackedIndex:
 def _same(part: array[int], at: int, tag: int) -> Sequence[int]:
     """The words from this place on that have the tag."""
     try:
-        if part[at] >> _TAG_SHIFT != tag:
+        if part[at] >> ADDRESS_BITS != tag:
             return ()
         following = at + 1
-        while part[following] >> _TAG_SHIFT == tag:
+        while part[following] >> ADDRESS_BITS == tag:
             following += 1
     except IndexError:
         following = len(part)
@@ -168,7 +153,7 @@ def _split(parts: list[array[int]]) -> list[array[int]]:
     """Twice as many arrays, with the same words."""
     halves: list[array[int]] = []
     for number, part in enumerate(parts):
-        middle = (2 * number + 1 << TAG_BITS) // (2 * len(parts)) << _TAG_SHIFT
+        middle = (2 * number + 1 << TAG_BITS) // (2 * len(parts)) << ADDRESS_BITS
         at = bisect_left(part, middle)
         halves += part[:at], part[at:]
     return halves

@@ -19,6 +19,7 @@ class Found(NamedTuple):
     expires: float
     value: bytes
     place: int
+    address: int = 0  # of a packed entry
 
 
 class Below(NamedTuple):

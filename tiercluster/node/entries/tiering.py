@@ -198,7 +198,7 @@ class Tiering:
     def note_read(self, key: bytes, slot: int, found: Found, now: float) -> None:
         """An entry below hot was read. The second time it moves up, and at once if only a replica
         had it."""
-        if found.place == REMOTE or self._packed.note_read(key, slot):
+        if found.place == REMOTE or self._packed.marks.mark(found.address):
             self.promote(key, slot, found, now)
 
     def promote(self, key: bytes, slot: int, found: Found, now: float) -> bool:
@@ -206,7 +206,7 @@ class Tiering:
         store = self._store
         if HOT not in self._tier_health.writable or len(found.value) > store.hot.largest:
             return False
-        version, flags, expires, value, _ = found
+        version, flags, expires, value, _, _ = found
         lost = store.directory.get(key, slot)
         if lost is not None:
             store.take_out(lost, slot)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 from struct import Struct
 from struct import error as StructError
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import zstandard
 from xxhash import xxh3_64_digest
@@ -21,15 +21,21 @@ from xxhash import xxh3_64_digest
 from tiercluster.node.failures import Failure, FailureKind
 
 LEVEL = 1
+LEAST_SAVING = 8  # a block that shrinks by less than 1 / LEAST_SAVING is not worth decompressing
 MOST_ENTRIES = 64  # so that 6 bits name one of them
 WHOLE = -1  # in place of an ordinal: the block itself
 _HEAD = Struct("<QdBH")
+_HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
 _ENDS = tuple(Struct(f"<{count}I") for count in range(MOST_ENTRIES + 1))
 _STORED, _PACKED = b"\0", b"\1"
 _CHECK_BYTES = 8
 _LARGEST = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
-RECORD_BYTES = _HEAD.size + 4  # that an entry takes beside its key and value, before compression
+RECORD_BYTES = _HEAD_BYTES + 4  # that an entry takes beside its key and value, before compression
+_new = tuple.__new__  # half the time of a named tuple's own constructor
+
+Buffer = bytes | memoryview
+_Data = TypeVar("_Data", bytes, memoryview)
 
 
 class Record(NamedTuple):
@@ -55,14 +61,15 @@ class Packer:
         """The block of 1 to MOST_ENTRIES records."""
         plain = _joined(records)
         packed: bytes = self._packer.compress(plain)
-        if len(packed) < len(plain):
+        if len(packed) < len(plain) - len(plain) // LEAST_SAVING:
             return b"".join((xxh3_64_digest(packed, 1), _PACKED, packed))
         return b"".join((xxh3_64_digest(plain, 0), _STORED, plain))
 
-    def unpack(self, block: bytes) -> bytes | Failure:
+    def unpack(self, block: _Data) -> _Data | bytes | Failure:
         """The entries of a block, for `record_at` and `records_of`."""
-        method, rest = block[_CHECK_BYTES : _CHECK_BYTES + 1], block[_CHECK_BYTES + 1 :]
-        if xxh3_64_digest(rest, method == _PACKED) != block[:_CHECK_BYTES]:
+        head, rest = bytes(block[: _CHECK_BYTES + 1]), block[_CHECK_BYTES + 1 :]
+        method = head[_CHECK_BYTES:]
+        if xxh3_64_digest(rest, method == _PACKED) != head[:_CHECK_BYTES]:
             return Failure(FailureKind.CORRUPT, "a block does not match its checksum")
         if method == _STORED:
             return rest
@@ -75,20 +82,20 @@ class Packer:
         return plain
 
     def cut(
-        self, blocks: Iterable[bytes | None], ordinals: Iterable[int]
+        self, blocks: Iterable[Buffer | None], ordinals: Iterable[int]
     ) -> tuple[bytes | None, ...]:
         """Of each block the entry with that ordinal, for `record_of`; None if it has none, or is
         damaged. For WHOLE, and where the ordinals end, the block as it is."""
         parts: list[bytes | None] = []
-        unpacked: bytes | None = None
-        plain: bytes | Failure = b""
+        unpacked: Buffer | None = None
+        plain: Buffer | Failure = b""
         for block, ordinal in zip_longest(blocks, ordinals):
             if block is None or ordinal is None or ordinal == WHOLE:
-                parts.append(block)
+                parts.append(None if block is None else bytes(block))
                 continue
             if block is not unpacked:  # neighbours are often read together
-                unpacked, plain = block, self.unpack(block)
-            parts.append(_entry_at(plain, ordinal) if isinstance(plain, bytes) else None)
+                unpacked, plain = block, self.unpack(memoryview(block))
+            parts.append(None if isinstance(plain, Failure) else _entry_at(plain, ordinal))
         return tuple(parts)
 
 
@@ -98,12 +105,12 @@ def _joined(records: Sequence[Record]) -> bytes:
     end = 0
     for key, version, flags, expires, value in records:
         parts += _HEAD.pack(version, expires, flags, len(key)), key, value
-        end += _HEAD.size + len(key) + len(value)
+        end += _HEAD_BYTES + len(key) + len(value)
         ends.append(end)
     return b"".join((_COUNT.pack(len(ends)), _ENDS[len(ends)].pack(*ends), *parts))
 
 
-def _entry_at(plain: bytes, ordinal: int) -> bytes | None:
+def _entry_at(plain: Buffer, ordinal: int) -> bytes | None:
     if not plain or ordinal >= plain[0]:
         return None
     first = 1 + 4 * plain[0]
@@ -114,24 +121,24 @@ def _entry_at(plain: bytes, ordinal: int) -> bytes | None:
             start, end = 0, *_ENDS[1].unpack_from(plain, 1)
     except StructError:
         return None
-    return plain[first + start : first + end]
+    return bytes(plain[first + start : first + end])
 
 
 def record_of(entry: bytes | None) -> Record | None:
     """An entry that was cut out of its block; None if this is none."""
-    if entry is None or len(entry) < _HEAD.size:
+    if entry is None or len(entry) < _HEAD_BYTES:
         return None
     version, expires, flags, key_size = _HEAD.unpack_from(entry)
-    value_at = _HEAD.size + key_size
-    return Record(entry[_HEAD.size : value_at], version, flags, expires, entry[value_at:])
+    value_at = _HEAD_BYTES + key_size
+    return _new(Record, (entry[_HEAD_BYTES:value_at], version, flags, expires, entry[value_at:]))
 
 
-def record_at(plain: bytes, ordinal: int) -> Record | None:
+def record_at(plain: Buffer, ordinal: int) -> Record | None:
     """The entry with this ordinal, from 0; None if the block has fewer."""
     return record_of(_entry_at(plain, ordinal))
 
 
-def records_of(plain: bytes) -> Iterator[Record]:
+def records_of(plain: Buffer) -> Iterator[Record]:
     """All entries of a block, in the order of their ordinals."""
     for ordinal in range(plain[0] if plain else 0):
         record = record_at(plain, ordinal)

@@ -96,7 +96,7 @@ class Faults:
         if plan.delay_s:
             self._sleep(plan.delay_s)
 
-    def after_read(self, value: bytes) -> bytes:
+    def after_read(self, value: bytes | memoryview) -> bytes | memoryview:
         """The value as a faulty disk returns it: with ``corrupt`` one byte is wrong."""
         if self._plan is None or self._plan.kind != "corrupt" or not self._spoils:
             return value
