@@ -12,15 +12,17 @@ from __future__ import annotations
 import argparse
 import gzip
 import tracemalloc
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.node.entries.directory import VERSION_SHIFT, Directory
-from tiercluster.node.tiers.entry import NEVER, Entry
-from tiercluster.node.tiers.eviction import Lru, Policy, S3Fifo
+from tiercluster.node.entries.directory import BUCKET_SHIFT, Directory
+from tiercluster.node.settings import TierSettings
+from tiercluster.node.tiers.entry import NEVER
+from tiercluster.node.tiers.eviction import S3Fifo
+from tiercluster.node.tiers.hot import HotTier
 
-POLICIES: dict[str, Callable[[], Policy]] = {"LRU": Lru, "S3-FIFO": S3Fifo}
 ENTRIES = 200_000  # for --memory
 
 
@@ -29,21 +31,29 @@ def read_trace(path: Path) -> list[bytes]:
         return [line.strip() for line in lines]
 
 
-def miss_ratio(policy: Policy, keys: list[bytes], capacity: int) -> float:
-    """Each miss brings the key in."""
-    held: dict[bytes, Entry] = {}
-    misses = 0
+def lru_miss_ratio(keys: list[bytes], capacity: int) -> float:
+    cached = lru_cache(capacity)(len)
     for key in keys:
-        entry = held.get(key)
-        if entry is not None:
-            policy.hit(entry)
+        cached(key)
+    return cached.cache_info().misses / len(keys)
+
+
+def miss_ratio(keys: list[bytes], capacity: int) -> float:
+    """Each miss brings the key in."""
+    policy, misses = S3Fifo(), 0
+    rows: dict[bytes, int] = {}
+    for key in keys:
+        if key in rows:
+            policy.hit(rows[key])
             continue
         misses += 1
-        while policy.count >= capacity and (victim := policy.victim()) is not None:
-            del held[victim.key]
-        entry = held[key] = Entry(key, 1, 0, NEVER, b"", 0)
-        policy.add(entry)
+        if policy.count and policy.count >= capacity:
+            policy.remove(rows.pop(policy.keys[policy.victim()]))
+        rows[key] = policy.add(key, 1)
     return misses / len(keys)
+
+
+POLICIES = {"LRU": lru_miss_ratio, "S3-FIFO": miss_ratio}
 
 
 def rows(directory: Path, shares: list[float]) -> Iterator[tuple[str, int, list[float]]]:
@@ -55,7 +65,7 @@ def rows(directory: Path, shares: list[float]) -> Iterator[tuple[str, int, list[
             yield (
                 path.name.split(".")[0],
                 capacity,
-                [miss_ratio(make(), keys, capacity) for make in POLICIES.values()],
+                [ratio(keys, capacity) for ratio in POLICIES.values()],
             )
 
 
@@ -66,13 +76,11 @@ def bytes_an_entry() -> float:
     payload = sum(map(len, keys)) + sum(map(len, values))
     del keys, values
     tracemalloc.start()
-    directory, policy = Directory(), S3Fifo()
+    hot = HotTier(TierSettings(2**30, 5))
+    buckets = Directory(hot).buckets
     for number in range(ENTRIES):
-        version = directory.next_version() + (5 << VERSION_SHIFT)
-        value = b"%0100d" % number
-        entry = Entry(b"\0key-%08d" % number, version, 0, 1e6 + number, value, 0)
-        directory.put(entry, slot_of(entry.key))
-        policy.add(entry)
+        key, value = b"\0key-%08d" % number, b"%0100d" % number
+        buckets[slot_of(key) >> BUCKET_SHIFT][key] = hot.put(0, key, number, 0, NEVER, value, 0, 0)
     taken, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     return (taken - payload) / ENTRIES

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tiercluster.node.entries.lost_blocks import REMEMBERED_S
-from tiercluster.node.tiers.entry import COLD, HOT, NEVER, REMOTE, WARM, Entry
+from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, WARM
 from tiercluster.node.tiers.eviction import S3Fifo
 
 MISSED = REMOTE + 1
@@ -38,7 +38,7 @@ class Miniature:
     reads_per_s: float
     counts: list[int] = field(default_factory=lambda: [0] * (MISSED + 1))
     _policy: S3Fifo = field(default_factory=S3Fifo)
-    _hot: dict[int, Entry] = field(default_factory=dict)
+    _hot: dict[int, int] = field(default_factory=dict)  # rows
     _log: dict[int, tuple[int, bool, int]] = field(default_factory=dict)  # place, was read, time
     _end: int = 0
     _reads: int = 0
@@ -57,9 +57,8 @@ class Miniature:
         self._evict()
 
     def _read(self, key: int) -> int:
-        entry = self._hot.get(key)
-        if entry is not None:
-            self._policy.hit(entry)
+        if key in self._hot:
+            self._policy.hit(self._hot[key])
             return HOT
         at, was_read, since = self._log.get(key, (0, False, 0))
         place = self._place(self._end - at, since) if at else MISSED
@@ -87,13 +86,13 @@ class Miniature:
         if not self.room.hot:
             self._append(key)
             return
-        entry = self._hot[key] = Entry(key.to_bytes(4), 0, 0, NEVER, b"", 0)
-        self._policy.add(entry, is_proven)
+        self._hot[key] = self._policy.add(key.to_bytes(4), 1, is_proven)
         self._evict()
 
     def _evict(self) -> None:
-        while self._policy.count > self.room.hot and (victim := self._policy.victim()):
-            evicted = int.from_bytes(victim.key)
+        while self._policy.count > self.room.hot and (row := self._policy.victim()):
+            evicted = int.from_bytes(self._policy.keys[row])
+            self._policy.remove(row)
             del self._hot[evicted]
             self._append(evicted)
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.node.tiers.entry import Entry
+from tiercluster.node.tiers.hot import HotTier
 
 NOBODYS = 1 << 40  # floor of a slot that is not kept: above every era, so it hides all entries
 BUCKETS = 256
@@ -15,21 +16,24 @@ VERSION_SHIFT = 40
 
 
 class Directory:
-    """Maps keys to entries. Buckets keep each pause short: of a scan, a sweep, or a dict that
+    """Maps keys to rows. Buckets keep each pause short: of a scan, a sweep, or a dict that
     grows. ``era`` is the current era, which new entries carry. ``floors`` has for each slot the era
     below which its entries are invisible (`replica_state`). ``owned`` has 1 for each slot that this
     node owns, and 0 for its replicas."""
 
-    __slots__ = ("buckets", "count", "era", "floors", "highest_floor", "owned", "version")
+    __slots__ = ("_hot", "buckets", "era", "floors", "owned", "version")
 
-    def __init__(self) -> None:
-        self.buckets: tuple[dict[bytes, Entry], ...] = tuple({} for _ in range(BUCKETS))
+    def __init__(self, hot: HotTier) -> None:
+        self._hot = hot
+        self.buckets: tuple[dict[bytes, int], ...] = tuple({} for _ in range(BUCKETS))
         self.floors: list[int] = [0] * SLOTS
-        self.highest_floor = 0  # of the slots that are kept
         self.era = 0
         self.owned = bytes((1,)) * SLOTS
         self.version = 0
-        self.count = 0
+
+    @property
+    def count(self) -> int:
+        return self._hot.policy.count
 
     def set_incarnation(self, ring_version: int, owned: bytes) -> None:
         """New versions are above those of earlier rings."""
@@ -40,7 +44,6 @@ class Directory:
         """``floors``: for each slot the era since which this node has kept it, or NOBODYS. Return
         the slots in which everything from before has become invisible."""
         before, self.floors, self.era = self.floors, list(floors), era
-        self.highest_floor = max((floor for floor in floors if floor < NOBODYS), default=0)
         if before == self.floors:
             return []
         pairs = zip(before, self.floors, strict=True)
@@ -52,24 +55,31 @@ class Directory:
         return self.version
 
     def get(self, key: bytes, slot: int) -> Entry | None:
-        return self.buckets[slot >> BUCKET_SHIFT].get(key)
+        row = self.buckets[slot >> BUCKET_SHIFT].get(key)
+        return self._hot.entry(row) if row else None
+
+    def entries(self, bucket: int, prefix: bytes = b"") -> Iterator[Entry]:
+        """Those of a bucket whose keys begin so. It must not change during the iteration."""
+        entry = self._hot.entry
+        return (entry(row) for key, row in self.buckets[bucket].items() if key.startswith(prefix))
 
     def is_above_floor(self, entry: Entry, slot: int) -> bool:
         return entry.born >= self.floors[slot]
 
-    def put(self, entry: Entry, slot: int) -> None:
-        """Add an entry. The key must not be there."""
-        self.buckets[slot >> BUCKET_SHIFT][entry.key] = entry
-        self.count += 1
+    def retime(self, key: bytes, slot: int, expires: float) -> None:
+        """Give an entry another expiry. It must be there."""
+        self._hot.expires[self.buckets[slot >> BUCKET_SHIFT][key]] = expires
 
-    def remove(self, entry: Entry, slot: int) -> None:
-        """Remove an entry. It must be there."""
-        del self.buckets[slot >> BUCKET_SHIFT][entry.key]
-        self.count -= 1
+    def remove(self, key: bytes, slot: int) -> bool:
+        """Remove the key's entry; False if there is none."""
+        row = self.buckets[slot >> BUCKET_SHIFT].pop(key, 0)
+        if row:
+            self._hot.drop(row)
+        return bool(row)
 
     def __iter__(self) -> Iterator[Entry]:
-        for bucket in self.buckets:
-            yield from bucket.values()
+        for bucket in range(BUCKETS):
+            yield from self.entries(bucket)
 
 
 def slots_in(bucket: int) -> range:

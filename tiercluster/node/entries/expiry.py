@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.node.tiers.entry import HOT
 
-from .directory import BUCKETS
+from .directory import BUCKETS, slots_in
 from .pruning import IndexPruning
 from .store import EntryStore
 
@@ -40,5 +41,15 @@ class ExpirySweep:
         """Sweep the next bucket; BUCKETS calls cover every entry."""
         store, number = self._store, self._next
         self._next = (self._next + 1) % BUCKETS
-        for entry in list(store.directory.buckets[number].values()):
+        hot, directory = store.hot, store.directory
+        generation = store.tier_health.generation(HOT)
+        floor = max([directory.floors[slot] for slot in slots_in(number)])
+        doubtful = [
+            hot.entry(row)
+            for row in directory.buckets[number].values()
+            if hot.expires[row] <= now
+            or hot.born[row] < floor
+            or hot.generations[row] != generation
+        ]
+        for entry in doubtful:
             self.swept += store.clean(entry, slot_of(entry.key), now)

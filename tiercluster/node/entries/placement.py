@@ -12,7 +12,7 @@ from collections.abc import Callable
 from tiercluster.node.changes import Replication
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
+from tiercluster.node.tiers.entry import COLD, HOT, WARM
 
 from .block_writer import BlockWriter
 from .directory import BUCKET_SHIFT
@@ -78,35 +78,28 @@ class Placer:
         if store.writing and key in store.writing:
             return 0
         bucket = directory.buckets[slot >> BUCKET_SHIFT]
-        entry = bucket.get(key)
+        row = bucket.get(key)
         if store.watches.count:
             store.watches.fire(key, slot)
         version = version or directory.next_version()
-        if entry is None:
-            if store.packed.indexes:
-                store.packed.forget(key, slot)
-            entry = bucket[key] = Entry(
-                key, version, flags, expires, value, directory.era, live[HOT]
-            )
-            directory.count += 1
-            hot.policy.add(entry)
+        if row is not None:
+            hot.put(row, key, version, flags, expires, value, directory.era, live[HOT])
             return version
-        entry.version, entry.flags, entry.expires = version, flags, expires
-        entry.born = directory.era
-        entry.generation = live[HOT]
-        hot.policy.replace(entry, value)
+        if store.packed.indexes:
+            store.packed.forget(key, slot)
+        bucket[key] = hot.put(0, key, version, flags, expires, value, directory.era, live[HOT])
         return version
 
     def keep(self, key: bytes, slot: int, value: bytes, flags: int, expires: float,
              version: int, now: float) -> None:  # fmt: skip
         """Store a replica of the owner's entry. If neither hot nor warm takes it, this node has
         none: an older version is removed in any case."""
+        if self.put_in_hot(key, slot, value, flags, expires, version):
+            return
         store = self._store
         old = store.directory.get(key, slot)
         if old is not None and old.version == version and store.is_visible(old, slot, now):
-            old.expires = expires
-            return
-        if self.put_in_hot(key, slot, value, flags, expires, version):
+            store.directory.retime(key, slot, expires)
             return
         store.forget(key, slot)
         self._put_in_memory(Record(key, version, flags, expires, value), slot, now)
@@ -116,9 +109,7 @@ class Placer:
         store, tiering = self._store, self._tiering
 
         def put_hot() -> Failure | None:
-            entry = Entry(record.key, record.version, record.flags, record.expires, record.value,
-                          store.directory.era)  # fmt: skip
-            return store.put_hot(entry, slot)
+            return store.put_hot(record, slot)
 
         if HOT in store.tier_health.writable:
             failure = put_hot()

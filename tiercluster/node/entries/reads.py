@@ -17,7 +17,8 @@ from tiercluster.cluster.wire import (
     Values,
 )
 from tiercluster.node.effects import Answered, Effects, Origin
-from tiercluster.node.tiers.entry import HOT, MOST_FREQ, NEVER, Entry
+from tiercluster.node.tiers.entry import HOT, NEVER, Entry
+from tiercluster.node.tiers.eviction import MOST_FREQ
 
 from .directory import BUCKET_SHIFT
 from .lookup import Lookup
@@ -101,14 +102,16 @@ class ReadVerbs:
 
     def in_hot(self, key: bytes, slot: int, now: float) -> Entry | None:
         """The key's entry if hot has it, counted as a hit like those of `get`."""
-        store = self._store
-        entry = store.directory.get(key, slot)
-        if entry is None or store.hot.faults.is_on or not store.is_visible(entry, slot, now):
+        store, hot = self._store, self._store.hot
+        row = store.directory.buckets[slot >> BUCKET_SHIFT].get(key)
+        if row is None or hot.faults.is_on:
+            return None
+        entry = hot.entry(row)
+        if not store.is_visible(entry, slot, now):
             return None
         if self.sample.is_on:
             self.sample.note((key,), now)
-        if entry.freq < MOST_FREQ:
-            entry.freq += 1
+        hot.policy.hit(row)
         self.hits[HOT] += 1
         store.tier_health.succeeded(HOT, now)
         return entry
@@ -122,26 +125,26 @@ class ReadVerbs:
             gathering = _Gathering(asked.meta, [MISS] * count, [0] * count, [b""] * count)
             return self._gather(gathering, asked.keys, slots, range(count), origin, now)
         directory, generation = store.directory, store.tier_health.live[HOT]
-        buckets, floors, above_all = directory.buckets, directory.floors, directory.highest_floor
+        buckets, floors, hot = directory.buckets, directory.floors, store.hot
+        generations, expires, born, freq = hot.generations, hot.expires, hot.born, hot.policy.freq
         flags: list[int] = []
         chunks: list[bytes] = []
         holes: list[int] = []  # indices of keys that are not in hot
         is_lost = False
         for key, slot in zip(asked.keys, slots, strict=True):
-            entry = buckets[slot >> BUCKET_SHIFT].get(key)
+            row = buckets[slot >> BUCKET_SHIFT].get(key)
             if (
-                entry is not None
-                and entry.generation == generation
-                and entry.expires > now
-                and (entry.born >= above_all or entry.born >= floors[slot])
+                row is not None
+                and generations[row] == generation
+                and expires[row] > now
+                and born[row] >= floors[slot]
             ):
-                # S3Fifo.hit, inlined.
-                if entry.freq < MOST_FREQ:
-                    entry.freq += 1
-                flags.append(entry.flags)
-                chunks.append(entry.value)
+                if freq[row] < MOST_FREQ:  # S3Fifo.hit, inlined
+                    freq[row] += 1
+                flags.append(hot.flags[row])
+                chunks.append(hot.values[row])
                 continue
-            is_lost |= entry is not None  # hot may be out, and a replica have it
+            is_lost |= row is not None  # hot may be out, and a replica have it
             holes.append(len(chunks))
             flags.append(0)
             chunks.append(b"")

@@ -50,10 +50,7 @@ def _part_of(key: bytes) -> int:
 
 def starting_with(directory: Directory, prefix: bytes, bucket: int) -> list[Entry]:
     """The entries of a bucket whose keys have this prefix."""
-    if not 0 <= bucket < BUCKETS:
-        return []
-    entries = directory.buckets[bucket]
-    return [entries[key] for key in entries if key.startswith(prefix)]
+    return list(directory.entries(bucket, prefix)) if 0 <= bucket < BUCKETS else []
 
 
 class ScanVerbs:

@@ -27,9 +27,9 @@ class EntryStore:
         self, settings: NodeSettings, tier_health: TierHealth, watches: Invalidation
     ) -> None:
         self.tier_health = tier_health
-        self.directory = Directory()
         self.watches = watches  # told of every write, before its new value can be read
         self.hot = HotTier(settings.hot)
+        self.directory = Directory(self.hot)
         self.packed = PackedEntries(settings, tier_health)
         self.writing: dict[bytes, int] = {}
 
@@ -37,11 +37,12 @@ class EntryStore:
 
     def find(self, key: bytes, slot: int, now: float, seen: Seen = NOTHING) -> Sight:
         """The key's entry, if it may be read. See `PackedEntries.find`."""
-        entry = self.directory.buckets[slot >> BUCKET_SHIFT].get(key)
-        if entry is None:
+        row = self.directory.buckets[slot >> BUCKET_SHIFT].get(key)
+        if row is None:
             if key in self.writing:
                 return UNREADABLE
             return self.packed.find(key, slot, now, seen) if self.packed.indexes else None
+        entry = self.hot.entry(row)
         if not self.is_visible(entry, slot, now):
             return self._lost(entry, slot, now, seen)
         value = self.hot.read(entry)
@@ -107,11 +108,9 @@ class EntryStore:
 
     def forget(self, key: bytes, slot: int) -> bool:
         """Remove whatever is stored of the key; False if there was nothing."""
-        entry = self.directory.get(key, slot)
+        was_hot = self.directory.remove(key, slot)
         was_written = self.writing.pop(key, None) is not None
-        if entry is not None:
-            self.take_out(entry, slot)
-        return self.packed.forget(key, slot) or entry is not None or was_written
+        return self.packed.forget(key, slot) or was_hot or was_written
 
     def forget_writing(self, prefix: bytes, slots: Collection[int]) -> None:
         """Forget the values with this prefix that wait for the disk, in these slots."""
@@ -121,16 +120,16 @@ class EntryStore:
 
     def take_out(self, entry: Entry, slot: int) -> None:
         """Remove an entry of the directory."""
-        self.hot.drop(entry)
-        self.directory.remove(entry, slot)
+        self.directory.remove(entry.key, slot)
 
-    def put_hot(self, entry: Entry, slot: int, proven: bool = False) -> Failure | None:
-        """Store an entry, of whose key nothing is stored, in hot."""
-        failure = self.hot.store(entry, proven)
-        if failure is None:
-            entry.generation = self.tier_health.generation(HOT)
-            self.directory.put(entry, slot)
-        return failure
+    def put_hot(self, record: Record, slot: int, proven: bool = False) -> Failure | None:
+        """Store an entry, whose key is not in the directory, in hot."""
+        entry = Entry(*record, self.directory.era, self.tier_health.generation(HOT))
+        row = self.hot.store(entry, proven)
+        if isinstance(row, Failure):
+            return row
+        self.directory.buckets[slot >> BUCKET_SHIFT][record.key] = row
+        return None
 
     def use_map(self, now: float) -> None:
         self.packed.use_map(now)

@@ -31,6 +31,7 @@ FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the d
 FULL_LEAVING_BYTES = MOST_LEAVING_BYTES // 2  # and above this much on the way past warm
 FREE_INDEX_BYTES = 2**19  # about what an index without words takes
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
+HOT_SPARE_SHARE = 0.25  # and hot for its unused rows
 
 
 class Tiering:
@@ -71,7 +72,8 @@ class Tiering:
         """Bring every tier in memory below its limit. True: `is_full`."""
         hot, warm = self._store.hot, self._packed.warm
         policy, room = hot.policy, hot.capacity - self._index_in_hot
-        while policy.size_bytes > room and (victim := policy.victim()):
+        while policy.size_bytes > room and (row := policy.victim()):
+            victim = hot.entry(row)
             self.demote(victim, slot_of(victim.key), now)
         capacity = warm.capacity  # which a failed demotion may just have lowered
         excess = warm.blocks.size_bytes + self._index_in_warm - capacity + capacity // LEAVING_SHARE
@@ -92,11 +94,13 @@ class Tiering:
             self._drop_overflow(0, now)
 
     def _charge_index(self) -> None:
+        hot = self._store.hot
         left = max(0, self._packed.index_size.size_bytes - FREE_INDEX_BYTES)
         self._index_in_warm = min(left, int(self._packed.warm.capacity * WARM_INDEX_SHARE))
         left -= self._index_in_warm
-        self._index_in_hot = min(left, int(self._store.hot.capacity * HOT_INDEX_SHARE))
+        self._index_in_hot = min(left, int(hot.capacity * HOT_INDEX_SHARE))
         self._index_beyond = left - self._index_in_hot
+        self._index_in_hot += min(hot.spare_bytes, int(hot.capacity * HOT_SPARE_SHARE))
 
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry out of hot; False if no tier takes it."""
@@ -206,12 +210,8 @@ class Tiering:
         store = self._store
         if HOT not in self._tier_health.writable or len(found.value) > store.hot.largest:
             return False
-        version, flags, expires, value, _, _ = found
-        lost = store.directory.get(key, slot)
-        if lost is not None:
-            store.take_out(lost, slot)
-        entry = Entry(key, version, flags, expires, value, store.directory.era)
-        failure = store.put_hot(entry, slot, proven=True)
+        store.directory.remove(key, slot)  # an entry that hot has lost
+        failure = store.put_hot(Record(key, *found[:4]), slot, proven=True)
         if failure is not None:
             self._recovery.failed(HOT, failure, now, MEMORY_WRITE)
             return False

@@ -274,9 +274,8 @@ class WriteVerbs:
     def _touch(self, key: bytes, slot: int, found: Found, expires: float, now: float) -> None:
         self._fire(key, slot)
         touched = found._replace(expires=expires)
-        entry = self._store.directory.get(key, slot)
-        if found.place == HOT and entry is not None:
-            entry.expires = expires
+        if found.place == HOT and self._store.directory.get(key, slot) is not None:
+            self._store.directory.retime(key, slot, expires)
         elif not self._tiering.promote(key, slot, touched, now):
             self._store.packed.retime(key, slot, found.version, expires)
         if self._streams.is_on:

@@ -187,10 +187,10 @@ class Drains:
             return True
         policy = self._store.hot.policy
         for _ in range(FORGET_A_TICK):
-            victim = policy.victim()
-            if victim is None:
+            if not policy.count:
                 return True
-            self._store.take_out(victim, slot_of(victim.key))
+            key = policy.keys[policy.victim()]
+            self._store.directory.remove(key, slot_of(key))
         return False
 
 

@@ -9,7 +9,7 @@ from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
-from tiercluster.node.tiers.entry import COLD, Entry
+from tiercluster.node.tiers.entry import COLD
 
 
 class Evacuation(Protocol):
@@ -30,8 +30,8 @@ class HotEvacuation:
     def __init__(self, store: EntryStore, tiering: Tiering) -> None:
         self._store = store
         self._tiering = tiering
-        # A snapshot: entries that arrive later stay behind.
-        self._order: Iterator[Entry] | None = iter(list(store.hot.policy.hottest_first()))
+        # A snapshot: keys that arrive later stay behind.
+        self._order: Iterator[bytes] | None = iter(list(store.hot.policy.hottest_first()))
         self._moved = 0
 
     @property
@@ -40,12 +40,11 @@ class HotEvacuation:
 
     def step(self, allowance: int, now: float) -> None:
         while self._order is not None and allowance > 0 and not self._tiering.is_full:
-            entry = next(self._order, None)
-            if entry is None:
+            key = next(self._order, None)
+            if key is None:
                 self._order = None
-            elif entry.queue:  # else it has left by itself
+            elif entry := self._store.directory.get(key, slot := slot_of(key)):  # else it has left
                 allowance -= entry.cost
-                slot = slot_of(entry.key)
                 if self._store.is_visible(entry, slot, now):
                     self._moved += self._tiering.demote(entry, slot, now)
         self._tiering.make_room(now)

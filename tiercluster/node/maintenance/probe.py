@@ -87,12 +87,11 @@ class Probes:
 
 
 def _probe_hot(tier: HotTier) -> Failure | None:
-    entry = Entry(PROBE_KEY, 1, 0, NEVER, PROBE_VALUE, born=0)
-    failure = tier.store(entry)
-    if failure is not None:
-        return failure
-    found = tier.read(entry)
-    tier.drop(entry)
+    row = tier.store(Entry(PROBE_KEY, 1, 0, NEVER, PROBE_VALUE, born=0, generation=0))
+    if isinstance(row, Failure):
+        return row
+    found = tier.read(tier.entry(row))
+    tier.drop(row)
     if isinstance(found, Failure):
         return found
     return None if found == PROBE_VALUE else _WRONG

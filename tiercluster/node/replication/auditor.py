@@ -59,7 +59,7 @@ class Auditor:
         count = 0
         for _ in range(BUCKETS):
             self._bucket = (self._bucket + 1) % BUCKETS
-            for entry in keeps.buckets[self._bucket].values():
+            for entry in keeps.entries(self._bucket):
                 slot = slot_of(entry.key)
                 if not keeps.owned[slot] and self._store.is_visible(entry, slot, now):
                     found[node_of(slot)].append(entry)
@@ -73,30 +73,26 @@ class Auditor:
     def _ask(self, owner: str, entries: list[Entry], now: float) -> None:
         if not owner:
             return
-        asked = [(entry, entry.version) for entry in entries]
         under = self._map.version
 
         def finish(reply: Reply | None, now: float) -> None:
             if reply is None or reply.status is not Status.OK or self._map.version != under:
                 return
             if reply.map_version == under and isinstance(reply.fields, Peeked):
-                self._compare(asked, reply.fields.versions, now)
+                self._compare(entries, reply.fields.versions, now)
 
         keys = tuple(entry.key for entry in entries)
         self._peers.ask(owner, Kind.PEEK, Peek(keys), b"", finish, now)
 
-    def _compare(
-        self, asked: list[tuple[Entry, int]], versions: tuple[int, ...], now: float
-    ) -> None:
-        for (entry, version), owners in zip(asked, versions, strict=False):
+    def _compare(self, asked: list[Entry], versions: tuple[int, ...], now: float) -> None:
+        for entry, owners in zip(asked, versions, strict=False):
             slot = slot_of(entry.key)
-            is_same = self._store.directory.get(entry.key, slot) is entry
-            if not is_same or entry.version != version:
+            if self._store.directory.get(entry.key, slot) != entry:
                 continue
             if not self._store.is_visible(entry, slot, now):
                 continue
             self.checked += 1
-            self.stale += version < owners
+            self.stale += entry.version < owners
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return ("copies_audited", self.checked), ("copies_stale", self.stale)

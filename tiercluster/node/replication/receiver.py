@@ -208,7 +208,7 @@ class ReplicationReceiver:
         if entry is None:
             self._store.packed.retime(key, slot, version, expires)
         elif entry.version == version:
-            entry.expires = expires
+            self._store.directory.retime(key, slot, expires)
 
     def _clear(self, owner: str, prefix: bytes, bucket: int) -> None:
         table, store = self._replica_state.table, self._store

@@ -1,141 +1,22 @@
-"""Which entry a full tier evicts next: LRU and S3-FIFO over one intrusive list."""
+"""Which entry a full tier evicts next: S3-FIFO over numbered rows."""
 
 from __future__ import annotations
 
 from array import array
 from collections.abc import Iterator
-from typing import Protocol
 
 from xxhash import xxh3_64_intdigest
 
-from .entry import Entry, is_read
-
+MOST_FREQ = 3  # reads are counted up to this
 SMALL_SHARE = 0.1  # of a tier's bytes, for entries that are new to it: the initial share
 LEAST_SHARE, MOST_SHARE = 0.05, 0.9  # the limits of the learned share
-READS_TO_STAY = 1  # an entry read this often in the small queue goes to the main queue
+MORE_ROWS = 64  # made at a time
 GHOST_SHARE = 0.9  # remembered keys, as a share of the number of entries
 LEAST_GHOSTS, MOST_GHOSTS = 1 << 10, 1 << 20
 WAYS = 4  # places in which a ghost may be
 _TIME_MASK = 2**32 - 1
 
-_NONE, _SMALL, _MAIN = 0, 1, 2
-
-
-class Policy(Protocol):
-    """The entries of one tier in the order in which it evicts them. An entry is in at most one
-    policy."""
-
-    @property
-    def size_bytes(self) -> int: ...
-
-    @property
-    def count(self) -> int: ...
-
-    def add(self, entry: Entry, proven: bool = False) -> None:
-        """Add an entry. ``proven``: it was read often enough in the tier that it comes from."""
-
-    def hit(self, entry: Entry) -> None:
-        """The entry was read."""
-
-    def replace(self, entry: Entry, value: bytes) -> None:
-        """Give the entry another value."""
-
-    def discard(self, entry: Entry) -> None:
-        """Remove an entry that left the tier for another reason than eviction."""
-
-    def victim(self) -> Entry | None:
-        """Remove and return the next entry to evict; None when empty."""
-
-    def hottest_first(self) -> Iterator[Entry]:
-        """All entries; the policy must not change during the iteration."""
-
-
-class Queue:
-    """A doubly linked list through the entries themselves: no allocation, removal anywhere."""
-
-    __slots__ = ("count", "newest", "oldest", "size_bytes")
-
-    def __init__(self) -> None:
-        self.size_bytes = 0
-        self.count = 0
-        self.newest: Entry | None = None
-        self.oldest: Entry | None = None
-
-    def push(self, entry: Entry) -> None:
-        before = self.newest
-        entry.older, entry.newer = before, None
-        if before is None:
-            self.oldest = entry
-        else:
-            before.newer = entry
-        self.newest = entry
-        self.size_bytes += entry.cost
-        self.count += 1
-
-    def take(self, entry: Entry) -> None:
-        older, newer = entry.older, entry.newer
-        if older is None:
-            self.oldest = newer
-        else:
-            older.newer = newer
-        if newer is None:
-            self.newest = older
-        else:
-            newer.older = older
-        entry.older = entry.newer = None
-        self.size_bytes -= entry.cost
-        self.count -= 1
-
-    def newest_first(self) -> Iterator[Entry]:
-        entry = self.newest
-        while entry is not None:
-            following = entry.older
-            yield entry
-            entry = following
-
-
-class Lru:
-    """Least recently used."""
-
-    __slots__ = ("_queue",)
-
-    def __init__(self) -> None:
-        self._queue = Queue()
-
-    @property
-    def size_bytes(self) -> int:
-        return self._queue.size_bytes
-
-    @property
-    def count(self) -> int:
-        return self._queue.count
-
-    def add(self, entry: Entry, proven: bool = False) -> None:
-        entry.queue = _MAIN
-        self._queue.push(entry)
-
-    def hit(self, entry: Entry) -> None:
-        is_read(entry)
-        self._queue.take(entry)
-        self._queue.push(entry)
-
-    def replace(self, entry: Entry, value: bytes) -> None:
-        self._queue.take(entry)
-        entry.value = value
-        self._queue.push(entry)
-
-    def discard(self, entry: Entry) -> None:
-        self._queue.take(entry)
-        entry.queue = _NONE
-
-    def victim(self) -> Entry | None:
-        entry = self._queue.oldest
-        if entry is not None:
-            self.discard(entry)
-        return entry
-
-    def hottest_first(self) -> Iterator[Entry]:
-        return self._queue.newest_first()
+_SMALL, _MAIN = 0, 1  # each queue is a ring through the row with its number, which has no entry
 
 
 class Ghosts:
@@ -197,38 +78,49 @@ class S3Fifo:
     gives second chances. Two ghost queues remember what each queue has evicted. If a key returns
     soon after the small queue evicted it, the small queue is too small; if the main queue evicted
     it, the small queue is too large (as in ARC, Megiddo and Modha 2003). So this policy resists
-    scans, and where only recency counts it comes within 5 % of LRU. A hit only raises
-    ``entry.freq``, which readers may do themselves.
+    scans, and where only recency counts it comes within 5 % of LRU.
+
+    An entry is known by its *row*, a number above 0 that the next entry gets once it has left. A
+    hit only raises ``freq[row]``, which readers may do themselves.
     """
 
-    __slots__ = ("_main", "_main_ghosts", "_share", "_small", "_small_ghosts")
+    __slots__ = (
+        "_costs", "_free", "_ghosts", "_newer", "_older", "_queues", "_share", "_small_bytes",
+        "count", "freq", "keys", "size_bytes",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self._share = SMALL_SHARE
-        self._small = Queue()
-        self._main = Queue()
-        self._small_ghosts = Ghosts()
-        self._main_ghosts = Ghosts()
+        self._ghosts = Ghosts(), Ghosts()
+        self.keys = [b"", b""]
+        self.freq = bytearray(2)
+        self._queues = bytearray(2)
+        self._costs = array("I", (0, 0))
+        self._older, self._newer = [_SMALL, _MAIN], [_SMALL, _MAIN]
+        self._free = array("I")  # rows
+        self.count = self.size_bytes = self._small_bytes = 0
 
-    @property
-    def size_bytes(self) -> int:
-        return self._small.size_bytes + self._main.size_bytes
+    def add(self, key: bytes, cost: int, proven: bool = False) -> int:
+        """Add an entry of ``cost`` bytes; return its row. ``proven``: it was read often enough in
+        the tier that it comes from."""
+        if not self._free:
+            self._grow()
+        row = self._free.pop()
+        self.keys[row], self._costs[row], self.freq[row] = key, cost, 0
+        self._push(row, _MAIN if self._was_here(key) or proven else _SMALL)
+        self.count += 1
+        self.size_bytes += cost
+        return row
 
-    @property
-    def count(self) -> int:
-        return self._small.count + self._main.count
-
-    def add(self, entry: Entry, proven: bool = False) -> None:
-        entry.freq = 0
-        if self._was_here(entry.key) or proven:
-            entry.queue = _MAIN
-            self._main.push(entry)
-        else:
-            entry.queue = _SMALL
-            self._small.push(entry)
+    def _grow(self) -> None:
+        first, zeros = len(self.keys), [0] * MORE_ROWS
+        self.keys += [b""] * MORE_ROWS
+        for column in (self.freq, self._queues, self._costs, self._older, self._newer):
+            column.extend(zeros)
+        self._free.extend(reversed(range(first, first + MORE_ROWS)))
 
     def _was_here(self, key: bytes) -> bool:
-        small, main = self._small_ghosts, self._main_ghosts
+        small, main = self._ghosts
         if small.take(key):
             self._learn(max(1.0, main.count / (small.count + 1)))
             return True
@@ -241,60 +133,60 @@ class S3Fifo:
         share = self._share + entries / max(self.count, 1)
         self._share = min(max(share, LEAST_SHARE), MOST_SHARE)
 
-    def hit(self, entry: Entry) -> None:
-        is_read(entry)
+    def hit(self, row: int) -> None:
+        """The entry was read."""
+        if self.freq[row] < MOST_FREQ:
+            self.freq[row] += 1
 
-    def _queue_of(self, entry: Entry) -> Queue:
-        return self._main if entry.queue == _MAIN else self._small
+    def resize(self, row: int, more_bytes: int) -> None:
+        """The entry has another value, and keeps its rank."""
+        self._costs[row] += more_bytes
+        self.size_bytes += more_bytes
+        if self._queues[row] == _SMALL:
+            self._small_bytes += more_bytes
 
-    def replace(self, entry: Entry, value: bytes) -> None:
-        self._queue_of(entry).size_bytes += len(value) - len(entry.value)
-        entry.value = value
+    def remove(self, row: int) -> None:
+        self._unlink(row)
+        self.keys[row] = b""
+        self._older[row] = self._newer[row] = 0
+        self._free.append(row)
+        self.count -= 1
+        self.size_bytes -= self._costs[row]
 
-    def discard(self, entry: Entry) -> None:
-        self._queue_of(entry).take(entry)
-        entry.queue = _NONE
+    def victim(self) -> int:
+        """The row to evict, which the caller must `remove` next; 0 if there is none."""
+        newer, freq = self._newer, self.freq
+        # Each turn moves an entry from small to main, or uses up one of its second chances.
+        while self.count:
+            is_small = newer[_MAIN] == _MAIN or self._small_bytes > self._share * self.size_bytes
+            queue = _SMALL if is_small else _MAIN
+            row = newer[queue]
+            if not freq[row]:
+                self._ghosts[queue].remember(self.keys[row], (self.count - 1) * GHOST_SHARE)
+                return row
+            freq[row] = 0 if is_small else freq[row] - 1
+            self._unlink(row)
+            self._push(row, _MAIN)
+        return 0
 
-    def victim(self) -> Entry | None:
-        # Each turn evicts an entry, moves one from small to main, or uses up one of at most
-        # MOST_FREQ second chances.
-        while True:
-            small, main = self._small, self._main
-            if small.oldest is not None and (
-                main.oldest is None or small.size_bytes > self._share * self.size_bytes
-            ):
-                given_up = self._leave_small(small.oldest)
-            elif main.oldest is not None:
-                given_up = self._leave_main(main.oldest)
-            else:
-                return None
-            if given_up is not None:
-                return given_up
+    def _push(self, row: int, queue: int) -> None:
+        older, newer = self._older, self._newer
+        last = older[queue]
+        older[row], newer[row] = last, queue
+        older[queue] = newer[last] = row
+        self._queues[row] = queue
+        if queue == _SMALL:
+            self._small_bytes += self._costs[row]
 
-    def _leave_small(self, entry: Entry) -> Entry | None:
-        self._small.take(entry)
-        if entry.freq >= READS_TO_STAY:
-            entry.freq = 0
-            self._stay(entry)
-            return None
-        entry.queue = _NONE
-        self._small_ghosts.remember(entry.key, self.count * GHOST_SHARE)
-        return entry
+    def _unlink(self, row: int) -> None:
+        before, after = self._older[row], self._newer[row]
+        self._newer[before], self._older[after] = after, before
+        if self._queues[row] == _SMALL:
+            self._small_bytes -= self._costs[row]
 
-    def _leave_main(self, entry: Entry) -> Entry | None:
-        self._main.take(entry)
-        if entry.freq:
-            entry.freq -= 1
-            self._stay(entry)
-            return None
-        entry.queue = _NONE
-        self._main_ghosts.remember(entry.key, self.count * GHOST_SHARE)
-        return entry
-
-    def _stay(self, entry: Entry) -> None:
-        entry.queue = _MAIN
-        self._main.push(entry)
-
-    def hottest_first(self) -> Iterator[Entry]:
-        yield from self._main.newest_first()
-        yield from self._small.newest_first()
+    def hottest_first(self) -> Iterator[bytes]:
+        """All keys; the policy must not change during the iteration."""
+        for queue in (_MAIN, _SMALL):
+            row = queue
+            while (row := self._older[row]) != queue:
+                yield self.keys[row]

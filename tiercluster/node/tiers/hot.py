@@ -1,46 +1,89 @@
-"""The hot tier: entries in memory, as they were received."""
+"""The hot tier: entries in memory, as they were received.
+
+An entry is a row in a few columns, not an object: that saves 80 to 110 bytes each, and leaves the
+garbage collector nothing to track. `Directory` finds the row of a key.
+"""
 
 from __future__ import annotations
 
+from array import array
+
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import TierSettings
-from tiercluster.node.tiers.entry import Entry
-from tiercluster.node.tiers.eviction import Policy, S3Fifo
+from tiercluster.node.tiers.entry import OVERHEAD_BYTES, Entry
+from tiercluster.node.tiers.eviction import S3Fifo
 
 from .injected_memory_faults import MemoryFaults
 from .warm import LARGEST_SHARE
+
+ROW_BYTES = 70  # that stay allocated when an entry has left
+FREE_ROWS = 1024  # so many of those are not counted
 
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
 
 class HotTier:
-    """Counts the entries of the directory and says which one leaves next."""
+    """A column for each field of `Entry`; ``policy`` has the keys and hands out the rows."""
 
-    __slots__ = ("capacity", "faults", "largest", "policy")
+    __slots__ = (
+        "born", "capacity", "expires", "faults", "flags", "generations", "largest", "policy",
+        "values", "versions",
+    )  # fmt: skip
 
     def __init__(self, settings: TierSettings) -> None:
         self.capacity = settings.capacity_bytes
         self.largest = settings.capacity_bytes // LARGEST_SHARE
-        self.policy: Policy = S3Fifo()
+        self.policy = S3Fifo()
         self.faults = MemoryFaults(settings.deadline_s)
+        self.values: list[bytes] = []
+        self.versions, self.flags, self.expires = array("Q"), bytearray(), array("d")
+        self.born, self.generations = array("I"), array("I")
 
     @property
     def size_bytes(self) -> int:
         return self.policy.size_bytes
 
-    def store(self, entry: Entry, proven: bool = False) -> Failure | None:
-        """Take in an entry. ``proven``: it was read often enough where it comes from."""
+    @property
+    def spare_bytes(self) -> int:
+        """Of the rows that many small entries have left behind."""
+        return max(0, len(self.values) - self.policy.count - FREE_ROWS) * ROW_BYTES
+
+    def entry(self, row: int) -> Entry:
+        return tuple.__new__(Entry, (
+            self.policy.keys[row], self.versions[row], self.flags[row], self.expires[row],
+            self.values[row], self.born[row], self.generations[row],
+        ))  # fmt: skip
+
+    def store(self, entry: Entry, proven: bool = False) -> int | Failure:
+        """Take in an entry; return its row. ``proven``: as in `S3Fifo.add`."""
         if len(entry.value) > self.largest:
             return _TOO_LARGE
         failure = self.faults.on_write() if self.faults.is_on else None
-        if failure is None:
-            self.policy.add(entry, proven)
-        return failure
+        return failure or self.put(0, *entry, proven)
 
-    def drop(self, entry: Entry) -> None:
-        """The entry leaves, unless the policy has chosen it already."""
-        if entry.queue:
-            self.policy.discard(entry)
+    def put(self, row: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
+            born: int, generation: int, proven: bool = False) -> int:  # fmt: skip
+        """Overwrite the key's row, or fill a new one if ``row`` is 0; return it."""
+        values = self.values
+        if not row:
+            row = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, proven)
+            if row >= len(values):
+                self._grow(len(self.policy.keys) - len(values))
+        elif more_bytes := len(value) - len(values[row]):
+            self.policy.resize(row, more_bytes)
+        values[row] = value
+        self.versions[row], self.flags[row], self.expires[row] = version, flags, expires
+        self.born[row], self.generations[row] = born, generation
+        return row
+
+    def _grow(self, rows: int) -> None:
+        self.values += [b""] * rows
+        for column in (self.versions, self.flags, self.expires, self.born, self.generations):
+            column.extend([0] * rows)
+
+    def drop(self, row: int) -> None:
+        self.values[row] = b""
+        self.policy.remove(row)
 
     def read(self, entry: Entry) -> bytes | Failure:
         return self.faults.on_read() or entry.value

@@ -1,128 +1,108 @@
-"""The contract of every eviction policy, and what sets each apart."""
+"""The eviction policy of hot: its bookkeeping, and what it keeps."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from functools import lru_cache
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.tiers.entry import NEVER, Entry
-from tiercluster.node.tiers.eviction import GHOST_SHARE, Lru, Policy, S3Fifo
-
-ALL = pytest.mark.parametrize("make", [Lru, S3Fifo])
-Make = Callable[[], Policy]
+from tiercluster.node.tiers.eviction import GHOST_SHARE, MORE_ROWS, S3Fifo
 
 
-def entry(name: int, size: int = 0) -> Entry:
-    return Entry(b"%d" % name, 1, 0, NEVER, bytes(size), 0)
+def evict(policy: S3Fifo) -> bytes:
+    row = policy.victim()
+    key = policy.keys[row]
+    policy.remove(row)
+    return key
 
 
-def miss_ratio(policy: Policy, names: list[int], capacity: int) -> float:
-    held: dict[bytes, Entry] = {}
-    misses = 0
-    for name in names:
-        known = held.get(b"%d" % name)
-        if known is not None:
-            policy.hit(known)
+def misses_over_lru(names: list[int], capacity: int) -> float:
+    policy, lru, misses = S3Fifo(), lru_cache(capacity)(len), 0
+    rows: dict[bytes, int] = {}
+    for key in (b"%d" % name for name in names):
+        lru(key)
+        if key in rows:
+            policy.hit(rows[key])
             continue
         misses += 1
-        while policy.count >= capacity and (victim := policy.victim()) is not None:
-            del held[victim.key]
-        held[b"%d" % name] = made = entry(name)
-        policy.add(made)
-    return misses / len(names)
+        if policy.count >= capacity:
+            del rows[evict(policy)]
+        rows[key] = policy.add(key, 1)
+    return misses / lru.cache_info().misses
 
 
-@ALL
-@settings(max_examples=60)
-@given(steps=st.lists(st.tuples(st.sampled_from("ahrdv"), st.integers(0, 9)), max_size=80))
-def test_a_policy_holds_what_was_added_and_not_given_up(
-    make: Make, steps: list[tuple[str, int]]
-) -> None:
-    policy = make()
-    held: dict[bytes, Entry] = {}
+@settings(max_examples=100)
+@given(steps=st.lists(st.tuples(st.sampled_from("aahrdv"), st.integers(0, 9)), max_size=80))
+def test_it_holds_what_was_added_and_not_given_up(steps: list[tuple[str, int]]) -> None:
+    policy = S3Fifo()
+    rows: dict[bytes, int] = {}
+    costs: dict[bytes, int] = {}
     for verb, name in steps:
-        known = held.get(b"%d" % name)
-        if verb == "a" and known is None:
-            made = held[b"%d" % name] = entry(name, name)
-            policy.add(made, proven=name % 3 == 0)
-        elif verb == "h" and known is not None:
-            policy.hit(known)
-        elif verb == "r" and known is not None:
-            policy.replace(known, bytes(len(known.value) + 5))
-        elif verb == "d" and known is not None:
-            policy.discard(held.pop(known.key))
-        elif verb == "v":
-            victim = policy.victim()
-            assert (victim is None) == (not held)
-            if victim is not None:
-                assert held.pop(victim.key) is victim
-                assert victim.older is None
-                assert victim.newer is None
-                assert not victim.queue
-        assert policy.count == len(held)
-        assert policy.size_bytes == sum(e.cost for e in held.values())
-        assert sorted(e.key for e in policy.hottest_first()) == sorted(held)
+        key = b"%d" % name
+        if verb == "a" and key not in rows:
+            rows[key], costs[key] = policy.add(key, name + 1, proven=name % 3 == 0), name + 1
+        elif verb == "h" and key in rows:
+            policy.hit(rows[key])
+        elif verb == "r" and key in rows:
+            policy.resize(rows[key], 5)
+            costs[key] += 5
+        elif verb == "d" and key in rows:
+            policy.remove(rows.pop(key))
+        elif verb == "v" and rows:
+            del rows[evict(policy)]
+        assert policy.count == len(rows)
+        assert policy.size_bytes == sum(costs[key] for key in rows)
+        assert sorted(policy.hottest_first()) == sorted(rows)
+        assert [policy.keys[row] for row in rows.values()] == list(rows)
+    assert sorted(evict(policy) for _ in rows) == sorted(rows)
+    assert policy.victim() == policy._small_bytes == 0
 
 
-@ALL
-def test_what_is_read_again_and_again_survives_what_is_not(make: Make) -> None:
-    policy = make()
-    loved = [entry(n) for n in range(5)]
-    for one in loved:
-        policy.add(one)
-    for number in range(5, 200):
-        policy.add(entry(number))
-        for one in loved:
-            policy.hit(one)
+def test_what_is_read_again_and_again_survives_what_is_not() -> None:
+    policy = S3Fifo()
+    loved = [policy.add(b"loved %d" % n, 1) for n in range(5)]
+    for number in range(200):
+        policy.add(b"%d" % number, 1)
+        for row in loved:
+            policy.hit(row)
         if policy.count > 20:
-            assert policy.victim() not in loved
+            assert not evict(policy).startswith(b"loved")
 
 
-def test_lru_gives_up_the_least_recently_read() -> None:
-    policy = Lru()
-    first, second = entry(1), entry(2)
-    policy.add(first)
-    policy.add(second)
-    policy.hit(first)
-    assert policy.victim() is second
-
-
-def test_a_scan_does_not_wash_out_what_s3_fifo_has_seen_read() -> None:
+def test_a_scan_does_not_wash_out_what_was_read() -> None:
     working_set = [n % 50 for n in range(500)]
-    names = working_set + list(range(1000, 3000)) + working_set
-    assert miss_ratio(S3Fifo(), names, 100) < miss_ratio(Lru(), names, 100)
+    assert misses_over_lru(working_set + list(range(1000, 3000)) + working_set, 100) < 1
 
 
 def test_a_key_that_comes_back_soon_is_spared_probation() -> None:
     policy = S3Fifo()
     for number in range(20):
-        policy.add(entry(number))
-    victim = policy.victim()
-    assert victim is not None
-    again = entry(int(victim.key))
-    policy.add(again)
-    assert policy.victim() is not again
-    assert next(policy.hottest_first()) is again
+        policy.add(b"%d" % number, 1)
+    again = evict(policy)
+    policy.add(again, 1)
+    policy.add(b"newer", 1)
+    assert evict(policy) != again
+    assert next(policy.hottest_first()) == again
 
 
 @pytest.mark.parametrize("pause", [30, 80, 120])
-def test_s3_fifo_keeps_up_with_lru_where_only_recency_counts(pause: int) -> None:
+def test_it_keeps_up_with_lru_where_only_recency_counts(pause: int) -> None:
     chance = random.Random(pause)
     names: list[int] = []
     for newest in range(10_000):
         names.append(newest)
         names.extend(max(0, newest - int(chance.expovariate(3 / pause))) for _ in range(2))
-    assert miss_ratio(S3Fifo(), names, 100) < miss_ratio(Lru(), names, 100) * 1.05
+    assert misses_over_lru(names, 100) < 1.05
 
 
-def test_ghosts_are_no_more_than_the_entries() -> None:
+def test_ghosts_and_rows_are_no_more_than_the_entries() -> None:
     policy = S3Fifo()
     for number in range(2000):
-        policy.add(entry(number))
+        policy.add(b"%d" % number, 1)
         if policy.count > 100:
-            policy.victim()
-    assert policy._small_ghosts.count <= 100 * GHOST_SHARE
+            evict(policy)
+    assert policy._ghosts[0].count <= 100 * GHOST_SHARE
+    assert len(policy.keys) <= 100 + MORE_ROWS
