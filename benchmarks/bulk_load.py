@@ -41,21 +41,21 @@ LOADS = (
 
 
 @contextmanager
-def cluster(load: Load) -> Iterator[str]:
+def cluster(nodes: int, memory_mib: int, cold_mib: int = 16 * 1024) -> Iterator[str]:
     """The address of a member."""
-    ports = {f"n{n + 1}": (free_port(), f"127.0.0.1:{free_port()}") for n in range(load.nodes)}
-    size = f"{load.memory_mib}MiB"
+    ports = {f"n{n + 1}": (free_port(), f"127.0.0.1:{free_port()}") for n in range(nodes)}
+    size = f"{memory_mib}MiB"
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         for node, (port, raft) in ports.items():
             command = [
                 sys.executable, "-m", "tiercluster", "start", "--id", node, "--raft", raft,
                 "--listen", f"127.0.0.1:{port}", "--data", f"{directory}/{node}",
-                "--hot", size, "--warm", size, "--cold", "16GiB",
+                "--hot", size, "--warm", size, "--cold", f"{cold_mib}MiB",
                 *[f"--peer={other}={at}" for other, (_, at) in ports.items() if other != node],
             ]  # fmt: skip
             stack.enter_context(server(command, port))
         with Admin(f"127.0.0.1:{port}", timeout=30) as admin:
-            while sum(member.serves for member in admin.hello().members) < load.nodes:
+            while sum(member.serves for member in admin.hello().members) < nodes:
                 time.sleep(0.1)
         yield f"127.0.0.1:{port}"
 
@@ -86,7 +86,7 @@ def kept(cache: Client, sample: list[int], size: int) -> float:
 def measure(load: Load, total_bytes: int) -> tuple[str, ...]:
     count, waits = total_bytes // load.value_bytes, []
     with (
-        cluster(load) as address,
+        cluster(load.nodes, load.memory_mib) as address,
         Client(address, serializer="bytes", timeout=30) as cache,
         ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process,
         Admin(address) as admin,

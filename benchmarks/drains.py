@@ -27,7 +27,7 @@ from tiercluster.node.shard.tier_stats import sampled
 from tiercluster.tiermap import TIERS, Admin, Tier
 
 SHARES = 0.05, 0.10, 0.25  # of the distinct keys that fit into hot, warm and cold
-PACKED_BYTES, HOT_BYTES = 40, 430  # that an entry takes beside its value
+PACKED_BYTES, HOT_BYTES = 40, 280  # that an entry takes beside its value
 HOT_MIB = 8  # with far less, one message to the disk is a tenth of a tier
 TICK_EACH = 50  # reads
 NOISE = random.Random(1).randbytes(2 * MiB)

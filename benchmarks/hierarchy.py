@@ -1,45 +1,74 @@
-"""Miss ratios of a whole node on real key traces, beside LRU and Belady's rule in as many bytes.
+"""Miss ratios of whole nodes on real key traces, beside LRU and Belady's rule in as many bytes.
 
-    python benchmarks/hierarchy.py TRACE... [--share 0.1] [--requests N]
+    python benchmarks/hierarchy.py TRACE... [--share 0.1] [--nodes 1] [--ttl SECONDS] [--requests N]
 
 A trace has one key a line, ``*.keys.gz``. Each miss is stored. Values do not compress, and their
 sizes differ by a factor of 7. The tiers hold ``--share`` of them, in the proportions of the
-defaults. With sizes, Belady's rule (evict what is needed last) is near the optimum, not at it.
+defaults; several nodes keep each value twice. With ``--ttl`` every second key expires. With sizes,
+Belady's rule (evict what is needed last) is near the optimum, not at it.
+
+With `pip install libcachesim`, and without ``--ttl``, its policies are played too.
 """
 
 from __future__ import annotations
 
 import argparse
 import heapq
+import math
+import time
 from collections.abc import Sequence
+from dataclasses import dataclass, field
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from zlib import crc32
 
+from bulk_load import cluster
 from policies import read_trace
-from tiers import MiB, loaded, noise
+from tiers import MiB, noise
 
+from tiercluster import Client
 from tiercluster.cluster.client.admin import Admin
 
-HOT_MIB, WARM_MIB, COLD_MIB = 4, 4, 16
-ROOM_BYTES = (HOT_MIB + WARM_MIB + COLD_MIB) * MiB
+MEMORY_MIB, COLD_MIB = 4, 16  # of hot and of warm; of cold
+PUBLISHED = ("ARC", "S3FIFO", "LIRS", "WTinyLFU", "GDSF")
 
 
-def miss_ratio(keys: list[bytes], sizes: dict[bytes, int], ranks: Sequence[int]) -> float:
+@dataclass
+class Play:
+    """``times``: when the nodes were asked for each key, so that it expires alike for all."""
+
+    keys: list[bytes]
+    room_bytes: int
+    mean_bytes: float
+    ttl: float | None
+    times: list[float] = field(default_factory=list)
+
+    def size(self, key: bytes) -> int:
+        return int(self.mean_bytes * (1 + crc32(key) % 7) / 4)
+
+    def ttl_of(self, key: bytes) -> float | None:
+        return self.ttl if crc32(key) % 2 else None
+
+
+def of_ranks(play: Play, ranks: Sequence[int]) -> float:
     """Of a cache that evicts the entry whose latest request has the lowest rank."""
     held: dict[bytes, int] = {}
+    expires: dict[bytes, float] = {}
     order: list[tuple[int, bytes]] = []
     misses = size = 0
-    for key, rank in zip(keys, ranks, strict=True):
-        if key not in held:
-            misses, size = misses + 1, size + sizes[key]
+    for key, rank, now in zip(play.keys, ranks, play.times, strict=True):
+        if key not in held or expires[key] <= now:
+            misses, size = misses + 1, size + play.size(key) * (key not in held)
+            expires[key] = now + (play.ttl_of(key) or math.inf)
         held[key] = rank
         heapq.heappush(order, (rank, key))
-        while size > ROOM_BYTES:
+        while size > play.room_bytes:
             lowest, victim = heapq.heappop(order)
             if held.get(victim) == lowest:
                 del held[victim]
-                size -= sizes[victim]
-    return misses / len(keys)
+                size -= play.size(victim)
+    return misses / len(play.keys)
 
 
 def by_next_request(keys: list[bytes]) -> list[int]:
@@ -52,38 +81,54 @@ def by_next_request(keys: list[bytes]) -> list[int]:
     return ranks[::-1]
 
 
-def of_a_node(keys: list[bytes], sizes: dict[bytes, int]) -> tuple[float, float]:
-    """The miss ratio, and the bytes written to the disk for each that was read from it."""
-    tiers = f"--hot={HOT_MIB}MiB", f"--warm={WARM_MIB}MiB", f"--cold={COLD_MIB}MiB"
+def of_published(play: Play, policy: str) -> float:
+    library = import_module("libcachesim")
+    cache, request = getattr(library, policy)(play.room_bytes, hashpower=16), library.Request()
+    numbers: dict[bytes, int] = {}
     misses = 0
-    with loaded(*tiers) as (node, cache), Admin(node.address) as admin:
-        for key in keys:
-            if cache.get(key) is None:
-                misses += 1
-                cache.set(key, noise(crc32(key), sizes[key]))
-        said = admin.status_of(node.address)
+    for key in play.keys:
+        request.obj_id, request.obj_size = numbers.setdefault(key, len(numbers) + 1), play.size(key)
+        misses += not cache.get(request)
+    return misses / len(play.keys)
+
+
+def of_nodes(play: Play, nodes: int) -> tuple[float, float]:
+    """The miss ratio, and the bytes written to one node's disk for each that was read from it."""
+    misses = 0
+    with cluster(nodes, MEMORY_MIB, COLD_MIB) as address, Admin(address) as admin:
+        with Client(address, serializer="bytes", timeout=20) as cache:
+            for key in play.keys:
+                play.times.append(time.monotonic())
+                if cache.get(key) is None:
+                    misses += 1
+                    cache.set(key, noise(crc32(key), play.size(key)), ttl=play.ttl_of(key))
+        said = admin.status_of(address)
     assert said is not None
-    counters = said["counters"]
-    return misses / len(keys), counters["cold_bytes_written"] / max(counters["cold_bytes_read"], 1)
+    written, read = said["counters"]["cold_bytes_written"], said["counters"]["cold_bytes_read"]
+    return misses / len(play.keys), written / max(read, 1)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("traces", type=Path, nargs="+")
     parser.add_argument("--share", type=float, default=0.1, help="of the distinct keys")
+    parser.add_argument("--nodes", type=int, default=1)
+    parser.add_argument("--ttl", type=float, help="seconds")
     parser.add_argument("--requests", type=int, help="play only the first ones")
     given = parser.parse_args()
-    print("| trace | LRU | a node | Belady | written to disk / read |\n" + "| --- " * 5 + "|")
+    published = PUBLISHED if find_spec("libcachesim") and not given.ttl else ()
+    heads = ("trace", "tiercluster", "LRU", *published, "Belady", "written to disk / read")
+    print("| " + " | ".join(heads) + " |\n" + "| --- " * len(heads) + "|")
+    room = (2 * MEMORY_MIB + COLD_MIB) * MiB * given.nodes // min(given.nodes, 2)
     for path in given.traces:
         trace = read_trace(path)
-        mean = ROOM_BYTES / (len(set(trace)) * given.share)
         keys = trace[: given.requests]
-        sizes = {key: int(mean * (1 + crc32(key) % 7) / 4) for key in keys}
-        lru = miss_ratio(keys, sizes, range(len(keys)))
-        best = miss_ratio(keys, sizes, by_next_request(keys))
-        ours, written = of_a_node(keys, sizes)
-        name = path.name.split(".")[0]
-        print(f"| {name} | {lru:.3f} | {ours:.3f} | {best:.3f} | {written:.1f} |", flush=True)
+        play = Play(keys, room, room / (len(set(trace)) * given.share), given.ttl)
+        ours, written = of_nodes(play, given.nodes)
+        lru, best = of_ranks(play, range(len(keys))), of_ranks(play, by_next_request(keys))
+        ratios = (ours, lru, *(of_published(play, policy) for policy in published), best)
+        cells = (path.name.split(".")[0], *(f"{ratio:.3f}" for ratio in ratios), f"{written:.1f}")
+        print("| " + " | ".join(cells) + " |", flush=True)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,8 @@
     hot, by the real policy --evicted--> one log: its newest entries are in warm, older ones in cold
      ^------- read twice ----------------'                            those beyond on no tier
 
+A full disk has the real admission, and gives what was read a second chance.
+
 A sample of all reads of some keys behaves here as all reads do in tiers as much larger (Waldspurger
 et al., Cache Modeling and Optimization using Miniature Simulations, ATC 2017).
 """
@@ -13,8 +15,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tiercluster.node.entries.lost_blocks import REMEMBERED_S
+from tiercluster.node.tiers.admission import Admission
 from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, WARM
-from tiercluster.node.tiers.eviction import S3Fifo
+from tiercluster.node.tiers.eviction import Ghosts, S3Fifo
 
 MISSED = REMOTE + 1
 
@@ -40,7 +43,10 @@ class Miniature:
     _policy: S3Fifo = field(default_factory=S3Fifo)
     _hot: dict[int, int] = field(default_factory=dict)  # rows
     _log: dict[int, tuple[int, bool, int]] = field(default_factory=dict)  # place, was read, time
-    _end: int = 0
+    _written: list[int] = field(default_factory=list)  # the keys of the log, in order
+    _hand: int = 0  # so many of them have left the disk
+    _admission: Admission | None = None
+    _reread: Ghosts = field(default_factory=Ghosts)
     _reads: int = 0
 
     def play(self, keys: Iterable[int]) -> list[int]:
@@ -49,11 +55,13 @@ class Miniature:
         for key in keys:
             self._reads += 1
             self.counts[self._read(key)] += 1
+            self._give_second_chances()
         return self.counts
 
     def use(self, room: Room) -> None:
         """From now on the tiers have this room; what no longer fits into hot moves down."""
         self.room = room
+        self._admission = self._admission if room.cold else None
         self._evict()
 
     def _read(self, key: int) -> int:
@@ -61,16 +69,33 @@ class Miniature:
             self._policy.hit(self._hot[key])
             return HOT
         at, was_read, since = self._log.get(key, (0, False, 0))
-        place = self._place(self._end - at, since) if at else MISSED
+        place = self._place(len(self._written) - at, since) if at else MISSED
+        if self._admission:
+            self._admission.note_read(key.to_bytes(4), is_miss=place == MISSED)
         if place == MISSED:
             self._log.pop(key, None)
             self._store(key, is_proven=False)
-        elif (was_read or place == REMOTE) and self.room.hot:
+        elif self.room.hot and (place == REMOTE or (was_read and self._moves_up(key, place))):
             del self._log[key]
             self._store(key, is_proven=True)
         else:
             self._log[key] = at, True, since
         return place
+
+    def _moves_up(self, key: int, place: int) -> bool:
+        if not self._admission or place != COLD or self._reread.take(key.to_bytes(4)):
+            return True
+        self._reread.remember(key.to_bytes(4), self.room.hot)
+        return False
+
+    def _give_second_chances(self) -> None:
+        entries = int(self.room.warm + self.room.cold) + 1
+        while self.room.cold and len(self._written) - self._hand > entries:
+            self._admission = self._admission or Admission(entries)
+            key = self._written[self._hand]
+            self._hand += 1
+            if self._log.get(key, ())[:2] == (self._hand, True):
+                self._append(key)
 
     def _place(self, age: int, since: int) -> int:
         """Where the entry is before which so many others have left the log's end."""
@@ -91,11 +116,11 @@ class Miniature:
 
     def _evict(self) -> None:
         while self._policy.count > self.room.hot and (row := self._policy.victim()):
-            evicted = int.from_bytes(self._policy.keys[row])
-            self._policy.remove(row)
-            del self._hot[evicted]
-            self._append(evicted)
+            name, is_new = self._policy.keys[row], self._policy.is_new(row)
+            self._policy.remove(self._hot.pop(int.from_bytes(name)))
+            if not (is_new and self._admission) or self._admission.admits(name):
+                self._append(int.from_bytes(name))
 
     def _append(self, key: int) -> None:
-        self._end += 1
-        self._log[key] = self._end, False, self._reads
+        self._written.append(key)
+        self._log[key] = len(self._written), False, self._reads

@@ -46,8 +46,7 @@ _Joined = list[tuple[_Asked, int]]
 
 
 class BlockReads:
-    """``shed`` counts entries that were not read for lack of room or time, ``bytes_read`` the
-    unpacked size of those that came from the disk."""
+    """``shed`` counts entries that were not read for lack of room or time."""
 
     def __init__(self, queue: ColdQueue, peers: PeerRequests, replicas: Replication) -> None:
         self._queue = queue
@@ -56,7 +55,7 @@ class BlockReads:
         # By address of each entry that is being read: who else waits for one of its batch.
         self._on_disk: dict[int, _Joined] = {}
         self._waiting = self._held_bytes = 0
-        self.shed = self.bytes_read = 0
+        self.shed = 0
 
     def ask(self, wanted: Sequence[Below], then: Then, now: float, deadline: float = 0.0) -> bool:
         """Read these; ``then`` gets what was found, by address. False, without a call of ``then``,
@@ -134,7 +133,6 @@ class BlockReads:
         results: Results
         if not isinstance(read, Failure):
             results = dict(zip(batch, map(record_of, read), strict=True))
-            self.bytes_read += sum(map(len, filter(None, read)))
         elif read.kind is FailureKind.CORRUPT:
             results = dict.fromkeys(batch)
         else:

@@ -47,6 +47,9 @@ class BlockWriter:
         self._direct: list[_Direct] = []
         self.written = self.bytes_written = 0
 
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return ("written_to_disk", self.written), ("cold_bytes_written", self.bytes_written)
+
     @property
     def is_idle(self) -> bool:
         return not (self._under_way or self._packed.leaving.size_bytes)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from tiercluster.node.tiers.warm import LARGEST_SHARE
 
+DUE_SHARE = 32  # the oldest capacity / DUE_SHARE of a full disk are the next to go
+MOST_DUE_BYTES = 256 * 2**20
+
 
 class ColdDisk:
-    """``first`` is the first block of the
-    present generation, ``oldest`` the oldest that the store still has."""
+    """``first`` is the first block of the present generation, ``oldest`` the oldest that the store
+    still has. Those before ``hand`` have had their `second_chance`."""
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity = capacity_bytes  # in force now
@@ -15,7 +18,12 @@ class ColdDisk:
         self.size_bytes = 0
         self.generation = 0
         self.first = self.oldest = 1
-        self.newest = 0
+        self.newest = self.hand = 0
+
+    @property
+    def due_bytes(self) -> int:
+        """How much is about to be removed; above 0 the disk counts as full."""
+        return self.size_bytes - self.capacity + min(self.capacity // DUE_SHARE, MOST_DUE_BYTES)
 
     def __contains__(self, number: int) -> bool:
         return self.first <= number <= self.newest and number >= self.oldest

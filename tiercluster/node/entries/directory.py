@@ -66,6 +66,11 @@ class Directory:
     def is_above_floor(self, entry: Entry, slot: int) -> bool:
         return entry.born >= self.floors[slot]
 
+    def hit(self, key: bytes, slot: int) -> None:
+        """Count a read of the key's entry, if it is here."""
+        if row := self.buckets[slot >> BUCKET_SHIFT].get(key):
+            self._hot.policy.hit(row)
+
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         """Give an entry another expiry. It must be there."""
         self._hot.expires[self.buckets[slot >> BUCKET_SHIFT][key]] = expires

@@ -17,7 +17,7 @@ from tiercluster.cluster.wire import (
     Values,
 )
 from tiercluster.node.effects import Answered, Effects, Origin
-from tiercluster.node.tiers.entry import HOT, NEVER, Entry
+from tiercluster.node.tiers.entry import COLD, HOT, NEVER, REMOTE, Entry
 from tiercluster.node.tiers.eviction import MOST_FREQ
 
 from .directory import BUCKET_SHIFT
@@ -92,13 +92,20 @@ class ReadVerbs:
         self._lookup = lookup
         self._effects = effects
         self.hits = [0, 0, 0, 0]
-        self.misses = 0
+        self.misses = self._cold_bytes = 0
         self.sample = ReadSample(lambda: (*self.hits, self.misses), lambda: store.held)
 
     def count(self) -> tuple[int, int]:
         """Keys read so far, and how many were found."""
         hits = sum(self.hits)
         return hits + self.misses, hits
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("remote_hits", self.hits[REMOTE]),
+            ("misses", self.misses),
+            ("cold_bytes_read", self._cold_bytes),
+        )
 
     def in_hot(self, key: bytes, slot: int, now: float) -> Entry | None:
         """The key's entry if hot has it, counted as a hit like those of `get`."""
@@ -170,16 +177,22 @@ class ReadVerbs:
         """Look for the keys with these indices, and answer with all."""
         self.sample.go_on()  # while all reads are answered in hot, a new sample tells nothing
         wanted = [(keys[index], slots[index]) for index in holes]
+        retention = self._tiering.retention
 
         def answer(found: list[Found | None], now: float) -> Answered:
             for index, (key, slot), one in zip(holes, wanted, found, strict=True):
                 if one is None:
                     self.misses += 1
+                    retention.note_miss(key)
                     continue
                 self.hits[one.place] += 1
+                if one.place == COLD:
+                    self._cold_bytes += len(one.value)
                 gathering.fill(index, one)
-                if one.place != HOT:
-                    self._tiering.note_read(key, slot, one, now)
+                if one.place == HOT:
+                    self._store.directory.hit(key, slot)
+                elif retention.note_hit(key, one):
+                    self._tiering.promote(key, slot, one, now)
             return gathering.answer(now)
 
         return self._lookup.read(wanted, answer, origin, now)

@@ -18,11 +18,12 @@ from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import ShrinkTier
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, WARM, Entry
+from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
 from tiercluster.node.tiers.warm import OPEN_OVERHEAD
 
 from .backpressure import Backpressure
 from .block_writer import MOST_LEAVING_BYTES, BlockWriter
+from .retention import Retention
 from .sight import Found
 from .store import EntryStore
 
@@ -35,8 +36,9 @@ HOT_SPARE_SHARE = 0.25  # and hot for its unused rows
 
 
 class Tiering:
-    """``demoted`` and ``promoted`` count entries; ``dropped`` those that no lower tier takes, and
-    ``outrun`` those that the disk did not take in time."""
+    """``demoted`` and ``promoted`` count entries; ``dropped`` those that no lower tier takes,
+    ``outrun`` those that the disk did not take in time, and ``not_admitted`` those that were not
+    worth room on it (`admission`)."""
 
     def __init__(
         self, store: EntryStore, writer: BlockWriter, recovery: Recovery, replicas: Replication
@@ -48,17 +50,22 @@ class Tiering:
         self._recovery = recovery
         self._replicas = replicas
         self.backpressure = Backpressure()
+        self.retention = Retention(store)
         self._is_leaving_full = False  # as a demotion found it: a large value alone holds up nobody
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
-        self.demoted = self.promoted = self.dropped = self.outrun = 0
+        self.demoted = self.promoted = self.dropped = self.outrun = self.not_admitted = 0
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (
             ("demoted", self.demoted), ("promoted", self.promoted),
             ("dropped", self.dropped), ("dropped_disk_too_slow", self.outrun),
-            ("index_bytes", self._packed.index_size.size_bytes),
+            ("not_admitted", self.not_admitted), ("index_bytes", self._index_bytes),
             ("index_excess_bytes", self._index_beyond),
         )  # fmt: skip
+
+    @property
+    def _index_bytes(self) -> int:
+        return self._packed.index_size.size_bytes + self.retention.size_bytes
 
     @property
     def room_bytes(self) -> tuple[int, int]:
@@ -72,9 +79,14 @@ class Tiering:
         """Bring every tier in memory below its limit. True: `is_full`."""
         hot, warm = self._store.hot, self._packed.warm
         policy, room = hot.policy, hot.capacity - self._index_in_hot
+        admission = self.retention.admission
         while policy.size_bytes > room and (row := policy.victim()):
             victim = hot.entry(row)
-            self.demote(victim, slot_of(victim.key), now)
+            slot = slot_of(victim.key)
+            if admission and policy.is_new(row) and not admission.admits(victim.key):
+                self._leave_out(victim, slot, now)
+            else:
+                self.demote(victim, slot, now)
         capacity = warm.capacity  # which a failed demotion may just have lowered
         excess = warm.blocks.size_bytes + self._index_in_warm - capacity + capacity // LEAVING_SHARE
         if excess <= 0 and not self._packed.leaving.size_bytes:
@@ -95,7 +107,7 @@ class Tiering:
 
     def _charge_index(self) -> None:
         hot = self._store.hot
-        left = max(0, self._packed.index_size.size_bytes - FREE_INDEX_BYTES)
+        left = max(0, self._index_bytes - FREE_INDEX_BYTES)
         self._index_in_warm = min(left, int(self._packed.warm.capacity * WARM_INDEX_SHARE))
         left -= self._index_in_warm
         self._index_in_hot = min(left, int(hot.capacity * HOT_INDEX_SHARE))
@@ -119,6 +131,16 @@ class Tiering:
         self.dropped += 1
         self._packed.lose(entry.key, slot, now)
         return False
+
+    def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
+        """Only an owner sees the reads of a key, so it decides for its replicas, too."""
+        if not self._store.directory.owned[slot] or not self._store.is_visible(entry, slot, now):
+            self.demote(entry, slot, now)
+            return
+        self._store.take_out(entry, slot)
+        self.not_admitted += 1
+        if self._replicas.is_on:
+            self._replicas.drop(slot, entry.key)
 
     def pack(self, record: Record, slot: int, now: float) -> bool:
         """Store an entry, of whose key nothing is stored, below hot; False if no tier takes it."""
@@ -190,6 +212,7 @@ class Tiering:
         return (is_above or self._is_leaving_full) and COLD in self._tier_health.writable
 
     def tick(self, now: float) -> None:
+        self.retention.tick()
         self._charge_index()
         self._is_leaving_full &= self._packed.leaving.size_bytes > FULL_LEAVING_BYTES
         is_full = self.make_room(now)
@@ -198,12 +221,6 @@ class Tiering:
             self._drop_overflow(self.backpressure.lent_bytes, now)
 
     # --- up -------------------------------------------------------------------------------------
-
-    def note_read(self, key: bytes, slot: int, found: Found, now: float) -> None:
-        """An entry below hot was read. The second time it moves up, and at once if only a replica
-        had it."""
-        if found.place == REMOTE or self._packed.marks.mark(found.address):
-            self.promote(key, slot, found, now)
 
     def promote(self, key: bytes, slot: int, found: Found, now: float) -> bool:
         """Move an entry up to hot; False if hot does not take it."""

@@ -306,6 +306,7 @@ class WriteVerbs:
             return self._put_counter(asked, slot, total, expires_at(asked.ttl, now), origin, now)
         if found.flags != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
             return Status.OK, Counter(True, False, 0, found.version), b""
+        self._store.directory.hit(asked.key, slot)
         total = int(found.value) + asked.delta
         return self._put_counter(asked, slot, total, found.expires, origin, now)
 

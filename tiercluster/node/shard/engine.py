@@ -42,6 +42,7 @@ from tiercluster.node.entries.lookup import Lookup
 from tiercluster.node.entries.placement import Placer
 from tiercluster.node.entries.reads import ReadVerbs
 from tiercluster.node.entries.scans import ScanVerbs
+from tiercluster.node.entries.second_chance import SecondChance
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.writes import WriteVerbs
@@ -100,6 +101,7 @@ class ShardEngine:
         self._recovery.watch((store.hot, store.packed.warm, store.packed.disk), self._tiering.evict)
         self._readonly = ReadOnlyWatch(store, self._queue, self._recovery, settings)
         self._reads = BlockReads(self._queue, self._peers, self.streams)
+        self._second_chance = SecondChance(store, self._tiering, self._reads, self._writer)
         lookup = Lookup(store, self._reads, self._effects)
         placer = Placer(store, self._tiering, self._writer, self.streams)
         self._read = ReadVerbs(store, self._tiering, lookup, self._effects)
@@ -223,6 +225,7 @@ class ShardEngine:
         self._now = now
         self._queue.answered(answer, now)
         self._tiering.tick(now)
+        self._second_chance.tick(now)
 
     def cold_shed(self, command: ColdCommand, now: float) -> None:
         """Handle a command that did not fit into the cold worker's inbox."""
@@ -278,6 +281,7 @@ class ShardEngine:
         self._sweep.tick(now)
         self._drains.tick(now)
         self._tiering.tick(now)
+        self._second_chance.tick(now)
         self._stopping.tick(now)
 
     def probe(self, tier: Tier, now: float) -> None:
@@ -324,26 +328,20 @@ class ShardEngine:
         )
 
     def _counters(self) -> tuple[tuple[str, int], ...]:
+        parts = (
+            self._read, self._write, self._tiering, self._writer, self.streams, self._copies,
+            self._backfill, self._auditor, self._recovery,
+        )  # fmt: skip
         return (
             ("entries", self._store.directory.count + self._store.packed.count),
-            ("remote_hits", self._read.hits[3]),
-            ("misses", self._read.misses),
-            *self._write.counters(),
-            *self._tiering.counters(),
-            ("written_to_disk", self._writer.written),
-            ("cold_bytes_written", self._writer.bytes_written),
-            ("cold_bytes_read", self._reads.bytes_read),
+            *(counter for part in parts for counter in part.counters()),
+            ("second_chances", self._second_chance.kept),
             ("swept", self._sweep.swept),
             ("cold_reads_shed", self._reads.shed),
             ("cold_operations_shed", self._queue.sheds),
             ("peer_failures", self._peers.failures),
-            *self.streams.counters(),
-            *self._copies.counters(),
-            *self._backfill.counters(),
-            *self._auditor.counters(),
             ("near_watches", self._watches.count),
             ("near_told", self._watches.told),
             ("leases", self.leases.book.count),
             ("leases_refused_unknown", self.leases.book.refused),
-            *self._recovery.counters(),
         )

@@ -138,6 +138,10 @@ class S3Fifo:
         if self.freq[row] < MOST_FREQ:
             self.freq[row] += 1
 
+    def is_new(self, row: int) -> bool:
+        """Whether the entry is still on probation: as a victim, it was never read."""
+        return self._queues[row] == _SMALL
+
     def resize(self, row: int, more_bytes: int) -> None:
         """The entry has another value, and keeps its rank."""
         self._costs[row] += more_bytes

@@ -1,0 +1,64 @@
+"""What a node keeps once its disk is full, and each entry that goes there pushes another one off.
+
+Until then everything is kept. `admission` decides what gets in, `second_chance` what stays.
+"""
+
+from __future__ import annotations
+
+from tiercluster.node.tiers.admission import Admission
+from tiercluster.node.tiers.blocks import MOST_ENTRIES
+from tiercluster.node.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
+from tiercluster.node.tiers.eviction import Ghosts
+
+from .sight import Found
+from .store import EntryStore
+
+RESIZE_FACTOR = 2  # admission begins again when the number of entries is off by this much
+
+
+class Retention:
+    """``admission`` is None while the disk has room, or takes no writes."""
+
+    def __init__(self, store: EntryStore) -> None:
+        self._store = store
+        self._packed = store.packed
+        self._reread = Ghosts()  # keys on disk that were read again a short while ago
+        self.admission: Admission | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        history = self.admission.history.size_bytes if self.admission else 0
+        return history + self._packed.marks.size_bytes
+
+    def tick(self) -> None:
+        store, disk = self._store, self._packed.disk
+        if disk.size_bytes < disk.capacity // 2 or COLD not in store.tier_health.writable:
+            self.admission = None
+        elif disk.due_bytes > 0:
+            entries = max(1, store.held - store.directory.count)
+            before = self.admission.entries if self.admission else 0
+            if not before / RESIZE_FACTOR < entries < before * RESIZE_FACTOR:
+                self.admission = Admission(entries)
+
+    def note_miss(self, key: bytes) -> None:
+        if self.admission is not None:
+            self.admission.note_read(key, is_miss=True)
+
+    def note_hit(self, key: bytes, found: Found) -> bool:
+        """Count a read below hot; True if the entry should move up.
+
+        That is at its second read, and at once if only a replica had it. On a full disk it would
+        leave a dead copy behind: there it takes a third, as soon as hot could have answered it.
+        """
+        if found.place == REMOTE:
+            return True
+        was_read = self._packed.marks.mark(found.address)
+        if self.admission is None:
+            return was_read
+        self.admission.note_read(key, is_miss=False)
+        if found.place == COLD and found.address // MOST_ENTRIES < self._packed.disk.hand:
+            return True  # its block is about to go, and nothing looks at its mark any more
+        if not was_read or found.place != COLD or self._reread.take(key):
+            return was_read
+        self._reread.remember(key, self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES))
+        return False

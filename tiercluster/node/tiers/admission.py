@@ -1,0 +1,104 @@
+"""Which entries are worth room on a full disk.
+
+    missed once, stored by the application, never read in hot --> left out, while that pays
+    missed again, or read in hot, or written without a miss    --> admitted
+
+Most keys of most caches are asked for only once, and each pushes a better entry off the disk
+(CacheLib's "reject first", Berg et al., OSDI 2020). Leaving them out costs a second miss for those
+that do return. So two miniature caches, one with the rule and one without, play a sample of the
+reads, and the node follows the one that hits more (set dueling, Qureshi et al., ISCA 2007).
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import OrderedDict
+
+from xxhash import xxh3_64_intdigest
+
+PLACES_AN_ENTRY = 2  # of the miss history, for each entry that the tiers hold
+DUEL_KEYS = 1024  # in each miniature
+LEAD_SHARE = 8  # a lead counts up to keys / LEAD_SHARE hits, so that it is soon lost again
+_AGAIN, _FINGERPRINT = 1, 0xFFFE
+_ALL = 1 << 64
+
+
+class MissHistory:
+    """Recently missed keys in 2 bytes each: 15 bits of the hash, and whether it was missed again. A
+    key is forgotten when another takes its place."""
+
+    __slots__ = ("_table",)
+
+    def __init__(self, entries: int) -> None:
+        self._table = array("H", (0,)) * (PLACES_AN_ENTRY * entries)
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self._table) * self._table.itemsize
+
+    def note(self, digest: int) -> bool:
+        """Count a miss; True if the key was missed before."""
+        at, mark = self._place(digest)
+        is_again = self._table[at] & _FINGERPRINT == mark
+        self._table[at] = mark | _AGAIN if is_again else mark
+        return is_again
+
+    def is_missed_once(self, digest: int) -> bool:
+        at, mark = self._place(digest)
+        return self._table[at] == mark
+
+    def _place(self, digest: int) -> tuple[int, int]:
+        return (digest >> 16) % len(self._table), digest & _FINGERPRINT or _FINGERPRINT
+
+
+class Duel:
+    """Two LRU caches of ``keys`` keys. ``lead``: how many more recent hits the one has that admits
+    a key only at its second miss."""
+
+    __slots__ = ("_history", "_keys", "_plain", "_selective", "lead")
+
+    def __init__(self, keys: int) -> None:
+        self._keys = keys
+        self._plain: OrderedDict[int, None] = OrderedDict()
+        self._selective: OrderedDict[int, None] = OrderedDict()
+        self._history = MissHistory(keys)
+        self.lead = 0
+
+    def read(self, digest: int) -> None:
+        plain, selective = self._plain, self._selective
+        most = self._keys // LEAD_SHARE + 1
+        self.lead = max(-most, min(self.lead + (digest in selective) - (digest in plain), most))
+        self._use(plain, digest)
+        if digest in selective or self._history.note(digest) or len(selective) < self._keys:
+            self._use(selective, digest)
+
+    def _use(self, cache: OrderedDict[int, None], digest: int) -> None:
+        cache[digest] = None
+        cache.move_to_end(digest)
+        if len(cache) > self._keys:
+            cache.popitem(last=False)
+
+
+class Admission:
+    """For tiers below hot that hold so many ``entries``, at least one."""
+
+    __slots__ = ("_duel", "_sampled_below", "entries", "history")
+
+    def __init__(self, entries: int) -> None:
+        keys = min(entries, DUEL_KEYS)
+        self.entries = entries
+        self.history = MissHistory(entries)
+        self._duel = Duel(keys)
+        self._sampled_below = _ALL * keys // entries
+
+    def note_read(self, key: bytes, *, is_miss: bool) -> None:
+        """A read that hot did not answer."""
+        digest = xxh3_64_intdigest(key)
+        if is_miss:
+            self.history.note(digest)
+        if digest < self._sampled_below:
+            self._duel.read(digest)
+
+    def admits(self, key: bytes) -> bool:
+        """Whether to keep an entry that leaves hot without having been read."""
+        return self._duel.lead <= 0 or not self.history.is_missed_once(xxh3_64_intdigest(key))
