@@ -1,10 +1,14 @@
-"""The least that a get of many keys can cost over ZeroMQ in Python: `python benchmarks/floor.py`.
+"""The least that two calls can cost over ZeroMQ in Python: `python benchmarks/floor.py`.
 
-A server of one dict, without deadline, lease, owner, version, generation or TTL, and a client that
-does no more than pack its keys and cut the answer, beside pymemcache with memcached. Server and
-client have a CPU each. What `peers.py` shows for us above this is what our promises cost.
+    get of 100       beside pymemcache with memcached; server and client have a CPU each
+    replicated set   client -TCP-> owner -ZeroMQ-> replica and back, beside redis-py with `WAIT 1`
+                     on a Redis with one replica; nothing is pinned to a CPU
 
-Needs memcached on the PATH and `pip install 'tiercluster[bench]'`.
+Servers of one dict, without deadline, lease, owner, version, generation or TTL, and a client that
+does no more than pack its keys and cut the answer. What `peers.py` and `crowd.py` show for us above
+this is what our promises cost.
+
+Needs memcached and redis-server on the PATH, and `pip install 'tiercluster[bench]'`.
 """
 
 from __future__ import annotations
@@ -14,21 +18,34 @@ import os
 import random
 import statistics
 import struct
+import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from multiprocessing import get_context
 from pathlib import Path
+from socket import IPPROTO_TCP, MSG_WAITALL, TCP_NODELAY, create_connection, create_server
+from socket import socket as tcp_socket
 
 import zmq
+from crowd import VALUE, redis_with_replica, repeated
 from peers import BULK, KEYS, VALUE_BYTES, memcached_subject
 from servers import free_port
 
 ROUNDS = 7
 CALLS = 1000
+ROUND_S = 0.5
 BETWEEN = b"\xff"
+SET, DONE = b"key0" + BETWEEN + VALUE, b"+"
 
 Get = Callable[[list[str]], object]
+
+
+def start(stack: ExitStack, target: Callable[..., None], *args: object) -> None:
+    server = get_context("spawn").Process(target=target, args=args, daemon=True)
+    server.start()
+    stack.callback(server.join)
+    stack.callback(server.terminate)
 
 
 def serve(port: int, cpu: int) -> None:
@@ -63,23 +80,21 @@ def median_us(get: Get, names: list[str]) -> float:
     return statistics.median(took) * 1e6
 
 
-def main() -> None:
+def bulk_get() -> None:
     cpus = sorted(os.sched_getaffinity(0))
     names = [f"key{i}" for i in range(KEYS)]
     port = free_port()
-    server = get_context("spawn").Process(target=serve, args=(port, cpus[0]), daemon=True)
-    server.start()
-    os.sched_setaffinity(0, {cpus[-1]})
     with ExitStack() as stack:
-        stack.callback(server.join)
-        stack.callback(server.terminate)
+        start(stack, serve, port, cpus[0])
+        os.sched_setaffinity(0, {cpus[-1]})
+        stack.callback(os.sched_setaffinity, 0, cpus)
         context = stack.enter_context(zmq.Context())
         socket = stack.enter_context(context.socket(zmq.DEALER))
         socket.connect(f"tcp://127.0.0.1:{port}")
         ours = getter(socket)
         peer = memcached_subject(stack, Path(), cpus[0], 1)
-        for start in range(0, KEYS, BULK):
-            peer.calls["set 100"](names[start : start + BULK])
+        for first in range(0, KEYS, BULK):
+            peer.calls["set 100"](names[first : first + BULK])
         pairs = [
             (median_us(ours, names), median_us(peer.calls["get 100"], names)) for _ in range(ROUNDS)
         ]
@@ -88,5 +103,59 @@ def main() -> None:
           f"its time / floor {theirs / floor:.2f}")  # fmt: skip
 
 
+def replicate(port: int) -> None:
+    values = {}
+    socket: zmq.Socket[bytes] = zmq.Context().socket(zmq.ROUTER)
+    socket.bind(f"tcp://127.0.0.1:{port}")
+    more = int(zmq.SNDMORE)
+    while True:
+        identity = socket.recv()
+        key, _, value = socket.recv().partition(BETWEEN)
+        values[key] = value
+        socket.send(identity, more)
+        socket.send(DONE)
+
+
+def own(listener: tcp_socket, replica_port: int) -> None:
+    """Serves one client, and waits for one socket at a time, which no real server can."""
+    values = {}
+    replica: zmq.Socket[bytes] = zmq.Context().socket(zmq.DEALER)
+    replica.connect(f"tcp://127.0.0.1:{replica_port}")
+    client, _ = listener.accept()
+    client.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
+    while asked := client.recv(len(SET), MSG_WAITALL):
+        key, _, value = asked.partition(BETWEEN)
+        values[key] = value
+        replica.send(asked)
+        client.sendall(replica.recv())
+
+
+def bare_setter(stack: ExitStack) -> Callable[[], None]:
+    port = free_port()
+    start(stack, replicate, port)
+    with create_server(("127.0.0.1", 0)) as listener:
+        start(stack, own, listener, port)
+        owner = stack.enter_context(create_connection(listener.getsockname()))
+    owner.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
+
+    def store() -> None:
+        owner.sendall(SET)
+        if owner.recv(len(DONE)) != DONE:
+            raise SystemExit("the owner has ended")
+
+    store()  # waits for both to start
+    return store
+
+
+def replicated_set() -> None:
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        ours, peer = repeated(bare_setter(stack)), redis_with_replica(stack, Path(directory))
+        pairs = [(ours(ROUND_S), peer(ROUND_S)) for _ in range(ROUNDS)]
+    floor, theirs = (statistics.median(column) * 1e6 for column in zip(*pairs, strict=True))
+    print(f"replicated set: floor {floor:.0f} us, redis-py with WAIT 1 {theirs:.0f} us, "
+          f"floor / its time {floor / theirs:.2f}")  # fmt: skip
+
+
 if __name__ == "__main__":
-    main()
+    bulk_get()
+    replicated_set()

@@ -37,7 +37,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "tiers": ("--entries", "5000", "--small", "5000"),
 }
 NEEDS = {
-    "crowd": ("redis-server", "redis"), "floor": ("memcached", "pymemcache"),
+    "crowd": ("redis-server", "redis"), "floor": ("memcached redis-server", "pymemcache redis"),
     "sick_stores": ("gcc", "rocksdict"), "stores": ("gcc", "rocksdict"),
 }  # fmt: skip
 
@@ -49,9 +49,9 @@ def test_each_program_is_here() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SHORT)
 def test_a_benchmark_runs(name: str) -> None:
-    program, package = NEEDS.get(name, (sys.executable, "zmq"))
-    if shutil.which(program) is None or importlib.util.find_spec(package) is None:
-        pytest.skip(f"needs {program} and the package {package}")
+    programs, packages = (names.split() for names in NEEDS.get(name, ("", "")))
+    if not all([*map(shutil.which, programs), *map(importlib.util.find_spec, packages)]):
+        pytest.skip(f"needs the programs {programs} and the packages {packages}")
     done = subprocess.run(
         [sys.executable, str(BENCHMARKS / f"{name}.py"), *SHORT[name]],
         env=environment(PYTHONPATH=str(ROOT)), capture_output=True, text=True, timeout=600,
