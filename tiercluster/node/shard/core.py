@@ -162,8 +162,10 @@ class ShardCore:
             self._data.expire(now)
             self.replies.subscribers.expire(now)
             self._pending_admin.expire(now)
-        if is_untidy or self._shard.is_busy:
+        if is_untidy or self._shard.is_working:
             self._shard.tick(now)
+        else:
+            self._streams.tick(now)
         self.flush(now)
 
     def flush(self, now: float) -> None:

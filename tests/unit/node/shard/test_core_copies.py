@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -19,8 +20,8 @@ from tiercluster.cluster.wire import (
     Status,
     Stored,
 )
-from tiercluster.node.replication.stream import MAX_BYTES
-from tiercluster.node.shard.core import TICK_S
+from tiercluster.node.replication.stream import MAX_BYTES, RESEND_S
+from tiercluster.node.shard.core import TICK_S, TIDY_S
 from tiercluster.tiermap import Health, Tier
 
 
@@ -220,3 +221,20 @@ def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_pin
     world.confirm()
     world.front.end_turn(world.now, True)
     assert world.front.due == pytest.approx(world.now + heartbeat_s)
+
+
+def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
+    world = World()
+    engine = world.front._shard
+    for owner, slots in engine.replica_state.wanted().items():
+        engine.replica_state.filled(owner, tuple(slots))
+    world.pass_by(TIDY_S)
+    world.granted()
+    written = world.begin(1, put(key_of("n1", "n2")), b"v")
+    world.front.flush(world.now)
+    world.sent.clear()
+    with patch.object(engine, "tick", wraps=engine.tick) as tick:
+        world.pass_by(RESEND_S + TICK_S)
+    assert written() is None
+    world.confirm()
+    assert (status(written), tick.call_count) == (Status.OK, 0)
