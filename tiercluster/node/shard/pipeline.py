@@ -178,7 +178,6 @@ class RequestPipeline:
             answered = Answered(*write.answered, write.slot, self._shard.replica_state.era)
             self._writes.finish(write.client, write.rid, answered)
         self._replies.send(origin, *answer, now)
-        self.carry_out(now)
 
     # --- near cache -----------------------------------------------------------------------------
 
