@@ -19,7 +19,8 @@ from tiercluster.tiermap.sockets.frames import is_readable
 
 class Poller(zmq.Poller):
     """Whoever uses a ZeroMQ socket that was not ready in this turn must say so, or an answer may
-    wait until the next timer: by adding it to ``used``, or by ``has_used_zmq`` for any of them."""
+    wait until the next timer: by adding it to ``used``, or by ``has_used_zmq`` for any of them.
+    Whoever has just found a socket not readable may take it out of ``used``."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -37,7 +37,7 @@ from tiercluster.node.shard.backlog import TURN_S, Backlog
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.raft import Connections, Inlet, hang_up, source_of
-from tiercluster.tiermap.sockets.frames import NOBLOCK, is_readable, receive_frames, send_frames
+from tiercluster.tiermap.sockets.frames import is_readable, receive_parts, send_frames
 
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
@@ -222,13 +222,10 @@ class ShardWorker:
     def _serve_requests(self) -> None:
         for count in range(REQUEST_TURN):
             if count and not is_readable(self._router):
+                self._poller.used.discard(self._router)  # its descriptor signals again
                 return
             try:
-                if self._access is None and not self._connections.without_room:
-                    identity, *frames = receive_frames(self._router, NOBLOCK)
-                    self._serve(identity, frames)
-                else:
-                    self._serve_known(self._router.recv_multipart(zmq.DONTWAIT, copy=False))
+                self._serve_known(receive_parts(self._router))
             except zmq.Again:  # the connection has closed meanwhile
                 continue
 
@@ -240,7 +237,7 @@ class ShardWorker:
         if role is None:
             self._turn_away(parts)
         else:
-            identity, *frames = (part.bytes for part in parts)
+            identity, *frames = [part.bytes for part in parts]
             self._serve(identity, frames, role, has_room)
 
     def _turn_away(self, parts: list[zmq.Frame]) -> None:

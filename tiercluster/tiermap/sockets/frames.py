@@ -32,3 +32,12 @@ def receive_frames(socket: Socket, flags: int = 0) -> list[bytes]:
     while socket.get(_RCVMORE):
         frames.append(socket.recv(flags))
     return frames
+
+
+def receive_parts(socket: Socket) -> list[zmq.Frame]:
+    """The frames of a waiting message, with the metadata of their connection; zmq.Again if there is
+    none."""
+    parts = [socket.recv(NOBLOCK, copy=False)]
+    while parts[-1].more:
+        parts.append(socket.recv(NOBLOCK, copy=False))
+    return parts
