@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from io import BytesIO
+from operator import call
 from typing import Any
 
 import cbor2
@@ -61,15 +62,14 @@ _CHECKS: dict[type, tuple[Check, ...]] = {
 _REQUIRED = {cls: required(cls) for cls in _MESSAGES}
 _FLATTEN = {cls: flattener(cls) for cls in _MESSAGES}
 _STATUSES = {int(status): status for status in Status}
+_LAST_OP_KIND = max(OpKind)
 
 
 def _build(cls: type[Any], values: Any) -> Any:
     checks = _CHECKS[cls]
     if type(values) is not tuple or not _REQUIRED[cls] <= len(values) <= len(checks):
         raise WireError(f"{cls.__name__} takes {len(checks)} fields")
-    if len(values) == 1:
-        return cls(checks[0](values[0]))
-    return cls(*[check(value) for check, value in zip(checks, values, strict=False)])
+    return cls(*map(call, checks, values))
 
 
 def encode_request(r: Request) -> list[bytes]:
@@ -184,11 +184,11 @@ def _check_store(s: Store, body: int) -> None:
 
 def _check_replicate(r: Replicate, body: int) -> None:
     n = len(r.keys)
-    if any(len(one) != n for one in (r.kinds, r.versions, r.sizes, r.flags, r.ttls)):
+    if not n == len(r.kinds) == len(r.versions) == len(r.sizes) == len(r.flags) == len(r.ttls):
         raise WireError("a replicate whose lists differ in length")
     if sum(r.sizes) != body or (n and not 0 <= min(r.sizes) <= max(r.sizes) <= MAX_VALUE_BYTES):
         raise WireError("a replicate whose sizes do not match its body")
-    if n and (max(r.kinds) > max(OpKind) or min(r.versions) < 0):
+    if n and (max(r.kinds) > _LAST_OP_KIND or min(r.versions) < 0):
         raise WireError("a replicate of no known kind, or of no version")
     if len(r.names) not in (0, n * NAME_BYTES):
         raise WireError("a replicate whose names do not match")

@@ -62,7 +62,7 @@ def _many(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | No
             raise WireError("a field is no list, or too long")
         if not types.issuperset(map(type, values)):
             raise WireError(f"a list of code {code[0]} holds something else")
-        if is_good is not None and not all(map(is_good, values)):
+        if is_good is not None and not all(map(is_good, set(values))):
             raise WireError(f"a list of code {code[0]} holds a value that is none")
         return values
 
@@ -107,7 +107,7 @@ def _packer(code: str) -> Callable[[tuple[int, ...]], bytes]:
     def pack(numbers: tuple[int, ...]) -> bytes:
         if len(numbers) == 1:
             return one.pack(numbers[0])
-        return struct.pack(f"<{len(numbers)}{code}", *numbers)
+        return struct.pack(f"<{len(numbers)}{code}", *numbers) if numbers else b""
 
     return pack
 
@@ -121,7 +121,7 @@ def _unpacker(code: str) -> Check:
             raise WireError("a field of packed numbers holds something else")
         if len(value) == width:
             return one.unpack(value)
-        return struct.unpack(f"<{len(value) // width}{code}", value)
+        return struct.unpack(f"<{len(value) // width}{code}", value) if value else ()
 
     return unpack
 
