@@ -43,8 +43,7 @@ class PendingAcks:
 
     def is_dirty(self, keys: Sequence[bytes]) -> bool:
         """Whether any of these keys has unconfirmed changes."""
-        dirty = self._dirty
-        return any(key in dirty for key in keys)
+        return not self._dirty.keys().isdisjoint(keys)
 
     def queued(self, keys: Sequence[bytes]) -> None:
         """Count one more unconfirmed change for each of these keys."""
@@ -56,11 +55,8 @@ class PendingAcks:
         """Count one unconfirmed change less for each of these keys."""
         dirty = self._dirty
         for key in keys:
-            left = dirty.get(key, 1) - 1
-            if left:
+            if left := dirty.pop(key, 1) - 1:
                 dirty[key] = left
-            else:
-                dirty.pop(key, None)
 
     def hold(self, origin: Origin, answered: Answered, waited: list[list[PendingAnswer]]) -> None:
         """Hold the answer until each of these lists has been settled."""

@@ -49,6 +49,7 @@ ASK_AGAIN_S = 1.0  # for slots that have not been filled
 ASK_SOON_S = 0.1  # while no messages arrive
 ASKED_SLOTS = 4096  # per message
 
+_PUT, _DROP = int(OpKind.PUT), int(OpKind.DROP)
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "who keeps what has changed since that was sent"
 _OTHER_STINT = "that was meant for another incarnation, or comes from one"
@@ -185,21 +186,21 @@ class ReplicationReceiver:
         self._tiering.make_room(now)
 
     def _take_ops(self, asked: Replicate, body: bytes, now: float) -> None:
-        keep = self._placer.keep
+        keep, names = self._placer.keep, asked.names
+        self.taken += len(asked.keys)
         for index, (kind, key, slot, version, flags, ttl, value) in enumerate(
             zip(asked.kinds, asked.keys, slots_of(asked.keys), asked.versions, asked.flags,
                 asked.ttls, values_of(body, asked.sizes), strict=True)
         ):  # fmt: skip
             expires = NEVER if ttl is None else now + ttl
-            if kind == OpKind.PUT:
+            if kind == _PUT:
                 keep(key, slot, value, flags, expires, version, now)
-            elif kind == OpKind.DROP:
+            elif kind == _DROP:
                 self._store.forget(key, slot)
             else:
                 self._touch(key, slot, version, expires)
-            self.taken += 1
-            if asked.names:
-                name = asked.names[index * NAME_BYTES : (index + 1) * NAME_BYTES]
+            if names:
+                name = names[index * NAME_BYTES : (index + 1) * NAME_BYTES]
                 if name != NO_NAME:
                     self._remember(name, slot, kind, version, flags, value)
 
@@ -225,7 +226,7 @@ class ReplicationReceiver:
         rid = int.from_bytes(name[CLIENT_ID_BYTES:-4], "big")
         left_s = int.from_bytes(name[-4:], "big") / 1000
         fields: Result
-        if kind == OpKind.DROP:
+        if kind == _DROP:
             fields = Flags((bool(flags),))
         elif name[CLIENT_ID_BYTES] & COUNTED:
             total = integer_of(value)
