@@ -8,13 +8,16 @@ stays the owner until they are drained.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 
 from tiercluster.tiermap import TIERS, Member, NodeState, Tier, TierMap, TierRecord, TierRef
 
 from .ring import Ring, ring_of, slot_of, slots_of
+
+_FIRST_KEYS = 4  # mostly enough to see that many keys have several owners
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,19 +159,17 @@ class Router:
             return self._owners[slot_of(keys[0])]
         if len(self._serving) == 1:
             return next(iter(self._serving))
-        found = set(map(self._owners.__getitem__, slots_of(keys)))
+        found = set(map(self.owner_of, keys[:_FIRST_KEYS]))
+        if len(found) == 1:
+            found.update(map(self._owners.__getitem__, slots_of(keys[_FIRST_KEYS:])))
         return found.pop() if len(found) == 1 else None
 
-    def by_owner(self, keys: Sequence[bytes], part: Iterable[int]) -> dict[str | None, list[int]]:
+    def by_owner(self, keys: Sequence[bytes], part: Sequence[int]) -> dict[str | None, list[int]]:
         """Group the indices in ``part`` by the owner of their key, in order."""
-        owners, found = self._owners, dict[str | None, list[int]]()
-        for index in part:
-            node = owners[slot_of(keys[index])]
-            if node in found:
-                found[node].append(index)
-            else:
-                found[node] = [index]
-        return found
+        owners, found = self._owners, defaultdict[str | None, list[int]](list)
+        for index, slot in zip(part, slots_of([keys[index] for index in part]), strict=True):
+            found[owners[slot]].append(index)
+        return dict(found)
 
     def owner(self, slot: int) -> str | None:
         """The node that owns the slot; None if no member serves."""

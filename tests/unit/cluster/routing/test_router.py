@@ -153,3 +153,16 @@ def test_what_is_the_same_in_two_maps_is_computed_once() -> None:
     first, later = Router(THREE), Router(TIER_DOWN)
     assert later._owners is first._owners
     assert (Router(ONE_DOWN).owner(SLOT), first.owner(SLOT)) == ("n2", "n1")
+
+
+@pytest.mark.parametrize("place", range(10))
+def test_one_key_of_another_owner_is_seen_wherever_it_stands(place: int) -> None:
+    router = Router(TierMap(members=(node("n1"), node("n2"))))
+    key_of = {router.owner_of(key): key for key in (b"\0key%d" % i for i in range(50))}
+    keys = [key_of["n1"]] * 10
+    assert router.sole_owner(keys) == "n1"
+    keys[place] = key_of["n2"]
+    assert router.sole_owner(keys) is None
+    others = [index for index in range(10) if index != place]
+    assert router.by_owner(keys, range(10)) == {"n1": others, "n2": [place]}
+    assert router.by_owner(keys, others) == {"n1": others}
