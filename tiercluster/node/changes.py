@@ -5,10 +5,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from tiercluster.cluster.wire import NAME_BYTES
-
-NO_NAME = bytes(NAME_BYTES)  # for writes whose retries need not be recognized
-COUNTED = 0x80  # flag in the first byte of a name's request id: the write was an INCR
+from .write_names import NO_NAME
 
 
 class Replication(Protocol):

@@ -26,7 +26,8 @@ class Origin(NamedTuple):
     """The origin of a request, opaque to the core. ``deadline`` is in monotonic seconds, 0: none.
     ``client`` is set only for writes, whose answers are remembered under it. ``keys`` are those
     that the request concerns. ``watching`` is set only for reads whose values the client caches.
-    ``under`` is the map version under which the request was admitted."""
+    ``under`` is the map version under which the request was admitted. Only for the retry of a
+    SET: ``prior`` is the id of its first request, ``done`` what `SetRetries.done` has found."""
 
     identity: bytes
     rid: int
@@ -36,6 +37,8 @@ class Origin(NamedTuple):
     keys: Sequence[bytes] = ()
     watching: Watching | None = None
     under: int = 0
+    prior: int = 0
+    done: Sequence[int] = ()
 
 
 @dataclass(frozen=True, slots=True)

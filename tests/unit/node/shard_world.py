@@ -27,7 +27,6 @@ from tiercluster.cluster.wire import (
     Values,
     wire_key,
 )
-from tiercluster.node.changes import NO_NAME
 from tiercluster.node.cold_messages import (
     ColdAnswer,
     ColdBlocks,
@@ -53,6 +52,7 @@ from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
 from tiercluster.node.tiers.entry import COLD
+from tiercluster.node.write_names import NO_NAME
 from tiercluster.tiermap import (
     TIERS,
     Admin,

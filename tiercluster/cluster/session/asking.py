@@ -12,8 +12,9 @@ class Asking:
     """One part of the operation, and the state of its request."""
 
     __slots__ = (
-        "cold", "doubt", "epoch", "hopped", "incarnation", "node", "not_before", "part", "polls",
-        "prior", "repeat_at", "repeats", "rid", "said", "shed", "stamp", "tries", "was_up",
+        "began", "cold", "doubt", "epoch", "hopped", "incarnation", "node", "not_before", "part",
+        "polls", "prior", "repeat_at", "repeats", "rid", "said", "shed", "stamp", "tries",
+        "was_up",
     )  # fmt: skip
 
     def __init__(self, part: Part) -> None:
@@ -27,6 +28,7 @@ class Asking:
         self.doubt: tuple[str, str, int] | None = None
         # Id of an earlier request that a node may have applied before it went down or lost the key.
         self.prior = 0
+        self.began = 0.0  # when the first request was sent that may have been applied
         self.epoch = 0
         self.hopped = False  # the request ``rid`` was sent on more than one connection
         self.rid = 0
@@ -39,8 +41,10 @@ class Asking:
         self.polls = False  # it waits for a node that was not ready
         self.said = ""  # why the last try was not applied
 
-    def sent(self, node: str, rid: int, epoch: int) -> None:
+    def sent(self, node: str, rid: int, epoch: int, now: float) -> None:
         """Record that it was sent; with the same ``rid`` as before, it was repeated."""
+        if rid != self.rid and not self.prior:
+            self.began = now
         self.repeats = self.repeats + 1 if rid == self.rid else 0
         self.hopped = rid == self.rid and (self.hopped or epoch != self.epoch)
         self.node, self.rid, self.epoch = node, rid, epoch
@@ -64,6 +68,17 @@ class Asking:
         """Remember that the node asked may have applied the request, whatever is answered from now
         on."""
         self.doubt = (self.node or "", self.incarnation, self.cold)
+
+    def name_prior(self, operation: Operation) -> bool:
+        """Name the old request in the new one: the new owner may have a copy of its write, under
+        that request's id. All attempts of a SET go by the first id. Of other writes only one can be
+        named, so after a second one the outcome may be unknown: False."""
+        if operation.is_set:
+            self.prior = self.prior or self.rid
+        elif operation.is_write and len(self.part) == 1:
+            earlier, self.prior = self.prior, self.rid
+            return not earlier or operation.is_repeatable
+        return True
 
     def is_in_doubt(self, node: str, member: Member | None) -> bool:
         """Whether the node may hold the effect of an earlier request for this part without
@@ -94,7 +109,7 @@ def _pieces(ask: Asking, operation: Operation, router: Router) -> list[Asking]:
         whole = tuple(indices)
         for part in (whole,) if fits else split(operation, whole):
             piece = Asking(part)
-            piece.tries, piece.shed = ask.tries, ask.shed
+            piece.tries, piece.shed, piece.began = ask.tries, ask.shed, ask.began
             piece.not_before, piece.said = ask.not_before, ask.said
             piece.doubt, piece.prior, piece.polls = ask.doubt, ask.prior, ask.polls
             pieces.append(piece)

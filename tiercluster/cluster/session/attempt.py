@@ -105,7 +105,7 @@ class Attempt:
         ask = Asking(part)
         self.asks.append(ask)
         ask.note_incarnation(member)
-        ask.sent(node, rid, epoch)
+        ask.sent(node, rid, epoch, self.began)
         ask.stamp = stamp
         ask.repeat_at = now + self._silence
         self.rids.append(rid)
@@ -133,7 +133,7 @@ class Attempt:
 
     def sent(self, ask: Asking, node: str, rid: int, epoch: int, now: float) -> None:
         """Record that the shell has sent this part."""
-        ask.sent(node, rid, epoch)
+        ask.sent(node, rid, epoch, now)
         self.rids.append(rid)
         ask.repeat_at = now + self._silence * 2 ** min(ask.tries - 1, 5)
         if ask.tries > 1:
@@ -172,15 +172,9 @@ class Attempt:
         return router is not None and router.tier_map.may_have_copies
 
     def _name_prior(self, ask: Asking) -> None:
-        """Name the old request in the new one: the new owner may have a copy of its write, under
-        that request's id. Only one can be named, so after a second one the outcome is unknown."""
-        operation = self.operation
-        if not operation.is_write or len(ask.part) > 1:
-            return
-        if ask.prior and not operation.is_repeatable:
+        if not ask.name_prior(self.operation):
             self.fail(DeadlineExceeded("it is not known whether this was applied: two nodes that "
                                        "were asked went down"))  # fmt: skip
-        ask.prior = ask.rid
 
     def _forget(self, ask: Asking, now: float, why: str, delay: float = 0.0) -> None:
         """Plan this part again, as a new request."""
@@ -276,7 +270,8 @@ class Attempt:
             case Status.DEADLINE:
                 self._again(ask, now, ask.why_late(), BACKOFF_S)
             case Status.UNKNOWN_OUTCOME:
-                self._unknown(ask, now, text)
+                # A SET asks once more, now that the node's clock is known better.
+                self._unknown(ask, now, text, is_final=text == ask.said)
             case Status.MOVED:
                 self._moved(ask, now, text)
             case Status.BAD_REQUEST:
@@ -326,8 +321,10 @@ class Attempt:
         self._name_prior(ask)
         self._forget(ask, now, text, self._backoff(ask))
 
-    def _unknown(self, ask: Asking, now: float, text: str) -> None:
-        if not self.operation.is_repeatable:
+    def _unknown(self, ask: Asking, now: float, text: str, is_final: bool = True) -> None:
+        if self.operation.is_set:
+            self._name_prior(ask)
+        if not self.operation.is_repeatable or (self.operation.is_set and is_final):
             self.fail(DeadlineExceeded(f"it is not known whether this was applied: {text}"))
         self._again(ask, now, text, self._backoff(ask))
 

@@ -37,6 +37,11 @@ class Operation:
     router: Router | None = None  # in use when the last answer came
     calls: int = 1  # how many calls of the user it carries out
 
+    @property
+    def is_set(self) -> bool:
+        """Whether it stores without a condition: applied again, it might undo a newer write."""
+        return self.kind is Kind.STORE and self.is_repeatable
+
     def ask(self, part: Part) -> tuple[Fields, bytes]:
         raise NotImplementedError
 

@@ -308,7 +308,8 @@ class Session:
             ask.stamp = link.stamp(attempt.deadline)
         asked, body = operation.ask(ask.part)
         request = Request(operation.kind, rid, router.version, ask.stamp, self.client,
-                          is_retry or bool(ask.prior), asked, body, ask.prior)  # fmt: skip
+                          is_retry or bool(ask.prior), asked, body, ask.prior,
+                          link.stamp(ask.began) if ask.prior else 0)  # fmt: skip
         if link.ask(encode_request(request)) is None:
             return False
         attempt.sent(ask, node, rid, link.epoch, now)

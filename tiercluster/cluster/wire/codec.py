@@ -4,7 +4,7 @@ A message is ``[header, body]``, or ``[header]`` if the body is empty. The heade
 array. The body is all values of the message back to back, so that a hundred values cost one frame.
 A request's header is
 
-    [version, kind, rid, map_version, deadline_ms, client, retry or prior, fields]
+    [version, kind, rid, map_version, deadline_ms, client, retry or [prior, began_ms], fields]
 
 and a reply's (kind + REPLY)
 
@@ -75,7 +75,7 @@ def _build(cls: type[Any], values: Any) -> Any:
 def encode_request(r: Request) -> list[bytes]:
     """A request as frames."""
     asked = _FLATTEN[type(r.fields)](r.fields)
-    retry = r.prior or r.retry
+    retry = (r.prior, r.began_ms) if r.prior else r.retry
     head = (PROTOCOL, int(r.kind), r.rid, r.map_version, r.deadline_ms, r.client, retry, asked)
     return [cbor2.dumps(head), r.body] if r.body else [cbor2.dumps(head)]
 
@@ -153,10 +153,12 @@ def decode_request(frames: Sequence[bytes]) -> Request:
     _integers(code, rid, version, deadline)
     if type(client) is not bytes or len(client) != CLIENT_ID_BYTES:
         raise WireError("no client id")
+    prior = began = 0
     if type(retry) is not bool:
-        if not retry:
+        if type(retry) is not tuple or len(retry) != 2 or not retry[0]:
             raise WireError("neither a retry nor another request")
-        _integers(retry)
+        prior, began = retry
+        _integers(prior, began)
     kind, cls = _REQUEST_KINDS.get(code) or _no_message(code)
     fields_ = _build(cls, values)
     body = frames[1] if len(frames) == 2 else b""
@@ -164,8 +166,7 @@ def decode_request(frames: Sequence[bytes]) -> Request:
         _check_store(fields_, len(body))
     elif cls is Replicate:
         _check_replicate(fields_, len(body))
-    prior = 0 if type(retry) is bool else retry
-    return Request(kind, rid, version, deadline, client, bool(retry), fields_, body, prior)
+    return Request(kind, rid, version, deadline, client, bool(retry), fields_, body, prior, began)
 
 
 def _no_message(code: int) -> Any:

@@ -86,8 +86,9 @@ def kinds_for(*routes: Route) -> frozenset[Kind]:
 
 
 class Request(NamedTuple):
-    """``prior``: the id of an earlier request for this write of one key, which a node that is gone
-    may have applied. It is sent in place of ``retry``."""
+    """``prior``: the id of an earlier request for this SET, or other write of one key, which a node
+    may have applied. It is sent in place of ``retry``, together with ``began_ms``: when the first
+    such request was sent, on the receiver's clock, or earlier."""
 
     kind: Kind
     rid: int
@@ -98,6 +99,7 @@ class Request(NamedTuple):
     fields: Fields
     body: bytes = b""
     prior: int = 0
+    began_ms: int = 0
 
 
 class Reply(NamedTuple):

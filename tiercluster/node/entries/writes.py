@@ -20,9 +20,10 @@ from tiercluster.cluster.wire import (
     Touch,
 )
 from tiercluster.cluster.wire.codec import values_of
-from tiercluster.node.changes import COUNTED, NO_NAME, Replication
+from tiercluster.node.changes import Replication
 from tiercluster.node.effects import Answered, Effects, Origin
 from tiercluster.node.tiers.entry import HOT, NEVER
+from tiercluster.node.write_names import NO_NAME, name_of
 
 from .lookup import Lookup
 from .placement import NOT_STORED, Placer
@@ -31,7 +32,6 @@ from .store import EntryStore
 from .tiering import Tiering
 
 ROOM_EACH = 32  # keys of one STORE between two checks of the tiers' limits
-MOST_MS = 2**32 - 1
 INT64 = range(-(2**63), 2**63)
 COUNTER_FLAGS = 0  # of every integer, and of nothing else (cluster/serialization.py)
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
@@ -119,7 +119,7 @@ class WriteVerbs:
         if version:
             self.stored += 1
             if self._streams.is_on:
-                name = self._name(origin, now)
+                name = name_of(origin, now)
                 self._streams.put(slot, key, version, flags, expires, value, name)
         return version
 
@@ -139,7 +139,7 @@ class WriteVerbs:
         storing = _Storing(origin, len(asked.keys), NOT_STORED if found is None else UNSTORED)
         streams = self._streams
         is_copied = streams.is_on
-        name = self._name(origin, now) if is_copied else NO_NAME
+        name = self._name(origin, now)
         versions, put_in_hot = storing.versions, self._placer.put_in_hot
         expires = expires_at(asked.ttls[0], now)
         for index, (key, slot, value, flags) in enumerate(
@@ -176,13 +176,8 @@ class WriteVerbs:
         if not storing.waiting:
             self._effects.answer(storing.origin, storing.answer())
 
-    def _name(self, origin: Origin, now: float, counts: bool = False) -> bytes:
-        """Identify a write of one key for the replicas: its retry may come to the next owner."""
-        if len(origin.keys) != 1 or origin.client is None or not self._streams.is_on:
-            return NO_NAME
-        left_ms = min(max(int((origin.deadline - now) * 1000), 0), MOST_MS)
-        rid = origin.rid | (COUNTED << 56 if counts else 0)
-        return origin.client + rid.to_bytes(8, "big") + left_ms.to_bytes(4, "big")
+    def _name(self, origin: Origin, now: float) -> bytes:
+        return name_of(origin, now) if self._streams.is_on else NO_NAME
 
     def _store_one(self, storing: _Storing, index: int, key: bytes, slot: int, value: bytes,
                    flags: int, expires: float, name: bytes, now: float) -> None:  # fmt: skip
@@ -316,7 +311,7 @@ class WriteVerbs:
         if total not in INT64:
             return _OVERFLOW
         key, value, deadline = asked.key, b"%d" % total, origin.deadline
-        name = self._name(origin, now, True)
+        name = self._name(origin, now)
 
         def done(version: int, is_replaced: bool, now: float) -> None:
             self._copy_late(slot, key, version, COUNTER_FLAGS, expires, value, name, is_replaced)

@@ -31,7 +31,6 @@ from tiercluster.cluster.wire import (
     Stored,
 )
 from tiercluster.cluster.wire.codec import values_of
-from tiercluster.node.changes import COUNTED, NO_NAME
 from tiercluster.node.effects import Answered, Effects, ToPeer
 from tiercluster.node.entries.directory import slots_in
 from tiercluster.node.entries.placement import Placer
@@ -41,6 +40,7 @@ from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.writes import integer_of
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.entry import COLD, NEVER
+from tiercluster.node.write_names import BY_KEY, COUNTED, NO_NAME, SetKeys, sets_in
 from tiercluster.tiermap import NodeState, TierMap
 
 from .replica_state import ReplicaState
@@ -103,7 +103,7 @@ class ReplicationReceiver:
         self._sources: dict[str, _Source] = {}
         self._ask_at = 0.0
         self._memory: tuple[int, ...] = (NOT_LIVE,) * COLD  # the live generations of hot and warm
-        self._remembered: list[Remembered] = []
+        self._remembered: list[Remembered | SetKeys] = []
         self._taken_then = 0
         self.messages = self.taken = self.refused = 0
 
@@ -115,7 +115,7 @@ class ReplicationReceiver:
                 del self._sources[node]
         self._ask_at = 0.0
 
-    def take_remembered(self) -> list[Remembered]:
+    def take_remembered(self) -> list[Remembered | SetKeys]:
         """Take the writes whose retries must be answered, not applied."""
         if not self._remembered:
             return []
@@ -178,7 +178,9 @@ class ReplicationReceiver:
                 self._ask_at = 0.0
         source.applied = asked.seq
         self.messages += 1
+        self._replica_state.witness.heard(asked.node, now)
         self._take_ops(asked, body, now)
+        self._remembered += sets_in(asked)
         for bucket in asked.cleared:
             self._clear(asked.node, asked.prefix, bucket)
         if asked.filled:
@@ -186,7 +188,7 @@ class ReplicationReceiver:
         self._tiering.make_room(now)
 
     def _take_ops(self, asked: Replicate, body: bytes, now: float) -> None:
-        keep, names = self._placer.keep, asked.names
+        keep, marks = self._placer.keep, asked.names[CLIENT_ID_BYTES::NAME_BYTES]
         self.taken += len(asked.keys)
         for index, (kind, key, slot, version, flags, ttl, value) in enumerate(
             zip(asked.kinds, asked.keys, slots_of(asked.keys), asked.versions, asked.flags,
@@ -199,8 +201,8 @@ class ReplicationReceiver:
                 self._store.forget(key, slot)
             else:
                 self._touch(key, slot, version, expires)
-            if names:
-                name = names[index * NAME_BYTES : (index + 1) * NAME_BYTES]
+            if marks and marks[index] != BY_KEY:
+                name = asked.names[index * NAME_BYTES : (index + 1) * NAME_BYTES]
                 if name != NO_NAME:
                     self._remember(name, slot, kind, version, flags, value)
 

@@ -27,6 +27,8 @@ from tiercluster.cluster.wire import PRIOR_S
 from tiercluster.node.entries.directory import NOBODYS
 from tiercluster.tiermap import NodeState, TierMap
 
+from .witness import Witness
+
 NEW_S = PRIOR_S + 2.0  # no call from before that is still being retried
 
 
@@ -51,6 +53,7 @@ class ReplicaState:
         self._since = [0] * SLOTS  # the era in which each slot began to be kept
         self._began: dict[int, float] = {}  # when the newest eras began
         self._noted = 0
+        self.witness = Witness(node)
 
     @property
     def is_whole(self) -> bool:
@@ -142,6 +145,7 @@ class ReplicaState:
         self._since[slot] = self.era
         self.floors[slot] = self.era if self._had[slot] else 0
         self._had[slot] = True
+        self.witness.begin(slot)
         if is_owner:
             self._missing.discard(slot)  # no other node has more
         else:
@@ -149,6 +153,7 @@ class ReplicaState:
 
     def note_time(self, now: float) -> None:
         """Note when a new era began (monotonic seconds); call this after a change."""
+        self.witness.use_table(self.table, now)
         if self.era > self._noted:
             self._noted = self.era
             self._began = {era: at for era, at in self._began.items() if now - at < NEW_S}

@@ -23,9 +23,9 @@ from functools import partial
 
 from tiercluster.cluster.routing.ring import Choices
 from tiercluster.cluster.wire import Confirmed, Kind, OpKind
-from tiercluster.node.changes import NO_NAME
 from tiercluster.node.effects import Answered, Effects, Origin, ToPeer
 from tiercluster.node.tiers.entry import NEVER
+from tiercluster.node.write_names import NO_NAME
 from tiercluster.tiermap import NodeState, TierMap
 
 from .contact import Contact

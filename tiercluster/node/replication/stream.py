@@ -15,8 +15,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from tiercluster.cluster.wire import Replicate
-from tiercluster.node.changes import NO_NAME
 from tiercluster.node.tiers.entry import NEVER
+from tiercluster.node.write_names import NO_NAME
 
 from .pending_acks import PendingAnswer
 

@@ -24,26 +24,31 @@ class Answered(NamedTuple):
     era: int = 0
 
 
+_Write = tuple[float, Answered | None, float]
+
+
 class _Writes:
-    """Writes in order of arrival, with deadline and answer. ``forgotten_until``: the last deadline
-    of those that were dropped for lack of room; 0: none."""
+    """Writes in order of arrival, with deadline, answer and time of arrival. ``forgotten_until``,
+    ``forgotten_at``: the last deadline and arrival of those dropped for lack of room; 0: none."""
 
     def __init__(self, limit: int, keys_limit: int) -> None:
-        self.by_name: OrderedDict[tuple[bytes, int], tuple[float, Answered | None]] = OrderedDict()
+        self.by_name: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
         self._limit, self._keys_limit = limit, keys_limit
         self._keys = 0
-        self.forgotten_until = 0.0
+        self.forgotten_until = self.forgotten_at = 0.0
 
-    def put(self, name: tuple[bytes, int], deadline: float, answer: Answered | None) -> None:
+    def put(
+        self, name: tuple[bytes, int], deadline: float, answer: Answered | None, at: float
+    ) -> None:
         """Add or update a write."""
         known = self.by_name.get(name)
         if known is not None and known[1] is not None:
             self._keys -= _keys_in(known[1])
         if answer is not None:
             self._keys += _keys_in(answer)
-        self.by_name[name] = deadline, answer
+        self.by_name[name] = deadline, answer, at
         while len(self.by_name) > self._limit or self._keys > self._keys_limit:
-            dropped = self._drop(next(iter(self.by_name)))
+            dropped, _, self.forgotten_at = self._drop(next(iter(self.by_name)))
             self.forgotten_until = max(self.forgotten_until, dropped)
 
     def expire(self, now: float, most: int) -> None:
@@ -53,10 +58,10 @@ class _Writes:
                 return
             self._drop(oldest)
 
-    def _drop(self, name: tuple[bytes, int]) -> float:
-        deadline, answer = self.by_name.pop(name)
+    def _drop(self, name: tuple[bytes, int]) -> _Write:
+        _, answer, _ = write = self.by_name.pop(name)
         self._keys -= _keys_in(answer) if answer is not None else 0
-        return deadline
+        return write
 
 
 def _keys_in(answer: Answered) -> int:
@@ -92,14 +97,14 @@ class RequestDedup:
     def begin(self, client: bytes, rid: int, deadline: float, now: float) -> None:
         """Record a write that is about to be handled; ``deadline`` in monotonic seconds."""
         writes = self._soon if deadline <= now + LONG_S else self._late
-        writes.put((client, rid), deadline, None)
+        writes.put((client, rid), deadline, None, now)
 
     def finish(self, client: bytes, rid: int, answer: Answered) -> None:
         name = client, rid
         writes = self._soon if name in self._soon.by_name else self._late
         known = writes.by_name.get(name)
         if known is not None:
-            writes.put(name, known[0], _compact(answer))
+            writes.put(name, known[0], _compact(answer), known[2])
 
     def knows(self, client: bytes, rid: int) -> bool:
         """True if this write was begun, even if it has no answer yet."""
@@ -116,6 +121,10 @@ class RequestDedup:
 
     def may_have_forgotten(self, deadline: float) -> bool:
         return deadline <= max(self._soon.forgotten_until, self._late.forgotten_until)
+
+    def has_forgotten_since(self, began: float) -> bool:
+        """More exact than `may_have_forgotten`, for a retry that says when it was first sent."""
+        return began < max(self._soon.forgotten_at, self._late.forgotten_at)
 
     def expire(self, now: float, most: int = 4000) -> None:
         """Forget writes past their deadline, oldest first, at most ``most`` of each kind."""

@@ -60,7 +60,7 @@ from tiercluster.node.near_cache.invalidation_table import InvalidationTable
 from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.node.replication.auditor import Auditor
 from tiercluster.node.replication.backfill import Backfill
-from tiercluster.node.replication.receiver import Remembered, ReplicationReceiver
+from tiercluster.node.replication.receiver import ReplicationReceiver
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
@@ -114,6 +114,7 @@ class ShardEngine:
             settings.id, store, self._tiering, placer, self.replica_state, self._effects,
             self._backfill.begin,
         )  # fmt: skip
+        self.take_remembered = self._copies.take_remembered
         self._auditor = Auditor(store, self.replica_state, self._peers)
         self.leases = LockRequests(settings.id, store.directory, self._peers)
         self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
@@ -160,10 +161,6 @@ class ShardEngine:
         """New versions are above ``ring_version << 40``. An entry is invisible if it was stored in
         an era before ``floors[slot]``."""
         self._store.set_incarnation(ring_version, floors, era, owned)
-
-    def take_remembered(self) -> list[Remembered]:
-        """Return the writes of other owners whose retries may come here."""
-        return self._copies.take_remembered()
 
     def use_wall(self, offset_s: float) -> None:
         """Set wall clock minus monotonic clock, for expiry times that outlive the process."""
@@ -239,11 +236,6 @@ class ShardEngine:
         """Handle the reply to a ToPeer; None if it failed or was not answered."""
         self._now = now
         self._peers.answered(token, reply, now)
-
-    @property
-    def is_busy(self) -> bool:
-        """True while `tick` has work to continue or to give up. Periodic work does not count."""
-        return self.is_working or self.streams.is_busy
 
     @property
     def is_working(self) -> bool:

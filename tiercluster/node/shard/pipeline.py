@@ -18,6 +18,7 @@ from tiercluster.cluster.wire import (
     Request,
     Result,
     Status,
+    Stored,
     WatchGet,
 )
 from tiercluster.node.effects import Answer, Effect, Origin, ToCold, ToControl, ToPeer
@@ -25,6 +26,7 @@ from tiercluster.node.near_cache.invalidation_table import InvalidationTable
 from tiercluster.node.near_cache.requests import NearCacheRequests, watched
 from tiercluster.node.outbound import Outbound
 from tiercluster.node.ownership.serving_lease import Lease
+from tiercluster.node.write_names import SetKeys
 from tiercluster.tiermap import TierMap
 
 from .dedup import Answered, RequestDedup
@@ -32,10 +34,12 @@ from .engine import ShardEngine
 from .gate import WHOLE_NODE, WRITES, Gate, Verdict, is_repeatable
 from .heartbeats import Heartbeats
 from .replies import Replies
+from .set_retries import SetRetries, is_set, rest_of, whole
 from .status import LONGEST_CALL_S, StatusReports
 
 _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _NOT_KNOWN = "the keys have another owner, or their copies were let go"
+_UNSEEN = "this node has not seen all writes of the key since the first attempt"
 NO_ROOM = "it has as many connections as its limit of open files allows"
 _NO_ROOM = Verdict(Status.SHED, NO_ROOM)
 _REFUSED_BEFORE = Answered(Status.RETRY, Refusal("a copy of this request was refused"), b"")
@@ -66,6 +70,7 @@ class RequestPipeline:
         self._reports = reports
         self._outbound = outbound
         self._writes = RequestDedup()
+        self._sets = SetRetries(shard)
         self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
         self._replicated_under = -1  # the newest version of the map that had replicas
 
@@ -76,6 +81,7 @@ class RequestPipeline:
 
     def expire(self, now: float) -> None:
         self._writes.expire(now)
+        self._sets.expire(now)
         self._again = {name: o for name, o in self._again.items() if self._writes.knows(*name)}
         self._watches.expire(now)
 
@@ -92,7 +98,7 @@ class RequestPipeline:
                 self._again[request.client, request.rid] = origin
             return
         deadline = origin.deadline or now + LONGEST_CALL_S
-        if is_write and request.retry and self._writes.may_have_forgotten(deadline):
+        if is_write and request.retry and self._may_have_forgotten(request, deadline):
             # Before the gate, because its refusal would say that nothing has been applied.
             text = "too many writes to remember"
             self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, text, now)
@@ -110,6 +116,16 @@ class RequestPipeline:
             return
         if request.prior and self._is_answered(origin, request, slots, deadline, now):
             return
+        self._apply(origin, request, slots, deadline, now)
+
+    def _may_have_forgotten(self, request: Request, deadline: float) -> bool:
+        if request.prior and is_set(request):
+            return self._writes.has_forgotten_since(request.began_ms / 1000)
+        return self._writes.may_have_forgotten(deadline)
+
+    def _apply(self, origin: Origin, request: Request, slots: Sequence[int], deadline: float,
+               now: float) -> None:  # fmt: skip
+        is_write = request.kind in WRITES
         if is_write and self._streams.is_full(slots):
             self._reports.count_refused(Status.SHED)
             self._turn_down(origin, request, Status.SHED, "the copies of these keys lag", now)
@@ -117,12 +133,13 @@ class RequestPipeline:
         if is_write:
             self._writes.begin(request.client, request.rid, deadline, now)
             origin = Origin(origin.identity, origin.rid, origin.kind, deadline, request.client,
-                            origin.keys, None, self._gate.map_version)  # fmt: skip
+                            origin.keys, None, self._gate.map_version, origin.prior,
+                            origin.done)  # fmt: skip
         answer = self._shard.handle(request, origin, now, slots)
         if self._watches.has_news:
             self._tell_near(now)
         if answer is not None:
-            self._answer(origin, *answer, now)
+            self._answer(origin, answer[0], whole(answer[1], origin.done), answer[2], now)
             return  # whatever else it led to can wait for the end of the turn
         self.carry_out(now)
 
@@ -132,8 +149,17 @@ class RequestPipeline:
         one. If that owner told this node of the write, its answer is repeated, unless our copy of
         the key was replaced since. If the owner may have applied it without our knowledge, the
         outcome is unknown. A refusal by this process, or the loss of the key while the write
-        waited, does not show what another node did."""
+        waited, does not show what another node did. A SET goes by `SetRetries`."""
         known = self._writes.answer(request.client, request.prior)
+        if is_set(request):
+            done = self._sets.done(request, slots, known, now)
+            if done is None:
+                self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, _UNSEEN, now)
+            else:
+                origin = origin._replace(prior=request.prior, done=done)
+                rest = rest_of(request, done)
+                self._apply(origin, rest, slots_of(keys_of(rest)), deadline, now)
+            return True
         if known is not None and known.status is Status.OK and self._holds(known):
             self._writes.begin(request.client, request.rid, deadline, now)
             self._writes.finish(request.client, request.rid, known)
@@ -174,6 +200,9 @@ class RequestPipeline:
         answer = self._shard.handle(request, origin, now)
         assert answer is not None
         for write in self._shard.take_remembered():
+            if isinstance(write, SetKeys):
+                self._sets.remember(write, self._shard.replica_state.era, now)
+                continue
             self._writes.begin(write.client, write.rid, now + write.left_s, now)
             answered = Answered(*write.answered, write.slot, self._shard.replica_state.era)
             self._writes.finish(write.client, write.rid, answered)
@@ -232,7 +261,7 @@ class RequestPipeline:
             if is_good:
                 self._finish(origin, *answered, now)
             elif origin.client:
-                self._say_moved(origin, now)
+                self._say_moved(origin, answered[1], now)
             else:
                 self._replies.refuse(origin, Status.RETRY, _NOT_KNOWN, now)
 
@@ -246,7 +275,12 @@ class RequestPipeline:
         is_ours = self._streams.owned.has_all(origin.keys)
         return not is_ours or self._gate.has_gained(slots, origin.under)
 
-    def _say_moved(self, origin: Origin, now: float) -> None:
+    def _say_moved(self, origin: Origin, fields: Result, now: float) -> None:
+        if origin.client and isinstance(fields, Stored):
+            rid, left_s = origin.prior or origin.rid, origin.deadline - now
+            stayed = [not self._has_moved(origin._replace(keys=(key,))) for key in origin.keys]
+            stored = SetKeys(origin.client, rid, left_s, origin.keys, fields.versions)
+            self._sets.moved(stored, stayed, now)
         text = "the keys went to another owner before it was known to have this"
         if origin.client:
             self._finish(origin, Status.MOVED, Refusal(text), b"", now)
@@ -281,9 +315,9 @@ class RequestPipeline:
         match effect:
             case Answer(origin, status, fields, body):
                 if status is Status.OK and self._has_moved(origin):
-                    self._say_moved(origin, now)
+                    self._say_moved(origin, whole(fields, origin.done), now)
                 else:
-                    self._answer(origin, status, fields, body, now)
+                    self._answer(origin, status, whole(fields, origin.done), body, now)
             case ToCold(command):
                 if not self._outbound.tell_cold(command):
                     self._reports.count("cold_shed")

@@ -207,12 +207,12 @@ class Operations:
         if talk.is_tracking and not operation.is_write:
             self._tracker.refuse(talk.number, operation.keys)
         attempt = self._session.begin(operation, self.now, self.now + CALL_S, pumps=False)
-        if prior is not None and len(operation.keys) == 1:
+        if prior is not None and (len(operation.keys) == 1 or operation.is_set):
             ask, node = attempt.asks[0], self._here.node
             ask.node = node
             ask.note_incarnation(self._here.router.tier_map.member(node))
             ask.doubt_node()
-            ask.node, ask.prior = None, prior
+            ask.node, ask.prior, ask.began = None, prior, run.began
         if attempt.is_done:
             self._session.end(attempt)
             run.error = attempt.error

@@ -12,7 +12,13 @@ from tiercluster.cluster.errors import DeadlineExceeded
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.asking import Asking
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.operations import DeletePrefixOp, GetOp, OnceStoreOp, StoreOp
+from tiercluster.cluster.session.operations import (
+    DeleteOp,
+    DeletePrefixOp,
+    GetOp,
+    OnceStoreOp,
+    StoreOp,
+)
 from tiercluster.cluster.wire import PRIOR_S, Count, Counter, Mode, Refusal, Status, Stored
 from tiercluster.tiermap import NodeState, TierMap
 
@@ -67,8 +73,8 @@ def test_without_copies_nobody_is_told() -> None:
     assert asked(world, 0.5).prior == 0
 
 
-def test_a_read_and_a_write_of_many_keys_have_no_name() -> None:
-    for operation in (GetOp(KEYS[:1]), store(count=10)):
+def test_a_read_and_a_delete_of_many_keys_have_no_name() -> None:
+    for operation in (GetOp(KEYS[:1]), DeleteOp(KEYS[:10])):
         world = world_of(operation)
         nodes = {node for node, *_ in world.step()}
         go_down(world, *nodes - {"n3"}, version=11)
@@ -98,15 +104,36 @@ def test_after_two_nodes_that_went_nobody_knows(operation: Any) -> None:
     assert_unknown(world)
 
 
-def test_what_may_be_done_twice_names_the_last_node_that_went() -> None:
+def test_each_piece_of_a_batch_of_sets_names_the_request_that_had_its_keys() -> None:
+    world = world_of(store(count=10))
+    rid, part = next((a.rid, a.part) for node, *_, a in world.step() if node == "n1")
+    go_down(world, "n1")
+    named = {index: ask.prior for *_, ask in world.step(0.5) for index in ask.part}
+    assert len(part) > 1
+    assert named == dict.fromkeys(part, rid)
+
+
+def test_a_set_of_unknown_outcome_is_asked_about_once_more_and_by_its_name() -> None:
+    world = world_of(store())
+    first = asked(world)
+    rid = first.rid
+    world.answer(first, Status.UNKNOWN_OUTCOME, Refusal("forgotten"))
+    second = asked(world, 0.5)
+    assert second.prior == rid
+    world.answer(second, Status.UNKNOWN_OUTCOME, Refusal("forgotten"))
+    assert_unknown(world)
+
+
+def test_a_set_names_the_first_request_that_may_have_been_applied_and_its_time() -> None:
     world = world_of(store())
     first = owner_of(KEY)
-    asked(world)
+    world.answer(asked(world), Status.RETRY, Refusal("not now"))
+    rid = asked(world, 0.2).rid
     go_down(world, first)
-    rid = asked(world, 0.5).rid
+    asked(world, 0.5)
     go_down(world, first, owner_of(KEY, first), version=12)
     last = asked(world, 1.0)
-    assert last.prior == rid
+    assert (last.prior, last.began) == (rid, 0.2)
     world.answer(last, Status.OK, Stored((1,)))
     assert world.attempt.is_done
 

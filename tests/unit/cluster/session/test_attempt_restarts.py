@@ -118,14 +118,14 @@ def test_a_retry_that_came_too_late_does_not_say_that_nothing_was_applied() -> N
     assert_unknown(world)
 
 
-def test_a_store_whose_retry_came_too_late_is_stored_anew() -> None:
+def test_a_store_whose_retry_came_too_late_is_not_stored_anew() -> None:
     world = world_of(StoreOp(Mode.SET, KEYS[:1], [b"v"], b"\1", None))
-    ((node, rid, _, ask),) = world.step()
+    ((node, _, _, ask),) = world.step()
     world.epochs[node] = 2
     world.step(0.5)
     world.answer(ask, Status.DEADLINE, Refusal("late"))
-    ((_, new_rid, is_retry, _),) = world.step(0.6)
-    assert (new_rid != rid, is_retry) == (True, False)
+    assert world.step(0.6) == []
+    assert_unknown(world)
 
 
 def test_a_write_waits_for_the_node_that_may_have_applied_it_while_it_lives() -> None:

@@ -113,7 +113,7 @@ def requests(draw: st.DrawFn) -> Request:
     prior = draw(st.just(0) | COUNTS)
     return Request(
         kind, draw(COUNTS), draw(COUNTS), draw(COUNTS), draw(st.binary(min_size=8, max_size=8)),
-        bool(prior) or draw(st.booleans()), fields, body, prior,
+        bool(prior) or draw(st.booleans()), fields, body, prior, prior and draw(COUNTS),
     )  # fmt: skip
 
 

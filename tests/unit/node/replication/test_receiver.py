@@ -23,11 +23,11 @@ from tiercluster.cluster.wire import (
     Request,
     Stored,
 )
-from tiercluster.node.changes import COUNTED
 from tiercluster.node.effects import Origin, ToPeer
 from tiercluster.node.entries.directory import BUCKET_SHIFT
 from tiercluster.node.replication.receiver import ASK_AGAIN_S, ASK_SOON_S
 from tiercluster.node.shard.engine import ShardEngine
+from tiercluster.node.write_names import COUNTED
 from tiercluster.tiermap import Health, MapState, Member, NodeState, Tier, TierMap
 
 N1, N2, N4 = (Member(f"n{i}", "a:1", incarnation=f"i{i}", since_version=1) for i in (1, 2, 4))

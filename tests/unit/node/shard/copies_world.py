@@ -118,11 +118,12 @@ class World(FrontWorld):
             self.front.flush(self.now)
 
     def begin(self, rid: int, fields: Fields, body: bytes = b"", *, prior: int = 0,
-              retry: bool = False) -> Callable[[], Reply | None]:  # fmt: skip
-        """The answer, when there is one."""
+              retry: bool = False, began: float = 100.001,
+              ) -> Callable[[], Reply | None]:  # fmt: skip
+        """The answer, when there is one. By default the call began just after the world did."""
         request = Request(KINDS[type(fields).__name__], rid, self.map.version,
                           int((self.now + 5.0) * 1000), CLIENT, retry or bool(prior), fields, body,
-                          prior)  # fmt: skip
+                          prior, round(began * 1000))  # fmt: skip
         self.front.request(b"me", request, self.now)
         return lambda: self.replies.get((b"me", rid))
 

@@ -244,7 +244,7 @@ def test_that_this_process_refused_a_write_is_no_answer_to_who_asks_on_for_it() 
     assert world.ask(7, store(b"1"), b"1", retry=True).status is Status.RETRY
     world.granted()
     again = Request(Kind.STORE, 8, world.map.version, 200_000, CLIENT, False, store(b"1"), b"1")
-    world.front.request(b"new", again._replace(prior=7), world.now)
+    world.front.request(b"new", again._replace(prior=7, began_ms=101_000), world.now)
     assert world.replies[b"new", 8].status is Status.OK
     assert world.value("k") == b"1"
 

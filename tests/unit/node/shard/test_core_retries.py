@@ -23,8 +23,8 @@ from tiercluster.cluster.wire import (
     Status,
     Stored,
 )
-from tiercluster.node.changes import COUNTED
 from tiercluster.node.replication.replica_state import NEW_S
+from tiercluster.node.write_names import COUNTED
 from tiercluster.tiermap import NodeState
 
 

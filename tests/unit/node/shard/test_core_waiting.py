@@ -157,7 +157,6 @@ def test_the_disk_is_late_only_by_the_time_in_which_the_shard_listened(
     assert world.front._shard._queue.is_idle is is_given_up
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="decision 0010, what was left")
 def test_a_set_whose_key_leaves_and_comes_back_is_applied_once() -> None:
     world, name = World(EARLIER), key_of("n2", "n1")
     world.begin(1, put(name, b"A"), b"A")
@@ -170,4 +169,5 @@ def test_a_set_whose_key_leaves_and_comes_back_is_applied_once() -> None:
         world.begin(rid, put(name, value), value, prior=prior)
         reads.append(world.get(10 + rid, name))
         world.confirm()
-    assert [reply.body for read in reads if (reply := read())] != [b"A", b"B", b"A"]
+    assert [reply.body for read in reads if (reply := read())] == [b"A", b"B", b"B"]
+    assert world.replies[b"me", 3].status is Status.UNKNOWN_OUTCOME

@@ -1,0 +1,124 @@
+"""The retry of a SET brings no old value back, and fails only where the node cannot know."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.node.shard.copies_world import N1, N2, N3, World, down, key_of, map_of, put, status
+from tests.unit.node.shard.test_core_retries import named, replicated, taken_over
+from tests.unit.node.shard.test_core_waiting import EARLIER, LARGE, LATER, settle
+from tiercluster.cluster.wire import NAME_BYTES, Delete, Mode, Replicate, Status, Store, Stored
+from tiercluster.node.shard import set_retries
+from tiercluster.node.write_names import BY_KEY
+
+ONE, OTHER = key_of("n3", "n1"), key_of("n3", "n1", 1)
+BATCH = named(70 | BY_KEY << 56)
+
+
+def batch(*keys: bytes) -> Store:
+    return Store(int(Mode.SET), keys, (1,) * len(keys), bytes(len(keys)), (None,))
+
+
+def read(world: World, *keys: bytes) -> list[bytes]:
+    reads = [world.get(100 + index, key) for index, key in enumerate(keys)]
+    world.confirm()
+    return [reply.body for answer in reads if (reply := answer())]
+
+
+def names_sent(world: World) -> list[bytes]:
+    """Without the time that is left."""
+    world.front.flush(world.now)
+    names = b"".join(asked.names for _, asked in world.sent if isinstance(asked, Replicate))
+    return [names[at : at + NAME_BYTES - 4] for at in range(0, len(names), NAME_BYTES)]
+
+
+def test_a_batch_and_a_retry_go_to_the_replicas_under_the_first_id() -> None:
+    world, keys = World(), [key_of("n1", "n2", number) for number in range(3)]
+    world.begin(70, batch(*keys[:2]), b"AA")
+    world.begin(71, put(keys[2]), b"A", prior=70)
+    assert names_sent(world) == [BATCH[:-4]] * 3
+
+
+@pytest.mark.parametrize("newer", [b"B", b""], ids=["set", "delete"])
+def test_the_next_owner_stores_only_the_keys_of_a_batch_that_did_not_reach_it(newer: bytes) -> None:
+    world = World()
+    replicated(world, ONE, b"A", BATCH)
+    taken_over(world)
+    world.begin(1, put(ONE) if newer else Delete((ONE,)), newer)
+    again = world.begin(2, batch(ONE, OTHER), b"AC", prior=70)
+    assert read(world, ONE, OTHER) == [newer, b"C"]
+    assert status(again) is Status.OK
+
+
+def test_the_answer_has_all_keys_if_the_rest_waits_for_the_disk() -> None:
+    world = World()
+    replicated(world, ONE, b"A", BATCH)
+    taken_over(world)
+    world.begin(1, replace(batch(ONE, OTHER), sizes=(1, len(LARGE))), b"A" + LARGE, prior=70)
+    world.written(*world.writes())
+    world.confirm()
+    stored = world.replies[b"me", 1].fields
+    assert isinstance(stored, Stored)
+    assert stored.versions[0] == 7 < stored.versions[1]
+
+
+def test_of_a_key_that_a_batch_has_twice_the_last_value_stays() -> None:
+    world = World()
+    replicated(world, ONE, b"A", BATCH)
+    taken_over(world)
+    world.begin(1, batch(ONE, ONE), b"AC", prior=70)
+    assert read(world, ONE) == [b"C"]
+
+
+def test_the_key_that_stays_when_another_of_its_batch_moves_is_not_stored_again() -> None:
+    world, stays = World(EARLIER), key_of("n1", "n3")
+    first = world.begin(1, batch(key_of("n2", "n1"), stays), b"AA")
+    world.use(LATER)
+    assert status(first) is Status.MOVED
+    world.begin(2, put(stays), b"B")
+    again = world.begin(3, put(stays), b"A", prior=1)
+    assert again() is None  # until the replica has it
+    assert read(world, stays) == [b"B"]
+    assert status(again) is Status.OK
+
+
+@pytest.mark.parametrize("is_applied", [True, False], ids=["here", "elsewhere"])
+def test_a_key_that_left_came_back_and_was_deleted_stays_deleted(is_applied: bool) -> None:
+    world, name = World(EARLIER), key_of("n2", "n1")
+    if is_applied:
+        world.begin(1, put(name), b"A")
+    world.now += 0.1
+    world.use(LATER)
+    world.use(map_of(3, N1, down(N2, 3), N3))
+    settle(world)
+    world.begin(2, Delete((name,)))
+    again = world.begin(3, put(name), b"A", prior=1)
+    assert read(world, name) == [b""]
+    assert status(again) is Status.UNKNOWN_OUTCOME
+
+
+@pytest.mark.parametrize(
+    ("began", "answer"), [(100.05, Status.UNKNOWN_OUTCOME), (100.15, Status.OK)]
+)
+def test_a_replica_vouches_for_the_time_since_its_owners_first_message(
+    began: float, answer: Status
+) -> None:
+    world = World()
+    world.now += 0.1
+    replicated(world, ONE, b"B", b"")
+    taken_over(world)
+    again = world.begin(1, put(ONE), b"A", prior=70, began=began)
+    world.confirm()
+    assert status(again) is answer
+
+
+def test_a_batch_that_was_forgotten_is_not_stored_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(set_retries, "KEYS_LIMIT", 0)
+    world = World()
+    replicated(world, OTHER, b"v", b"")
+    world.now += 0.1
+    replicated(world, ONE, b"A", BATCH, 2)
+    taken_over(world)
+    assert status(world.begin(1, put(ONE), b"A", prior=70)) is Status.UNKNOWN_OUTCOME
