@@ -38,7 +38,7 @@ from tiercluster.tiermap import (
 from .copies import ReplicationReceiver
 from .loop import Loop
 from .losses import Losses
-from .promises import Call, Promises, Violation
+from .promises import INF, Call, Promises, Violation
 
 if TYPE_CHECKING:
     from .node_model import SimNode
@@ -77,6 +77,8 @@ class Checkers:
         if new == old:
             return
         self._newest = self.copies.newest_map = new
+        if not old.may_have_copies:
+            self.promises.unnamed_until = self._loop.now if new.may_have_copies else INF
         if self._losses is not None:
             self._losses.use_map(new, self._loop.now)
         if isinstance(command, Restore):  # an operator asked for it: no hold-down

@@ -76,6 +76,7 @@ class _Key:
         self.newest_version: list[tuple[int, Call | None]] = []  # the highest so far
         self.newest_began: list[tuple[float, Call | None]] = []
         self.writes: dict[bytes, Call] = {}
+        self.first_reads: dict[Call, Call] = {}  # by write
         self.values: dict[int, bytes] = {}
         self.versions: list[tuple[int, Call]] = []  # acknowledged, ascending
         self.swaps: list[Call] = []
@@ -115,6 +116,8 @@ class Promises:
         self.ttl_slack_s = TTL_SLACK_S
         # What was acknowledged before may be lost, by the key (`losses`).
         self.firm_since: dict[bytes, float] = {}
+        # Without replicas no retry names its first attempt, so a write may be applied again.
+        self.unnamed_until = -INF
         self._keys: dict[bytes, _Key] = {}
         self.judged: dict[str, int] = {}
 
@@ -180,7 +183,19 @@ class Promises:
             touched = "".join(f"\n  then  {touch} with ttl {touch.ttl}" for touch in key.touches)
             text = f"{call}\n  of {write} with ttl {write.ttl}{touched}"
             raise Violation("expired read", text)
+        self._judge_return(key, call, write)
         key.saw(call, write)
+
+    def _judge_return(self, key: _Key, call: Call, write: Call) -> None:
+        """A write has taken effect once its value is read, however long its call goes on."""
+        first, known = key.first_reads.setdefault(write, call), key.before(call.began)
+        if not known or write.began <= self.unnamed_until or not self._is_firm(write):
+            return
+        began, newer = key.newest_began[known - 1]
+        if began > first.ended:
+            raise Violation("stale read", f"{call}\n  as did  {first}\n  but between  {newer}")
+        if 0 < first.version < call.version:
+            raise Violation("stale read", f"{call}\n  was stored again after  {first}")
 
     def _is_firm(self, write: Call | None) -> bool:
         """Whether what was acknowledged then can have been lost by no failure."""

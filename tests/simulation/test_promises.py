@@ -62,3 +62,19 @@ def test_the_next_version_may_follow_one_that_was_deleted() -> None:
 def test_what_was_deleted_is_not_written_anew() -> None:
     with pytest.raises(Violation, match="versions grow"):
         written_after_a_delete(7, 7)
+
+
+@pytest.mark.parametrize(("kind", "value"), [("set", b"B"), ("delete", b"")])
+def test_a_value_that_was_read_does_not_return_while_its_call_lasts(
+    kind: str, value: bytes
+) -> None:
+    promises = Promises()
+    promises.began(Call("c1", "set", b"k", b"A"))
+    for call in (
+        Call("c2", "get", b"k", read=b"A", began=1, ended=2, outcome="ok"),
+        Call("c2", kind, b"k", value, version=len(value), began=3, ended=4, outcome="ok"),
+    ):
+        promises.began(call)
+        promises.judge(call)
+    with pytest.raises(Violation, match="stale read"):
+        promises.judge(Call("c2", "get", b"k", read=b"A", began=5, ended=6, outcome="ok"))
