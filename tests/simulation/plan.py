@@ -73,13 +73,15 @@ class Plan:
     late: int = 0  # nodes that join for the first time in the midst of it
     stop_grace_s: float = 0.5
     memory_bytes: int = SMALL_TIER_BYTES  # of hot and of warm, each
+    is_full: bool = False  # clients read fillers and then store them, many more than fit
     is_on_etcd: bool = False  # the map, and not among the nodes
     voters: int = 0  # nodes that vote at first; operators change that. None: all, for ever
     snapshots: float = 0.05  # probability that who is behind learns the newest map, and none before
 
     @property
     def fillers(self) -> tuple[bytes, ...]:
-        return tuple(wire_key(b"f", b"f%d" % i) for i in range(FILLERS * self.nodes))
+        count = FILLERS * self.nodes * (6 if self.is_full else 1)
+        return tuple(wire_key(b"f", b"f%d" % i) for i in range(count))
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -147,6 +149,13 @@ def planned_plan(plan: Plan, late: int = 0) -> Plan:
     and restart them, one quickly after the other, and wait for nothing."""
     return replace(roomy_plan(plan, late), faults=PLANNED, victims=(), fault_every_s=0.4,
                    touches=False, stop_grace_s=8.0)  # fmt: skip
+
+
+def full_plan(plan: Plan) -> Plan:
+    """Full disks, which leave entries out and give second chances."""
+    if plan.is_roomy:
+        return plan
+    return replace(plan, is_full=True, call_every_s=0.02, fault_every_s=1.2, touches=True)
 
 
 def many_plan(plan: Plan) -> Plan:

@@ -12,10 +12,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
 
+from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.session import session
 from tiercluster.node.control import prober, quorum
 from tiercluster.node.entries import writes
 from tiercluster.node.entries.packed import PackedEntries
+from tiercluster.node.entries.second_chance import SecondChance
 from tiercluster.node.failover.breaker import Breaker
 from tiercluster.node.failover.tier_health import LocalTier
 from tiercluster.node.ownership import serving_lease
@@ -97,6 +99,11 @@ def _any_map(original: Any) -> Any:
     return lambda self, slots, version: original(self, slots, self.map_version)
 
 
+def _kept_unseen(self: SecondChance, record: Any, address: int, now: float) -> None:
+    self._store.forget(record.key, slot_of(record.key))
+    self._tiering.pack(record, slot_of(record.key), now)
+
+
 def _any_incarnation(original: Any) -> Any:
     def report(tier_map: Any, command: Any) -> Any:
         about = tier_map.member(command.node)
@@ -144,6 +151,8 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | {
     "a packed entry outlives its key's next write": Bug(
         set_to(PackedEntries, "forget", lambda self, key, slot: False), 0, only(OLDER),
         ("disk", "operator")),
+    "a second chance for an entry that was replaced": Bug(
+        set_to(SecondChance, "_keep", _kept_unseen), 8, only(OLDER), ("disk",), is_full=True),
     "reports about an earlier incarnation count": Bug(
         wrapped(node_commands, "report_unreachable", _any_incarnation), 4,
         only("votes of this incarnation"), lags=0.3),

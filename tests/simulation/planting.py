@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from .checkers import Checkers
 from .copies import AGREE, KEPT, OLDER, ReplicationReceiver
-from .plan import SMALL_TIER_BYTES, Plan, roomy_plan, rough_plan, voters_plan
+from .plan import SMALL_TIER_BYTES, Plan, full_plan, roomy_plan, rough_plan, voters_plan
 
 Plant = Callable[[ExitStack], None]
 
@@ -83,6 +83,7 @@ class Bug(NamedTuple):
     snapshots: float = 0.05
     mute: tuple[str, ...] = ()
     voters: int = 0  # at first, and operators change them
+    is_full: bool = False
 
     def plan(self, seed: int) -> Plan:
         plan = rough_plan(seed, *self.faults, victims=self.victims)
@@ -91,6 +92,8 @@ class Bug(NamedTuple):
                        counts=self.counts, touches=self.touches,
                        slow_close_s=self.slow_close_s, memory_bytes=self.memory_bytes,
                        snapshots=self.snapshots)  # fmt: skip
+        if self.is_full:
+            plan = full_plan(plan)
         if self.spikes is not None:
             plan = replace(plan, spikes=self.spikes)
         if self.voters:

@@ -13,6 +13,7 @@ from .plan import (
     Plan,
     direct_plan,
     etcd_plan,
+    full_plan,
     many_plan,
     plan_of,
     planned_plan,
@@ -38,10 +39,12 @@ def main() -> int:
     parser.add_argument("--voters", action="store_true", help="operators change who votes")
     parser.add_argument("--rough", action="store_true", help="as for planted bugs, without any")
     parser.add_argument("--many", action="store_true", help="ten members in each")
+    parser.add_argument("--full", action="store_true", help="the disks of each are full")
     arguments = parser.parse_args()
     kinds = {arguments.starved: starved_plan, arguments.planned: planned_plan,
              arguments.direct: direct_plan, arguments.etcd: etcd_plan, arguments.many: many_plan,
-             arguments.voters: voters_plan, arguments.rough: _rough}  # fmt: skip
+             arguments.voters: voters_plan, arguments.rough: _rough,
+             arguments.full: full_plan}  # fmt: skip
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:
         return _run_many(arguments.seed, arguments.count, kind)

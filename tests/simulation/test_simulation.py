@@ -16,13 +16,13 @@ import pytest
 
 from tests.harness.seeds import seeds
 
-from .plan import etcd_plan, many_plan, plan_of, voters_plan
+from .plan import etcd_plan, full_plan, many_plan, plan_of, voters_plan
 from .world import World
 
 QUICK = (0, 1, 2, 3, 5, 6, 7, 11, 12, 14)  # each kind of world that `plan.py` makes
 MOST = int(os.environ.get("TIERCLUSTER_SEEDS", "2000"))
 BATCH = 10
-KINDS = {"etcd": etcd_plan, "voters": voters_plan, "many": many_plan}
+KINDS = {"etcd": etcd_plan, "voters": voters_plan, "many": many_plan, "full": full_plan}
 
 
 @cache
@@ -51,7 +51,7 @@ def test_a_cluster_keeps_its_promises_in_worlds_from(first: int) -> None:
 
 @pytest.mark.parametrize("first", seeds(1, MOST // 4, 2))
 @pytest.mark.parametrize("kind", KINDS)
-def test_with_etcd_with_changing_voters_and_with_many_members_too(kind: str, first: int) -> None:
+def test_in_the_other_kinds_of_world_too(kind: str, first: int) -> None:
     for seed in (first, first + 1):
         try:
             World(seed, plan=KINDS[kind](plan_of(seed))).run()

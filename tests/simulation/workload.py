@@ -44,6 +44,7 @@ PATIENCE_S = 4.0
 MOST_BUSY = 4  # calls of one client under way
 TIMEOUTS_S = (0.3, 1.0, 1.0, 3.0)
 PROPOSED_S = DECIDE_S + 0.5  # for so long a node may go on proposing what it was just asked for
+POPULAR_EACH = 9  # filler, where disks are full
 COUNTERS = 4  # each so many-th key is a counter
 CLEARS = 0.008  # of all calls
 KINDS = ("get", "get_many", "set", "set_many", "delete", "add", "replace", "cas")
@@ -65,6 +66,7 @@ class Workload:
         self._fillers = plan.fillers
         self._plain = tuple(k for k in plan.keys if k not in self._counters)
         self._count = 0
+        self._unpopular: dict[str, list[bytes]] = {}  # what each client has just read
         self._seen: dict[bytes, int] = {}  # a version that was read lately, for cas
         self._is_on = True
         self._kinds, self._weights = KINDS, WEIGHTS
@@ -121,12 +123,24 @@ class Workload:
         """Many keys at once, so that the memory of the nodes is full."""
         random, name = self._loop.random, client.name
         keys = random.sample(self._fillers, 12)
-        if random.random() < 0.5:
+        if self._plan.is_full:
+            keys, is_read = self._read_through(name, keys)
+        else:
+            is_read = random.random() < 0.5
+        if is_read:
             return GetOp(keys, meta=True), _batch(name, "get", keys)
         call = _batch(name, "set", keys)
         for part in call.parts:
             part.value = self._value() + random.randbytes(700)
         return _store(keys, call), call
+
+    def _read_through(self, client: str, any_keys: list[bytes]) -> tuple[list[bytes], bool]:
+        """By turns: read some popular keys and some others; store those others."""
+        if client in self._unpopular:
+            return self._unpopular.pop(client), False
+        popular = self._loop.random.sample(self._fillers[::POPULAR_EACH], 6)
+        self._unpopular[client] = list(dict.fromkeys([*any_keys, popular[0]]))
+        return list(dict.fromkeys(any_keys + popular)), True
 
     def _ended(self, call: Call) -> None:
         if call.kind == "get" and call.version and not call.parts:

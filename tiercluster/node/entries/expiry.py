@@ -43,7 +43,7 @@ class ExpirySweep:
         self._next = (self._next + 1) % BUCKETS
         hot, directory = store.hot, store.directory
         generation = store.tier_health.generation(HOT)
-        floor = max([directory.floors[slot] for slot in slots_in(number)])
+        floor = max([directory.floors[slot] for slot in slots_in(number)], default=0)
         doubtful = [
             hot.entry(row)
             for row in directory.buckets[number].values()

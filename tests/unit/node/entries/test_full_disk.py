@@ -1,0 +1,216 @@
+"""What a node keeps when its disk is full: admission, second chances, promotion."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import pytest
+
+from tests.unit.node.shard_world import World, fill, key, noise, settings
+from tiercluster.cluster.routing.ring import SLOTS, slot_of
+from tiercluster.cluster.wire import DeletePrefix
+from tiercluster.node.cold_messages import ColdRead
+from tiercluster.node.entries.read_marks import PAGE_BLOCKS, PAGE_BYTES, ReadMarks
+from tiercluster.node.settings import MiB
+from tiercluster.node.tiers.blocks import MOST_ENTRIES
+from tiercluster.tiermap import Tier
+
+ROOM = 200  # about so many values of `noise` fit into all tiers, 139 of them onto the disk
+
+
+def counter(world: World, name: str) -> int:
+    return dict(world.shard.stats().counters)[name]
+
+
+def write(world: World, numbers: Iterable[int]) -> None:
+    for number in numbers:
+        world.store(number, noise(number))
+
+
+def read_through(world: World, numbers: Iterable[int]) -> int:
+    """Read these, and store those that miss; return the hits."""
+    hits = 0
+    for number in numbers:
+        if world.get(number) == noise(number):
+            hits += 1
+        else:
+            world.store(number, noise(number))
+    return hits
+
+
+def selective(world: World) -> World:
+    """It has learned that new keys do not return: 100 are read between scans of 200."""
+    for first in range(1000, 2600, 200):
+        read_through(world, [*range(100), *range(first, first + 200)])
+    return world
+
+
+# --- admission ----------------------------------------------------------------------------------
+
+
+def test_keys_that_are_missed_once_do_not_push_the_others_off() -> None:
+    world = selective(World())
+    read_through(world, range(5000, 5000 + 2 * ROOM))
+    assert read_through(world, range(100)) > 80  # LRU has none
+
+
+def test_replicas_do_not_keep_what_their_owner_leaves_out() -> None:
+    world = selective(World())
+    read_through(world, range(5000, 5100))
+    gone = {key(number) for number in range(5000, 5100) if world.place(number) is None}
+    assert len(gone) > 50
+    assert gone.isdisjoint(world.peer.rows)
+
+
+def test_only_an_owner_leaves_entries_out() -> None:
+    world = selective(World())
+    before = counter(world, "not_admitted")
+    world.shard.set_incarnation(2, [1] * SLOTS, 1, bytes(SLOTS))
+    read_through(world, range(5000, 5100))
+    assert counter(world, "not_admitted") == before > 0
+
+
+def test_a_bulk_load_is_admitted() -> None:
+    world = selective(World())
+    write(world, range(5000, 5080))
+    assert all(world.place(number) for number in range(5000, 5080))
+
+
+@pytest.mark.parametrize("use", [World.get, World.incr, lambda w, name: w.get_meta(name, True)])
+def test_what_was_used_in_hot_is_admitted(use: Callable[[World, str], object]) -> None:
+    world = selective(World())
+    for name in ("used", "unused"):
+        assert world.get(name) is None
+        world.store(name, b"1")
+    use(world, "used")
+    write(world, range(5000, 5060))
+    assert (world.place("used") is not None, world.place("unused")) == (True, None)
+
+
+def test_a_disk_with_room_admits_everything() -> None:
+    world = selective(World(settings(cold=64 * MiB)))
+    assert counter(world, "not_admitted") == counter(world, "second_chances") == 0
+
+
+def test_everything_is_admitted_again_when_new_keys_do_return() -> None:
+    world = selective(World())
+
+    def each_twice(first: int) -> int:
+        return read_through(
+            world, [n - late for n in range(first, first + 300) for late in (0, 60)]
+        )
+
+    each_twice(5000)
+    assert each_twice(5300) == 300
+
+
+# --- second chances -----------------------------------------------------------------------------
+
+
+def test_a_read_is_good_for_one_more_round_of_the_disk() -> None:
+    world = World()
+    fill(world, 100)
+    assert world.get(20)
+    write(world, range(100, 100 + ROOM))
+    assert [world.place(number) for number in (19, 20, 21)] == [None, "cold", None]
+    write(world, range(1000, 1000 + ROOM))
+    assert world.place(20) is None
+
+
+def test_a_disk_on_which_all_was_read_is_not_rewritten_for_one_entry() -> None:
+    world = World()
+    fill(world, 2 * ROOM)
+    world.shard._second_chance._credit = 0
+    read_through(world, [n for n in range(2 * ROOM) if world.place(n) == "cold"][10:])
+    write(world, range(1000, 1015))
+    world.tick(times=200)
+    assert 0 < counter(world, "second_chances") < 70
+
+
+def being_read() -> World:
+    """The disk has been asked for "last", whose block is about to go."""
+    world = World(is_alone=True)
+    fill(world, 20)
+    world.store("last", noise(0), ttl=60)
+    write(world, range(20, 100))
+    assert world.get("last")
+    world.hold_cold = True
+    for number in range(100, 100 + ROOM):
+        write(world, [number])
+        while world.cold_waiting:
+            if isinstance(world.cold_waiting[0], ColdRead):
+                return world
+            world.release_cold()
+    raise AssertionError("no second chance")
+
+
+def retime(world: World) -> None:
+    """As a replica does for a touch."""
+    version = (1 << 40) + 21
+    world.shard._store.packed.retime(key("last"), slot_of(key("last")), version, world.now + 1)
+
+
+def write_to_warm(world: World) -> None:
+    world.fail(Tier.HOT)
+    world.store("last", b"new")
+
+
+def lose_disk(world: World) -> None:
+    world.fail(Tier.COLD)
+    world.recover(Tier.COLD)
+
+
+MEANWHILE: dict[str, tuple[Callable[[World], object], bytes | None]] = {
+    "nothing": (lambda world: None, noise(0)),
+    "a write to warm": (write_to_warm, b"new"),
+    "a delete": (lambda world: world.shard._store.forget(key("last"), slot_of(key("last"))), None),
+    "a clear": (lambda world: world.ask(DeletePrefix(key("la"), 0)), None),
+    "a shorter time to live": (retime, None),
+    "a gap": (lambda w: w.shard.set_incarnation(2, [2] * SLOTS, 2, b"\1" * SLOTS), None),
+}
+
+
+@pytest.mark.parametrize("what", MEANWHILE)
+def test_a_second_chance_brings_nothing_old_back(what: str) -> None:
+    world, (happen, expected) = being_read(), MEANWHILE[what]
+    happen(world)
+    world.hold_cold = False
+    world.run()
+    world.tick(2.0)
+    assert counter(world, "second_chances") == (what == "nothing")
+    assert world.get("last") == expected
+
+
+def test_second_chances_go_on_after_the_disk_has_failed_in_the_middle_of_one() -> None:
+    world = being_read()
+    world.cold_waiting.clear()
+    world.hold_cold = False
+    world.tick(10.0)
+    lose_disk(world)
+    write(world, range(1000, 1100))
+    assert world.get(1020)
+    write(world, range(2000, 2000 + ROOM))
+    assert world.place(1020) == "cold"
+
+
+# --- promotion ----------------------------------------------------------------------------------
+
+
+def test_from_a_full_disk_an_entry_moves_up_at_its_third_read_or_its_last_chance() -> None:
+    world = World()
+    fill(world, 2 * ROOM)
+    on_disk = [number for number in range(2 * ROOM) if world.place(number) == "cold"]
+    assert world.get(on_disk[0])
+    assert world.place(on_disk[0]) == "hot"
+    places = [world.get(on_disk[50]) and world.place(on_disk[50]) for _ in range(3)]
+    assert places == ["cold", "cold", "hot"]
+
+
+def test_marks_take_memory_only_for_blocks_that_are_left() -> None:
+    marks, page = ReadMarks(), PAGE_BLOCKS
+    for number in range(0, 10 * page, page):
+        assert not marks.mark(number * MOST_ENTRIES + 63)
+    assert marks.has_grown
+    marks.prune(range(2 * page + 1, 4 * page), range(9 * page, 10 * page))
+    assert (marks.size_bytes, marks.has_grown) == (3 * PAGE_BYTES, False)
+    assert list(marks.in_block(3 * page)) == [3 * page * MOST_ENTRIES + 63]
