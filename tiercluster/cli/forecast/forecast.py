@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from tiercluster.node.entries.read_sample import ALL
 from tiercluster.tiermap import Tier
 
 from .miniature import MISSED, Miniature, Room
@@ -46,7 +47,8 @@ def forecast(
     holds what no sample shows, such as values that expire."""
     if not said.get("reads") or not sum(said["counts"]):
         return None
-    reads, half = array("I", said["reads"]), int(said["half"])
+    earlier = [key for key in array("I", said.get("earlier", b"")) if key < said["share"] * ALL]
+    reads, half = [*earlier, *array("I", said["reads"])], len(earlier) + int(said["half"])
     counts, seconds = said["counts"], max(float(said["seconds"]), 1e-9)
     sampled = sum(counts) * said["share"]  # as many as there would be if all keys were alike
     room = _room(said, usable, copies)
@@ -68,7 +70,7 @@ def _room(said: Mapping[str, Any], usable: Sequence[Tier], copies: int) -> Room:
     return Room(hot, warm / copies, cold / copies)
 
 
-def _played(room: Room, then: Room, reads: array[int], half: int, reads_per_s: float) -> list[int]:
+def _played(room: Room, then: Room, reads: list[int], half: int, reads_per_s: float) -> list[int]:
     """The first half fills the tiers as they are, the second is counted after the drain: what the
     tiers hold by then decides for long which keys hit, above all where reads come in loops."""
     tiers = Miniature(room, reads_per_s)

@@ -27,13 +27,15 @@ Counts = tuple[int, ...]  # hits by place, and misses, since the node started
 @dataclass(frozen=True, slots=True)
 class Sample:
     """``reads``: the sampled keys as numbers, in order. ``counts``: hits by place, and misses, of
-    all reads since the one at ``half``, which took ``seconds``. ``share``: of keys sampled."""
+    all reads since the one at ``half``, which took ``seconds``. ``share``: of keys sampled.
+    ``earlier``: the reads of the sample before, as a full disk remembers longer than one lasts."""
 
     reads: array[int]
     share: float
     half: int
     counts: Counts
     seconds: float
+    earlier: array[int]
 
 
 class ReadSample:
@@ -78,7 +80,8 @@ class ReadSample:
             return
         since = tuple(a - b for a, b in zip(counts, self._half_counts, strict=True))
         share, seconds = self._bound / ALL, now - self._half_at
-        self._last = Sample(self._reads, share, self._half, since, seconds)
+        earlier = self._last.reads if self._last else array("I")
+        self._last = Sample(self._reads, share, self._half, since, seconds, earlier)
         # So this takes less than 1 % of the time: bulk reads cost little for each of their keys.
         total = sum(counts)
         looked_at = total - self._started

@@ -60,7 +60,7 @@ def sampled(
     if last is not None:
         found |= {
             "reads": last.reads.tobytes(), "share": last.share, "half": last.half,
-            "counts": last.counts, "seconds": last.seconds,
+            "counts": last.counts, "seconds": last.seconds, "earlier": last.earlier.tobytes(),
         }  # fmt: skip
     return Status.OK, Report(cbor2.dumps(found)), b""
 
