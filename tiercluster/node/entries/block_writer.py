@@ -127,8 +127,11 @@ class BlockWriter:
                 direct.written(direct.address, now)
             else:
                 self._direct.append(direct)
-        for number in numbers:
-            self.written += packed.warm.blocks.remove(number) + packed.leaving.remove(number)
+        count = sum(
+            [packed.warm.blocks.remove(one) + packed.leaving.remove(one) for one in numbers]
+        )
+        self.written += count
+        disk.note_written(count, self._bytes_under_way)
 
     def _drop(self, numbers: tuple[int, ...], now: float) -> None:
         """The disk is smaller than these blocks."""

@@ -19,6 +19,16 @@ class ColdDisk:
         self.generation = 0
         self.first = self.oldest = 1
         self.newest = self.hand = 0
+        self._entries = self._bytes = 0.0  # written, fading within about one filling
+
+    def note_written(self, entries: int, size_bytes: int) -> None:
+        kept = self.capacity / (self.capacity + size_bytes)
+        self._entries, self._bytes = self._entries * kept + entries, self._bytes * kept + size_bytes
+
+    @property
+    def entry_bytes(self) -> float:
+        """What an entry takes on average; 0 until this process has written one."""
+        return self._bytes / self._entries if self._entries else 0.0
 
     @property
     def due_bytes(self) -> int:

@@ -284,7 +284,7 @@ class PackedEntries:
     def disk_was_emptied(self, now: float) -> None:
         disk = self.disk
         self.lost.add_range(max(disk.first, disk.oldest), disk.newest, now)
-        disk.first = disk.newest + 1
+        disk.first, disk.size_bytes = disk.newest + 1, 0
 
     # --- tidying --------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from tiercluster.node.tiers.eviction import Ghosts
 from .sight import Found
 from .store import EntryStore
 
+ROOMY_SHARE = 2 / 3  # a disk that was full has room again when less of it is used
 RESIZE_FACTOR = 2  # admission begins again when the number of entries is off by this much
 
 
@@ -31,11 +32,14 @@ class Retention:
         return history + self._packed.marks.size_bytes
 
     def tick(self) -> None:
-        store, disk = self._store, self._packed.disk
-        if disk.size_bytes < disk.capacity // 2 or COLD not in store.tier_health.writable:
+        packed, disk = self._packed, self._packed.disk
+        room_bytes, entry_bytes = disk.capacity + packed.warm.capacity, disk.entry_bytes
+        # The log is as full as ever after its keys were deleted.
+        used_bytes = min(disk.size_bytes, packed.count * entry_bytes)
+        if used_bytes < disk.capacity * ROOMY_SHARE or COLD not in self._store.tier_health.writable:
             self.admission = None
         elif disk.due_bytes > 0:
-            entries = max(1, store.held - store.directory.count)
+            entries = int(room_bytes / entry_bytes) + 1
             before = self.admission.entries if self.admission else 0
             if not before / RESIZE_FACTOR < entries < before * RESIZE_FACTOR:
                 self.admission = Admission(entries)

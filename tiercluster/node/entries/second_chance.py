@@ -36,7 +36,7 @@ class SecondChance:
         self._tiering = tiering
         self._reads = reads
         self._writer = writer
-        self._is_reading = False
+        self._is_reading = self._is_stopped = False
         self._credit, self._credited = 0.0, 0
         self.kept = 0
 
@@ -50,9 +50,13 @@ class SecondChance:
             if not self._reads.ask([Below(b"", 0, at, COLD) for at in due], self._arrived, now):
                 self._is_reading = False
 
+    def stop(self) -> None:
+        """The node stops, and needs the disk's time for what is in memory."""
+        self._is_stopped = True
+
     @property
     def _may_write(self) -> bool:
-        return COLD in self._store.tier_health.writable
+        return not self._is_stopped and COLD in self._store.tier_health.writable
 
     def _advance(self) -> list[int]:
         """Move the hand on through the blocks that are due; return the marks that it passes."""

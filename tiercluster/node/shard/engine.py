@@ -298,6 +298,7 @@ class ShardEngine:
     def begin_stop(self, now: float, grace_s: float) -> None:
         """Move hot and warm to cold within ``grace_s``, then close the store with a clean marker.
         No requests may follow."""
+        self._second_chance.stop()
         self._stopping.begin(now, grace_s)
 
     @property

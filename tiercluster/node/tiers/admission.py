@@ -17,6 +17,7 @@ from collections import OrderedDict
 from xxhash import xxh3_64_intdigest
 
 PLACES_AN_ENTRY = 2  # of the miss history, for each entry that the tiers hold
+PAGE_PLACES = 2**11  # allocated when first used: all at once would hold up a large node
 DUEL_KEYS = 1024  # in each miniature
 LEAD_SHARE = 8  # a lead counts up to keys / LEAD_SHARE hits, so that it is soon lost again
 _AGAIN, _FINGERPRINT = 1, 0xFFFE
@@ -27,28 +28,32 @@ class MissHistory:
     """Recently missed keys in 2 bytes each: 15 bits of the hash, and whether it was missed again. A
     key is forgotten when another takes its place."""
 
-    __slots__ = ("_table",)
+    __slots__ = ("_pages", "_places")
 
     def __init__(self, entries: int) -> None:
-        self._table = array("H", (0,)) * (PLACES_AN_ENTRY * entries)
+        self._places = PLACES_AN_ENTRY * entries
+        self._pages: dict[int, array[int]] = {}
 
     @property
     def size_bytes(self) -> int:
-        return len(self._table) * self._table.itemsize
+        return 2 * min(self._places, len(self._pages) * PAGE_PLACES)
 
     def note(self, digest: int) -> bool:
         """Count a miss; True if the key was missed before."""
-        at, mark = self._place(digest)
-        is_again = self._table[at] & _FINGERPRINT == mark
-        self._table[at] = mark | _AGAIN if is_again else mark
+        page, at, mark = self._place(digest)
+        is_again = page[at] & _FINGERPRINT == mark
+        page[at] = mark | _AGAIN if is_again else mark
         return is_again
 
     def is_missed_once(self, digest: int) -> bool:
-        at, mark = self._place(digest)
-        return self._table[at] == mark
+        page, at, mark = self._place(digest)
+        return page[at] == mark
 
-    def _place(self, digest: int) -> tuple[int, int]:
-        return (digest >> 16) % len(self._table), digest & _FINGERPRINT or _FINGERPRINT
+    def _place(self, digest: int) -> tuple[array[int], int, int]:
+        number, at = divmod((digest >> 16) % self._places, PAGE_PLACES)
+        if number not in self._pages:
+            self._pages[number] = array("H", (0,)) * min(self._places, PAGE_PLACES)
+        return self._pages[number], at, digest & _FINGERPRINT or _FINGERPRINT
 
 
 class Duel:

@@ -92,6 +92,15 @@ def test_a_disk_with_room_admits_everything() -> None:
     assert counter(world, "not_admitted") == counter(world, "second_chances") == 0
 
 
+def test_a_disk_whose_keys_were_deleted_has_room() -> None:
+    world = selective(World())
+    for number in range(2600):
+        world.delete(number)
+    world.tick(0.25, times=SLOTS // 10)
+    read_through(world, range(5000, 5150))
+    assert read_through(world, range(5000, 5150)) == 150
+
+
 def test_everything_is_admitted_again_when_new_keys_do_return() -> None:
     world = selective(World())
 
@@ -125,6 +134,16 @@ def test_a_disk_on_which_all_was_read_is_not_rewritten_for_one_entry() -> None:
     write(world, range(1000, 1015))
     world.tick(times=200)
     assert 0 < counter(world, "second_chances") < 70
+
+
+def test_a_stop_writes_what_is_in_memory_and_no_more() -> None:
+    world = World()
+    fill(world, 2 * ROOM)
+    read_through(world, [n for n in range(2 * ROOM) if world.place(n) == "cold"][10:])
+    world.shard.begin_stop(world.now, 5.0)
+    world.tick(times=100)
+    assert world.cold.marker is not None
+    assert counter(world, "second_chances") == 0
 
 
 def being_read() -> World:
@@ -177,7 +196,7 @@ def test_a_second_chance_brings_nothing_old_back(what: str) -> None:
     world.hold_cold = False
     world.run()
     world.tick(2.0)
-    assert counter(world, "second_chances") == (what == "nothing")
+    assert counter(world, "second_chances") == (what in ("nothing", "a shorter time to live"))
     assert world.get("last") == expected
 
 
