@@ -69,6 +69,14 @@ class Asking:
         on."""
         self.doubt = (self.node or "", self.incarnation, self.cold)
 
+    def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
+        """Whether another node may know of the request. In a cluster that has shrunk below three,
+        none could vouch for a SET, unless the node asked is the one that left."""
+        if router is None or not router.tier_map.may_have_copies:
+            return False
+        has_left = all(member.id != self.node for member in router.tier_map.present)
+        return not operation.is_set or router.tier_map.copies > 1 or has_left
+
     def name_prior(self, operation: Operation) -> bool:
         """Name the old request in the new one: the new owner may have a copy of its write, under
         that request's id. All attempts of a SET go by the first id. Of other writes only one can be

@@ -163,13 +163,9 @@ class Attempt:
         if self.operation.node is not None:
             self.fail(Unavailable(f"{self.operation.node} went down"))
         ask.doubt_node()
-        if router.tier_map.may_have_copies:
+        if ask.may_be_copied(self.operation, router):
             self._name_prior(ask)
         self._forget(ask, now, "its node went down")
-
-    def _has_copies(self) -> bool:
-        router = self.operation.router
-        return router is not None and router.tier_map.may_have_copies
 
     def _name_prior(self, ask: Asking) -> None:
         if not ask.name_prior(self.operation):
@@ -248,7 +244,8 @@ class Attempt:
         if ask.repeats and status is not Status.OK:
             # This answer may come from another process than the first one asked.
             ask.doubt_node()
-            if ask.hopped and status in _REFUSALS and self._has_copies():
+            is_copied = ask.may_be_copied(self.operation, self.operation.router)
+            if ask.hopped and status in _REFUSALS and is_copied:
                 # The first process may be gone while its copies remain.
                 self._name_prior(ask)
         match status:

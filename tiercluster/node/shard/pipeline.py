@@ -37,6 +37,7 @@ from .replies import Replies
 from .set_retries import SetRetries, is_set, rest_of, whole
 from .status import LONGEST_CALL_S, StatusReports
 
+CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
 _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _NOT_KNOWN = "the keys have another owner, or their copies were let go"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
@@ -80,8 +81,8 @@ class RequestPipeline:
             self._replicated_under = new.version
 
     def expire(self, now: float) -> None:
-        self._writes.expire(now)
-        self._sets.expire(now)
+        self._writes.expire(now - CLOCK_SLACK_S)
+        self._sets.expire(now - CLOCK_SLACK_S)
         self._again = {name: o for name, o in self._again.items() if self._writes.knows(*name)}
         self._watches.expire(now)
 

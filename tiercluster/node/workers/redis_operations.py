@@ -45,7 +45,7 @@ from tiercluster.node.redis.talk import Here
 from tiercluster.node.redis.tracking import Tracker
 
 CALL_S = 3.0  # for one operation; a node's death is over before
-# The node remembers a write until its deadline. Here nobody sends one twice, so it can be short.
+# A write is remembered until its deadline. Without replicas none is sent twice, so it can be short.
 OWN_S = 1.0
 FIRST_RID = 1 << 40  # above those of the session, which has the same client id
 _ONE: Part = (0,)
@@ -119,7 +119,8 @@ class Operations:
         self._last_rid = rid = self._last_rid + 1
         now, self._asked[rid] = self.now, run
         run.part, run.began, run.reply, run.is_late = part, now, None, False
-        self._request(kind, rid, fields, body, now + OWN_S)
+        is_copied = operation.is_write and router.tier_map.may_have_copies
+        self._request(kind, rid, fields, body, now + (CALL_S if is_copied else OWN_S))
         reply = run.reply
         if reply is None:
             run.is_late = True
@@ -206,7 +207,8 @@ class Operations:
         talk = run.lane.talk
         if talk.is_tracking and not operation.is_write:
             self._tracker.refuse(talk.number, operation.keys)
-        attempt = self._session.begin(operation, self.now, self.now + CALL_S, pumps=False)
+        deadline = (self.now if prior is None else run.began) + CALL_S  # while that is remembered
+        attempt = self._session.begin(operation, self.now, deadline, pumps=False)
         if prior is not None and (len(operation.keys) == 1 or operation.is_set):
             ask, node = attempt.asks[0], self._here.node
             ask.node = node

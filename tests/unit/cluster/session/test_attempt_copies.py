@@ -193,3 +193,13 @@ def test_the_next_owner_is_told_also_if_only_two_nodes_are_left() -> None:
     world.router = Router(replace(before, members=tuple(members)))
     assert world.router.tier_map.copies == 1
     assert asked(world, 0.5).prior == rid
+
+
+@pytest.mark.parametrize("is_asked", [True, False])
+def test_after_a_shrink_to_two_a_set_is_named_only_if_its_node_has_left(is_asked: bool) -> None:
+    world, owner = world_of(store()), owner_of(KEY)
+    rid, before = asked(world).rid, copied(owner, version=11)
+    left = owner if is_asked else owner_of(KEY, owner)
+    members = (replace(m, state=NodeState.LEFT) if m.id == left else m for m in before.members)
+    world.router = Router(replace(before, members=tuple(members)))
+    assert asked(world, 0.5).prior == (rid if is_asked else 0)

@@ -122,3 +122,18 @@ def test_a_batch_that_was_forgotten_is_not_stored_again(monkeypatch: pytest.Monk
     replicated(world, ONE, b"A", BATCH, 2)
     taken_over(world)
     assert status(world.begin(1, put(ONE), b"A", prior=70)) is Status.UNKNOWN_OUTCOME
+
+
+def test_a_name_outlives_the_deadline_of_its_first_request() -> None:
+    world = World()
+    replicated(world, OTHER, b"v", b"")
+    world.now += 0.01
+    replicated(world, ONE, b"A", named(70)[:-4] + (1000).to_bytes(4), 2)
+    taken_over(world)
+    world.begin(1, put(ONE), b"B")
+    world.confirm()
+    for _ in range(12):
+        world.now += 0.1
+        world.granted()
+    world.begin(2, put(ONE), b"A", prior=70, began=100.005)
+    assert read(world, ONE) == [b"B"]
