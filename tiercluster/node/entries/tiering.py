@@ -11,6 +11,7 @@ The index of the packed entries is paid for by the tiers in memory: first by war
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.node.changes import Replication
@@ -117,17 +118,15 @@ class Tiering:
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry out of hot; False if no tier takes it."""
         store = self._store
-        if store.clean(entry, slot, now):
+        if not store.is_visible(entry, slot, now) and store.clean(entry, slot, now):
             return True
-        store.take_out(entry, slot)
+        store.directory.remove(entry.key, slot)
         value = store.hot.read(entry)
         if isinstance(value, Failure):
             self._tier_health.failed(HOT, value, now)
-        else:
-            record = Record(entry.key, entry.version, entry.flags, entry.expires, value)
-            if self.pack(record, slot, now):
-                self.demoted += 1
-                return True
+        elif self.pack(entry.record, slot, now):
+            self.demoted += 1
+            return True
         self.dropped += 1
         self._packed.lose(entry.key, slot, now)
         return False
@@ -153,12 +152,12 @@ class Tiering:
 
     def put_warm(self, record: Record, slot: int, now: float) -> bool:
         """Store an entry, of whose key nothing is stored, in warm; False if it does not take it."""
-
-        def put() -> Failure | None:
-            return self._packed.add(record, slot, self._packed.warm)
-
-        failure = put()
-        return failure is None or self.try_again(WARM, put, failure, now) is None
+        packed = self._packed
+        failure = packed.add(record, slot, packed.warm)
+        if failure is None:
+            return True
+        again = partial(packed.add, record, slot, packed.warm)
+        return self.try_again(WARM, again, failure, now) is None
 
     def _put_leaving(self, record: Record, slot: int) -> bool:
         """Send an entry to the disk past warm; False if too much is on that way."""

@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from tiercluster.cluster.wire import Place
 
+from .blocks import Record
+
 # Memory that an entry takes in addition to its key and value, as tracemalloc measures it over 200 k
 # entries (`benchmarks/policies.py --memory`), and the allocator's rounding.
 OVERHEAD_BYTES = 270
@@ -26,6 +28,11 @@ class Entry(NamedTuple):
     value: bytes
     born: int
     generation: int
+
+    @property
+    def record(self) -> Record:
+        """What the lower tiers keep of it."""
+        return tuple.__new__(Record, self[:5])
 
     @property
     def cost(self) -> int:
