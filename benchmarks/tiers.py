@@ -20,7 +20,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -120,16 +122,12 @@ def kept(cache: Client, count: int, size: int) -> float:
 
 
 def p50_us(call: Callable[[], object], rounds: int = 300) -> float:
-    return percentile(call, rounds, 0.5)
-
-
-def percentile(call: Callable[[], object], rounds: int, share: float) -> float:
     took = []
     for _ in range(rounds):
         began = time.perf_counter()
         call()
         took.append(time.perf_counter() - began)
-    return sorted(took)[int(share * rounds)] * 1e6
+    return sorted(took)[rounds // 2] * 1e6
 
 
 def disk(count: int) -> None:
@@ -146,7 +144,6 @@ def disk(count: int) -> None:
             each = (one.beside_tiers - before) / max(on_disk - 10_000, 1)
             say("memory for each entry on disk", f"{each:.0f} B")
             reads(cache, count)
-            faults(one, cache)
         began = time.perf_counter()
         with loaded(*SMALL_MEMORY, "--cold", "16GiB", directory=directory) as (_, cache):
             ready = time.perf_counter()
@@ -169,14 +166,45 @@ def reads(cache: Client, count: int) -> None:
     say(f"get_many of {BATCH}, all on disk", f"{on_disk:.0f} us, {on_disk / in_hot:.1f}x hot")
 
 
-def faults(one: Node, cache: Client) -> None:
-    """Hot hits while the cold process is stopped, and after it was killed."""
-    cache.set("hot", b"v")
-    well = percentile(lambda: cache.get("hot"), 3000, 0.99)
-    os.kill(one.cold_process(), signal.SIGSTOP)
-    stopped = percentile(lambda: cache.get("hot"), 3000, 0.99)
-    os.kill(one.cold_process(), signal.SIGCONT)
-    say("hot hits while the cold process is stopped", f"p99 {stopped / well:.2f}x")
+def faults(count: int) -> None:
+    """Hot hits of a node whose disk fails while it is being read, in turns with a healthy node."""
+    sizes = (*SMALL_MEMORY, "--allow-faults")
+    with loaded(*sizes) as (_, well):
+        load(well, count, lambda n: noise(n, 1000))
+        for what, cause in FAULTS.items():
+            with loaded(*sizes) as (one, sick), Client(one.address, serializer="bytes") as other:
+                load(sick, count, lambda n: noise(n, 1000))
+                pid = one.cold_process()
+                cause(one)
+                with ThreadPoolExecutor() as waiting:
+                    waiting.submit(other.get, "key:000000000000")
+                    ratio = p99_ratio(sick, well, count)
+                if what == "the cold process is stopped":
+                    os.kill(pid, signal.SIGCONT)
+            say(f"hot hits when {what}", f"p99 {ratio:.2f}x")
+
+
+def p99_ratio(one: Client, other: Client, rounds: int) -> float:
+    took: dict[Client, list[float]] = {one: [], other: []}
+    for cache in took:
+        cache.set("hot", b"v")
+    for _ in range(rounds):
+        for cache, times in took.items():
+            times.append(p50_us(partial(cache.get, "hot"), 1))
+    first, second = (sorted(times)[int(0.99 * rounds)] for times in took.values())
+    return first / second
+
+
+def hang(one: Node) -> None:
+    with Admin(one.address) as admin:
+        admin.fault(admin.hello().members[0].id, "cold", "hang", 10_000, 1.0)
+
+
+FAULTS: dict[str, Callable[[Node], None]] = {
+    "the disk hangs": hang,
+    "the cold process is stopped": lambda one: os.kill(one.cold_process(), signal.SIGSTOP),
+    "the cold process is killed": lambda one: os.kill(one.cold_process(), signal.SIGKILL),
+}
 
 
 def small(count: int) -> None:
@@ -187,14 +215,18 @@ def small(count: int) -> None:
         load(cache, count, lambda n: noise(n, 100))
         grown = (one.memory - before) / (128 * MiB)
         say(f"{count:,} values of 100 B: growth over hot + warm", f"{grown:.2f}x")
-    fits = 100_000
-    with loaded("--hot", "256MiB") as (one, cache):
+    for fits in (count // 20, count // 2):
+        hot_entry(fits)
+
+
+def hot_entry(fits: int) -> None:
+    with loaded("--hot", "2GiB") as (one, cache):
         before = one.memory
         load(cache, fits, lambda n: noise(n, 100))
         ours = (one.memory - before) / fits
     theirs = redis_entry(fits)
-    beside = f", {ours / theirs:.1f}x Redis" if theirs else ""
-    say("an entry of 100 B in hot", f"{ours:.0f} B{beside}")
+    beside = f", {ours / theirs:.2f}x Redis" if theirs else ""
+    say(f"an entry of 100 B in hot, of {fits:,}", f"{ours:.0f} B{beside}")
 
 
 def redis_entry(count: int) -> float:
@@ -243,6 +275,7 @@ def main() -> None:
     given = parser.parse_args()
     print("| one node | |\n| --- | --- |")
     disk(given.entries)
+    faults(min(given.entries, 30_000))
     warm()
     small(given.small)
 
