@@ -81,8 +81,7 @@ class Placer:
         row = bucket.get(key)
         if store.watches.count:
             store.watches.fire(key, slot)
-        if not version:
-            directory.version = version = directory.version + 1
+        version = version or directory.next_version()
         if row is not None:
             hot.put(row, key, version, flags, expires, value, directory.era, live[HOT])
             return version
