@@ -148,7 +148,7 @@ COPY_BUGS: dict[str, Bug] = {
         only(OLDER),
         ("crash", "kill"), every_s=1.0, spikes=0.1),
     "a touch is not copied": Bug(
-        set_to(ReplicationSender, "touch", lambda self, *args: None), 115, only(EXPIRED),
+        set_to(ReplicationSender, "touch", lambda self, *args: None), 23, only(EXPIRED),
         ("kill", "crash"), every_s=0.8, touches=True),
     "said to be filled, and nothing sent": Bug(
         set_to(Backfill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True),
