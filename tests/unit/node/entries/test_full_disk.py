@@ -83,8 +83,10 @@ def test_what_was_used_in_hot_is_admitted(use: Callable[[World, str], object]) -
         assert world.get(name) is None
         world.store(name, b"1")
     use(world, "used")
-    write(world, range(5000, 5060))
-    assert (world.place("used") is not None, world.place("unused")) == (True, None)
+    numbers = iter(range(5000, 6000))
+    while world.place("used") == "hot":
+        read_through(world, [next(numbers)] * 2)
+    assert (world.place("used"), world.place("unused")) == ("warm", None)
 
 
 def test_a_disk_with_room_admits_everything() -> None:
