@@ -15,10 +15,12 @@ import os
 import random
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
+from array import array
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -164,6 +166,34 @@ def reads(cache: Client, count: int) -> None:
 
     on_disk = p50_us(random_keys)
     say(f"get_many of {BATCH}, all on disk", f"{on_disk:.0f} us, {on_disk / in_hot:.1f}x hot")
+    bare = bare_reads(count)
+    say(
+        "bare reads of as many values by another process",
+        f"{bare:.0f} us, {bare / in_hot:.1f}x hot",
+    )
+
+
+def bare_reads(count: int) -> float:
+    """Microseconds for a batch of values from a cached file, by a process that is told their
+    offsets: no index, no key, no checksum."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs, tempfile.TemporaryFile(buffering=0) as file:
+        size = sum(file.write(NOISE) for _ in range(min(count, 10**6) * 1000 // len(NOISE) + 1))
+        os.fsync(fd := file.fileno())
+        if not (pid := os.fork()):
+            ours.close()
+            while asked := theirs.recv(8 * BATCH, socket.MSG_WAITALL):
+                theirs.sendall(b"".join([os.pread(fd, 1000, at) for at in array("Q", asked)]))
+            os._exit(0)
+        batches = [array("Q", random.sample(range(size - 1000), BATCH)) for _ in range(300)]
+
+        def read() -> bytes:
+            ours.sendall(batches.pop())
+            return ours.recv(1000 * BATCH, socket.MSG_WAITALL)
+
+        took = p50_us(read, len(batches))
+    os.waitpid(pid, 0)
+    return took
 
 
 def faults(count: int) -> None:
