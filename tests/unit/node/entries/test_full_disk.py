@@ -85,7 +85,8 @@ def test_what_was_used_in_hot_is_admitted(use: Callable[[World, str], object]) -
     use(world, "used")
     numbers = iter(range(5000, 6000))
     while world.place("used") == "hot":
-        read_through(world, [next(numbers)] * 2)
+        write(world, [number := next(numbers)])  # a miss might push them out of the history
+        world.get(number)
     assert (world.place("used"), world.place("unused")) == ("warm", None)
 
 
