@@ -48,8 +48,8 @@ class ExpirySweep:
             hot.entry(row)
             for row in directory.buckets[number].values()
             if hot.expires[row] <= now
-            or hot.born[row] < floor
-            or hot.generations[row] != generation
+            or hot.stamps[row][0] < floor
+            or hot.stamps[row][1] != generation
         ]
         for entry in doubtful:
             self.swept += store.clean(entry, slot_of(entry.key), now)

@@ -131,27 +131,24 @@ class ReadVerbs:
         if asked.meta or store.hot.faults.is_on:
             gathering = _Gathering(asked.meta, [MISS] * count, [0] * count, [b""] * count)
             return self._gather(gathering, asked.keys, slots, range(count), origin, now)
-        directory, generation = store.directory, store.tier_health.live[HOT]
+        directory, live = store.directory, store.tier_health.live[HOT]
         buckets, floors, hot = directory.buckets, directory.floors, store.hot
-        generations, expires, born, freq = hot.generations, hot.expires, hot.born, hot.policy.freq
+        stamps, expires, freq = hot.stamps, hot.expires, hot.policy.freq
         flags: list[int] = []
         chunks: list[bytes] = []
         holes: list[int] = []  # indices of keys that are not in hot
         is_lost = False
         for key, slot in zip(asked.keys, slots, strict=True):
             row = buckets[slot >> BUCKET_SHIFT].get(key)
-            if (
-                row is not None
-                and generations[row] == generation
-                and expires[row] > now
-                and born[row] >= floors[slot]
-            ):
-                if freq[row] < MOST_FREQ:  # S3Fifo.hit, inlined
-                    freq[row] += 1
-                flags.append(hot.flags[row])
-                chunks.append(hot.values[row])
-                continue
-            is_lost |= row is not None  # hot may be out, and a replica have it
+            if row is not None:
+                born, generation = stamps[row]
+                if generation == live and expires[row] > now and born >= floors[slot]:
+                    if freq[row] < MOST_FREQ:  # S3Fifo.hit, inlined
+                        freq[row] += 1
+                    flags.append(hot.flags[row])
+                    chunks.append(hot.values[row])
+                    continue
+                is_lost = True  # hot may be out, and a replica have it
             holes.append(len(chunks))
             flags.append(0)
             chunks.append(b"")

@@ -36,7 +36,10 @@ class Retention:
         room_bytes, entry_bytes = disk.capacity + packed.warm.capacity, disk.entry_bytes
         # The log is as full as ever after its keys were deleted.
         used_bytes = min(disk.size_bytes, packed.count * entry_bytes)
-        if used_bytes < disk.capacity * ROOMY_SHARE or COLD not in self._store.tier_health.writable:
+        if (
+            used_bytes <= disk.capacity * ROOMY_SHARE
+            or COLD not in self._store.tier_health.writable
+        ):
             self.admission = None
         elif disk.due_bytes > 0:
             entries = int(room_bytes / entry_bytes) + 1

@@ -1,7 +1,7 @@
 """Moves of entries between tiers: down when a tier is full, up when they are read often.
 
     hot --packed--> warm --whole blocks--> cold --the oldest blocks--> gone
-     ^-------------- read twice -------------'
+     ^---------- read again and again -------'
 
 If no lower tier takes an entry, it is dropped, and reads ask a replica for it.
 

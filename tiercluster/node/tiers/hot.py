@@ -1,6 +1,6 @@
 """The hot tier: entries in memory, as they were received.
 
-An entry is a row in a few columns, not an object: that saves 80 to 110 bytes each, and leaves the
+An entry is a row in a few columns, not an object: that saves 60 to 90 bytes each, and leaves the
 garbage collector nothing to track. `Directory` finds the row of a key.
 """
 
@@ -23,10 +23,11 @@ _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
 
 class HotTier:
-    """A column for each field of `Entry`; ``policy`` has the keys and hands out the rows."""
+    """The fields of `Entry` by row. ``policy`` has the keys and hands out the rows. A stamp is
+    (born, generation), one pair that many rows share."""
 
     __slots__ = (
-        "born", "capacity", "expires", "faults", "flags", "generations", "largest", "policy",
+        "_stamp", "capacity", "expires", "faults", "flags", "largest", "policy", "stamps",
         "values", "versions",
     )  # fmt: skip
 
@@ -37,7 +38,8 @@ class HotTier:
         self.faults = MemoryFaults(settings.deadline_s)
         self.values: list[bytes] = []
         self.versions, self.flags, self.expires = array("Q"), bytearray(), array("d")
-        self.born, self.generations = array("I"), array("I")
+        self.stamps: list[tuple[int, int]] = []
+        self._stamp = 0, 0  # the latest
 
     @property
     def size_bytes(self) -> int:
@@ -49,9 +51,10 @@ class HotTier:
         return max(0, len(self.values) - self.policy.count - FREE_ROWS) * ROW_BYTES
 
     def entry(self, row: int) -> Entry:
+        born, generation = self.stamps[row]
         return tuple.__new__(Entry, (
             self.policy.keys[row], self.versions[row], self.flags[row], self.expires[row],
-            self.values[row], self.born[row], self.generations[row],
+            self.values[row], born, generation,
         ))  # fmt: skip
 
     def store(self, entry: Entry, proven: bool = False) -> int | Failure:
@@ -73,12 +76,15 @@ class HotTier:
             self.policy.resize(row, more_bytes)
         values[row] = value
         self.versions[row], self.flags[row], self.expires[row] = version, flags, expires
-        self.born[row], self.generations[row] = born, generation
+        if born != self._stamp[0] or generation != self._stamp[1]:
+            self._stamp = born, generation
+        self.stamps[row] = self._stamp
         return row
 
     def _grow(self, rows: int) -> None:
         self.values += [b""] * rows
-        for column in (self.versions, self.flags, self.expires, self.born, self.generations):
+        self.stamps += [self._stamp] * rows
+        for column in (self.versions, self.flags, self.expires):
             column.extend([0] * rows)
 
     def drop(self, row: int) -> None:
