@@ -74,3 +74,4 @@ nav:
       - decisions/0020-foreseeing-a-drain.md
       - decisions/0021-map-on-etcd.md
       - decisions/0022-bulk-loads.md
+      - decisions/0023-full-disk.md
