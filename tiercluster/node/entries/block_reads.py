@@ -78,13 +78,13 @@ class BlockReads:
         self._done(asked, 1, now)
         return True
 
-    def _arrived(self, asked: _Asked, count: int, results: Results, now: float) -> None:
+    def _arrived(self, asked: _Asked, results: Results, now: float) -> None:
         size = sum([len(one.value) for one in results.values() if isinstance(one, Record)])
         asked.results.update(results)
         asked.held_bytes += size
         self._held_bytes += size
-        self._waiting -= count
-        self._done(asked, count, now)
+        self._waiting -= len(results)
+        self._done(asked, len(results), now)
 
     def _done(self, asked: _Asked, count: int, now: float) -> None:
         asked.waiting -= count
@@ -140,23 +140,23 @@ class BlockReads:
             asked.until = now  # a sick disk holds up a request once, not for each portion
             for other, _ in joined:
                 other.until = now
-        self._arrived(asked, len(batch), results, now)
+        self._arrived(asked, results, now)
         for other, address in joined:
-            self._arrived(other, 1, {address: results[address]}, now)
+            self._arrived(other, {address: results[address]}, now)
 
     # --- replicas -------------------------------------------------------------------------------
 
     def _ask_replica(self, node: str, wanted: list[Below], asked: _Asked, now: float) -> None:
         def finish(reply: Reply | None, now: float) -> None:
             for below, record in zip(known, _records(reply, known, now), strict=True):
-                self._arrived(asked, 1, {below.address: record}, now)
+                self._arrived(asked, {below.address: record}, now)
 
         # What a replica says before it has our last write must not take the place of that. Later
         # it is too late to ask: it may have the write by then, and its answer be from before.
         known: list[Below] = []
         for below in wanted:
             if self._replicas.is_behind(below.key):
-                self._arrived(asked, 1, {below.address: UNREADABLE}, now)
+                self._arrived(asked, {below.address: UNREADABLE}, now)
             else:
                 known.append(below)
         if not known:

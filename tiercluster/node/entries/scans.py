@@ -154,7 +154,7 @@ class ScanVerbs:
             slot = slot_of(entry.key)
             if owned[slot]:
                 count += store.is_visible(entry, slot, now)
-                store.take_out(entry, slot)
+                store.directory.remove(entry.key, slot)
         slots = [slot for slot in slots_in(bucket) if owned[slot]]
         store.forget_writing(prefix, slots)
         if store.watches.count:

@@ -86,5 +86,5 @@ class SecondChance:
         if not isinstance(found, Found) or found.address != address:
             return
         packed.forget(key, slot)
-        self.kept += self._tiering.pack(Record(key, *found[:4]), slot, now)
+        self.kept += self._tiering.pack(found.record(key), slot, now)
         self._credit -= 1

@@ -21,6 +21,9 @@ class Found(NamedTuple):
     place: int
     address: int = 0  # of a packed entry
 
+    def record(self, key: bytes) -> Record:
+        return Record(key, self.version, self.flags, self.expires, self.value)
+
 
 class Below(NamedTuple):
     """Only the disk, or a replica, can say whether this is the key's entry."""

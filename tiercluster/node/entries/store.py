@@ -37,12 +37,11 @@ class EntryStore:
 
     def find(self, key: bytes, slot: int, now: float, seen: Seen = NOTHING) -> Sight:
         """The key's entry, if it may be read. See `PackedEntries.find`."""
-        row = self.directory.buckets[slot >> BUCKET_SHIFT].get(key)
-        if row is None:
+        entry = self.directory.get(key, slot)
+        if entry is None:
             if key in self.writing:
                 return UNREADABLE
             return self.packed.find(key, slot, now, seen) if self.packed.indexes else None
-        entry = self.hot.entry(row)
         if not self.is_visible(entry, slot, now):
             return self._lost(entry, slot, now, seen)
         value = self.hot.read(entry)
@@ -88,7 +87,7 @@ class EntryStore:
         other. Replicas may still have what hot has lost."""
         is_garbage, is_lost = self.is_garbage(entry, slot, now), self.is_lost(entry)
         if is_garbage or is_lost:
-            self.take_out(entry, slot)
+            self.directory.remove(entry.key, slot)
             if not is_garbage:
                 self.packed.lose(entry.key, slot, now)
         return is_garbage or is_lost
@@ -117,10 +116,6 @@ class EntryStore:
         for key in [key for key in self.writing if key.startswith(prefix)]:
             if slot_of(key) in slots:
                 del self.writing[key]
-
-    def take_out(self, entry: Entry, slot: int) -> None:
-        """Remove an entry of the directory."""
-        self.directory.remove(entry.key, slot)
 
     def put_hot(self, record: Record, slot: int, proven: bool = False) -> Failure | None:
         """Store an entry, whose key is not in the directory, in hot."""

@@ -136,7 +136,7 @@ class Tiering:
         if not self._store.directory.owned[slot] or not self._store.is_visible(entry, slot, now):
             self.demote(entry, slot, now)
             return
-        self._store.take_out(entry, slot)
+        self._store.directory.remove(entry.key, slot)
         self.not_admitted += 1
         if self._replicas.is_on:
             self._replicas.drop(slot, entry.key)
@@ -227,7 +227,7 @@ class Tiering:
         if HOT not in self._tier_health.writable or len(found.value) > store.hot.largest:
             return False
         store.directory.remove(key, slot)  # an entry that hot has lost
-        failure = store.put_hot(Record(key, *found[:4]), slot, proven=True)
+        failure = store.put_hot(found.record(key), slot, proven=True)
         if failure is not None:
             self._recovery.failed(HOT, failure, now, MEMORY_WRITE)
             return False

@@ -219,7 +219,7 @@ class ReplicationReceiver:
         for entry in starting_with(store.directory, prefix, bucket):
             slot = slot_of(entry.key)
             if slot in slots:
-                store.take_out(entry, slot)
+                store.directory.remove(entry.key, slot)
         store.packed.forget_prefix(prefix, slots)
 
     def _remember(self, name: bytes, slot: int, kind: int, version: int, flags: int,

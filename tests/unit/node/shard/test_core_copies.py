@@ -106,7 +106,7 @@ def test_a_version_that_the_owner_has_evicted_is_deleted_where_it_is_kept() -> N
     store = world.front._shard._store
     entry = store.directory.get(name, slot_of(name))
     assert entry is not None
-    store.take_out(entry, slot_of(name))  # what eviction does
+    store.directory.remove(entry.key, slot_of(name))  # what eviction does
     world.sent.clear()
     deleted = world.begin(2, Delete((name,), reply.fields.versions[0]))
     world.front.flush(world.now)

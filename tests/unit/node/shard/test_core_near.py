@@ -123,7 +123,7 @@ def test_a_write_is_told_when_the_entry_was_evicted_since(fields: Fields) -> Non
     store = world.front._shard._store
     entry = store.directory.get(key("k"), slot_of(key("k")))
     assert entry is not None
-    store.take_out(entry, slot_of(key("k")))
+    store.directory.remove(entry.key, slot_of(key("k")))
     assert world.news() == []  # the copy is the newest value still
     world.ask(7, fields, b"2" if isinstance(fields, Store) else b"")
     assert [told.keys for told in world.news()] == [(key("k"),)]
