@@ -87,8 +87,8 @@ class RemoveNode(Envelope):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeVoters(Envelope):
-    """An operator gives a node a vote, whose Raft port is at ``raft``, or takes it back (""). One
-    voter at a time, so that any majority of before and any of after have a member in common."""
+    """An operator makes a node a voter, with its Raft port at ``raft``, or demotes it (""). Voters
+    change one at a time, so that any old majority overlaps any new one."""
 
     node: str
     raft: str = ""
@@ -134,8 +134,8 @@ class TierRecovered(Envelope):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drain(Envelope):
-    """An operator takes tiers of one node out of service. Guarded unless ``force``. ``evidence``:
-    what was foreseen."""
+    """An operator takes tiers of one node out of service. Guarded unless ``force``. ``evidence``
+    holds the forecast."""
 
     node: str
     tiers: tuple[Tier, ...]

@@ -1,4 +1,4 @@
-"""The limits of the map, and functions that make texts and evidence fit them."""
+"""The limits of the map, and functions that truncate strings and evidence to fit them."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ MAX_ID_BYTES = 128  # command ids, incarnations, proposers, cluster ids
 MAX_ADDRESS_BYTES = 255
 MAX_REASON_BYTES = 512
 MAX_EVIDENCE_ITEMS = 16
-MAX_EVIDENCE_BYTES = 1024  # all keys and values of one evidence together
-MAX_COUNT = 2**62  # versions and generations; far below the big numbers of CBOR
+MAX_EVIDENCE_BYTES = 1024  # all keys and values of one Evidence together
+MAX_COUNT = 2**62  # versions and generations; far below CBOR's bignums
 MIN_WEIGHT = 1e-3
 MAX_WEIGHT = 1e6
 MAX_REPLICAS = 3
 
 
 def brief(text: str, limit: int = MAX_REASON_BYTES) -> str:
-    """``text`` cut to ``limit`` bytes of UTF-8, ending in an ellipsis if something is missing."""
+    """``text`` truncated to ``limit`` bytes of UTF-8; ends in an ellipsis if it was too long."""
     raw = text.encode("utf-8", "replace")
     if len(raw) <= limit:
         return raw.decode()
@@ -31,8 +31,8 @@ def brief(text: str, limit: int = MAX_REASON_BYTES) -> str:
 
 
 def evidence(**facts: str | int | float) -> Evidence:
-    """Facts as evidence that every codec accepts: long texts are cut, numbers that are infinite or
-    too large become texts, and facts beyond the limits are left out."""
+    """Facts as evidence that every codec accepts: long strings are truncated, infinite or oversized
+    numbers become strings, and facts beyond the limits are dropped."""
     kept: list[tuple[str, str | int | float]] = []
     room = MAX_EVIDENCE_BYTES
     for key, value in list(facts.items())[:MAX_EVIDENCE_ITEMS]:

@@ -80,7 +80,7 @@ class TierRef:
         """Parse ``n2/cold``; ValueError says what is wrong with any other text."""
         node, slash, tier = text.partition("/")
         if not node or not slash or tier not in {t.value for t in TIERS}:
-            raise ValueError(f"{text!r} is no tier: write NODE/hot, NODE/warm or NODE/cold")
+            raise ValueError(f"{text!r} is not a tier: write NODE/hot, NODE/warm or NODE/cold")
         return cls(node, Tier(tier))
 
 
@@ -140,14 +140,14 @@ class Member:
     state: NodeState = NodeState.UP
     incarnation: str = ""  # unique for each start and each rejoin
     unreachable_by: tuple[str, ...] = ()  # members that report it unreachable, sorted
-    lost_by: tuple[str, ...] = ()  # those of them that report it ``lost``
+    lost_by: tuple[str, ...] = ()  # the subset that reports it ``lost``
     reason: str = ""
     since_version: int = 0
     tiers: tuple[TierRecord, ...] = tuple(TierRecord(t) for t in TIERS)
     filling: bool = False  # it receives copies of its future keys, and owns nothing yet
     apart: tuple[str, ...] = ()  # owners whose writes do not reach it, sorted
     apart_version: int = 0  # the last version that added one
-    handed_over: bool = False  # it went on purpose: it owns and replicates nothing any more
+    handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -159,7 +159,7 @@ class Member:
 
     @property
     def votes(self) -> bool:
-        """Whether Raft counts it."""
+        """Whether it is a Raft voter."""
         return self.raft not in ("", ON_ETCD)
 
     @property
@@ -176,7 +176,7 @@ class Member:
 
     @property
     def is_going(self) -> bool:
-        """Whether an operator drains all its tiers: it serves until other nodes have its keys."""
+        """Whether all its tiers are being drained: it serves until other nodes have its keys."""
         return self.has_tier and not self.has_usable
 
     @property
@@ -185,7 +185,7 @@ class Member:
 
     @property
     def serves(self) -> bool:
-        """Whether it may own keys: it can hold entries, and has received those of its keys."""
+        """Whether it may own keys: it can hold entries, and its backfill is complete."""
         return not self.filling and self.has_tier
 
     @property
@@ -207,11 +207,12 @@ class TierMap:
     (0 until a node joins). Both come from the first node that joined, so they cannot differ between
     members.
 
-    ``voters_since``: the version that named the present voters, the members with a Raft address; 0
-    while they are those of the settings.
+    ``voters_since``: the version that set the current voters (the members with a Raft address); 0
+    while the configured voters are in force.
 
     ``old_ring``: after members have joined or left for good, keys are still placed among these
-    nodes (with their weights) until all members have received their entries; empty otherwise."""
+    nodes (with their weights) until all members have received their entries; empty otherwise.
+    """
 
     cluster: str = ""
     version: int = 0
@@ -243,8 +244,7 @@ class TierMap:
 
     @property
     def voters(self) -> tuple[Member, ...]:
-        """The members that vote, UP or not. (Voters of the settings that never joined are not known
-        here.)"""
+        """The voting members, UP or not. Excludes configured voters that never joined."""
         return tuple([m for m in self.members if m.votes])
 
     @property

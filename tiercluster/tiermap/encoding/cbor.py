@@ -16,7 +16,7 @@ MAX_DEPTH = 8  # state, map, members, member, tiers, record, evidence, fact
 MAX_ITEMS = 1 << 20
 
 _INTEGERS, _STRINGS, _ARRAY = (0, 1), (2, 3), 4
-# The first byte of false, true, null, and floats of 16, 32 and 64 bits: bytes that follow.
+# First byte of false, true, null and 16, 32 and 64-bit floats -> number of bytes that follow.
 _SIMPLE = {0xF4: 0, 0xF5: 0, 0xF6: 0, 0xF9: 2, 0xFA: 4, 0xFB: 8}
 
 
@@ -35,8 +35,8 @@ def loads(frame: bytes, max_bytes: int) -> Any:
     _check(frame)
     try:
         return cbor2.loads(frame)
-    except cbor2.CBORDecodeError as error:  # a text that is not UTF-8
-        raise ValueError(f"no CBOR: {error}") from error
+    except cbor2.CBORDecodeError as error:  # a string that is not UTF-8
+        raise ValueError(f"invalid CBOR: {error}") from error
 
 
 def _check(frame: bytes) -> None:
@@ -70,11 +70,11 @@ def _item(frame: bytes, at: int) -> tuple[int, int]:
         size = 1 << (argument - 24)
         argument, at = int.from_bytes(frame[at : at + size], "big"), at + size
     elif argument > 27:
-        raise ValueError("items of unknown length have no place here")
+        raise ValueError("items of unknown length are not allowed")
     if major in _INTEGERS:
         return at, 0
     if major in _STRINGS:
         return at + argument, 0
     if major == _ARRAY:
         return at, argument
-    raise ValueError(f"items of type {major} have no place here")
+    raise ValueError(f"items of type {major} are not allowed")

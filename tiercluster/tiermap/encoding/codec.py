@@ -59,7 +59,7 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(frame: bytes) -> Command:
-    """ValueError for anything but a frame of encode_command."""
+    """The inverse of encode_command; ValueError for any other input."""
     kind, fields = _fields(frame, MAX_COMMAND_BYTES)
     form = COMMANDS.get(kind)
     if form is None:
@@ -74,7 +74,7 @@ def encode_state(state: MapState) -> bytes:
 
 
 def decode_state(frame: bytes) -> MapState:
-    """ValueError for anything but a frame of encode_state."""
+    """The inverse of encode_state; ValueError for any other input."""
     state = STATE.unpack(_fields_of("state", frame, MAX_STATE_BYTES))
     _check_members(state.map.members)
     return state
@@ -86,7 +86,7 @@ def encode_map(tier_map: TierMap) -> bytes:
 
 
 def decode_map(frame: bytes) -> TierMap:
-    """ValueError for anything but a frame of encode_map."""
+    """The inverse of encode_map; ValueError for any other input."""
     tier_map = MAP.unpack(_fields_of("map", frame, MAX_STATE_BYTES))
     _check_members(tier_map.members)
     return tier_map
@@ -98,7 +98,7 @@ def encode_delta(delta: MapDelta) -> bytes:
 
 
 def decode_delta(frame: bytes) -> MapDelta:
-    """ValueError for anything but a frame of encode_delta."""
+    """The inverse of encode_delta; ValueError for any other input."""
     delta = DELTA.unpack(_fields_of("delta", frame, MAX_STATE_BYTES))
     _check_members(delta.changed)
     return delta
@@ -110,7 +110,7 @@ def encode_event(event: Event) -> bytes:
 
 
 def decode_event(frame: bytes) -> Event:
-    """ValueError for anything but a frame of encode_event."""
+    """The inverse of encode_event; ValueError for any other input."""
     return EVENT.unpack(_fields_of("event", frame, MAX_EVENT_BYTES))
 
 
@@ -135,7 +135,7 @@ def event_from_json(fields: Mapping[str, Any]) -> Event:
         names = ("version", "time", "ref", "from", "to", "by", "reason")
         return EVENT.unpack([*(fields[name] for name in names), evidence])
     except (KeyError, AttributeError, TypeError) as error:
-        raise ValueError(f"no event: {error!r}") from error
+        raise ValueError(f"invalid event: {error!r}") from error
 
 
 def _check_members(members: tuple[Member, ...]) -> None:

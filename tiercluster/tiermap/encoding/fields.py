@@ -47,7 +47,7 @@ def same(check: Callable[[Any], T]) -> Form[T]:
 def text(max_bytes: int, min_bytes: int = 0) -> Form[str]:
     def check(value: Any) -> str:
         if not isinstance(value, str):
-            raise ValueError(f"a text was expected, not {type(value).__name__}")
+            raise ValueError(f"a string was expected, not {type(value).__name__}")
         if not min_bytes <= len(value.encode()) <= max_bytes:
             raise ValueError(f"text of {len(value)} characters; {min_bytes} to {max_bytes} bytes")
         return value
@@ -58,7 +58,7 @@ def text(max_bytes: int, min_bytes: int = 0) -> Form[str]:
 def _check_node_id(value: Any) -> str:
     if not isinstance(value, str) or not _NODE_ID.fullmatch(value):
         raise ValueError(
-            f"{str(value)[:80]!r} is no node id: 1 to {MAX_NODE_ID_CHARS} letters, digits, . _ -"
+            f"{str(value)[:80]!r} is not a node id: 1 to {MAX_NODE_ID_CHARS} letters, digits, . _ -"
         )
     return value
 
@@ -71,7 +71,7 @@ def _check_flag(value: Any) -> bool:
 
 def _check_count(value: Any) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= MAX_COUNT:
-        raise ValueError("a count from 0 was expected")
+        raise ValueError("a non-negative integer was expected")
     return value
 
 
@@ -96,7 +96,7 @@ def _check_share(value: Any) -> float:
 
 
 def whole(least: int, most: int) -> Form[int]:
-    """A whole number within limits."""
+    """An integer within limits."""
 
     def check(value: Any) -> int:
         if type(value) is not int or not least <= value <= most:
@@ -115,7 +115,7 @@ SHARE = same(_check_share)
 
 
 def word(enum: type[E]) -> Form[E]:
-    """One value of an enum, as its word."""
+    """An enum member, encoded as its string value."""
     return Form(lambda value: enum(value).value, enum)
 
 
@@ -140,9 +140,9 @@ def _at_most(limit: int, values: Any, kind: type[list[Any]] | type[tuple[Any, ..
 def _check_fact(plain: Any) -> Fact:
     key, value = plain if isinstance(plain, list | tuple) and len(plain) == 2 else (None, None)
     if not isinstance(key, str) or not isinstance(value, str | int | float):
-        raise ValueError("evidence is made of texts and numbers")
+        raise ValueError("evidence must consist of strings and numbers")
     if not isinstance(value, str) and not (math.isfinite(value) and abs(value) <= MAX_COUNT):
-        raise ValueError(f"evidence {key[:80]!r} is no finite number")
+        raise ValueError(f"evidence {key[:80]!r} is not a finite number")
     return key, value
 
 

@@ -1,4 +1,4 @@
-"""Requests to etcd through its JSON gateway, to one member at a time: the next one after a failure.
+"""Requests to etcd's JSON gateway. Uses one etcd member, and moves to the next after a failure.
 
 For use by one thread. Every call ends within a few times CALL_S.
 """
@@ -20,7 +20,7 @@ from tiercluster.addresses import split
 
 from .settings import EtcdPlace, load_secrets
 
-CALL_S = 0.8  # without a byte from etcd, or for a whole answer
+CALL_S = 0.8  # timeout for each read, and for a complete response
 MAX_ANSWER_BYTES = 64 * 2**20
 CHUNK_BYTES = 65536
 MAX_REASON_CHARS = 200
@@ -29,7 +29,7 @@ Call = Callable[[str, dict[str, Any]], dict[str, Any]]
 
 
 class EtcdError(Exception):
-    """etcd has not done what it was asked to; the text names the member and the reason."""
+    """An etcd request failed; the message names the member and the reason."""
 
 
 class Gateway:
@@ -49,7 +49,7 @@ class Gateway:
         return self._place.endpoints[self._turn % len(self._place.endpoints)]
 
     def call(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
-        """The answer to a request; after an EtcdError it may have been carried out or not."""
+        """Send a request and return the response. After an EtcdError its outcome is unknown."""
         with self._blamed():
             answer = self._ask(self._logged_in(), path, body)
             self._problems.clear()
@@ -61,7 +61,7 @@ class Gateway:
 
     @contextmanager
     def _blamed(self) -> Iterator[None]:
-        """Turn to the next member after an error. The text has the last one of each."""
+        """On an error, switch to the next member and raise with each member's last error."""
         try:
             yield
         except (OSError, HTTPException, ValueError, LookupError) as error:
@@ -73,13 +73,13 @@ class Gateway:
             raise EtcdError(f"etcd cannot be used: {text}") from error
 
     def close(self) -> None:
-        """End all connections; the next call makes new ones."""
+        """Close all connections; the next call reconnects."""
         self.hang_up()
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
-    # --- the bell -------------------------------------------------------------------------------
+    # --- the watch ------------------------------------------------------------------------------
 
     def listen(self) -> bool:
         """Whether something may have changed under the map's name since the last call."""
@@ -91,7 +91,7 @@ class Gateway:
             return True
 
     def hang_up(self) -> None:
-        """End the watch; `listen` begins another."""
+        """Close the watch; `listen` opens a new one."""
         if self.bell is not None:
             self.bell.close()
             self.bell = None
@@ -111,7 +111,7 @@ class Gateway:
         return bell
 
     def _has_rung(self, bell: socket.socket) -> bool:
-        """What the watch says is not read: whoever hears it reads the log."""
+        """Whether the watch has fired. Its events are discarded: the caller reads the log."""
         has_rung = False
         try:
             while bell.recv(CHUNK_BYTES):
@@ -154,19 +154,19 @@ class Gateway:
             parts.append(part)
             size += len(part)
             if size > MAX_ANSWER_BYTES or time.monotonic() > until:
-                raise ValueError(f"no whole answer within {CALL_S} s, after {size} bytes")
-        response.read()  # read1 leaves a response open whose length was given
+                raise ValueError(f"no complete answer within {CALL_S} s, after {size} bytes")
+        response.read()  # read1 does not close a response that has a Content-Length
         raw = b"".join(parts)
         if response.status != 200:
             raise ValueError(_reason(raw) or f"HTTP status {response.status}")
         answer = json.loads(raw)
         if not isinstance(answer, dict):
-            raise ValueError("this is no answer of etcd")
+            raise ValueError("not an etcd response")
         return answer
 
 
 def _reason(raw: bytes) -> str:
-    """What etcd, or whatever else answers there, says of a request that it does not carry out."""
+    """The error message in the body of a failed response, which may not come from etcd."""
     text = raw.decode(errors="replace")
     try:
         return str(json.loads(text)["error"])

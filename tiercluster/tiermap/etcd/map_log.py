@@ -3,10 +3,10 @@
     NAME/state           a state, compressed
     NAME/log/NODE/ID     the frames that one node proposed at once
 
-etcd gives each key the revision at which it was created, and so puts all commands into one order.
-Every node applies them in this order with the same machine. Nobody has to win against others to
-write, and a write is as small as its commands. Reads are linearizable and ask for the present
-content only, so it does not matter which past revisions etcd has compacted.
+etcd stamps each key with the revision that created it, which orders all commands totally. Every
+node applies them in this order with the same state machine. Writers never contend, and a write is
+only as large as its commands. Reads are linearizable and ask for the current content only, so
+etcd's compaction of past revisions does not matter.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from tiercluster.tiermap import (
 from .gateway import Call, EtcdError, after, b64
 
 LONG = 200  # entries of the log; the older half then goes into the snapshot
-# A node that has missed no more than the other half still learns of every version.
+# A node that has missed at most the newer half still sees every version.
 
 OTHER_HISTORY = (
-    "etcd has another history of the map than this node: the keys were deleted, or restored from a "
+    "the map's history in etcd differs from this node's: the keys were deleted, or restored from a "
     "backup. Stop all nodes, then start them again"
 )
 
@@ -46,8 +46,8 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """What a read has found. ``kept``: the revision of the snapshot, 0 without one; ``snapshot`` is
-    empty if only the log was asked for."""
+    """The result of a read. ``kept``: the revision of the snapshot, 0 without one; ``snapshot`` is
+    empty if only the log was requested."""
 
     revision: int
     kept: int
@@ -56,7 +56,7 @@ class Content:
 
 
 class MapLog:
-    """What one node has read of the log, and the state that follows from it."""
+    """One node's view of the log, and the state derived from it."""
 
     def __init__(self, name: str, node: str, call: Call) -> None:
         self._state_key, self._log = f"{name}/state", f"{name}/log/"
@@ -69,13 +69,13 @@ class MapLog:
         self._entries: list[Entry] = []  # since the snapshot
 
     def append(self, entry_id: str, frames: Iterable[bytes]) -> None:
-        """Add commands to the log. After an EtcdError, do it again with the same id."""
+        """Add commands to the log. After an EtcdError, retry with the same id."""
         value = b"\n".join(map(b64encode, frames))
         self._call("/v3/kv/put", _pair(self._own + entry_id, value))
 
     def read(self) -> list[MapState]:
-        """Apply what is new; the states since the last call, one for each version. Whatever was
-        appended before the call is in it."""
+        """Apply new entries, including all that were appended before this call. Returns the states
+        since the last call, one per version."""
         found = self._find(since=self._revision + 1)
         if found.kept != self._kept or not found.kept or found.revision < self._revision:
             return self._begin()
@@ -83,8 +83,8 @@ class MapLog:
         return self._follow(found.entries, self.state)
 
     def shorten(self) -> None:
-        """Put the older half of a long log into the snapshot. The node whose entry is the newest
-        does it, so that not all do it at once."""
+        """Compact the older half of a long log into the snapshot. Only the author of the newest
+        entry does this, so that nodes do not race."""
         if len(self._entries) < LONG or not self._entries[-1].key.startswith(self._own):
             return
         old, rest = self._entries[: LONG // 2], self._entries[LONG // 2 :]
@@ -95,10 +95,10 @@ class MapLog:
     # --- reading --------------------------------------------------------------------------------
 
     def _begin(self) -> list[MapState]:
-        """Read everything: at first, and when the snapshot is another one."""
+        """Read everything: on the first call, and whenever the snapshot has changed."""
         found = self._find(since=0)
         if not found.kept and not self._kept:
-            self._keep(MapState(), [])  # one of the nodes that begin at once succeeds
+            self._keep(MapState(), [])  # if several nodes start at once, one succeeds
             found = self._find(since=0)
         known = self.state.map
         base = _unpacked(found.snapshot) if found.kept else MapState()
@@ -118,7 +118,7 @@ class MapLog:
         return _one_each(states)
 
     def _find(self, since: int) -> Content:
-        """The log from this revision on; from 0 on, with the snapshot."""
+        """Read the log from this revision on; 0 also reads the snapshot."""
         state = {"key": b64(self._state_key), "keys_only": since > 0}
         log = {"key": b64(self._log), "range_end": b64(after(self._log)),
                "min_create_revision": str(since)}  # fmt: skip
@@ -128,13 +128,13 @@ class MapLog:
         try:
             return _content(answer)
         except (ValueError, LookupError, TypeError) as error:
-            raise EtcdError(f"etcd has something else than a map there: {error!r}") from error
+            raise EtcdError(f"etcd has something other than a map there: {error!r}") from error
 
     # --- the snapshot ---------------------------------------------------------------------------
 
     def _keep(self, state: MapState, old: list[Entry]) -> int:
-        """Replace the snapshot, and the entries that are in it. The new snapshot's revision; 0 if
-        another node has replaced it meanwhile."""
+        """Replace the snapshot and delete the entries it covers. Returns its revision, or 0 if
+        another node replaced it first."""
         unchanged = {"key": b64(self._state_key), "target": "MOD", "result": "EQUAL",
                      "mod_revision": str(self._kept)}  # fmt: skip
         put = _pair(self._state_key, zlib.compress(encode_state(state)))
@@ -146,7 +146,7 @@ class MapLog:
 
 
 def _states(state: MapState, entries: Iterable[Entry]) -> list[MapState]:
-    """The state after each command. One that does not decode changes nothing, on any node."""
+    """The state after each command. Every node skips commands that do not decode."""
     states = []
     for frame in (frame for entry in entries for frame in entry.frames):
         try:
@@ -185,7 +185,7 @@ def _content(answer: dict[str, Any]) -> Content:
 
 
 def _entry(pair: dict[str, Any]) -> Entry:
-    """A value that is not ours holds no frames, for any node."""
+    """Decode a log entry. Every node treats a malformed value as having no frames."""
     try:
         frames = tuple(b64decode(f, validate=True) for f in b64decode(pair["value"]).split(b"\n"))
     except (ValueError, KeyError):

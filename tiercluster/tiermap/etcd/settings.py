@@ -1,4 +1,4 @@
-"""Where the map is in etcd, and what lets a node in."""
+"""The location of the map in etcd, and a node's credentials."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ USER, PASSWORD = "username", "password"
 
 @dataclass(frozen=True, slots=True)
 class EtcdPlace:
-    """The addresses of etcd's members, and the name under which the map's keys are."""
+    """The addresses of etcd's members, and the prefix of the map's keys."""
 
     endpoints: tuple[str, ...]
     name: str
@@ -28,13 +28,13 @@ class EtcdPlace:
         hosts, _, name = text.removeprefix(SCHEME).partition("/")
         is_name = name.isprintable() and " " not in name and 0 < len(name.encode()) < MAX_NAME_BYTES
         if not text.startswith(SCHEME) or not hosts or not is_name or name.endswith("/"):
-            raise ValueError(f"{text!r} is no place for the map: write {SCHEME}HOST:{PORT}/NAME")
+            raise ValueError(f"{text!r} is not a map location: write {SCHEME}HOST:{PORT}/NAME")
         return cls(tuple(join(*split(host, PORT)) for host in hosts.split(",")), name)
 
 
 @dataclass(frozen=True, slots=True)
 class EtcdSecrets:
-    """``tls`` None: connections are not encrypted."""
+    """If ``tls`` is None, connections are not encrypted."""
 
     user: str = ""
     password: str = field(default="", repr=False)
@@ -42,9 +42,8 @@ class EtcdSecrets:
 
 
 def load_secrets(directory: Path | None) -> EtcdSecrets:
-    """Read ``ca.crt`` for TLS, ``tls.crt`` and ``tls.key`` if etcd wants a certificate, and
-    ``username`` and ``password`` if it wants these. ValueError says which file is missing or not
-    usable."""
+    """Read ``ca.crt`` for TLS and, if present, the client certificate (``tls.crt``, ``tls.key``)
+    and the login (``username``, ``password``). ValueError names a missing or unusable file."""
     if directory is None:
         return EtcdSecrets()
     if not any((directory / name).exists() for name in (AUTHORITY, USER)):
@@ -61,7 +60,7 @@ def _tls(directory: Path) -> ssl.SSLContext | None:
     try:
         context = ssl.create_default_context(cafile=authority)
         if certificate.exists():
-            # An empty password: a key that has one is an error, not a question at the terminal.
+            # With an empty password, an encrypted key fails instead of prompting at the terminal.
             context.load_cert_chain(certificate, directory / KEY, password="")
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         names = f"{AUTHORITY}, {CERTIFICATE} and {KEY}"
@@ -76,5 +75,5 @@ def _text(file: Path) -> str:
     except (OSError, UnicodeDecodeError) as error:
         raise ValueError(f"cannot read {file}: {error}") from None
     if not 0 < len(text) <= MAX_SECRET_BYTES:
-        raise ValueError(f"{file} holds no line of 1 to {MAX_SECRET_BYTES} characters")
+        raise ValueError(f"{file} must contain a line of 1 to {MAX_SECRET_BYTES} characters")
     return text

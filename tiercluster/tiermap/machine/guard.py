@@ -82,7 +82,7 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
     class is out for any reason, and only if at least two others are left."""
     out = [node for node in unavailable(tier_map, ref.tier) if node != ref.node]
     if out:
-        return f"{out[0]}/{ref.tier} is out already; a slow tier goes only where all others are in"
+        return f"{out[0]}/{ref.tier} is out already; a slow tier stays unless all others are in"
     if sum(is_available(m, ref.tier) for m in tier_map.members if m.id != ref.node) < SLOW_LEAVES:
         return f"fewer than {SLOW_LEAVES} other {ref.tier} tiers would be left"
     return ""

@@ -125,7 +125,7 @@ def _newcomer(command: NodeJoined) -> Member:
 def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
     keeps_cold = command.keep_cold and _cold_is_current(tier_map, member)
     raft = command.raft
-    if tier_map.voters_since:  # nobody gets or loses a vote by a restart
+    if tier_map.voters_since:  # a restart never changes the voters
         raft = (command.raft or member.raft) if member.raft else ""
     return replace(
         member,
@@ -173,7 +173,7 @@ def _renewed(record: TierRecord) -> TierRecord:
         health=Health.UP,
         generation=record.generation + 1,
         suspect=False,
-        reason="its node started anew",
+        reason="its node restarted",
         evidence=(),
     )
 
@@ -220,7 +220,7 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is {member.state} already")
     if reporter is None or reporter is member or reporter.state is not NodeState.UP:
-        return stale(f"{command.by or 'nobody'} is no other member that is UP")
+        return stale(f"{command.by or 'nobody'} is not another member that is UP")
     if command.by_incarnation not in ("", reporter.incarnation):
         return stale(f"{reporter.id} has joined as {reporter.incarnation} meanwhile")
     if reporter.id in (member.lost_by if command.lost else member.unreachable_by):

@@ -8,14 +8,14 @@ serves, there is nothing to copy, and all filling members serve at once.
     reached --CopiesApart by an owner--> apart from it --CopiesTogether, or a restart--> reached
 
 When members join or leave for good, keys move between the other members too
-(`cluster.routing.ring`). By ``old_ring`` they stay with their old owners until the new owners have
+(`cluster.routing.ring`). ``old_ring`` keeps them with their old owners until the new owners have
 copies:
 
     placed --a member is new, LEFT, or has another weight--> old_ring holds --Rebalanced--> placed
 
 New members serve from then on, too.
 
-A member that goes on purpose (a clean stop, a drain of all its tiers) owns its keys until other
+In a planned exit (a clean stop, or a drain of all tiers), a member owns its keys until other
 members have them:
 
     serves --HandedOver--> keeps nothing --a new incarnation, or a tier of it is put back--> filling
@@ -36,8 +36,8 @@ from tiercluster.tiermap.types import Member, NodeState, TierMap
 
 from .verdict import Verdict, done, noop, stale, unknown, with_member
 
-# The replicas of these keys may have started again for the new owners (`ReplicaState`).
-_MOVED_ON = "keys got other owners in version {}"
+# The replicas of these keys may have started over for the new owners (`ReplicaState`).
+_MOVED_ON = "keys changed owner in version {}"
 
 
 def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
@@ -49,7 +49,7 @@ def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
     if not member.filling:
         return noop(f"{member.id} serves already")
     if member.apart_version > command.known:
-        return stale(f"{member.id} was called apart in version {member.apart_version}")
+        return stale(f"{member.id} was cut off from an owner in version {member.apart_version}")
     if tier_map.ring_version > command.known:
         return stale(_MOVED_ON.format(tier_map.ring_version))
     return done(with_member(tier_map, replace(member, filling=False)), f"{member.id} serves")
@@ -57,7 +57,7 @@ def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
 
 def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
     if not tier_map.old_ring:
-        return noop("all keys are where the members' ring wants them")
+        return noop("all keys are already placed by the current ring")
     late = next((m.id for m in tier_map.members if m.changed_in > command.known), None)
     if late is not None:
         return stale(f"{late} has changed since version {command.known}")
@@ -80,10 +80,10 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     if not command.stops and not member.is_going:
         return stale(f"{member.id} is in service again")
     if tier_map.copies == 1:
-        return stale("nobody keeps copies")
+        return stale("the cluster has no replicas")
     others = [m for m in tier_map.serving if m is not member]
     if not member.serves:  # it has nothing that others lack
-        return done(with_member(tier_map, replace(member, handed_over=True)), f"{member.id} goes")
+        return done(with_member(tier_map, replace(member, handed_over=True)), f"{member.id} leaves")
     if not others:
         return stale("nobody else serves")
     if any(member.id in m.apart for m in others):
@@ -118,20 +118,20 @@ def copies_together(tier_map: TierMap, command: CopiesTogether) -> Verdict:
     if command.by not in member.apart:
         return noop(f"{member.id} is not apart from {command.by}")
     together = replace(member, apart=tuple(a for a in member.apart if a != command.by))
-    return done(with_member(tier_map, together), f"{member.id} keeps copies for {command.by}")
+    return done(with_member(tier_map, together), f"{member.id} replicates the keys of {command.by}")
 
 
 def _not_these(tier_map: TierMap, command: CopiesApart | CopiesTogether) -> str:
     """Why the command does not fit the members of this map; empty if it does."""
     if tier_map.copies == 1:
-        return "nobody keeps copies"
+        return "the cluster has no replicas"
     for node, incarnation in (
         (command.node, command.incarnation),
         (command.by, command.by_incarnation),
     ):
         member = tier_map.member(node)
         if member is None or member.state is not NodeState.UP:
-            return f"{node or 'nobody'} is no member that is UP"
+            return f"{node or 'nobody'} is not a member that is UP"
         if member.incarnation != incarnation:
             return f"{node} has joined as {member.incarnation} meanwhile"
     return "" if command.node != command.by else f"{command.node} cannot be apart from itself"
@@ -154,8 +154,8 @@ def settle(before: TierMap, after: TierMap, version: int) -> TierMap:
 def _old_ring(
     before: TierMap, after: TierMap, members: tuple[Member, ...]
 ) -> tuple[tuple[str, float], ...]:
-    """The ring in force until all members have received their entries by the new one. Empty if both
-    are the same, or if no member of the old ring serves."""
+    """The ring in force until all members have the entries that the new ring assigns to them. Empty
+    if the rings are equal, or if no member of the old ring serves."""
     ring = after.old_ring or before.new_ring
     placed = {node for node, _ in ring}
     is_served = any(m.serves and m.id in placed for m in members)
@@ -163,8 +163,7 @@ def _old_ring(
 
 
 def _back(was: Member | None, member: Member, anew: set[str]) -> Member:
-    """Let a member that has handed over take part again: after a restart, or with its first tier
-    back."""
+    """Clear ``handed_over`` after a restart, or once one of the member's tiers is usable again."""
     is_back = member.has_usable and not (was is not None and was.has_usable)
     if member.handed_over and (member.id in anew or is_back):
         return replace(member, handed_over=False)
@@ -172,8 +171,8 @@ def _back(was: Member | None, member: Member, anew: set[str]) -> Member:
 
 
 def _plain(member: Member) -> Member:
-    """The member in a cluster without copies. If it is going, it leaves at once, as no other node
-    can take over its entries."""
+    """The member in a cluster without replication. A drain of all its tiers takes it out at once,
+    as no other node can take over its entries."""
     if not member.filling and not member.apart and not member.is_going:
         return member
     gone = member.handed_over or member.is_going

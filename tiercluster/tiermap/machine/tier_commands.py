@@ -146,7 +146,7 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
 def _refusal_of_drain(before: TierMap, after: TierMap, member: Member) -> str:
     reasons = [Guard.of(before).refusal(before, after, is_wish=True)]
     if member.is_going and before.copies == 1:
-        reasons.append(f"all entries of {member.id} would be lost, for no other node has copies")
+        reasons.append(f"all entries of {member.id} would be lost, as no other node has copies")
     return "; ".join(filter(None, reasons))
 
 
@@ -157,7 +157,7 @@ def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
     return replace(
         record,
         admin=Admin.DRAINING if readable else Admin.OUT,
-        reason="drain asked for" + ("" if readable else "; nothing there could be read"),
+        reason="drain requested" + ("" if readable else "; nothing there could be read"),
         evidence=command.evidence,
     )
 
@@ -216,7 +216,7 @@ def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord
         admin=Admin.IN,
         generation=generation,
         suspect=record.suspect and health is Health.UP,
-        reason="restore asked for",
+        reason="restore requested",
         evidence=(),
     )
 

@@ -1,6 +1,6 @@
-"""Who votes: the effect of ChangeVoters on the map.
+"""The effect of ChangeVoters on the map.
 
-The log in which it is committed ends there, and the new voters begin another one (raft/groups.py).
+The command ends the current Raft log, and the new voters start a new one (raft/groups.py).
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def _refusal(after: TierMap, member: Member, votes: bool) -> str:
         return f"{member.id} is the only voter: add another one first"
     if 2 * len(down) >= len(voters):
         return (
-            f"of the {len(voters)} voters that there would be, {', '.join(down)} would be out, "
-            "which leaves no majority: start them first, or take their votes first"
+            f"of the {len(voters)} resulting voters, {', '.join(down)} would be out, "
+            "which leaves no majority: start them first, or remove them as voters"
         )
     return ""
 

@@ -22,9 +22,9 @@ form while a minority has not been started yet. This is the only guess in the ru
 member was wiped, the members that remember are down, and the rest was never started. Losing a
 majority of the disks at once loses the cluster in any case.
 
-It also covers a later group (groups.py) in which too few have a vote to elect the first leader. If
+It also covers a later group (groups.py) with too few admitted voters to elect its first leader. If
 all others answer that no election has begun, there is nothing to catch up with. Such a member votes
-before it has the group's first state, but does not stand for election without it.
+before it has the group's initial state, but does not stand for election without it.
 """
 
 from __future__ import annotations
@@ -66,9 +66,9 @@ class Answer:
 
 
 class Admission:
-    """One member's path to its vote. Pure: answers and times come in, steps go out. ``least``: the
-    index with which the log began. In a later group (groups.py) it is above EMPTY_INDEX: somebody
-    must have the state that the group began with."""
+    """One member's admission to voting. Pure: answers and times come in, steps go out. ``least`` is
+    the log's initial index. In a later group (groups.py) it is above EMPTY_INDEX: some member must
+    have the group's initial state."""
 
     def __init__(
         self,
@@ -109,7 +109,7 @@ class Admission:
                 self._answers[peer] = Answer(term, last_index)
 
     def heard_of_successor(self, peer: str) -> None:
-        """This peer votes with others by now: the group is not a new one."""
+        """This peer has moved on to a later group, so our group is not new."""
         self._has_successor = True
         self.heard(peer, FIRST_TERM, EMPTY_INDEX)
 
@@ -133,7 +133,7 @@ class Admission:
     def _adopt(self) -> Adopt:
         self.phase = Phase.CATCHING_UP
         answers = self._answers.values()
-        # Of two voters, the other one has whatever was committed.
+        # With only two voters, the other one has every committed entry.
         if len(self._peers) > 1 and not self._is_needed_for_first_election():
             self._target = max(a.last_index for a in answers)
         return Adopt(max((a.term for a in answers), default=0), self._target)
@@ -143,8 +143,8 @@ class Admission:
         return Admit()
 
     def _is_needed_for_first_election(self) -> bool:
-        """Not if a majority has the state: with two disks of five lost, first answers can hide an
-        election."""
+        """Whether the first election needs our vote. False if a majority has the state: with two of
+        five disks lost, the peers' first answers can hide an election."""
         answers = self._answers.values()
         is_new = all(a.term <= FIRST_TERM and a.last_index <= self._least for a in answers)
         with_state = sum(a.last_index == self._least for a in answers)

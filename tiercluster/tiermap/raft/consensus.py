@@ -77,7 +77,7 @@ class HardenedSyncObj(Elections, Leading, Following[S]):
             self._SyncObj__raftElectionDeadline = 0.0
 
     def _take_over(self, journal: Journal, first_request_id: int) -> None:
-        """Replace parts that the library's constructor made with our own."""
+        """Replace components created by the library's constructor with our own."""
         close_pipe(vars(self).get("_SyncObj__pipeNotifier"))
         self._SyncObj__pipeNotifier = NullNotifier()
         self._SyncObj__commandsLocalCounter = first_request_id  # H6

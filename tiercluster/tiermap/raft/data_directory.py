@@ -107,7 +107,7 @@ class Directory:
 
 
 def read_marker(directory: Path) -> Marker | None:
-    """None if there is none; DamagedError if it cannot be read."""
+    """None if there is not a valid marker; DamagedError if it cannot be read."""
     path = directory / "member"
     data = read_file(path, MAX_BYTES)
     if data is None:
@@ -116,7 +116,7 @@ def read_marker(directory: Path) -> Marker | None:
         case [str(cluster), str(node), int(group), list(peers), bool(admitted)]:
             return Marker(cluster, node, group, tuple(map(_peer, peers)), admitted)
         case _:
-            raise DamagedError(f"{path} is no marker; {REJOIN}")
+            raise DamagedError(f"{path} is not a valid marker; {REJOIN}")
 
 
 def _peer(plain: object) -> tuple[str, str]:
@@ -124,7 +124,7 @@ def _peer(plain: object) -> tuple[str, str]:
         case [str(node), str(address)]:
             return node, address
         case _:
-            raise DamagedError(f"{plain!r} is no voter; {REJOIN}")
+            raise DamagedError(f"{plain!r} is not a valid voter; {REJOIN}")
 
 
 def _lock(path: Path) -> int:

@@ -71,8 +71,8 @@ class Elections(Internals):
         return bool(self._clock() - self._leader_heard_at < 3 * self.conf.appendEntriesPeriod)
 
     def pause_s(self) -> float:
-        """How long nothing is due if no message arrives: until this leader owes a heartbeat, or
-        until this follower has missed its leader's. Without a leader, it is the library's tick
+        """How long to sleep if no message arrives: until a leader's next heartbeat is due, or until
+        a follower considers its leader silent. Without a leader, it is the library's tick
         period."""
         if self.is_leader:
             due = self._SyncObj__newAppendEntriesTime

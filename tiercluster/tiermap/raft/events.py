@@ -66,8 +66,7 @@ class Healed:
 
 @dataclass(frozen=True, slots=True)
 class Stalled:
-    """The replica's loop has been stuck for long (its disk hangs), or runs again. Sent by its
-    watchdog."""
+    """The replica's loop is stuck (its disk hangs) or has resumed. Sent by its watchdog."""
 
     is_stalled: bool
 

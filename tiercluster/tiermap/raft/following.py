@@ -1,4 +1,4 @@
-"""Following: the log is cut only where it conflicts, and acknowledged only when it is on disk."""
+"""Following: the log is truncated only on a conflict, and acknowledged only once it is on disk."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Following(Internals, Generic[S]):
         self._SyncObj__leaderCommitIndex = message["commit_index"]
 
     def _take_entries(self, leader: Node, message: Body) -> None:
-        """Raft's AppendEntries: nothing is cut without a conflict (H3)."""
+        """Raft's AppendEntries: nothing is truncated without a conflict (H3)."""
         journal = self._SyncObj__raftLog
         first, last = journal[0][1], journal[-1][1]
         prev, entries = message["prevLogIdx"], message["entries"]
@@ -106,7 +106,7 @@ class Following(Internals, Generic[S]):
         return True
 
     def _merge(self, entries: list[Entry]) -> None:
-        """Append new entries and cut only conflicting ones; the log is durable afterwards."""
+        """Append new entries, drop only conflicting ones, and sync the log."""
         journal = self._SyncObj__raftLog
         first, last = journal[0][1], journal[-1][1]
         known = 0
@@ -135,7 +135,7 @@ class Following(Internals, Generic[S]):
         if index <= self.commit_index:
             raise DivergedError(
                 f"entry {index} is committed here ({self.commit_index}) and differs from the "
-                f"leader's: this member has another history; {REJOIN}"
+                f"leader's: this member's log has diverged; {REJOIN}"
             )
 
     def _advance_commit(self, index: int) -> None:

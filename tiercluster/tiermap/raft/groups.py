@@ -1,15 +1,15 @@
-"""Groups of voters, one after the other, each with a log of its own.
+"""Successive groups of voters, each with its own log.
 
     group 0, the voters of --peer --its log names others at version 17--> group 17 --> ...
 
-Within a group the voters never change, so all that holds for fixed voters holds. A group ends with
-the entry that names its successors: nothing after it has an effect (`Machine.until_succeeded`). A
-log has one order, so there is one successor, and its log begins with the state at that entry
-("Stoppable Paxos", Lamport, Malkhi and Zhou, 2008).
+Within a group the voters never change, so all guarantees of fixed-membership Raft hold. A group
+ends with the entry that names the next voters: later entries have no effect
+(`Machine.until_succeeded`). A log is totally ordered, so there is one successor, whose log begins
+with the state at that entry ("Stoppable Paxos", Lamport, Malkhi and Zhou, 2008).
 
-Whoever begins a group with that state has a vote in it at once. That must be its first time there,
-or it could have forgotten a promise: `may_begin`. All others enter as after the loss of a disk
-(admission.py).
+A member that enters a group with that state may vote at once, provided it has never been in the
+group before and so cannot have forgotten a promise (`may_begin`). All others are admitted as if
+they had lost their disk (admission.py).
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from .settings import MAX_SNAPSHOT_BYTES, ReplicaSettings
 from .snapshot import Snapshot, SnapshotStore
 
 _NAME = re.compile(r"raft-([1-9][0-9]{0,18})")
-# The log of a group begins beyond any empty one, so that empty members are sent the snapshot.
+# A group's log starts at a higher index than an empty log, so empty members are sent the snapshot.
 FIRST: tuple[Entry, Entry] = ((NO_OP, 10, FIRST_TERM), (NO_OP, 11, FIRST_TERM))
 KNOWN = b"tcK1"
-NOBODY = "(the last voters)"  # has the votes of term 1
+NOBODY = "(the last voters)"  # placeholder for the candidate voted for in term 1
 
 
 def directory_of(data: Path, group: int) -> Path:
@@ -38,28 +38,29 @@ def directory_of(data: Path, group: int) -> Path:
 
 
 def newest_group(data: Path) -> int:
-    """The newest group that this disk knows."""
+    """The newest group that has a directory on this disk."""
     found = [_NAME.fullmatch(path.name) for path in data.glob("raft-*")]
     return max((int(match[1]) for match in found if match), default=0)
 
 
 def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool:
-    """Whether a member that has the state of ``version`` may begin ``group`` with it, and a vote.
+    """Whether a member with the state of ``version`` may start ``group`` from it and vote at once.
 
-    ``had_vote``: its disk still has the vote of an earlier group, so it remembers all that it
-    promised. ``was_there``: its process ran when the voters were named, and would know."""
+    ``had_vote``: its disk still has the vote of an earlier group, so no promise was forgotten.
+    ``was_there``: its process has been running since the voters changed, so it would remember.
+    """
     return version == group and (had_vote or was_there)
 
 
 def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
-    """The other voters of a group that this disk knows; JournalError if it cannot be read."""
+    """The other voters of a group stored on this disk; JournalError if they cannot be read."""
     marker = read_marker(directory_of(data, group))
     return None if marker is None else marker.peers
 
 
 def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
-    """Make this member's directory for a group; all or nothing. Its log begins with the state if it
-    has a vote, else the state is for `known_before`. JournalError if that fails."""
+    """Atomically create this member's directory for a group; JournalError on failure. With
+    ``has_vote`` its log starts from ``state``; otherwise ``state`` is saved for `known_before`."""
     path = settings.directory
     beside = path.with_name(f"{path.name}.new")
     shutil.rmtree(beside, ignore_errors=True)
@@ -82,7 +83,7 @@ def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
 
 
 def known_before(directory: Path) -> bytes | None:
-    """The state with which this member came to a group; None once it has both its vote and the
+    """The state this member had when it entered the group; None once it is admitted and has the
     group's own state. JournalError if it cannot be read."""
     marker, path = read_marker(directory), directory / "known"
     if marker is None or (marker.admitted and (directory / "snapshot").exists()):

@@ -3,9 +3,9 @@
     record = magic, length, crc32, durable, index, term, command
 
 ``durable`` is the length of the file that was known to be on disk when the record was written. A
-power cut can harm only what lies beyond it. So a bad record is a torn tail, which is cut, unless a
-valid record after it says that its place was durable. Then it is damage, and the member refuses to
-start. It also refuses if the log would end below the commit index in the vote file.
+power cut can only damage bytes beyond it. So a bad record is a torn tail and is truncated, unless a
+later valid record shows that its offset was durable. Then it is corruption, and the member refuses
+to start. It also refuses if the log would end below the commit index in the vote file.
 
 Entries are written at once and made durable by ``sync`` (one fdatasync for all of them), which the
 replica calls before it acknowledges or counts them. Trims and other rewrites go to a new file that
@@ -96,7 +96,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
                 f"{REJOIN}"
             )
         if self._end < size:
-            log.warning("%s: a torn tail of %d bytes is cut", self._path, size - self._end)
+            log.warning("%s: truncating a torn tail of %d bytes", self._path, size - self._end)
 
     def _open(self) -> None:
         try:
@@ -144,7 +144,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self.replace(self._entries[entryTo:])
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Cut the log, durably: the next entries written here must not mix with the old ones."""
+        """Truncate the log durably, so that new entries cannot mix with the old ones."""
         self._check()
         if entryFrom >= len(self._entries):
             return
@@ -205,7 +205,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self._vote, self._hint_is_dirty = vote, False
 
     def _destroy(self) -> None:
-        """Save what can still be saved, and close."""
+        """Flush, unless the disk has failed, and close."""
         try:
             if self._broken is None:
                 self.onOneSecondTimer()
@@ -286,7 +286,7 @@ def _record(entry: Entry, durable: int) -> bytes:
 
 
 def _sound(data: bytes, at: int) -> tuple[int, Entry, int] | None:
-    """The record at ``at``: the length it calls durable, its entry, its end. None if it is bad."""
+    """The record at ``at`` as (durable length, entry, end offset); None if it is invalid."""
     body_at = at + _HEAD.size
     if body_at + _KEY.size > len(data):
         return None
@@ -323,12 +323,12 @@ def _scan(path: Path, data: bytes) -> tuple[list[Entry], list[int], int]:
 
 
 def _refuse_if_durable(path: Path, data: bytes, bad: int) -> None:
-    """DamagedError if a later record says that the place of the bad one was durable."""
+    """DamagedError if a later record shows that the bad record's offset was durable."""
     at = data.find(MAGIC, bad + 1)
     while at != -1:
         record = _sound(data, at)
         if record is not None and record[0] > bad:
             raise DamagedError(
-                f"{path} is damaged at byte {bad}, in the middle of what was acknowledged; {REJOIN}"
+                f"{path} is damaged at byte {bad}, in the middle of acknowledged entries; {REJOIN}"
             )
         at = data.find(MAGIC, at + 1)

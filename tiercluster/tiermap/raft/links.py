@@ -40,7 +40,7 @@ class Wire(Protocol):
         ...
 
     def find_anew(self, peer: str) -> None:
-        """What is sent to this peer goes to somebody else: look where it is now."""
+        """Messages for this peer reach another node: resolve its address again."""
         ...
 
 
@@ -60,7 +60,7 @@ class _Peer:
     session: int = 0  # the newest that we know of; 0 if none
     is_up: bool = False
     heard_at: float = 0.0
-    unheard_since: float = math.inf  # it speaks to us, and does not know our session
+    unheard_since: float = math.inf  # we hear it, but it does not echo our session
     is_other_told: bool = False  # a version mismatch was logged since its last new session
 
 
@@ -171,14 +171,14 @@ class Links(Transport):  # type: ignore[misc]
             self._greet(peer)
 
     def _other_group(self, peer: _Peer, group: int) -> None:
-        """The voters have changed: who has missed it is told, and gets no link."""
+        """A peer in another group of voters gets no link. If it is behind, tell it our group."""
         if group < self._group:
             self._greet(peer)
             return
         self.on_successor(peer.node.id)
         if not peer.is_other_told:
             peer.is_other_told = True
-            log.warning("%s votes with others by now. If this node's disk is new, start it with "
+            log.warning("%s has a newer set of voters. If this node's disk is new, start it with "
                         "--join and the address of any member", peer.node.id)  # fmt: skip
 
     def _raft(self, peer: _Peer, message: Raft) -> None:
@@ -202,8 +202,8 @@ class Links(Transport):  # type: ignore[misc]
             self._onNodeConnected(peer.node)
 
     def _unheard(self, peer: _Peer) -> None:
-        """Our hellos do not reach this peer, though it is there: another node may have the address
-        that it had before."""
+        """We hear this peer, but our hellos do not reach it: another node may have its old
+        address."""
         now = self._clock()
         peer.unheard_since = min(peer.unheard_since, now)
         if now - peer.unheard_since > UNHEARD_S:

@@ -1,4 +1,4 @@
-"""A directory for one process at a time."""
+"""An exclusive lock on a directory."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ def _never(state: object) -> int:
 @dataclass(frozen=True, slots=True)
 class Machine(Generic[S]):
     """``apply`` is deterministic and does not raise; ``decode`` raises ValueError for bad bytes.
-    ``voters_since``: the version that named the present voters, 0 for those of the settings."""
+    ``voters_since``: the version that set the current voters, 0 for the configured ones."""
 
     initial: S
     apply: Callable[[S, bytes], S]
@@ -27,8 +27,8 @@ class Machine(Generic[S]):
     voters_since: Callable[[S], int] = _never
 
     def until_succeeded(self, since: int) -> Machine[S]:
-        """The machine of the voters ``since`` that version. Once the state names others, no entry
-        of this log has an effect: the next log begins with that very state."""
+        """The machine for the voters set in version ``since``. Once the voters change, further
+        entries of this log have no effect, so the next log starts from exactly that state."""
 
         def apply(state: S, frame: bytes) -> S:
             return self.apply(state, frame) if self.voters_since(state) == since else state

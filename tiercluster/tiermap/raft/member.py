@@ -33,9 +33,9 @@ class PolledWire(Wire, Protocol):
 
 
 class Member(Generic[S]):
-    """One member of the consensus. JournalError if it cannot take part (DamagedError if it needs an
-    operator); everything is closed then. ``was_sick`` has the journal rewritten before it is
-    trusted."""
+    """One member of the consensus. If it cannot take part, it closes everything and raises
+    JournalError (DamagedError if it needs an operator). With ``was_sick``, the journal is rewritten
+    before it is trusted."""
 
     def __init__(
         self,
@@ -128,7 +128,7 @@ class Member(Generic[S]):
         self.consensus.append(BARRIER + token)
 
     def close(self) -> None:
-        """Close sockets, files and lock. A JournalError here has been reported before."""
+        """Close sockets, files and lock. Ignores JournalError, which has already been reported."""
         while self._closers:
             try:
                 self._closers.pop()()

@@ -185,7 +185,7 @@ def decode(data: bytes) -> Hello | Raft:
                 {"type": library_type, **dict(zip(fields, values, strict=True))},
             )
         case _:
-            raise ValueError("no message of this protocol")
+            raise ValueError("not a message of this protocol")
 
 
 def _checked(values: list[Any], checks: tuple[Check, ...]) -> list[Any]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class PreVote:
-    """One member's rounds of asking. Pure: times and answers in, decisions out."""
+    """One member's pre-vote rounds. Pure: times and answers in, decisions out."""
 
     voters: int  # all of them, including this member
     retry_s: float

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 S = TypeVar("S")
 
 NOBODY = LeaderStatus(None, False, False, 0)
-COUNTED_EACH_S = 1.0  # at most, so that a flood of messages does not flood our node
+COUNTED_EACH_S = 1.0  # rate limit, so that a flood of messages does not flood our node
 
 
 @dataclass(slots=True)
@@ -70,7 +70,7 @@ class Replica(Generic[S]):
         self._published: S = machine.initial
         self._standing = NOBODY
         self._counted_before = Counted()  # the sum over the members closed so far
-        self._counted: Counted | None = None  # as delivered last
+        self._counted: Counted | None = None  # the last one delivered
         self._count_at = 0.0
         self._sick: str | None = no_vote_yet or None
         self.has_vote = not no_vote_yet
@@ -187,7 +187,7 @@ class Replica(Generic[S]):
             member.close()
 
     def _set_aside(self) -> None:
-        """Move the directory of the deviating state aside, for an operator to examine."""
+        """Move the directory with the diverged state aside, for an operator to examine."""
         directory = self._settings.directory
         try:
             directory.rename(directory.with_name(f"{directory.name}.differs-{time.time_ns()}"))
@@ -276,7 +276,7 @@ class Replica(Generic[S]):
         )
 
     def _publish_states(self, consensus: HardenedSyncObj[S]) -> None:
-        """Deliver every version, in order: the copies that a node keeps depend on all of them."""
+        """Deliver every version, in order: a node's replication state depends on each of them."""
         version = self._machine.version
         while consensus.passed:
             state = consensus.passed.popleft()
@@ -324,7 +324,7 @@ class Replica(Generic[S]):
         self._publish_standing(LeaderStatus(None, False, False, self._standing.term))
 
     def _recover(self) -> None:
-        log.warning("takes part again; it was: %s", self._sick)
+        log.warning("voting again; the problem was: %s", self._sick)
         self._sick = None
         with self._lock:
             self._is_taking = True

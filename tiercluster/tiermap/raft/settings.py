@@ -17,8 +17,8 @@ MAX_MESSAGE_BYTES = 4 * 2**20  # a batch of entries, or one chunk of a snapshot,
 
 @dataclass(frozen=True, slots=True)
 class RaftKeys:
-    """CURVE keys in Z85. A key identifies the sender, whatever name it claims. While keys are
-    rotated, a peer has more than one, the present one first."""
+    """CURVE keys in Z85. A key identifies the sender, whatever name it claims. During a key
+    rotation a peer has several, the current one first."""
 
     public: bytes
     secret: bytes
@@ -36,10 +36,10 @@ class ReplicaSettings:
     raft_address: str  # host:port
     peers: tuple[tuple[str, str], ...]  # (node id, host:port) of every other voter
     directory: Path
-    cluster: str = ""  # members with another one are ignored
-    group: int = 0  # which voters these are, see groups.py
+    cluster: str = ""  # members of other clusters are ignored
+    group: int = 0  # the group of voters; see groups.py
     keys: RaftKeys | None = None
-    fsync: bool = True  # False only for benchmarks and tests that cut no power
+    fsync: bool = True  # False only for benchmarks, and tests without power cuts
 
     election_min_s: float = 0.4
     election_max_s: float = 0.8
@@ -65,13 +65,13 @@ class ReplicaSettings:
         for address in (self.raft_address, *(address for _, address in self.peers)):
             _, _, port = address.rpartition(":")
             if not port.isdigit() or not 0 < int(port) < 2**16:
-                raise ValueError(f"{address!r} is no HOST:PORT")
+                raise ValueError(f"{address!r} is not HOST:PORT")
         if self.election_min_s <= 3 * self.heartbeat_s:
             raise ValueError("election_min_s must be more than three heartbeats")
         if not self.election_min_s < self.election_max_s <= self.link_timeout_s:
             raise ValueError("election_min_s < election_max_s <= link_timeout_s must hold")
         if self.compact_entries < 2 or self.inbox_limit < 1:
-            raise ValueError("compact_entries is at least 2, inbox_limit at least 1")
+            raise ValueError("compact_entries must be at least 2, inbox_limit at least 1")
         if not MAX_FRAME_BYTES < self.batch_bytes <= MAX_MESSAGE_BYTES // 2:
             raise ValueError("batch_bytes must hold a frame and fit a message twice")
         if self.keys is not None and {n for n, _ in self.keys.peers} != set(ids[1:]):

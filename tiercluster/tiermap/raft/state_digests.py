@@ -1,8 +1,8 @@
 """Belt and braces: members compare digests of their states at the same log index.
 
-A difference means that a member has applied other entries than the rest, which the protocol rules
-out. If it happens nevertheless, it is logged and counted, and a member that differs from a majority
-gives up its state.
+A mismatch means that a member has applied different entries from the rest, which the protocol rules
+out. If it happens anyway, it is logged and counted, and a member that differs from a majority
+discards its state.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Digests:
         self.mismatches = 0
 
     def applied(self, index: int, digest: str) -> None:
-        """Our state after entry ``index``. DigestError if a majority has another one."""
+        """Record our digest after entry ``index``. DigestError if a majority disagrees."""
         self._ours[index] = digest
         if len(self._ours) > REMEMBERED:
             self._ours.popitem(last=False)
@@ -41,7 +41,7 @@ class Digests:
                 self._compare(peer)
 
     def told(self, peer: str, index: int, digest: str) -> None:
-        """A peer's state after entry ``index``. DigestError if a majority has another one."""
+        """Record a peer's digest after entry ``index``. DigestError if a majority disagrees."""
         if self._theirs.get(peer) != (index, digest):
             self._theirs[peer] = (index, digest)
             self._compare(peer)

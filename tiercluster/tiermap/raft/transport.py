@@ -39,7 +39,7 @@ HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 1000, 1500
 HANDSHAKE_MS = 1000
 MAX_UNREAD = 10_000  # messages of one peer
 MAX_UNREAD_BYTES = 64 * 1024
-# Enough for five voters that connect again, and for strangers during their handshake.
+# Enough for five reconnecting voters, plus unknown peers during their handshake.
 MAX_CONNECTIONS = 256
 ZAP_VERSION, ZAP_OK, ZAP_DENIED = b"1.0", b"200", b"400"
 
@@ -83,11 +83,11 @@ class ZmqWire:
         return self._outlets[peer].send([data])
 
     def find_anew(self, peer: str) -> None:
-        """What is sent to this peer goes to somebody else."""
+        """Messages for this peer reach another node: resolve its address again."""
         self._outlets[peer].find_anew()
 
     def use_keys(self, keys: RaftKeys) -> None:
-        """Accept exactly the keys of these peers from now on, and show our own."""
+        """Accept exactly the keys of these peers from now on, and present our new key."""
         shown, self._keys = self._keys, keys
         self._by_key = _by_key(keys)
         if shown is not None and shown.public != keys.public:
@@ -131,7 +131,7 @@ class ZmqWire:
     def _open_inlet(self) -> zmq.Socket[bytes]:
         inlet = self._socket(zmq.DEALER, self._keys)
         inlet.handshake_ivl = HANDSHAKE_MS
-        # A full queue ends the process when its connection is lost (`node/peers/sockets.py`).
+        # Losing a connection whose queue is full aborts the process (`node/peers/sockets.py`).
         inlet.rcvhwm = MAX_UNREAD
         if self._keys:
             inlet.curve_server = True
@@ -139,7 +139,7 @@ class ZmqWire:
         return inlet
 
     def _keys_of(self, peer: str) -> tuple[bytes | None, ...]:
-        """The keys that this peer may show."""
+        """The keys that this peer may present."""
         return (
             tuple(key for node, key in self._keys.peers if node == peer) if self._keys else (None,)
         )
@@ -149,7 +149,7 @@ class ZmqWire:
 
         def open_outlet(way: Way) -> zmq.Socket[bytes]:
             outlet = self._socket(zmq.DEALER, keys)
-            outlet.immediate = True  # no message waits for a peer that is away
+            outlet.immediate = True  # do not queue for a disconnected peer
             outlet.rcvhwm, outlet.maxmsgsize = 1, MAX_UNREAD_BYTES  # answers arrive at the inlet
             outlet.reconnect_ivl, outlet.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
             outlet.heartbeat_ivl, outlet.heartbeat_timeout = HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
@@ -172,7 +172,7 @@ class ZmqWire:
             socket.curve_publickey, socket.curve_secretkey = keys.public, keys.secret
         return socket
 
-    # --- what comes in ----------------------------------------------------------------------------
+    # --- receiving --------------------------------------------------------------------------------
 
     def _drain(self) -> None:
         for _ in range(MAX_DRAINED):

@@ -5,9 +5,9 @@ use CBOR, so nothing else is ever unpickled. Protocol 4 writes byte strings nati
 protocol 2 needs a global for them), so the allow-list is empty: no class, function or module can be
 named.
 
-The few steps of a pickle are checked before it is loaded. Only steps that make small numbers,
-texts, byte strings and tuples pass. This refuses a memo of four billion places, a dictionary whose
-keys take an hour to hash, and a string longer than the data.
+A pickle's opcodes are checked before it is loaded. Only those for small numbers, strings, bytes and
+tuples pass. This rejects a memo with four billion slots, a dictionary whose keys take an hour to
+hash, and a string longer than the data.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import pysyncobj.pickle
 PROTOCOL = 4
 MAX_STEPS = 64  # a call of the one replicated method takes nine
 
-# After a step's own byte: a fixed number of bytes, or (_COUNTED) a length and that many bytes.
+# Each opcode is followed by a fixed number of bytes, or (_COUNTED) a length and that many bytes.
 _PLAIN = {
     pickle.PROTO: 1, pickle.FRAME: 8, pickle.STOP: 0, pickle.MARK: 0, pickle.MEMOIZE: 0,
     pickle.NONE: 0, pickle.NEWTRUE: 0, pickle.NEWFALSE: 0,
@@ -39,10 +39,10 @@ _COUNTED = {
 
 class _PlainUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str, /) -> NoReturn:
-        raise pickle.UnpicklingError(f"{module}.{name} has no place in a log entry")
+        raise pickle.UnpicklingError(f"{module}.{name} is not allowed in a log entry")
 
     def persistent_load(self, pid: Any, /) -> NoReturn:
-        raise pickle.UnpicklingError("persistent ids have no place in a log entry")
+        raise pickle.UnpicklingError("persistent ids are not allowed in a log entry")
 
 
 def load(file: IO[bytes]) -> Any:
@@ -57,11 +57,11 @@ def loads(data: bytes | str) -> Any:
     try:
         return _PlainUnpickler(io.BytesIO(plain)).load()
     except Exception as error:
-        raise pickle.UnpicklingError(f"no log entry: {error}") from error
+        raise pickle.UnpicklingError(f"invalid log entry: {error}") from error
 
 
 def check(data: bytes) -> None:
-    """pickle.UnpicklingError unless the data is complete and made of a few plain steps."""
+    """pickle.UnpicklingError unless the data is complete and has only a few allowed opcodes."""
     at = 0
     for _ in range(MAX_STEPS):
         step = data[at : at + 1]
@@ -74,12 +74,12 @@ def check(data: bytes) -> None:
 
 
 def _after(data: bytes, step: bytes, at: int) -> int:
-    """The offset of the next step."""
+    """The offset of the next opcode."""
     if step in _PLAIN:
         return at + _PLAIN[step]
     form = _COUNTED.get(step)
     if form is None:
-        raise pickle.UnpicklingError(f"step {step!r} has no place in a log entry")
+        raise pickle.UnpicklingError(f"step {step!r} is not allowed in a log entry")
     if at + form.size > len(data):
         raise pickle.UnpicklingError("cut short")
     return at + form.size + int(form.unpack_from(data, at)[0])

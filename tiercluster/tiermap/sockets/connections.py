@@ -1,4 +1,4 @@
-"""Limits how many connections a listening socket has, using its monitor, and closes single ones.
+"""Limits a listening socket's connections through its monitor, and closes individual ones.
 
 ZeroMQ offers neither: it accepts connections until the process has no descriptors left.
 """
@@ -18,8 +18,8 @@ _WATCHED = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
 
 
 class Places:
-    """The descriptors of open connections, oldest first. ``limit`` is the number of places;
-    ``surplus`` more connections are accepted, only to be told that there is no room."""
+    """The descriptors of open connections, oldest first. Up to ``limit`` are served; ``surplus``
+    more are accepted, only to be told that the node is full."""
 
     def __init__(self, limit: int, surplus: int = 0) -> None:
         self._limit, self._surplus = limit, surplus
@@ -29,8 +29,7 @@ class Places:
         return len(self._open)
 
     def accepted(self, fd: int) -> tuple[int, ...]:
-        """Add a connection. Returns the connections to close: the oldest of those without a
-        place."""
+        """Add a connection. Returns the connections to close: the oldest ones over the limit."""
         self.gone(fd)
         self._open[fd] = None
         return self._beyond()[: max(0, len(self._open) - self._limit - self._surplus)]
@@ -39,7 +38,7 @@ class Places:
         self._open.pop(fd, None)
 
     def without_room(self) -> frozenset[int]:
-        """The connections without a place, until others close."""
+        """The connections that are over the limit until others close."""
         return frozenset(self._beyond())
 
     def _beyond(self) -> tuple[int, ...]:
@@ -47,9 +46,8 @@ class Places:
 
 
 class Connections:
-    """The connections of one socket, for the thread that owns it only. ``hung_up`` counts the
-    connections closed by this object; ``without_room`` has the descriptors of those that wait for a
-    place."""
+    """The connections of one socket; for its owning thread only. ``hung_up`` counts the connections
+    closed by this object; ``without_room`` has the descriptors of those over the limit."""
 
     def __init__(self, socket: zmq.Socket[bytes], places: Places) -> None:
         """Call this before the socket is bound."""
@@ -67,7 +65,7 @@ class Connections:
         return len(self._places)
 
     def read_monitor(self) -> None:
-        """Record opened and closed connections, and close those that are too many."""
+        """Record opened and closed connections, and close the excess ones."""
         while True:
             try:
                 event, fd = event_and_value(self.monitor.recv_multipart(zmq.NOBLOCK))

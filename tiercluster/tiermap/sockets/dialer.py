@@ -1,7 +1,7 @@
 """A DEALER to one address, which it may reach in several ways.
 
-A way is a server key and an IP address: a peer has several keys while they are rotated, and a name
-may have several addresses, or another one than before.
+A `Way` is a server key and an IP address. A peer has several keys during a rotation, and a host
+name may resolve to several addresses, or to a new one.
 
 If several ways are possible, one socket tries each. The first to connect replaces the socket in
 use, which is closed a moment later. So keys and addresses change without a gap: the old connection
@@ -22,7 +22,7 @@ from .frames import Socket, send_frames
 
 
 class Way(NamedTuple):
-    """``server``: the key that the other side must show, None without keys. ``endpoint``: an IP
+    """``server``: the key that the peer must present, None without keys. ``endpoint``: an IP
     address and port."""
 
     server: bytes | None
@@ -32,7 +32,7 @@ class Way(NamedTuple):
 Open = Callable[[Way], Socket]
 
 LEAVING_S = 1.0  # messages on the old connection may still arrive
-ANEW_S = 1.0  # between two searches for a node in whose place another one answers
+ANEW_S = 1.0  # minimum time between reconnects while the wrong node answers
 
 
 def _nothing(socket: Socket) -> None:
@@ -40,8 +40,8 @@ def _nothing(socket: Socket) -> None:
 
 
 class Outlet:
-    """``open_`` creates a socket that connects in one way to ``address``, where one of ``keys`` is
-    shown. It must be IMMEDIATE, so that only an open connection takes a message. ``opened`` and
+    """``open_`` creates a socket for one `Way` to ``address``, whose server has one of ``keys``.
+    The socket must be IMMEDIATE, so that it accepts messages only while connected. ``opened`` and
     ``closing`` are called for each socket, so that the caller can poll it."""
 
     def __init__(
@@ -63,7 +63,7 @@ class Outlet:
 
     @property
     def sockets(self) -> tuple[Socket, ...]:
-        """Those that `send` may use."""
+        """The sockets that `send` may use."""
         trying = self._trying.values()
         return (*trying,) if self._socket is None else (*trying, self._socket)
 
@@ -75,14 +75,14 @@ class Outlet:
         self._search()
 
     def find_anew(self) -> None:
-        """Who takes the messages is another node: its address may be that of ours from before."""
+        """Reconnect, because the wrong node answers: it may have taken our peer's old address."""
         now = time.monotonic()
         if self._socket is not None and now >= self._anew_at:
             self._anew_at = now + ANEW_S
             self.renew(self._open, self._keys)
 
     def send(self, frames: Sequence[bytes]) -> bool:
-        """Send a message. False if no connection takes it now; it is not queued then."""
+        """Send a message. False if no connection accepts it now; it is then dropped."""
         if self._leaving is not None and time.monotonic() >= self._leaves_at:
             self._let_leave()
         for way, socket in self._trying.items():
@@ -101,7 +101,7 @@ class Outlet:
             self._close(self._socket)
 
     def _search(self) -> None:
-        """Try every way that there is now, except the one in use."""
+        """Try every currently known `Way` except the one in use."""
         endpoints = NAMES.endpoints(self._address)
         ways = [Way(key, endpoint) for endpoint in endpoints for key in self._keys]
         for way in [way for way in self._trying if way not in ways]:

@@ -36,7 +36,7 @@ class Inlet:
         self._is_missed = False
 
     def show(self, public: bytes, secret: bytes) -> None:
-        """Use this key pair from now on. Clients have to connect again, and to know the new key."""
+        """Use this key pair from now on. Clients must reconnect with the new public key."""
         self._socket.curve_publickey, self._socket.curve_secretkey = public, secret
         if self._endpoint is not None:
             self._socket.unbind(self._endpoint)

@@ -1,4 +1,4 @@
-"""What a socket's monitor tells. `zmq.utils.monitor` reads it, too, but imports asyncio."""
+"""Parses socket monitor events. `zmq.utils.monitor` does the same, but imports asyncio."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ RECORDS = {
     "up": TierRecord(Tier.HOT),
     "down": TierRecord(Tier.HOT, Health.DOWN, reason="EIO"),
     "recovering": TierRecord(Tier.HOT, Health.RECOVERING, reason="a probe succeeded"),
-    "draining": TierRecord(Tier.HOT, admin=Admin.DRAINING, reason="drain asked for"),
+    "draining": TierRecord(Tier.HOT, admin=Admin.DRAINING, reason="drain requested"),
     "out": TierRecord(Tier.HOT, admin=Admin.OUT, reason="drained"),
 }
 
@@ -95,7 +95,7 @@ def test_what_was_passed_over_is_named_with_the_reason() -> None:
     assert found.owner == "n2"
     assert dict(found.skipped) == {
         "n1": "DOWN: stopped",
-        "n2/warm": "DRAINING: drain asked for",
+        "n2/warm": "DRAINING: drain requested",
         "n2/cold": "DOWN: EIO",
     }
     assert found.tiers[Tier.COLD] is None

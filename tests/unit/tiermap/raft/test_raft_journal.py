@@ -95,7 +95,7 @@ def test_damage_in_what_was_durable_is_refused(tmp_path: Path, trimmed: int) -> 
     path = tmp_path / "journal"
     spoil(path, 20 if trimmed else path.stat().st_size // 2)
 
-    with pytest.raises(DamagedError, match="in the middle of what was acknowledged"):
+    with pytest.raises(DamagedError, match="in the middle of acknowledged entries"):
         Journal(tmp_path)
 
 

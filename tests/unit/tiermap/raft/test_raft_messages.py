@@ -112,7 +112,7 @@ class Bomb:
 @pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
 def test_a_pickle_that_names_anything_is_not_loaded(protocol: int) -> None:
     for bomb in (Bomb(), os.system, Exception, ValueError("x")):
-        with pytest.raises(pickle.UnpicklingError, match="has no place"):
+        with pytest.raises(pickle.UnpicklingError, match="is not allowed"):
             unpickle.loads(pickle.dumps(bomb, protocol))
 
 
@@ -140,7 +140,7 @@ def test_the_library_itself_unpickles_through_the_tamed_one() -> None:
     import pysyncobj.syncobj
 
     assert pysyncobj.syncobj.pickle.loads is unpickle.loads
-    with pytest.raises(pickle.UnpicklingError, match="has no place"):
+    with pytest.raises(pickle.UnpicklingError, match="is not allowed"):
         pysyncobj.pickle.loads(pickle.dumps(Bomb(), 2))
     assert pysyncobj.pickle.loads(pysyncobj.pickle.dumps((0, (b"\xff",)))) == (0, (b"\xff",))
 
