@@ -251,7 +251,9 @@ class Replicate(Fields):
     ``keys``, ``versions``, ``sizes`` (of the values in the body), ``flags`` and ``ttls`` have one
     element per op; ``names`` has 20 bytes per op (client, request id, ms left) or is empty. After
     these ops, entries with ``prefix`` in the ``cleared`` buckets are gone, and the ``filled`` slots
-    have been sent completely. ``anew``: all that the receiver has of this owner is invalid."""
+    have been sent completely. ``anew``: all that the receiver has of this owner is invalid.
+    ``sent_ms``: the time of sending on the receiver's clock, from which ``ttls`` count; 0 if
+    unknown."""
 
     node: str
     incarnation: str
@@ -269,7 +271,8 @@ class Replicate(Fields):
     prefix: bytes
     cleared: tuple[int, ...]
     filled: tuple[int, ...]
-    shape: ClassVar[str] = "s s s u u b y K V N y f?* y y N N"
+    sent_ms: int = 0
+    shape: ClassVar[str] = "s s s u u b y K V N y f?* y y N N u"
 
 
 @message

@@ -1,9 +1,11 @@
-"""When the other members last answered a ping, and with which map. Times are monotonic seconds."""
+"""Each member's last answer to a ping: its time, map and clock. Times are monotonic seconds."""
 
 from __future__ import annotations
 
+import math
+
 CATCHING_UP = 8.0  # times the usual patience with a replica
-_NO_MAP = 0, float("-inf")
+_NO_MAP = 0, -math.inf
 
 
 class Contact:
@@ -11,6 +13,7 @@ class Contact:
         self._heard: dict[str, float] = {}  # by member
         self._incarnations: dict[str, str] = {}
         self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
+        self._offsets: dict[str, float] = {}  # by member: its clock minus ours
         self._version, self._version_at = _NO_MAP  # of this node
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
@@ -23,6 +26,7 @@ class Contact:
             for node, incarnation in incarnations.items()
         }
         self._maps = {node: seen for node, seen in self._maps.items() if node in incarnations}
+        self._offsets = {n: s for n, s in self._offsets.items() if known[n] == incarnations.get(n)}
 
     def clear(self) -> None:
         """This node is another incarnation, which has pinged nobody yet."""
@@ -34,6 +38,20 @@ class Contact:
             self._heard[node] = now
             if map_version > self._maps.get(node, _NO_MAP)[0]:
                 self._maps[node] = map_version, now
+
+    def note_clock(
+        self, node: str, incarnation: str, clock: float, asked_at: float, now: float
+    ) -> None:
+        """The member's clock showed ``clock`` between ``asked_at`` and ``now`` (Cristian, 1989).
+        The estimate moves only as far as these bounds force it, so a late answer does no harm."""
+        if self._incarnations.get(node) == incarnation:
+            least, most = clock - now, clock - asked_at
+            self._offsets[node] = min(max(self._offsets.get(node, most), least), most)
+
+    def clock_ms(self, node: str, now: float) -> int:
+        """``now`` on the member's clock; 0 until it has answered a ping."""
+        offset = self._offsets.get(node)
+        return 0 if offset is None else max(math.ceil((now + offset) * 1000), 0)
 
     def is_overdue(self, node: str, sent_at: float, now: float, after_s: float) -> bool:
         """Whether the member should have confirmed what was sent at ``sent_at``. It cannot while

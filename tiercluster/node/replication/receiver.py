@@ -189,12 +189,13 @@ class ReplicationReceiver:
 
     def _take_ops(self, asked: Replicate, body: bytes, now: float) -> None:
         keep, marks = self._placer.keep, asked.names[CLIENT_ID_BYTES::NAME_BYTES]
+        sent_at = min(asked.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         self.taken += len(asked.keys)
         for index, (kind, key, slot, version, flags, ttl, value) in enumerate(
             zip(asked.kinds, asked.keys, slots_of(asked.keys), asked.versions, asked.flags,
                 asked.ttls, values_of(body, asked.sizes), strict=True)
         ):  # fmt: skip
-            expires = NEVER if ttl is None else now + ttl
+            expires = NEVER if ttl is None else sent_at + ttl
             if kind == _PUT:
                 keep(key, slot, value, flags, expires, version, now)
             elif kind == _DROP:

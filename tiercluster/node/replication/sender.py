@@ -264,7 +264,8 @@ class ReplicationSender:
     def _send(self, stream: Stream, message: Message, now: float) -> None:
         stream.sent(message, now)
         self.sent += 1
-        fields, body = packed(stream, message, self._node, self._incarnation, now)
+        sent_ms = self.contact.clock_ms(stream.node, now)
+        fields, body = packed(stream, message, self._node, self._incarnation, now, sent_ms)
         self._effects.waiting.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
     def not_sent(self, node: str, seq: int, now: float) -> None:

@@ -211,7 +211,7 @@ class Stream:
 
 
 def packed(stream: Stream, message: Message, node: str, incarnation: str,
-           now: float) -> tuple[Replicate, bytes]:  # fmt: skip
+           now: float, sent_ms: int) -> tuple[Replicate, bytes]:  # fmt: skip
     """A message of ``node`` in its wire format: fields and body."""
     prefix, cleared = message.clear or (b"", ())
     columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
@@ -221,6 +221,6 @@ def packed(stream: Stream, message: Message, node: str, incarnation: str,
         bytes(kinds), keys, versions, tuple(map(len, values)), bytes(flags),
         tuple([None if expires == NEVER else expires - now for expires in expiries]),
         b"" if names.count(NO_NAME) == len(names) else b"".join(names),
-        prefix, cleared, message.filled,
+        prefix, cleared, message.filled, sent_ms,
     )  # fmt: skip
     return fields, values[0] if len(values) == 1 else b"".join(values)

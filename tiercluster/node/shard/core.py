@@ -268,7 +268,7 @@ class ShardCore:
         self._is_stirred = True
         match reply.fields:
             case Pong() as pong:
-                self._heartbeats.ponged(node, pong, now)
+                self._heartbeats.ponged(node, pong, reply.clock_ms, now)
                 return
             case Confirmed() as confirmed:
                 self._streams.confirmed(node, confirmed, now)

@@ -136,7 +136,7 @@ class Heartbeats:
                     self._map.version, self._map.digest, int(lease_s * 1000),
                     long_ms)  # fmt: skip
 
-    def ponged(self, node: str, pong: Pong, now: float) -> None:
+    def ponged(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
         self._grants.answered(node, sent_at)
@@ -148,6 +148,7 @@ class Heartbeats:
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
         self._ownership.confirm(node, pong.incarnation, pong.map_version, now)
         self._streams.contact.heard(node, now, pong.map_version)
+        self._streams.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def paced(self, paced: Paced) -> tuple[Status, Result]:
         """Pass on a peer's paces, unless they make no sense."""

@@ -302,3 +302,22 @@ def test_a_fill_of_another_incarnation_is_refused(fields: dict[str, object]) -> 
     world = World()
     mine = slot_of(world.key_of("n3", "n1"))
     assert isinstance(fill(world, mine, **fields), Refusal)
+
+
+@pytest.mark.parametrize(("sent_ms", "expires"), [(97_000, 102.0), (0, 105.0), (999_000, 105.0)])
+def test_a_ttl_counts_from_the_sending_of_a_delayed_message(sent_ms: int, expires: float) -> None:
+    world = World()
+    name = world.key_of("n1", "n3")
+    world.take(1, [name], ttls=(5.0,), sent_ms=sent_ms)
+    world.now = expires - 0.01
+    assert world.value(name) == b"v"
+    world.now = expires + 0.01
+    assert world.value(name) is None
+
+
+def test_a_value_that_expired_on_its_way_still_replaces_the_old_one() -> None:
+    world = World()
+    name = world.key_of("n1", "n3")
+    world.take(1, [name])
+    world.take(2, [name], ttls=(1.0,), sent_ms=97_000)
+    assert world.value(name) is None
