@@ -11,7 +11,7 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.harness.etcd import EtcdServer, needs_etcd
 from tests.harness.ports import free_ports
-from tests.integration.test_redis_cluster import certify
+from tests.integration.redis_port.test_cluster import certify
 from tiercluster.tiermap.etcd import EtcdError, EtcdPlace, Gateway, MapLog
 
 pytestmark = needs_etcd

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.cluster.memory import Going, Memory
+from tests.unit.cluster.calls.memory import Going, Memory
 from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
 from tiercluster.cluster.calls.freshness import Freshness
 from tiercluster.cluster.calls.making import LEASE_S

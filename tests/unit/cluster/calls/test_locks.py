@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.cluster.owner import Owner, calls
+from tests.unit.cluster.calls.owner import Owner, calls
 from tiercluster.cluster.calls import locks as leases_module
 from tiercluster.cluster.calls import scripts as api_module
 from tiercluster.cluster.calls.locks import MIN_LOCK_S, Lease

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.cluster.owner import Outcome, Owner, Takes, calls
+from tests.unit.cluster.calls.owner import Outcome, Owner, Takes, calls
 from tiercluster.cluster.calls import making as making_module
 from tiercluster.cluster.calls import scripts as api_module
 from tiercluster.cluster.calls.making import LEASE_S, get_or_set

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.cluster.memory import Memory
+from tests.unit.cluster.calls.memory import Memory
 from tiercluster.cluster.calls.pipelines import MAX_CALLS, Calls
 from tiercluster.cluster.errors import CannotWrite, InvalidKey, Unavailable
 from tiercluster.cluster.session.operations import GetOp, OnceStoreOp, StoreOp

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tests.unit.cluster.memory import Going, Memory
+from tests.unit.cluster.calls.memory import Going, Memory
 from tiercluster.cluster.calls.rate_limits import rate_limit
 from tiercluster.cluster.errors import Unavailable
 from tiercluster.cluster.results import Allowance

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.cluster.memory import Going, Memory
+from tests.unit.cluster.calls.memory import Going, Memory
 from tiercluster.cluster.calls.making import get_or_set
 from tiercluster.cluster.envelopes import MAX_TAGS, Notes, seal, unseal
 from tiercluster.cluster.errors import InvalidKey, SerializationError, Unavailable, ValueTooLarge

@@ -20,7 +20,7 @@ JUMPS = (1e9, 1e9 + 3600, 0.0, 4e9, -5.0, 1e9 - 86_400)
 PACKAGE = Path(tiercluster.__file__).parent
 # What the wall clock is read for: evidence in commands and events, the expiry of cold rows that
 # outlive the process, the numbers of Raft sessions (which grow even if it was set back, see
-# test_raft_links), what people are shown, and the windows that the library of limits counts in.
+# raft/test_links), what people are shown, and the windows that the library of limits counts in.
 WALL_CLOCK = {
     "node/workers/control.py", "node/workers/page.py", "node/workers/shard.py",
     "tiermap/raft/replica.py",

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from .raft_loopback import Loopback
+from .loopback import Loopback
 
 
 @pytest.fixture

@@ -1,0 +1,95 @@
+"""The keys of `demo --play`, and the story that it tells at its end."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.cli.conftest import Run
+from tests.cli.fakes import FakeAdmin, FakeCluster
+from tiercluster.cli.demo.play import Play, story
+from tiercluster.cli.demo.show import REF
+from tiercluster.cli.dev import plans
+from tiercluster.cli.picture.scene import Mark, Scene
+from tiercluster.cli.picture.timeline import Timeline
+from tiercluster.tiermap import TierRef
+
+HOT = TierRef.parse("n2/hot")
+
+
+class Recorded:
+    """Nodes and a disk; it remembers what was done to them."""
+
+    how = "recorded"
+
+    def __init__(self) -> None:
+        self.done: list[str] = []
+        self.running = {"n2": SimpleNamespace(poll=lambda: self.code, kill=self._kill)}
+        self.code: int | None = None
+
+    def _kill(self) -> None:
+        self.done.append("kill")
+        self.code = -9
+
+    def start(self, plan: Any) -> None:
+        self.done.append(f"start {plan.id}")
+        self.code = None
+
+    def break_(self) -> None:
+        self.done.append("break")
+
+    def heal(self) -> None:
+        self.done.append("heal")
+
+    def close(self) -> None:
+        pass
+
+
+@pytest.fixture
+def recorded() -> Recorded:
+    return Recorded()
+
+
+@pytest.fixture
+def play(recorded: Recorded) -> Play:
+    return Play(plans(3, 20_000, Path("nowhere")), recorded, recorded)  # type: ignore[arg-type]
+
+
+def test_a_tier_is_broken_and_healed_by_the_same_key(play: Play, recorded: Recorded) -> None:
+    cluster = FakeCluster()
+    for ref in (HOT, REF, HOT, REF):
+        play._break(FakeAdmin(cluster), ref)
+    assert recorded.done == ["break", "heal"]  # the disk, for real
+    assert [fault[:3] for fault in cluster.faults] == [("n2", "hot", "eio"), ("n2", "hot", "")]
+    told = ["n2/hot broken", "n2/cold broken", "n2/hot healed", "n2/cold healed"]
+    assert [mark.text for mark in play.marks] == told
+    assert play.broken == set()
+
+
+def test_a_node_is_killed_and_started_by_the_same_key(play: Play, recorded: Recorded) -> None:
+    admin = FakeAdmin(FakeCluster())
+    play._break(admin, HOT)
+    play._break(admin, REF)
+    play._kill(admin, HOT)
+    play._kill(admin, HOT)
+    assert recorded.done == ["break", "kill", "start n2"]
+    assert play.broken == {REF}, "the process took its injected fault along, not the broken disk"
+
+
+def test_the_story_has_what_was_done_and_what_came_of_it() -> None:
+    tiers = {"n2/cold": [(9.0, "UP"), (12.5, "DOWN")]}
+    marks = [Mark(12.0, "n2/cold broken"), Mark(14.0, "n2/cold healed")]
+    scene = Scene("", "0 failed", Timeline(10.0), 20.0, tiers, marks)
+    assert [line.strip() for line in story(scene)] == [
+        "2.0 s  you: n2/cold broken", "2.5 s  n2/cold is DOWN", "4.0 s  you: n2/cold healed",
+        "0 failed",
+    ]  # fmt: skip
+
+
+def test_it_needs_a_terminal(run: Run) -> None:
+    ran = run("demo", "--play")
+    assert ran.code == 2
+    assert "needs a terminal" in ran.err

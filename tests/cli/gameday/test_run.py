@@ -1,0 +1,191 @@
+"""Game days that are played: what is done, and what the verdict is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from tests.cli.fakes import NODES
+from tiercluster.checks import INF, Op
+from tiercluster.cli.cluster_view import View
+from tiercluster.cli.demo.view import Teller
+from tiercluster.cli.gameday import run
+from tiercluster.cli.gameday.plan import Plan, make_plan
+from tiercluster.cli.gameday.report import Report, longest_refusal
+from tiercluster.cli.gameday.run import GameDay
+from tiercluster.cli.main import cli
+
+from .rehearsal import DURATION_S, Rehearsal, wish
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run, "BEFORE_S", 0.1)
+    monkeypatch.setattr(run, "AFTER_S", 0.1)
+    monkeypatch.setattr("tiercluster.cli.gameday.traffic.PACE_S", 0.001)
+    monkeypatch.setattr("tiercluster.cli.gameday.plan.FILL_MARGIN", 32 * 2**10)
+
+
+def plan_of(world: Rehearsal, *names: str, target: str = "n2/hot") -> Plan:
+    view = View(world.cluster.map, {node: world.cluster.status_dict(node) for node in NODES})
+    asked = replace(wish("eio", target), scenarios=names)
+    return make_plan(view, asked)
+
+
+def play(world: Rehearsal, *names: str, target: str = "n2/hot") -> Report:
+    plan = plan_of(world, *names, target=target)
+    day = GameDay(world.session(), plan, 0.3, Teller(to_stderr=True))
+    return Report(plan, list(day.play()))
+
+
+def test_a_day_on_which_everything_holds() -> None:
+    world = Rehearsal()
+    report = play(world, "eio")
+    (document,) = report.document()["scenarios"]
+    assert (report.is_good, document["ok"], document["problems"]) == (True, True, [])
+    assert world.cluster.faults == [
+        ("n2", "hot", "eio", 0.0, 1.0, DURATION_S * 1000 + 2000),
+        ("n2", "hot", "", 0.0, 0.0, 0.0),
+    ]
+    assert document["failed_over"]
+    assert document["decisions"][0]["ref"] == "n2/hot"
+    assert document["decisions"][0]["evidence"]["kind"] == "io_error"
+    assert None not in (document["seconds"]["to_last_client"], document["seconds"]["to_recovery"])
+    assert document["operations"] == document["reads"] + document["writes"] > 100
+    assert document["hits"] > 0
+    assert document["seconds"]["fault"] >= DURATION_S
+    assert world.store == {}, "its keys are still there"
+
+
+def test_a_lower_tier_is_given_work_first() -> None:
+    world = Rehearsal()
+    report = play(world, "corrupt", target="n2/cold")
+    assert report.is_good
+    assert len(report.rounds[0].earlier) == report.plan.fill[0][1] // (16 * 2**10)
+    read = {op.key for op in report.rounds[0].ops if op.f == "r"}
+    assert any(str(key).startswith("fill-corrupt-n2-") for key in read)
+
+
+def test_what_a_tier_has_lost_is_written_anew() -> None:
+    def forgetful(key: str, value: Any) -> Any:
+        return None if key.startswith("fill") else value
+
+    report = play(Rehearsal(on_get=forgetful), "eio", target="n2/cold")
+    filled = [op.f for op in report.rounds[0].diaries[-1].ops]
+    assert report.is_good
+    assert filled.count("w") > filled.count("r") / 2
+
+
+def test_nodes_are_hit_as_the_scenario_says() -> None:
+    world = Rehearsal()
+    report = play(world, "freeze", "partition", target="n2")
+    assert report.is_good, report.lines()
+    assert world.cluster.faults == [
+        ("n2", "freeze", DURATION_S * 1000),
+        ("n2", "partition", DURATION_S * 1000),
+        ("n2", "", 0.0),
+    ]
+
+
+def oldest(of: str = "") -> Callable[[str, Any], Any]:
+    """Reads of keys that begin like this find the first value they ever found."""
+    held: dict[str, Any] = {}
+
+    def on_get(key: str, value: Any) -> Any:
+        return held.setdefault(key, value) if value is not None and key.startswith(of) else value
+
+    return on_get
+
+
+def test_a_read_of_the_past_is_found() -> None:
+    report = play(Rehearsal(on_get=oldest()), "eio")
+    (document,) = report.document()["scenarios"]
+    assert not report.is_good
+    assert document["stale_reads"] > 0
+    assert not document["linearizable"]
+    assert any("though" in problem for problem in document["problems"])
+    assert any("NOT GOOD" in line for line in report.lines())
+
+
+def test_keys_with_several_writers_are_judged_by_themselves() -> None:
+    report = play(Rehearsal(on_get=oldest("contended")), "eio")
+    (document,) = report.document()["scenarios"]
+    assert (document["stale_reads"], document["linearizable"], document["ok"]) == (0, False, False)
+
+
+def test_what_does_not_fail_over_is_not_good_where_it_must() -> None:
+    report = play(Rehearsal(fails_over=False), "eio", "enospc")
+    eio, enospc = report.rounds
+    assert eio.problems == [f"n2/hot did not fail over within {DURATION_S:g} s"]
+    assert enospc.problems == []
+    assert not report.is_good
+
+
+def test_what_does_not_come_back_ends_the_day() -> None:
+    report = play(Rehearsal(recovers=False), "eio", "slow")
+    assert len(report.rounds) == 1
+    assert "not everything was UP again within 0.3 s" in report.rounds[0].problems[0]
+    assert report.not_played == ["slow"]
+    assert report.lines()[-1] == "not played: slow"
+
+
+def test_a_killed_node_that_nobody_restarts_is_told_as_such() -> None:
+    report = play(Rehearsal(recovers=False), "kill", target="n2")
+    assert "nothing has restarted the process that was killed" in report.rounds[0].problems[0]
+
+
+def test_writes_that_fail_are_counted_and_timed() -> None:
+    report = play(Rehearsal(refuses_writes=True), "eio")
+    (document,) = report.document()["scenarios"]
+    assert document["ok"], document["problems"]
+    assert set(document["errors"]) == {"write: Unavailable"}
+    assert document["seconds"]["to_first_error"] <= DURATION_S
+    assert DURATION_S * 0.5 < document["refused_writes"]["longest_s"] < DURATION_S + 1
+
+
+def test_whatever_ends_it_the_fault_is_ended_and_the_keys_are_removed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def interrupt(*_: object) -> bool:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(GameDay, "_tell_out", interrupt)
+    world = Rehearsal()
+    with pytest.raises(KeyboardInterrupt):
+        play(world, "hang")
+    assert world.cluster.faults[-1] == ("n2", "hot", "", 0.0, 0.0, 0.0)
+    assert world.store == {}
+
+
+@pytest.mark.parametrize(("recovers", "code"), [(True, 0), (False, 1)])
+def test_the_command_ends_with_the_verdict(recovers: bool, code: int) -> None:
+    world = Rehearsal(recovers=recovers)
+    flags = ["--target", "n2/hot", "--duration", "1", "--timeout", "0.2"]
+    done = CliRunner().invoke(
+        cli, ["gameday", *flags], input="y\n", obj=world.session(), prog_name="tiercluster"
+    )
+    assert done.exit_code == code
+    assert "touched      n2" in done.stdout
+    assert ("All promises held" in done.stdout) is recovers
+    assert ("NOT GOOD" in done.stdout) is not recovers
+
+
+def write(key: str, call: float, ret: float) -> Op:
+    return Op(0, key, "w", 1, True, call, ret)
+
+
+def test_the_longest_time_for_which_a_key_could_not_be_written() -> None:
+    writes = [
+        write("a", 0, 1), write("a", 2, INF), write("a", 3, INF), write("a", 4, 4.5),
+        write("b", 2, INF), write("b", 3, 3.1), write("a", 6, INF), write("a", 7, 7.1),
+    ]  # fmt: skip
+    assert longest_refusal(writes) == ("a", 2.5)
+
+
+def test_a_key_that_was_never_written_again_counts_to_its_last_attempt() -> None:
+    assert longest_refusal([write("a", 1, INF), write("a", 5, INF)]) == ("a", 4.0)
+    assert longest_refusal([write("a", 1, 2)]) == ("", 0.0)

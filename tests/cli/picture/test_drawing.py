@@ -1,0 +1,133 @@
+"""The picture of a failover, checked by its structure; and the counts that it is drawn from."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from tests.cli.conftest import Run
+from tests.cli.fakes import FakeCluster, failed, session
+from tests.harness.cluster import wait_until
+from tiercluster.cli.observer import Observer
+from tiercluster.cli.picture.drawing import draw, flag_rows
+from tiercluster.cli.picture.scene import Mark, Scene
+from tiercluster.cli.picture.timeline import MAX_SLOTS, SLOT_S, Timeline
+
+SVG = "{http://www.w3.org/2000/svg}"
+
+
+def played(*, failures: int = 0) -> Timeline:
+    reads = Timeline(100.0)
+    for number in range(1000):
+        reads.record(100 + number / 100, 0.001 * (1 + number % 7))
+    for _ in range(failures):
+        reads.fail(104.0)
+    return reads
+
+
+def scene(**changes: object) -> Scene:
+    settings: dict[str, object] = {
+        "title": "n2/cold <fails> & comes back",
+        "summary": "all is well",
+        "reads": played(),
+        "ended": 110.0,
+        "tiers": {
+            "n1/cold": [(99.0, "UP")],
+            "n2/cold": [(99.0, "UP"), (104.1, "DOWN"), (106.0, "RECOVERING"), (107.0, "UP")],
+        },
+        "marks": [Mark(104.0, "first error"), Mark(104.1, "committed"), Mark(107.0, "in service")],
+    }
+    return Scene(**(settings | changes))  # type: ignore[arg-type]
+
+
+def texts(drawn: str) -> list[str]:
+    return [element.text or "" for element in ElementTree.fromstring(drawn).iter(f"{SVG}text")]
+
+
+def classes(drawn: str) -> list[str]:
+    return [element.get("class", "") for element in ElementTree.fromstring(drawn).iter()]
+
+
+def test_it_shows_reads_errors_latency_states_and_moments() -> None:
+    drawn = draw([scene(reads=played(failures=3))])
+    assert {"reads a second", "failed reads a second (3 in all)", "latency of reads"} < set(
+        texts(drawn)
+    )
+    assert {"first error", "committed +100 ms", "in service +3 s"} < set(texts(drawn))
+    assert {"reads", "errors", "median", "p99"} < set(classes(drawn))
+    bands = [kind for kind in classes(drawn) if kind.startswith("state ")]
+    assert bands == ["state UP", "state DOWN", "state RECOVERING", "state UP"]
+    assert "tiers that were not always UP: 1 of 2" in texts(drawn)
+
+
+def test_it_needs_nothing_else_and_has_colours_for_the_dark() -> None:
+    drawn = draw([scene(), scene()])
+    assert drawn.count("http") == 1  # the name of the format
+    assert "prefers-color-scheme:dark" in drawn
+    assert texts(drawn).count("n2/cold <fails> & comes back") == 2
+
+
+def test_everything_stands_inside() -> None:
+    root = ElementTree.fromstring(draw([scene(), scene(marks=(), tiers={})]))
+    height = float(root.get("height", "0"))
+    groups = list(root.iter(f"{SVG}g"))
+    top = float(groups[1].get("transform", "").split()[1].rstrip(")"))
+    for offset, group in zip((0, top), groups, strict=True):
+        ys = [offset + float(e.get("y", 0)) for e in group.iter()]
+        assert max(ys) < height
+    assert all(0 <= float(e.get("x", 0)) <= 960 for e in root.iter())
+
+
+def test_a_run_without_a_single_read_is_drawn_too() -> None:
+    assert "failed reads: none" in texts(draw([scene(reads=Timeline(100.0), ended=100.0)]))
+
+
+def test_no_line_of_a_moment_crosses_the_name_of_an_earlier_one() -> None:
+    marks = [Mark(at, "x" * 10) for at in (0, 1, 2, 100, 101, 300)]
+    assert flag_rows(marks, lambda at: at) == [0, 1, 2, 0, 1, 0]
+
+
+def test_a_long_run_takes_no_more_space_and_loses_no_read() -> None:
+    reads, other = Timeline(0.0), Timeline(0.0)
+    for number in range(20_000):
+        reads.record(number * SLOT_S, 0.001)
+    other.record(5.0, 0.002)
+    other.fail(6.0)
+    assert len(reads.slots) <= MAX_SLOTS
+    reads.merge(other)
+    other.merge(reads)
+    assert (reads.took.count, reads.failed) == (20_001, 1)
+    assert (other.took.count, other.slot_s) == (20_002, reads.slot_s)
+
+
+def test_the_states_of_tiers_are_those_of_the_maps_seen() -> None:
+    cluster = FakeCluster()
+    observer = Observer(session(cluster), cluster.map)
+    cluster.apply(failed("n2/cold"))
+    observer.start()
+    try:
+        wait_until(lambda: len(observer.sights) == 2, "the newer map was seen")
+    finally:
+        observer.stop()
+        observer.join()
+    assert [state for _, state in observer.states["n2/cold"]] == ["UP", "DOWN"]
+    assert [state for _, state in observer.states["n1/hot"]] == ["UP"]
+
+
+def test_bench_draws_what_it_measured(run: Run, tmp_path: Path) -> None:
+    file = tmp_path / "bench.svg"
+    ran = run("bench", "--requests", "50", "--picture", str(file), "--json")
+    assert ran.json["operations"] >= 50
+    assert str(file) in ran.err
+    assert "reads a second" in texts(file.read_text())
+
+
+@pytest.mark.parametrize("command", [("bench",), ("gameday", "--dry-run"), ("demo",)])
+def test_a_picture_that_cannot_be_written_is_refused_at_once(
+    run: Run, tmp_path: Path, command: tuple[str, ...]
+) -> None:
+    ran = run(*command, "--picture", str(tmp_path / "nowhere" / "it.svg"))
+    assert ran.code == 2
+    assert "nowhere" in ran.err

@@ -1,0 +1,136 @@
+"""What is built from other calls, over sockets: the same tests for Client and AsyncClient."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from tests.integration.both_clients import Make
+from tests.integration.fake_cluster import FakeCluster
+from tiercluster import AsyncClient, Client
+from tiercluster.cluster.wire import Kind
+
+
+def test_invalidate_tag_reaches_all_values_with_it(make: Make) -> None:
+    client, other = make(), make()
+    assert client.set("a", 1, tags=["x", "y"]) is True
+    assert client.set("b", 2, 60, tags=["y"]) is True
+    assert other.get_or_set("c", lambda: 3, tags=["x"], lock=True) == 3
+    assert client.get_many("abc") == {"a": 1, "b": 2, "c": 3}
+    assert other.invalidate_tag("x") == 1
+    assert client.get_many("abc") == {"b": 2}
+    assert [client.get(key) for key in "abc"] == [None, 2, None]
+    assert client.exists("a") is False
+    assert sorted(client.scan()) == ["a", "b", "c"], "they take room until something replaces them"
+    assert client.clear() == 3
+
+
+def test_a_pattern_finds_and_deletes_what_it_would_in_redis(client: Any) -> None:
+    client.set_many(dict.fromkeys(["user:1:name", "user:2:name", "user:1:age", "us*r", "b"], 1))
+    client.set(b"user:\xff:name", 1)
+    names = [f"user:{name}:name" for name in ("1", "2", "\udcff")]
+    assert sorted(client.scan(match="user:*:name")) == names
+    assert list(client.scan(match="us\\*?")) == ["us*r"]
+    assert list(client.scan("user:1", match="*:a[a-h]e")) == ["user:1:age"]
+    assert len(list(client.scan(match="*", limit=2))) == 2
+    assert client.delete_pattern("user:?:name") == 3
+    assert client.delete_pattern("us*") == 2
+    assert list(client.scan()) == ["b"]
+
+
+def test_more_keys_than_a_page_are_deleted_by_pattern(client: Any) -> None:
+    client.set_many({f"k{i}": i for i in range(2500)})
+    assert client.delete_pattern("*[0-4]") == 1250
+    assert len(list(client.scan())) == 1250
+
+
+def test_a_pipeline_gives_the_results_in_order(client: Any) -> None:
+    pipeline = client.pipeline().set("a", 1).get("a").incr("a").get("a").delete("a").get("a", "-")
+    assert pipeline.execute() == [True, 1, 2, 2, True, "-"]
+    assert pipeline.execute() == []
+    pipeline.set("a", 2).incr("missing").get("a")
+    stored, error, found = pipeline.execute(raise_on_error=False)
+    assert (stored, type(error), found) == (True, KeyError, 2)
+    with pytest.raises(KeyError):
+        pipeline.incr("missing").execute()
+    with client.pipeline() as unsent:
+        unsent.set("a", 3)
+    assert unsent.execute() == []
+    assert client.get("a") == 2
+
+
+def test_a_pipeline_sends_each_owner_one_message_for_each_kind_of_call(fake: FakeCluster) -> None:
+    with Client(fake.address, timeout=30) as client:
+        client.get_many(fake.key_of(node) for node in fake.nodes)
+        pipeline = client.pipeline()
+        for i in range(100):
+            pipeline.set(f"k{i}", i).get(f"k{i}")
+        assert pipeline.execute()[1::2] == list(range(100))
+        for node in fake.nodes.values():
+            assert len(node.asked(Kind.STORE)) == 1
+            assert len(node.asked(Kind.GET)) == 2
+
+
+def test_a_rate_limit_refuses_what_is_above_it(client: Any) -> None:
+    answers = [client.rate_limit("ada", 2, per=60) for _ in range(3)]
+    assert [bool(answer) for answer in answers] == [True, True, False]
+    assert 0 < answers[-1].retry_after <= 60
+    assert list(client.scan()) == []
+
+
+def test_a_lock_is_acquired_like_one_of_threading(client: Any) -> None:
+    first, second = client.lock("l"), client.lock("l")
+    assert first.acquire(True, 5) is True
+    assert second.acquire(False) is False
+    assert second.acquire(blocking=True, timeout=0.01) is False
+    for wrong in ((False, 1), (True, -2)):
+        with pytest.raises(ValueError):
+            second.acquire(*wrong)
+
+
+class Shop:
+    """Has cached methods of both kinds; they count their calls."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        self.name, self.calls = name, 0
+        type(self).price = client.cached(60, "{self.name}:{item}", tags=["{self.name}"])(price)
+
+
+def price(self: Shop, item: str) -> int:
+    self.calls += 1
+    return self.calls
+
+
+def test_a_cached_method_knows_its_object(cluster_address: str, namespace: str) -> None:
+    with Client(cluster_address, namespace=namespace, timeout=30) as client:
+        shop, other = Shop(client, "a"), Shop(client, "b")
+        assert [shop.price("tea"), shop.price("tea"), other.price("tea")] == [1, 1, 1]
+        assert shop.price.key_for("tea") == "a:tea"
+        assert shop.price.refresh("tea") == 2
+        assert shop.price.invalidate("tea") is True
+        assert shop.price.invalidate("tea") is False
+        assert [shop.price("tea"), other.price("tea")] == [3, 1]
+        client.invalidate_tag("a")
+        assert [shop.price("tea"), other.price("tea")] == [4, 1]
+
+
+def test_a_cached_coroutine_method_knows_its_object(cluster_address: str, namespace: str) -> None:
+    async def test() -> None:
+        async with AsyncClient(cluster_address, namespace=namespace, timeout=30) as client:
+
+            class Counter:
+                calls = 0
+
+                @client.cached(60, key="{self.__class__.__name__}:{by}", stale=5, early=1)
+                async def count(self, by: int) -> int:
+                    self.calls += by
+                    return self.calls
+
+            counter = Counter()
+            assert [await counter.count(2), await counter.count(2)] == [2, 2]
+            assert counter.count.key_for(2) == "Counter:2"
+            assert await counter.count.refresh(2) == 4
+
+    asyncio.run(test())

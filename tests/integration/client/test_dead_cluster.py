@@ -1,0 +1,84 @@
+"""A cluster that is away: the first calls wait for it, the next ones do not."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.integration.fake_cluster import FakeCluster
+from tiercluster import AsyncClient, Client, errors
+from tiercluster.cluster.session import blocking, outages
+
+CALLS = 50
+LONG_S = 3600.0  # a test in which a call waits for so long does not end
+
+
+@pytest.fixture(autouse=True)
+def no_second_look(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outages, "LOOK_EVERY_S", LONG_S)
+
+
+@pytest.fixture(params=["refuses", "is silent"])
+def nobody(request: pytest.FixtureRequest) -> Iterator[str]:
+    """An address where connections are refused, or made and never answered."""
+    with closing(socket.socket()) as listener:
+        listener.bind(("127.0.0.1", 0))
+        if request.param == "is silent":
+            listener.listen(1000)
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+@pytest.fixture
+def waits(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Of blocking calls."""
+    seen: list[object] = []
+    wait = blocking.wait
+    monkeypatch.setattr(blocking, "wait", lambda *args: (seen.append(args), wait(*args))[1])
+    return seen
+
+
+def test_only_the_first_call_waits(nobody: str, waits: list[object]) -> None:
+    with Client(nobody, timeout=0.3) as client:
+        with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
+            client.get("k")
+        waits.clear()
+        for _ in range(CALLS):
+            with pytest.raises(errors.Unavailable, match="no member reachable"):
+                client.get("k")
+        assert not waits
+
+
+def test_tasks_that_call_together_fail_together(nobody: str) -> None:
+    async def page(client: AsyncClient) -> list[str]:
+        return [await client.get(f"k{i}", "missed") for i in range(CALLS)]
+
+    async def pages() -> None:
+        async with AsyncClient(nobody, timeout=0.3, on_error="miss") as client:
+            await client.get("k")
+            found = await asyncio.wait_for(asyncio.gather(*[page(client) for _ in range(9)]), 10)
+            assert found == [["missed"] * CALLS] * 9
+
+    asyncio.run(pages())
+
+
+def test_a_node_that_nobody_follows_is_not_waited_for_by_each_call(
+    fake: FakeCluster, waits: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As when the quorum is lost: the map says that it is up, for ever."""
+    monkeypatch.setattr(outages, "PATIENCE_S", 0.0)
+    good, bad = fake.key_of("n1"), fake.key_of("n2")
+    with Client(fake.address, timeout=0.3) as client:
+        client.set_many({good: 1, bad: 2})
+        fake["n2"].stop()
+        with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
+            client.get(bad)
+        waits.clear()
+        for _ in range(CALLS):
+            with pytest.raises(errors.Unavailable, match="no connection to n2"):
+                client.get(bad)
+        assert not waits
+        assert client.get(good) == 1

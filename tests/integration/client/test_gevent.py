@@ -1,0 +1,53 @@
+"""A program whose threads are gevent's greenlets: who waits for an answer stops only itself."""
+
+from __future__ import annotations
+
+import importlib.util
+import select
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.fake_cluster import Answer, FakeCluster
+from tiercluster import Client
+from tiercluster.cluster.wire import Kind, Request
+
+PROGRAM = """
+from gevent import monkey
+monkey.patch_all()
+import sys
+import gevent
+from tiercluster import Client
+
+with Client(sys.argv[1], timeout=20) as cache:
+    cache.ping()
+    reader = gevent.spawn(cache.get, "k")
+    writer = gevent.spawn(cache.set, "k", "written meanwhile")
+    gevent.joinall([reader, writer], raise_error=True)
+    print(reader.value)
+"""
+
+
+@pytest.mark.skipif(importlib.util.find_spec("gevent") is None, reason="gevent is not installed")
+def test_other_greenlets_run_while_a_call_waits(single: FakeCluster) -> None:
+    """The node answers no read before it has been written to."""
+    node = single["n1"]
+
+    def read(request: Request) -> Answer | None:
+        return node.apply_once(request) if node.asked(Kind.STORE) else None
+
+    node.script(Kind.GET, read)
+    arguments = [sys.executable, "-c", PROGRAM, single.address]
+    done = subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.stdout, done.stderr) == ("written meanwhile\n", "")
+
+
+def test_where_there_is_no_poll_a_call_does_without(
+    single: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """eventlet takes it away."""
+    monkeypatch.delattr(select, "poll")
+    with Client(single.address, timeout=20) as client:
+        assert client.set("k", 1)
+        assert client.get("k") == 1

@@ -1,0 +1,199 @@
+"""How the client behaves when nodes are old, slow, silent or gone."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.harness.cluster import wait_until
+from tests.integration.fake_cluster import Answer, FakeCluster
+from tiercluster import AsyncClient, Client, errors
+from tiercluster.cluster.wire import Count, Kind, Refusal, Request, Status, Values
+
+from .client_world import connect_to_all, once
+
+
+@pytest.fixture
+def client(fake: FakeCluster) -> Iterator[Client]:
+    with Client(fake.address, timeout=2.0) as client:
+        yield client
+
+
+def test_load_that_is_shed_three_times_is_given_up(single: FakeCluster) -> None:
+    single["n1"].script(Kind.GET, lambda _: (Status.SHED, Refusal("full"), b""))
+    with Client(single.address, timeout=5) as client:
+        with pytest.raises(errors.Unavailable, match="sheds load"):
+            client.get("k")
+        assert len(single["n1"].asked(Kind.GET)) == 3
+
+
+def test_an_unknown_outcome_is_repeated_only_if_that_does_no_harm(single: FakeCluster) -> None:
+    node = single["n1"]
+    unknown: Answer = Status.UNKNOWN_OUTCOME, Refusal("forgotten"), b""
+    node.script(Kind.STORE, once(unknown, unknown, then=node.apply_once))
+    node.script(Kind.INCR, lambda _: unknown)
+    with Client(single.address) as client:
+        with pytest.raises(errors.DeadlineExceeded, match="not known"):
+            client.add("k", 1)
+        assert client.set("k", 1) is True
+        with pytest.raises(errors.DeadlineExceeded, match="not known"):
+            client.incr("n")
+    assert len(node.asked(Kind.INCR)) == 1
+
+
+def test_a_silent_node_is_asked_again_with_the_same_id(single: FakeCluster) -> None:
+    node = single["n1"]
+    node.script(Kind.INCR, once(None, then=node.apply_once))
+    with Client(single.address) as client:
+        client.set("n", 1)
+        assert client.incr("n") == 2
+    first, second = node.asked(Kind.INCR)
+    assert (first.rid, first.client) == (second.rid, second.client)
+    assert (first.retry, second.retry) == (False, True)
+    assert second.deadline_ms <= first.deadline_ms
+
+
+def test_the_deadline_is_the_callers_whatever_the_node_does(single: FakeCluster) -> None:
+    single["n1"].script(Kind.GET, lambda _: None)
+    for timeout in (0.05, 0.3):
+        with Client(single.address, timeout=timeout) as client:
+            client_start = time.monotonic()
+            with pytest.raises(errors.DeadlineExceeded):
+                client.get("k")
+            assert timeout * 0.9 < time.monotonic() - client_start < timeout + 0.2
+
+
+def test_requests_carry_the_deadline_on_the_nodes_clock() -> None:
+    cluster = FakeCluster(1, skew_ms=5_000_000)
+    try:
+        with Client(cluster.address, timeout=0.5) as client:
+            for i in range(10):
+                client.set(f"k{i}", i)
+            sent = time.monotonic() * 1000 + 5_000_000
+            last = cluster["n1"].asked(Kind.STORE)[-1]
+            assert sent < last.deadline_ms < sent + 501
+            assert last.map_version == cluster.map.version
+    finally:
+        cluster.stop()
+
+
+def test_a_late_answer_is_ignored(single: FakeCluster) -> None:
+    node = single["n1"]
+    with Client(single.address, timeout=0.1) as client:  # too short for a busy machine
+        wait_until(lambda: client.set("k", "right"), "it is stored")
+
+        def late(request: Request) -> Answer:
+            time.sleep(0.15)
+            return Status.OK, Values((5,), b"\1"), b"wrong"
+
+        node.script(Kind.GET, late)
+        with pytest.raises(errors.DeadlineExceeded):
+            client.get("k")
+        node.script(Kind.GET, None)
+        wait_until(lambda: client.get("k") == "right", "it is read")
+        wait_until(lambda: client.stats().late_answers >= 1, "the late answer has come")
+
+
+def test_all_parts_are_sent_before_any_answer_is_awaited(fake: FakeCluster, client: Client) -> None:
+    connect_to_all(fake, client)
+    barrier = threading.Barrier(3, timeout=2)
+
+    def meet(node: Any) -> Callable[[Request], Answer]:
+        def answer(request: Request) -> Answer:
+            barrier.wait()
+            return node.apply(request)
+
+        return answer
+
+    for node in fake.nodes.values():
+        node.script(Kind.GET, meet(node))
+    keys = [fake.key_of(node) for node in fake.nodes]
+    assert len(client.get_many(keys)) == 3
+
+
+def test_many_keys_are_one_message_an_owner(fake: FakeCluster, client: Client) -> None:
+    client.set_many({f"k{i}": i for i in range(1000)})
+    assert len(client.get_many([f"k{i}" for i in range(1000)])) == 1000
+    for node in fake.nodes.values():
+        assert len(node.asked(Kind.GET)) == len(node.asked(Kind.STORE)) == 1
+
+
+def test_more_keys_than_a_message_takes_are_split(fake: FakeCluster) -> None:
+    keys = [f"k{i}" for i in range(25_000)]
+    with Client(fake.address, timeout=60) as client:
+        assert client.get_many(keys) == {}
+    asked = [
+        len(r.fields.keys) for n in fake.nodes.values() for r in n.asked(Kind.GET) if not r.retry
+    ]
+    assert sum(asked) == 25_000
+    assert max(asked) <= 10_000
+
+
+def test_threads_share_a_client(fake: FakeCluster, client: Client) -> None:
+    wrong: list[Any] = []
+
+    def work(number: int) -> None:
+        for i in range(40):
+            key = f"k{number}-{i}"
+            client.set(key, i)
+            if client.get(key) != i:
+                wrong.append(key)
+            client.incr("shared", initial=0)
+
+    threads = [threading.Thread(target=work, args=(n,)) for n in range(6)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert wrong == []
+    assert client.get("shared") == 240
+    assert client.stats().calls >= 6 * 40 * 3
+
+
+def test_a_client_works_on_both_sides_of_a_fork(fake: FakeCluster, client: Client) -> None:
+    client.set("k", "parent")
+    read, write = os.pipe()
+    child = os.fork()
+    if child == 0:
+        try:
+            found = client.get("k")
+            client.set("child", found)
+            os.write(write, b"ok" if found == "parent" else b"no")
+        finally:
+            os._exit(0)
+    os.close(write)
+    try:
+        assert os.read(read, 10) == b"ok"
+    finally:
+        os.close(read)
+        os.waitpid(child, 0)
+    assert client.get("child") == "parent"
+
+
+def test_a_closed_client_says_so(fake: FakeCluster) -> None:
+    client = Client(fake.address)
+    client.set("k", 1)
+    client.close()
+    client.close()
+    with pytest.raises(errors.Unavailable, match="closed"):
+        client.get("k")
+
+
+def test_the_deadline_of_a_clear_is_that_of_the_whole_call(single: FakeCluster) -> None:
+    """Each of its requests is answered in time, and there is no end of them."""
+    single["n1"].script(Kind.DELETE_PREFIX, lambda _: (Status.OK, Count(1, 0), b""))
+
+    async def clear() -> None:
+        async with AsyncClient(single.address, timeout=0.3) as client:
+            await client.clear()
+
+    with Client(single.address, timeout=0.3) as client, pytest.raises(errors.DeadlineExceeded):
+        client.clear()
+    with pytest.raises(errors.DeadlineExceeded):
+        asyncio.run(clear())

@@ -1,0 +1,199 @@
+"""Redis clients at the Redis port of a real node.
+
+EXAMPLES are also played to Redis itself where it is installed: they say what both answer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import redis
+from redis.cache import CacheConfig
+
+from tests.harness.cluster import wait_until
+from tests.harness.ports import free_ports
+from tests.harness.redis_cluster import RedisClusterUnderTest
+from tiercluster import Client
+
+from .examples import Wire, play
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisClusterUnderTest]:
+    with RedisClusterUnderTest(tmp_path_factory.mktemp("redis"), nodes=1, faults=False) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def wire(cluster: RedisClusterUnderTest) -> Iterator[Wire]:
+    wire = Wire(cluster.redis_port())
+    wire.ask("FLUSHALL")
+    yield wire
+    wire.socket.close()
+
+
+@pytest.fixture
+def client(cluster: RedisClusterUnderTest, wire: Wire) -> Iterator[redis.Redis]:
+    with redis.Redis(port=cluster.redis_port()) as client:
+        yield client
+
+
+@pytest.fixture
+def ours(cluster: RedisClusterUnderTest) -> Iterator[Client]:
+    with Client(f"127.0.0.1:{cluster.ports['n1'].client}", timeout=20) as client:
+        yield client
+
+
+def test_commands_are_answered_as_by_redis(cluster: RedisClusterUnderTest, wire: Wire) -> None:
+    assert play(cluster.redis_port()) == []
+
+
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="Redis is not installed")
+def test_redis_gives_the_same_answers(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", ""]
+    server = subprocess.Popen([*command, "--dir", str(tmp_path)], stdout=subprocess.DEVNULL)
+    try:
+        wait_until(lambda: _accepts(port), "Redis serves")
+        assert play(port) == []
+    finally:
+        server.kill()
+        server.wait()
+
+
+def _accepts(port: int) -> bool:
+    with socket.socket() as s:
+        return s.connect_ex(("127.0.0.1", port)) == 0
+
+
+def test_values_go_between_our_clients_and_those_of_redis(
+    client: redis.Redis, ours: Client
+) -> None:
+    for value in ("grüße", b"\0\xff", 5, -(2**63), 2**70, 1.5):
+        ours.set("k", value)
+        data = value if isinstance(value, bytes) else str(value).encode()
+        assert client.get("k") == data
+        assert client.mget("k") == [data]
+    client.set("n", 41)
+    assert ours.incr("n") == 42
+    assert ours.get("n") == 42
+    assert client.incr("n") == 43
+    client.set("b", "text")
+    assert ours.get("b") == b"text"
+
+
+def test_a_value_that_is_no_text_is_another_kind(client: redis.Redis, ours: Client) -> None:
+    ours.set("k", {"a": 1})
+    with pytest.raises(redis.ResponseError, match="wrong kind of value"):
+        client.get("k")
+    assert client.mget("k") == [None]
+    assert client.type("k") == b"object"
+    assert client.expire("k", 100, lt=True)
+    assert ours.get("k") == {"a": 1}
+
+
+def test_answers_come_in_the_order_of_the_commands(wire: Wire) -> None:
+    for i in range(300):
+        wire.send(b"SET", b"k%d" % (i % 50), b"%d" % i)
+        wire.send(b"GET", b"k%d" % (i % 50))
+        wire.send(b"PING", b"%d" % i)
+    for i in range(300):
+        assert [wire.receive() for _ in range(3)] == [b"OK", b"%d" % i, b"%d" % i]
+
+
+def test_a_scan_sees_every_key_once(client: redis.Redis) -> None:
+    keys = {b"key%d" % i for i in range(500)}
+    client.mset(dict.fromkeys(keys, 1))
+    assert sorted(client.scan_iter(count=7)) == sorted(keys)
+    assert sorted(client.scan_iter("*9")) == sorted(key for key in keys if key.endswith(b"9"))
+    assert client.dbsize() == 500
+
+
+def test_resp3_has_maps_and_its_own_null(cluster: RedisClusterUnderTest, wire: Wire) -> None:
+    assert wire.ask("HELLO 3 SETNAME me")[b"proto"] == 3
+    assert wire.ask("CLIENT GETNAME") == b"me"
+    assert wire.ask("CONFIG GET save") == {b"save": b""}
+    assert str(wire.ask("HELLO 4")) == "NOPROTO unsupported protocol version"
+    with redis.Redis(port=cluster.redis_port(), protocol=3) as client:
+        assert client.get("none") is None
+
+
+def test_a_client_that_keeps_values_is_told_when_they_change(
+    cluster: RedisClusterUnderTest, ours: Client
+) -> None:
+    """By redis-py's own cache."""
+    port = cluster.redis_port()
+    names = [f"kept{i}" for i in range(30)]
+    ours.set_many(dict.fromkeys(names, b"old"))
+    with redis.Redis(port=port, protocol=3, cache_config=CacheConfig()) as keeper:
+        for _ in range(2):
+            assert [keeper.get(name) for name in names] == [b"old"] * len(names)
+        cache = keeper.get_cache()
+        assert cache is not None
+        assert cache.size == len(names)
+        assert keeper.mget(names) == [b"old"] * len(names)
+        ours.set_many(dict.fromkeys(names, b"new"))
+        wait_until(lambda: [keeper.get(name) for name in names] == [b"new"] * len(names), 5)
+        assert keeper.get("none") is None
+        ours.set("none", b"there")
+        assert keeper.get("none") == b"there"
+        keeper.set(names[0], "5", px=200)
+        assert keeper.get(names[0]) == b"5"
+        wait_until(lambda: keeper.get(names[0]) is None, 5)
+
+
+@pytest.mark.parametrize(
+    ("mode", "word", "other"), [("OPTIN", "YES", "NO"), ("OPTOUT", "NO", "YES")]
+)
+def test_a_client_may_say_what_it_will_keep(wire: Wire, mode: str, word: str, other: str) -> None:
+    wire.ask("HELLO 3")
+    assert wire.ask(f"CLIENT TRACKING ON {mode}") == b"OK"
+    assert wire.ask("CLIENT TRACKINGINFO")[b"flags"] == [b"on", mode.lower().encode()]
+    assert wire.ask(f"CLIENT CACHING {word}") == b"OK"
+    assert "is only valid" in str(wire.ask(f"CLIENT CACHING {other}"))
+    assert "can't specify both" in str(wire.ask("CLIENT TRACKING ON OPTIN OPTOUT"))
+    assert "no other options" in str(wire.ask("CLIENT TRACKING ON BCAST"))
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        b"*3\r\n$3\r\nSET\r\n*300000000\r\n",
+        b"*300000000\r\n",
+        b"*1\r\n$99999999999\r\n",
+        b"*1\r\n:5\r\n",
+        b"*x\r\n",
+        b"x" * 10_000,
+    ],
+)
+def test_bytes_that_are_no_request_are_refused_at_once(wire: Wire, sent: bytes) -> None:
+    began = time.monotonic()
+    wire.socket.sendall(b"PING\r\n" + sent)
+    assert wire.receive() == b"PONG"
+    if b"99999999999" not in sent:  # that one could only be refused once too much of it came
+        assert "Protocol error" in str(wire.receive())
+        with pytest.raises(ConnectionError):
+            wire.receive()
+    assert time.monotonic() - began < 20
+
+
+def test_a_client_that_does_not_read_is_not_served_without_end(
+    cluster: RedisClusterUnderTest, wire: Wire
+) -> None:
+    wire.send(b"SET", b"k", b"x" * 2**20)
+    assert wire.receive() == b"OK"
+    wire.socket.setblocking(False)
+    request = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n"
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            wire.socket.send(request * 1000)
+    with Wire(cluster.redis_port()).socket as other:  # the others are
+        other.sendall(b"PING\r\n")
+        assert other.recv(100) == b"+PONG\r\n"
