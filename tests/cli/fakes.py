@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tiercluster import Item, Placement
-from tiercluster.cli.session import Session
+from tiercluster.cli.session import Invocation
 from tiercluster.cluster.errors import Refused, TierclusterError, Unavailable, UnknownRef
 from tiercluster.cluster.wire import Decided
 from tiercluster.tiermap import (
@@ -280,19 +280,19 @@ class FakeClient:
         pass
 
 
-def session(cluster: FakeCluster | None = None, client: FakeClient | None = None) -> Session:
+def session(cluster: FakeCluster | None = None, client: FakeClient | None = None) -> Invocation:
     """A session that reaches these instead of a network."""
     opened: list[Any] = [cluster or FakeCluster(), client or FakeClient({})]
 
     @contextmanager
-    def admin(_: Session) -> Iterator[FakeAdmin]:
+    def admin(_: Invocation) -> Iterator[FakeAdmin]:
         yield FakeAdmin(opened[0])
 
     @contextmanager
-    def make_client(_s: Session, _namespace: str, _timeout: float) -> Iterator[FakeClient]:
+    def make_client(_s: Invocation, _namespace: str, _timeout: float) -> Iterator[FakeClient]:
         yield opened[1]
 
-    return replace(Session(), make_admin=admin, make_client=make_client)
+    return replace(Invocation(), make_admin=admin, make_client=make_client)
 
 
 UNREACHABLE = Unavailable("no member answers at 127.0.0.1:7701")

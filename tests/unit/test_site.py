@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tiercluster.cli.troubles import Page
+from tiercluster.cli.troubles import Runbook
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -49,8 +49,8 @@ def test_every_link_leads_somewhere(page: Path) -> None:
             assert DOCS in end.parents, f"{target} is no part of the site: name the file instead"
 
 
-@pytest.mark.parametrize("page", Page)
-def test_what_commands_refer_to_is_a_heading_of_the_operations(page: Page) -> None:
+@pytest.mark.parametrize("page", Runbook)
+def test_what_commands_refer_to_is_a_heading_of_the_operations(page: Runbook) -> None:
     assert page in _anchors(DOCS / "operations.md")
 
 

@@ -14,19 +14,19 @@ from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .cluster_view import Said, View
 from .exit_codes import Code, Stop
-from .session import AdminDoor, Session
+from .session import AdminLike, Invocation
 
 CALL_S = 1.5  # per request: "no quorum" must be reported within two seconds
 MAX_ASKING = 16  # concurrent STATUS requests
 
 
-def open_admin(session: Session) -> AbstractContextManager[AdminDoor]:
+def open_admin(session: Invocation) -> AbstractContextManager[AdminLike]:
     """Open an admin connection to any reachable member; it closes at the end of the block."""
     return session.make_admin(session) if session.make_admin else _admin(session)
 
 
 @contextmanager
-def _admin(session: Session) -> Iterator[AdminDoor]:
+def _admin(session: Invocation) -> Iterator[AdminLike]:
     try:
         admin = Admin(session.addresses, timeout=CALL_S, keys=session.keys)
     except ValueError as error:  # unreadable keys
@@ -37,13 +37,13 @@ def _admin(session: Session) -> Iterator[AdminDoor]:
         admin.close()
 
 
-def look(session: Session) -> View:
+def look(session: Invocation) -> View:
     """Get the tier map from any member, and the status of every node that is UP."""
     with open_admin(session) as admin:
         return look_through(admin)
 
 
-def look_through(admin: AdminDoor) -> View:
+def look_through(admin: AdminLike) -> View:
     tier_map = admin.hello()
     return View(without_left(tier_map), ask_all(admin, up_members(tier_map)))
 
@@ -57,7 +57,7 @@ def up_members(tier_map: TierMap) -> list[Member]:
     return [m for m in tier_map.members if m.state is NodeState.UP]
 
 
-def ask_all(admin: AdminDoor, members: Iterable[Member]) -> dict[str, Said]:
+def ask_all(admin: AdminLike, members: Iterable[Member]) -> dict[str, Said]:
     """Ask all members for their STATUS at once; omit those that do not answer in time."""
 
     def ask(member: Member) -> Said | None:

@@ -21,7 +21,7 @@ from .exit_codes import Stop, advice_on, one_line
 from .options import reach_cluster
 from .parameters import Seconds
 from .readiness import awaited_copies
-from .session import Session, session_of
+from .session import Invocation, session_of
 
 OUT = (TierState.DOWN, TierState.RECOVERING)
 ASIDE = (TierState.DRAINING, TierState.DRAINED)  # by an operator
@@ -38,7 +38,7 @@ class Level(IntEnum):
     UNKNOWN = 3
 
 
-class Found(NamedTuple):
+class CheckResult(NamedTuple):
     level: Level
     text: str
 
@@ -62,7 +62,7 @@ class _Plugin(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.UsageError as error:
-            click.echo(line(Found(Level.UNKNOWN, error.format_message())))
+            click.echo(line(CheckResult(Level.UNKNOWN, error.format_message())))
             ctx.exit(Level.UNKNOWN)
 
 
@@ -89,69 +89,73 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
       tiercluster check --warning 1 --critical 3 --timeout 10
     """
     limits = Limits(warning, critical)
-    answers: queue.SimpleQueue[tuple[Found, str]] = queue.SimpleQueue()
+    answers: queue.SimpleQueue[tuple[CheckResult, str]] = queue.SimpleQueue()
     session = session_of(ctx)
     asking = threading.Thread(target=lambda: answers.put(_ask(session, limits)), daemon=True)
     asking.start()
     try:
         found, figures = answers.get(timeout=timeout)
     except queue.Empty:
-        click.echo(line(Found(Level.CRITICAL, f"no answer within {timeout:g} s")))
+        click.echo(line(CheckResult(Level.CRITICAL, f"no answer within {timeout:g} s")))
         sys.stdout.flush()
         os._exit(Level.CRITICAL)  # a thread that hangs would hold up a normal end
     click.echo(line(found, figures))
     ctx.exit(found.level)
 
 
-def _ask(session: Session, limits: Limits) -> tuple[Found, str]:
+def _ask(session: Invocation, limits: Limits) -> tuple[CheckResult, str]:
     try:
         view = look(session)
         return judged(view, limits), performance(view, limits)
     except (Stop, Unauthorized) as error:
-        return Found(Level.UNKNOWN, str(error) + advice_on(error)), ""
+        return CheckResult(Level.UNKNOWN, str(error) + advice_on(error)), ""
     except TierclusterError as error:
-        return Found(Level.CRITICAL, str(error) + advice_on(error)), ""
+        return CheckResult(Level.CRITICAL, str(error) + advice_on(error)), ""
     except Exception as error:  # noqa: BLE001 - the thread's last line
-        return Found(Level.UNKNOWN, f"{type(error).__name__}: {error}"), ""
+        return CheckResult(Level.UNKNOWN, f"{type(error).__name__}: {error}"), ""
 
 
-def line(found: Found, figures: str = "") -> str:
+def line(found: CheckResult, figures: str = "") -> str:
     """What a monitor shows, and behind the bar what it draws."""
     text = one_line(found.text.replace("|", "/"))
     return f"TIERCLUSTER {found.level.name} - {text}" + (f" | {figures}" if figures else "")
 
 
-def judged(view: View, limits: Limits) -> Found:
+def judged(view: View, limits: Limits) -> CheckResult:
     """The worst level, and what led to it, the worst first."""
     found = sorted(_all(view, limits), key=lambda one: -one.level)
     if not found:
-        return Found(Level.OK, f"{len(view.map.members)} nodes, {_tiers(view)} tiers up")
+        return CheckResult(Level.OK, f"{len(view.map.members)} nodes, {_tiers(view)} tiers up")
     more = f"; {len(found) - MOST_TOLD} more" if len(found) > MOST_TOLD else ""
-    return Found(found[0].level, "; ".join(one.text for one in found[:MOST_TOLD]) + more)
+    return CheckResult(found[0].level, "; ".join(one.text for one in found[:MOST_TOLD]) + more)
 
 
-def _all(view: View, limits: Limits) -> Iterator[Found]:
+def _all(view: View, limits: Limits) -> Iterator[CheckResult]:
     if not view.newest.get("quorum"):
-        yield Found(Level.CRITICAL, "no quorum: no failover can be decided")
+        yield CheckResult(Level.CRITICAL, "no quorum: no failover can be decided")
     for node, said in view.said.items():
         counters = said.get("counters", {})
         if said.get("digest_mismatches") or any(counters.get(name) for name in NEVER):
-            yield Found(Level.CRITICAL, f"{node} finds that members disagree: `tiercluster doctor`")
+            yield CheckResult(
+                Level.CRITICAL, f"{node} finds that members disagree: `tiercluster doctor`"
+            )
     level = limits.level(_out(view))
     for member in view.map.members:
         if member.state is not NodeState.UP:
-            yield Found(level, f"{member.id} is {member.state}: {member.reason}")
+            yield CheckResult(level, f"{member.id} is {member.state}: {member.reason}")
             continue
         for record in member.tiers:
             state, ref = state_of(member, record), f"{member.id}/{record.tier}"
             if state in OUT:
-                yield Found(level, f"{ref} is {state}: {reason_of(member, record)}")
+                yield CheckResult(level, f"{ref} is {state}: {reason_of(member, record)}")
             elif state in ASIDE:
-                yield Found(Level.OK, f"{ref} is {state}")
+                yield CheckResult(Level.OK, f"{ref} is {state}")
             elif record.suspect:
-                yield Found(Level.WARNING, f"{ref} fails, and too little would be left without it")
+                yield CheckResult(
+                    Level.WARNING, f"{ref} fails, and too little would be left without it"
+                )
     for text in awaited_copies(view):
-        yield Found(Level.WARNING, text)
+        yield CheckResult(Level.WARNING, text)
 
 
 def _out(view: View) -> int:

@@ -8,12 +8,12 @@ from contextlib import AbstractContextManager, contextmanager
 from tiercluster import Client
 
 from .exit_codes import Code, Stop
-from .session import ClientDoor, Session
+from .session import ClientLike, Invocation
 
 
 def open_client(
-    session: Session, namespace: str, timeout_s: float
-) -> AbstractContextManager[ClientDoor]:
+    session: Invocation, namespace: str, timeout_s: float
+) -> AbstractContextManager[ClientLike]:
     """Open a client of the cluster; it closes at the end of the block."""
     if session.make_client is not None:
         return session.make_client(session, namespace, timeout_s)
@@ -21,7 +21,7 @@ def open_client(
 
 
 @contextmanager
-def _client(session: Session, namespace: str, timeout_s: float) -> Iterator[ClientDoor]:
+def _client(session: Invocation, namespace: str, timeout_s: float) -> Iterator[ClientLike]:
     try:
         client = Client(
             session.addresses, namespace=namespace, timeout=timeout_s, keys=session.keys

@@ -17,7 +17,7 @@ from .client_connection import open_client
 from .exit_codes import Code, Stop
 from .options import deadline_flag, json_flag, namespace_flag, reach_cluster
 from .parameters import integer, lifetime
-from .session import ItemDoor, session_of
+from .session import ItemLike, session_of
 
 MAX_KEYS = 10**9  # the highest --limit
 
@@ -76,7 +76,7 @@ def _plain(value: Any) -> Any:
     return value if isinstance(value, str | int | float | bool | None) else str(value)
 
 
-def _document(key: str, item: ItemDoor) -> dict[str, Any]:
+def _document(key: str, item: ItemLike) -> dict[str, Any]:
     ttl = item.ttl if item.ttl is not None and math.isfinite(item.ttl) else None
     return {
         "key": key,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from tiercluster.tiermap import ON_ETCD, Event, Member, NodeState, TierMap
 
 from .cluster_view import Said, View
-from .troubles import Page, new_voter_for, of_tiers
+from .troubles import Runbook, new_voter_for, of_tiers
 from .units import short_size
 
 OK, WARN, FAIL = "ok", "warn", "fail"
@@ -63,7 +63,7 @@ def _quorum(view: View) -> Finding:
         )
     if view.map.is_on_etcd:
         advice = "bring etcd back, or mend the network to it"
-    return Finding(FAIL, "quorum", f"none{note}", advice, Page.NO_QUORUM)
+    return Finding(FAIL, "quorum", f"none{note}", advice, Runbook.NO_QUORUM)
 
 
 def _members(view: View) -> Iterator[Finding]:
@@ -75,11 +75,11 @@ def _members(view: View) -> Iterator[Finding]:
             advice = "see in its log why it ended, and start it again with the same --id"
             if member.votes:
                 advice += f"; if it will not come back: {new_voter_for(member.id)}"
-            yield Finding(FAIL, check, text, advice, Page.NODE_SILENT)
+            yield Finding(FAIL, check, text, advice, Runbook.NODE_SILENT)
         elif member.state is NodeState.UP and said is None:
             text = f"UP, but no answer from {member.address}"
             advice = "check its process, its log and the network between here and there"
-            yield Finding(FAIL, check, text, advice, Page.NODE_SILENT)
+            yield Finding(FAIL, check, text, advice, Runbook.NODE_SILENT)
         elif member.state is NodeState.UP and said is not None:
             yield _serving(member, said)
             if member.raft and not said.get("voting", True):
@@ -90,9 +90,9 @@ def _members(view: View) -> Iterator[Finding]:
 def _vote(member: Member, note: str) -> Finding:
     if member.raft == ON_ETCD:
         advice = "mend that: until then it hears of decisions from other members only"
-        return Finding(FAIL, f"etcd of {member.id}", note, advice, Page.NO_QUORUM)
+        return Finding(FAIL, f"etcd of {member.id}", note, advice, Runbook.NO_QUORUM)
     advice = "mend that: the cluster has one vote less until then"
-    return Finding(FAIL, f"vote of {member.id}", f"does not vote: {note}", advice, Page.VOTER)
+    return Finding(FAIL, f"vote of {member.id}", f"does not vote: {note}", advice, Runbook.VOTER)
 
 
 def removed_voters(tier_map: TierMap) -> Iterator[Finding]:
@@ -100,7 +100,9 @@ def removed_voters(tier_map: TierMap) -> Iterator[Finding]:
     for member in tier_map.voters:
         if member.state is NodeState.LEFT:
             text = "was removed and is still counted: the cluster has one vote less"
-            yield Finding(FAIL, f"vote of {member.id}", text, new_voter_for(member.id), Page.VOTER)
+            yield Finding(
+                FAIL, f"vote of {member.id}", text, new_voter_for(member.id), Runbook.VOTER
+            )
 
 
 def _serving(member: Member, said: Said) -> Finding:
@@ -110,20 +112,22 @@ def _serving(member: Member, said: Said) -> Finding:
     advice = "wait a moment; if it stays so, look at its log"
     if not member.has_tier:
         advice = f"`tiercluster node restore {member.id}` puts it back"
-    return Finding(WARN, check, f"serves no keys: {reason}", advice, Page.NOT_SERVING)
+    return Finding(WARN, check, f"serves no keys: {reason}", advice, Runbook.NOT_SERVING)
 
 
 def _losses(node: str, counters: Said) -> Iterator[Finding]:
     if dropped := counters.get("dropped_disk_too_slow", 0):
         text = f"did not take {dropped:,} entries in time since {node} started"
         advice = "if the number grows: `df` and `iostat -x 1` there"
-        yield Finding(WARN, f"disk of {node}", text, advice, Page.SLOW_DISK)
+        yield Finding(WARN, f"disk of {node}", text, advice, Runbook.SLOW_DISK)
     if excess := counters.get("index_excess_bytes", 0):
         text = f"the index of its disk takes {short_size(excess)} more than hot and warm can spare"
-        yield Finding(WARN, f"memory of {node}", text, "raise --warm, or lower --cold", Page.SIZES)
+        yield Finding(
+            WARN, f"memory of {node}", text, "raise --warm, or lower --cold", Runbook.SIZES
+        )
     if stale := counters.get("copies_stale", 0):
         text = f"{node} has found {stale} that are older than what their owners have"
-        yield Finding(FAIL, "copies", text, NEVER, Page.DIGESTS)
+        yield Finding(FAIL, "copies", text, NEVER, Runbook.DIGESTS)
 
 
 def _versions(view: View) -> Finding:
@@ -146,12 +150,16 @@ def _digests(view: View) -> Finding:
         if len(digests) > 1:
             parties = " against ".join(", ".join(nodes) for nodes in digests.values())
             return Finding(
-                FAIL, "map digest", f"differs at version {version}: {parties}", NEVER, Page.DIGESTS
+                FAIL,
+                "map digest",
+                f"differs at version {version}: {parties}",
+                NEVER,
+                Runbook.DIGESTS,
             )
     for node, said in sorted(view.said.items()):
         if said.get("digest_mismatches"):
             text = f"{node} has found {said['digest_mismatches']} that differ since it started"
-            return Finding(FAIL, "map digest", text, NEVER, Page.DIGESTS)
+            return Finding(FAIL, "map digest", text, NEVER, Runbook.DIGESTS)
     return Finding(OK, "map digest", "the same wherever the version is")
 
 
@@ -172,5 +180,5 @@ def _clock(events: Iterable[Event], now: float) -> Finding:
         return Finding(OK, "clock", "no event comes from the future")
     advice = "run NTP on all machines: expiry across restarts and event times rely on it"
     return Finding(
-        WARN, "clock", f"{latest.by} is {ahead:.0f} s ahead of this machine", advice, Page.CLOCK
+        WARN, "clock", f"{latest.by} is {ahead:.0f} s ahead of this machine", advice, Runbook.CLOCK
     )

@@ -27,7 +27,7 @@ from .options import json_flag, reach_cluster
 from .parameters import Location
 from .ports import port_problem
 from .rendering import print_json, print_table
-from .session import AdminDoor, Session, session_of
+from .session import AdminLike, Invocation, session_of
 
 
 @click.command()
@@ -57,7 +57,7 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     ctx.exit(Code.FAILED if any(one.level == FAIL for one in found) else Code.DONE)
 
 
-def _all(session: Session, file: Path | None) -> Iterator[Finding]:
+def _all(session: Invocation, file: Path | None) -> Iterator[Finding]:
     try:
         settings = load(file, os.environ).settings
     except ConfigError as error:
@@ -73,7 +73,7 @@ def _all(session: Session, file: Path | None) -> Iterator[Finding]:
         yield from _cluster(session, admin)
 
 
-def machine(settings: NodeSettings, admin: AdminDoor) -> Iterator[Finding]:
+def machine(settings: NodeSettings, admin: AdminLike) -> Iterator[Finding]:
     """Check whether a node with these settings could run on this machine."""
     for where in exposed(settings):
         advice = "`tiercluster keygen --out DIR`, then --keys DIR"
@@ -117,7 +117,7 @@ def _data(directory: Path) -> Finding:
     return Finding(OK, "data", f"{directory} {word}")
 
 
-def _node_at(admin: AdminDoor, where: str) -> str:
+def _node_at(admin: AdminLike, where: str) -> str:
     """The id of the node that answers at this address; empty if none does."""
     try:
         said = admin.status_of(where)
@@ -136,7 +136,7 @@ def _port(name: str, where: str, running: str) -> Finding:
     return Finding(FAIL, f"port {name}", f"{where}: {problem.partition(';')[0]}", advice)
 
 
-def _cluster(session: Session, admin: AdminDoor) -> Iterator[Finding]:
+def _cluster(session: Invocation, admin: AdminLike) -> Iterator[Finding]:
     try:
         tier_map = admin.hello()
         view = View(without_left(tier_map), ask_all(admin, up_members(tier_map)))

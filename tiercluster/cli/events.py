@@ -18,7 +18,7 @@ from .admin_connection import open_admin
 from .exit_codes import tell
 from .options import json_flag, reach_cluster
 from .rendering import console, print_json, print_table, styled
-from .session import AdminDoor, session_of
+from .session import AdminLike, session_of
 
 FOLLOW_S = 5.0  # longest wait for a newer map in one request
 RETRY_S = 0.5  # pause before the next request if no member answered
@@ -119,7 +119,7 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
             return
 
 
-def following(admin: AdminDoor, found: list[Event], since: int) -> Iterator[Event]:
+def following(admin: AdminLike, found: list[Event], since: int) -> Iterator[Event]:
     """Yield these events, then each new one, forever. Report on stderr if no member answers."""
     seen = watched = since
     while True:
@@ -130,7 +130,7 @@ def following(admin: AdminDoor, found: list[Event], since: int) -> Iterator[Even
         found = _asked(admin, seen)
 
 
-def _wait_for_news(admin: AdminDoor, version: int) -> int:
+def _wait_for_news(admin: AdminLike, version: int) -> int:
     """Wait for a newer map and return its version. Not every version has an event, so this may be
     higher than the version of the last event."""
     try:
@@ -141,7 +141,7 @@ def _wait_for_news(admin: AdminDoor, version: int) -> int:
         return version
 
 
-def _asked(admin: AdminDoor, seen: int) -> list[Event]:
+def _asked(admin: AdminLike, seen: int) -> list[Event]:
     try:
         return admin.events(seen)
     except (Unavailable, DeadlineExceeded):  # the next wait reports it

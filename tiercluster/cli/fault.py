@@ -10,7 +10,7 @@ from .options import json_flag, reach_cluster
 from .parameters import Number, Seconds
 from .proposals import Target, parse_target
 from .rendering import print_json
-from .session import AdminDoor, session_of
+from .session import AdminLike, session_of
 
 KINDS = ("eio", "enospc", "slow", "corrupt", "hang")
 DEFAULT_MS = 1000.0
@@ -102,7 +102,7 @@ def clear(ctx: click.Context, ref: str, as_json: bool) -> None:
         click.echo(f"{target}: no faults")
 
 
-def _set(admin: AdminDoor, target: Target, kind: str, ms: float, rate: float, for_s: float) -> None:
+def _set(admin: AdminLike, target: Target, kind: str, ms: float, rate: float, for_s: float) -> None:
     proposals.find_target(admin.hello(), target)
     for ref in target.refs:
         admin.fault(ref.node, str(ref.tier), kind, ms, rate, for_s * 1000)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import click
 
 
-class Place(NamedTuple):
+class LazyCommand(NamedTuple):
     """A command's location, as ``module:attribute``, and its line in the group's help. The line is
     kept here so that ``--help`` imports no commands."""
 
@@ -23,7 +23,11 @@ class LazyGroup(click.Group):
     that other programs use to ours, for suggestions."""
 
     def __init__(
-        self, *args: Any, places: Mapping[str, Place], elsewhere: Mapping[str, str], **kwargs: Any
+        self,
+        *args: Any,
+        places: Mapping[str, LazyCommand],
+        elsewhere: Mapping[str, str],
+        **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self.places = places
@@ -54,7 +58,7 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, place.short_help) for name, place in self.places.items()])
 
 
-def load(place: Place) -> click.Command:
+def load(place: LazyCommand) -> click.Command:
     """Import the command; TypeError if the path leads to anything else."""
     module, _, attribute = place.path.partition(":")
     command = getattr(importlib.import_module(module), attribute)

@@ -11,7 +11,7 @@ from tiercluster.tiermap import TIERS
 from .client_connection import open_client
 from .options import deadline_flag, json_flag, namespace_flag, reach_cluster
 from .rendering import print_json, print_table
-from .session import ItemDoor, session_of
+from .session import ItemLike, session_of
 
 
 @click.command()
@@ -47,7 +47,7 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
         print_table(("passed over", "because"), sorted(placement.skipped.items()))
 
 
-def _found(key: str, item: ItemDoor | None, placement: Any) -> str:
+def _found(key: str, item: ItemLike | None, placement: Any) -> str:
     copies = ", ".join(placement.copies) or "nowhere"
     if item is None:
         owner = placement.owner or "nobody"

@@ -18,14 +18,14 @@ import click
 from tiercluster import __version__
 
 from .exit_codes import INTERRUPTED, Code, Stop, advice_on, code_of, drop_output, one_line, tell
-from .lazy import LazyGroup, Place
+from .lazy import LazyCommand, LazyGroup
 from .parameters import Location, members
-from .session import Session
+from .session import Invocation
 
 _HERE = "tiercluster.cli."
 
-PLACES: dict[str, Place] = {
-    name: Place(_HERE + path, short_help)
+PLACES: dict[str, LazyCommand] = {
+    name: LazyCommand(_HERE + path, short_help)
     for name, path, short_help in (
         ("start", "start:start", "Run one node in the foreground."),
         ("dev", "dev:dev", "Run a whole local cluster in one command."),
@@ -187,7 +187,7 @@ def cli(ctx: click.Context, cluster: str | None, keys: Path | None) -> None:
       tiercluster status               # in another terminal
       tiercluster tier drain n2/cold --wait
     """
-    session = ctx.obj if isinstance(ctx.obj, Session) else Session()
+    session = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
     ctx.obj = replace(session, cluster=cluster or session.cluster, keys=keys or session.keys)
 
 

@@ -13,7 +13,7 @@ from tiercluster.tiermap import NodeState, TierMap, TierRef
 
 from .admin_connection import open_admin
 from .cluster_view import state_of
-from .session import Session
+from .session import Invocation
 
 WATCH_S = 0.25  # longest wait for a newer map in one request
 AGAIN_S = 0.05
@@ -31,7 +31,7 @@ class Sight:
 class Observer(threading.Thread):
     """Watches the map through its own connection and appends each newer one to ``sights``."""
 
-    def __init__(self, session: Session, first: TierMap) -> None:
+    def __init__(self, session: Invocation, first: TierMap) -> None:
         super().__init__(name="observer", daemon=True)
         self._session = session
         self._stopping = threading.Event()
@@ -73,7 +73,7 @@ class Observer(threading.Thread):
 
 
 @contextmanager
-def observed(session: Session) -> Iterator[Observer]:
+def observed(session: Invocation) -> Iterator[Observer]:
     """Watch the map until the end of the block."""
     with open_admin(session) as admin:
         observer = Observer(session, admin.hello())

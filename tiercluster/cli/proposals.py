@@ -32,7 +32,7 @@ from .exit_codes import Code, Stop
 from .forecast.preview import facts, foreseen
 from .readiness import awaited_copies, wait_until_none
 from .rendering import print_json
-from .session import AdminDoor, Session
+from .session import AdminLike, Invocation
 
 WATCH_S = 1.0  # longest wait for a newer map in one request
 
@@ -99,7 +99,7 @@ def _user() -> str:
         return "somebody"
 
 
-def propose(admin: AdminDoor, command: Command, what: str) -> Decided:
+def propose(admin: AdminLike, command: Command, what: str) -> Decided:
     """Propose a command and return the decision; Stop unless it is done, or was already."""
     decided = admin.propose(command)
     match decided.code:
@@ -114,7 +114,7 @@ def propose(admin: AdminDoor, command: Command, what: str) -> Decided:
 
 
 def wait_for(
-    admin: AdminDoor,
+    admin: AdminLike,
     target: Target,
     wanted: TierState,
     version: int,
@@ -168,17 +168,17 @@ def _lines(rows: Iterable[dict[str, str]], already: bool, version: int) -> list[
 
 
 def drain(
-    session: Session, target: Target, *, force: bool, wait_s: float | None, as_json: bool
+    session: Invocation, target: Target, *, force: bool, wait_s: float | None, as_json: bool
 ) -> None:
     """`tier drain` and `node drain`."""
 
-    def make(admin: AdminDoor) -> Drain:
+    def make(admin: AdminLike) -> Drain:
         return drain_of(admin, target, force=force)
 
     _carry_out(session, target, make, TierState.DRAINED, wait_s, as_json)
 
 
-def drain_of(admin: AdminDoor, target: Target, *, force: bool = False) -> Drain:
+def drain_of(admin: AdminLike, target: Target, *, force: bool = False) -> Drain:
     """The command to drain these tiers; for a single one with what can be foreseen of it."""
     tier_map = admin.hello()
     member = find_target(tier_map, target)
@@ -187,16 +187,16 @@ def drain_of(admin: AdminDoor, target: Target, *, force: bool = False) -> Drain:
     return Drain(node=target.node, tiers=target.tiers, force=force, evidence=known, **envelope())  # type: ignore[arg-type]
 
 
-def restore(session: Session, target: Target, *, wait_s: float | None, as_json: bool) -> None:
+def restore(session: Invocation, target: Target, *, wait_s: float | None, as_json: bool) -> None:
     """`tier restore` and `node restore`."""
     command = Restore(node=target.node, tiers=target.tiers, **envelope())  # type: ignore[arg-type]
     _carry_out(session, target, lambda _: command, TierState.UP, wait_s, as_json)
 
 
 def _carry_out(
-    session: Session,
+    session: Invocation,
     target: Target,
-    make: Callable[[AdminDoor], Command],
+    make: Callable[[AdminLike], Command],
     wanted: TierState,
     wait_s: float | None,
     as_json: bool,
@@ -223,7 +223,7 @@ def _check_runs(member: Member) -> None:
         raise Stop(Code.FAILED, text)
 
 
-def map_at(admin: AdminDoor, version: int) -> TierMap:
+def map_at(admin: AdminLike, version: int) -> TierMap:
     """The map at ``version`` or newer, or the newest one available after WATCH_S."""
     tier_map = admin.hello()
     return tier_map if tier_map.version >= version else admin.watch(tier_map.version, WATCH_S)

@@ -12,7 +12,7 @@ from tiercluster.tiermap import Member, NodeState
 from .admin_connection import look_through
 from .cluster_view import View
 from .exit_codes import Code, Stop, tell
-from .session import AdminDoor
+from .session import AdminLike
 
 AGAIN_S = 0.5  # between two checks, unless the map changes
 
@@ -67,7 +67,7 @@ def _lack(member: Member, view: View) -> str:
 
 def wait_until_none(
     awaited: Callable[[View], list[str]],
-    admin: AdminDoor,
+    admin: AdminLike,
     timeout_s: float,
     clock: Callable[[], float] = time.monotonic,
 ) -> View:
@@ -92,7 +92,7 @@ def wait_until_none(
         _pause(admin, view, min(left, AGAIN_S))
 
 
-def _pause(admin: AdminDoor, view: View | None, pause_s: float) -> None:
+def _pause(admin: AdminLike, view: View | None, pause_s: float) -> None:
     if view is None:
         time.sleep(pause_s)
         return

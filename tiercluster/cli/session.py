@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tiercluster.tiermap import Command, Event, TierMap
 
 
-class AdminDoor(Protocol):
+class AdminLike(Protocol):
     """The part of `tiercluster.cluster.client.admin.Admin` that commands use; every call blocks."""
 
     def hello(self) -> TierMap: ...
@@ -47,7 +47,7 @@ class AdminDoor(Protocol):
     def close(self) -> None: ...
 
 
-class ItemDoor(Protocol):
+class ItemLike(Protocol):
     """A value and its metadata."""
 
     @property
@@ -69,12 +69,12 @@ class ItemDoor(Protocol):
     def degraded(self) -> bool: ...
 
 
-class ClientDoor(Protocol):
+class ClientLike(Protocol):
     """The part of `tiercluster.Client` that commands use."""
 
     def get(self, key: str, default: Any = None) -> Any: ...
 
-    def gets(self, key: str) -> ItemDoor | None: ...
+    def gets(self, key: str) -> ItemLike | None: ...
 
     def get_many(self, keys: list[str]) -> dict[str, Any]: ...
 
@@ -105,12 +105,12 @@ class ClientDoor(Protocol):
 
 CLUSTER_META, KEYS_META = "tiercluster.cluster", "tiercluster.keys"  # set by the flags
 
-AdminMaker = Callable[["Session"], AbstractContextManager[AdminDoor]]
-ClientMaker = Callable[["Session", str, float], AbstractContextManager[ClientDoor]]
+AdminMaker = Callable[["Invocation"], AbstractContextManager[AdminLike]]
+ClientMaker = Callable[["Invocation", str, float], AbstractContextManager[ClientLike]]
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class Invocation:
     """``make_admin`` and ``make_client`` are None except in tests."""
 
     cluster: str = DEFAULT_CLUSTER
@@ -123,12 +123,12 @@ class Session:
         """The members to try."""
         return split_list(self.cluster)
 
-    def at(self, cluster: str | None, keys: Path | None) -> Session:
+    def at(self, cluster: str | None, keys: Path | None) -> Invocation:
         """This session, with a command's own flags applied."""
         return replace(self, cluster=cluster or self.cluster, keys=keys or self.keys)
 
 
-def session_of(ctx: click.Context) -> Session:
+def session_of(ctx: click.Context) -> Invocation:
     """The session of the root command, with this command's flags applied."""
-    session = ctx.find_object(Session) or Session()
+    session = ctx.find_object(Invocation) or Invocation()
     return session.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(KEYS_META))

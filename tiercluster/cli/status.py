@@ -14,7 +14,7 @@ from .options import json_flag, reach_cluster, wait_flags
 from .readiness import awaited, wait_until_none
 from .rendering import print_json, print_table
 from .session import session_of
-from .troubles import Page, of_tiers
+from .troubles import Runbook, of_tiers
 from .units import short_size, short_time
 
 
@@ -113,7 +113,7 @@ def notes(view: View) -> list[str]:
             if str(said.get("serving_reason")).startswith("lease held"):
                 meaning = "; it answers as before, as enough others grant it that"
             found.append(f"{member.id} sees no quorum; its map is {age} old{meaning}")
-    tiers = [f"{one.ref} is {one.text}" for one in of_tiers(view) if one.see != Page.DRAIN]
+    tiers = [f"{one.ref} is {one.text}" for one in of_tiers(view) if one.see != Runbook.DRAIN]
     absent = [f"{node} has not joined yet: start it" for node in view.absent]
     return [*tiers, *found, *absent, *_write_ack_note(view)]
 

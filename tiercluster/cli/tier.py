@@ -19,7 +19,7 @@ from .forecast.preview import preview, show
 from .options import json_flag, reach_cluster, wait_flags
 from .proposals import Target, parse_target
 from .rendering import print_json, print_table
-from .session import AdminDoor, session_of
+from .session import AdminLike, session_of
 from .units import short_size
 
 
@@ -221,7 +221,7 @@ def explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str
     }
 
 
-def _compare(admin: AdminDoor, tier_map: TierMap, found: list[dict[str, Any]]) -> None:
+def _compare(admin: AdminLike, tier_map: TierMap, found: list[dict[str, Any]]) -> None:
     """Add what became of the hit ratio to the tiers that are drained."""
     for one in found:
         member = tier_map.member(one["ref"].partition("/")[0])

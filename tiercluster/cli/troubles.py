@@ -1,6 +1,6 @@
 """What is the matter with a tier, and what an operator can do about it. Pure.
 
-Each `Page` is a heading of docs/operations.md; alert rules lead there, too.
+Each `Runbook` is a heading of docs/operations.md; alert rules lead there, too.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from .cluster_view import Said, View, state_of, told_of
 from .units import short_size
 
 
-class Page(StrEnum):
+class Runbook(StrEnum):
     """Where docs/operations.md says more. These headings never change."""
 
     TIER_DOWN = "a-tier-is-down"
@@ -41,7 +41,7 @@ class Trouble:
     ref: str
     text: str
     advice: str
-    see: Page = Page.TIER_DOWN
+    see: Runbook = Runbook.TIER_DOWN
     is_grave: bool = False
 
 
@@ -56,7 +56,7 @@ _CAUSES = {
     "dead": ("its process died", "see why in the node's log: cold_process_died"),
     "slow": ("it is much slower than its peers", "see who else uses the disk (`iostat -x 1`)"),
 }
-_PAGES = {"no_space": Page.DISK_FULL, "timeout": Page.SLOW_DISK, "slow": Page.SLOW_DISK}
+_PAGES = {"no_space": Runbook.DISK_FULL, "timeout": Runbook.SLOW_DISK, "slow": Runbook.SLOW_DISK}
 
 
 def of_tiers(view: View) -> Iterator[Trouble]:
@@ -85,10 +85,10 @@ def _trouble(member: Member, record: TierRecord, said: Said) -> Trouble | None:
         case TierState.RECOVERING:
             return Trouble(ref, "RECOVERING: probes succeed", "wait some seconds", see)
         case TierState.DRAINING:
-            return Trouble(ref, "DRAINING", "wait half a minute", Page.DRAIN)
+            return Trouble(ref, "DRAINING", "wait half a minute", Runbook.DRAIN)
         case TierState.DRAINED:
             advice = f"`tiercluster tier restore {ref}` puts it back; `tier why` says who did it"
-            return Trouble(ref, "DRAINED on purpose", advice, Page.DRAIN)
+            return Trouble(ref, "DRAINED on purpose", advice, Runbook.DRAIN)
         case TierState.UP:
             return _remedied(ref, said)
 
@@ -99,17 +99,17 @@ def _remedied(ref: str, said: Said) -> Trouble | None:
         case "shrunk":
             size = short_size(int(said.get("capacity_bytes", 0)))
             text = f"UP, but shrunk to {size}: there is no space for more"
-            return Trouble(ref, text, _CAUSES["no_space"][1], Page.DISK_FULL)
+            return Trouble(ref, text, _CAUSES["no_space"][1], Runbook.DISK_FULL)
         case "read-only":
             return Trouble(ref, "UP, but its disk is read-only", _CAUSES["read_only"][1])
         case _:
             return None
 
 
-def _cause(record: TierRecord) -> tuple[str, str, Page]:
+def _cause(record: TierRecord) -> tuple[str, str, Runbook]:
     evidence = dict(record.evidence)
     said = f"{evidence.get('kind', '')} {record.reason}"  # the guard's refusal hides the reason
     word = next((word for word in _CAUSES if word in said), "")
     cause, advice = _CAUSES.get(word, (record.reason or "no reason given", "look at its log"))
     detail = evidence.get("detail")
-    return cause + (f", {detail}" if detail else ""), advice, _PAGES.get(word, Page.TIER_DOWN)
+    return cause + (f", {detail}" if detail else ""), advice, _PAGES.get(word, Runbook.TIER_DOWN)

@@ -16,7 +16,7 @@ from .exit_codes import Code, Stop
 from .options import DEFAULT_WAIT_S, json_flag, reach_cluster
 from .parameters import Seconds
 from .rendering import print_json
-from .session import AdminDoor, session_of
+from .session import AdminLike, session_of
 
 AGAIN_S = 0.2
 ANSWER_S = 5.0
@@ -97,7 +97,7 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
         _tell(admin.hello(), as_json, old=old)
 
 
-def pass_vote(admin: AdminDoor, old: str, new: str, timeout: float) -> None:
+def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
     """Nothing changes unless ``new`` answers. May be repeated after it was interrupted."""
     tier_map = admin.hello()
     proposals.find_member(tier_map, old)
@@ -106,7 +106,7 @@ def pass_vote(admin: AdminDoor, old: str, new: str, timeout: float) -> None:
     _change(admin, new, raft, timeout)
 
 
-def _raft_of(admin: AdminDoor, tier_map: TierMap, node: str, timeout: float) -> str:
+def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> str:
     """Where it would vote; a busy node is asked again."""
     member = proposals.find_member(tier_map, node)
     until = time.monotonic() + min(timeout, ANSWER_S)
@@ -121,7 +121,7 @@ def _raft_of(admin: AdminDoor, tier_map: TierMap, node: str, timeout: float) -> 
     raise Stop(Code.FAILED, text)
 
 
-def _change(admin: AdminDoor, node: str, raft: str, timeout: float) -> None:
+def _change(admin: AdminLike, node: str, raft: str, timeout: float) -> None:
     command = ChangeVoters(node=node, raft=raft, **proposals.envelope())  # type: ignore[arg-type]
     try:
         proposals.propose(admin, command, node)
@@ -130,7 +130,7 @@ def _change(admin: AdminDoor, node: str, raft: str, timeout: float) -> None:
     _wait_for_agreement(admin, timeout)
 
 
-def _wait_for_agreement(admin: AdminDoor, timeout: float) -> None:
+def _wait_for_agreement(admin: AdminLike, timeout: float) -> None:
     """Until the new voters have decided something."""
     until = time.monotonic() + timeout
     while True:
@@ -145,7 +145,7 @@ def _wait_for_agreement(admin: AdminDoor, timeout: float) -> None:
             return
 
 
-def _missing(admin: AdminDoor) -> str:
+def _missing(admin: AdminLike) -> str:
     """Who votes, who of them does not answer, and what to do."""
     voters = admin.hello().voters
     silent = [m.id for m in voters if admin.status_of(m.address) is None]

@@ -9,9 +9,9 @@ import pytest
 from tiercluster.cli.demo.ledger import (
     PHASES,
     Database,
+    DemoTimes,
     Findings,
-    Moments,
-    Tally,
+    PhaseTally,
     player_of,
     shares,
     text_of,
@@ -23,9 +23,9 @@ GOOD = Findings(
     ref="n2/cold",
     trace_requests=10,
     clients=2,
-    phases={name: Tally(reads=10, hits=7, seconds=[0.001] * 10) for name in PHASES},
+    phases={name: PhaseTally(reads=10, hits=7, seconds=[0.001] * 10) for name in PHASES},
     phase_seconds=dict.fromkeys(PHASES, 2.0),
-    moments=Moments(100.0, 100.5, 101.0, (101.1, 101.25), 110.0, 112.5),
+    moments=DemoTimes(100.0, 100.5, 101.0, (101.1, 101.25), 110.0, 112.5),
 )
 
 
@@ -87,15 +87,15 @@ def test_a_good_run_is_good_and_its_intervals_are_right() -> None:
     ("findings", "problem"),
     [
         (
-            replace(GOOD, phases=GOOD.phases | {"during": Tally(1, failed_reads=1)}),
+            replace(GOOD, phases=GOOD.phases | {"during": PhaseTally(1, failed_reads=1)}),
             "1 reads failed",
         ),
         (
-            replace(GOOD, phases=GOOD.phases | {"after": Tally(1, stale_reads=2)}),
+            replace(GOOD, phases=GOOD.phases | {"after": PhaseTally(1, stale_reads=2)}),
             "2 reads were stale",
         ),
-        (replace(GOOD, phases=dict.fromkeys(PHASES, Tally())), "nothing was read"),
-        (replace(GOOD, moments=Moments(100.0)), "n2/cold never failed over"),
+        (replace(GOOD, phases=dict.fromkeys(PHASES, PhaseTally())), "nothing was read"),
+        (replace(GOOD, moments=DemoTimes(100.0)), "n2/cold never failed over"),
         (replace(GOOD, clients=3), "a client kept using the tier"),
         (replace(GOOD, moments=replace(GOOD.moments, enabled=None)), "n2/cold never came back"),
     ],

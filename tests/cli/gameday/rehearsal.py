@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.cli.fakes import FakeAdmin, FakeCluster, failed, joined, stopped
 from tiercluster.cli.gameday.plan import Spot, Wish
-from tiercluster.cli.session import Session
+from tiercluster.cli.session import Invocation
 from tiercluster.cluster.errors import Unavailable
 from tiercluster.tiermap import Command, TierMap, TierRecovered, TierRef
 
@@ -33,16 +33,16 @@ class Rehearsal:
     def is_out(self) -> bool:
         return len(self.cluster.later) > 0
 
-    def session(self) -> Session:
+    def session(self) -> Invocation:
         @contextmanager
-        def admin(_: Session) -> Iterator[_Admin]:
+        def admin(_: Invocation) -> Iterator[_Admin]:
             yield _Admin(self)
 
         @contextmanager
-        def client(_s: Session, _n: str, _t: float) -> Iterator[_Client]:
+        def client(_s: Invocation, _n: str, _t: float) -> Iterator[_Client]:
             yield _Client(self)
 
-        return replace(Session(), make_admin=admin, make_client=client)
+        return replace(Invocation(), make_admin=admin, make_client=client)
 
     def hit(self, down: Command, up: Command) -> None:
         with self.lock:

@@ -15,7 +15,7 @@ from tiercluster.cli.cluster_view import View
 from tiercluster.cli.demo.view import Teller
 from tiercluster.cli.gameday import run
 from tiercluster.cli.gameday.plan import Plan, make_plan
-from tiercluster.cli.gameday.report import Report, longest_refusal
+from tiercluster.cli.gameday.report import DayReport, longest_refusal
 from tiercluster.cli.gameday.run import GameDay
 from tiercluster.cli.main import cli
 
@@ -36,10 +36,10 @@ def plan_of(world: Rehearsal, *names: str, target: str = "n2/hot") -> Plan:
     return make_plan(view, asked)
 
 
-def play(world: Rehearsal, *names: str, target: str = "n2/hot") -> Report:
+def play(world: Rehearsal, *names: str, target: str = "n2/hot") -> DayReport:
     plan = plan_of(world, *names, target=target)
     day = GameDay(world.session(), plan, 0.3, Teller(to_stderr=True))
-    return Report(plan, list(day.play()))
+    return DayReport(plan, list(day.play()))
 
 
 def test_a_day_on_which_everything_holds() -> None:

@@ -25,7 +25,7 @@ from tiercluster.cli.picture.saving import picture_flag, save
 from tiercluster.cli.picture.scene import Scene
 from tiercluster.cli.picture.timeline import Timeline
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.session import ClientDoor, session_of
+from tiercluster.cli.session import ClientLike, session_of
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.wire import MAX_VALUE_BYTES
 
@@ -38,7 +38,7 @@ PERCENTILES = (50, 90, 99, 99.9)
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class BenchPlan:
     """The parameters of a run."""
 
     seconds: float | None
@@ -165,14 +165,14 @@ def _scene(
     return Scene(title, summary, tally.reads, tally.reads.began + document["seconds"], states)
 
 
-def _clear(client: ClientDoor, space: str) -> None:
+def _clear(client: ClientLike, space: str) -> None:
     try:
         client.clear()
     except TierclusterError as error:
         tell(f"what was written to namespace {space} is still there: {error}")
 
 
-def _plan(params: dict[str, Any]) -> Plan:
+def _plan(params: dict[str, Any]) -> BenchPlan:
     trace = params["trace"]
     if trace is not None:
         try:
@@ -181,10 +181,10 @@ def _plan(params: dict[str, Any]) -> Plan:
             raise Stop(Code.USAGE, f"cannot read the trace {trace}: {error}") from error
     if params["seconds"] is None and params["requests"] is None and trace is None:
         params["seconds"] = 10.0
-    return Plan(**params)
+    return BenchPlan(**params)
 
 
-def run(client: ClientDoor, plan: Plan, clock: Callable[[], float]) -> Tally:
+def run(client: ClientLike, plan: BenchPlan, clock: Callable[[], float]) -> Tally:
     """Run all workers to the end and return their total."""
     streams = plan.streams()
     began = clock()

@@ -11,7 +11,7 @@ from typing import Any
 
 from tiercluster.cli.latencies import Latencies
 from tiercluster.cli.picture.timeline import Timeline
-from tiercluster.cli.session import ClientDoor
+from tiercluster.cli.session import ClientLike
 from tiercluster.cluster.errors import TierclusterError
 
 from .workload import value_of
@@ -58,7 +58,7 @@ class Work:
     write: Callable[[], bool]
 
 
-def play(client: ClientDoor, batches: Iterable[list[str]], work: Work) -> Tally:
+def play(client: ClientLike, batches: Iterable[list[str]], work: Work) -> Tally:
     """Play batches of keys until there are no more or ``is_over`` returns True."""
     tally = Tally(Timeline(work.began))
     for keys in batches:
@@ -72,7 +72,7 @@ def play(client: ClientDoor, batches: Iterable[list[str]], work: Work) -> Tally:
     return tally
 
 
-def _read(client: ClientDoor, keys: list[str], work: Work, tally: Tally) -> None:
+def _read(client: ClientLike, keys: list[str], work: Work, tally: Tally) -> None:
     began = work.clock()
     try:
         found = _asked(client, keys)
@@ -93,14 +93,14 @@ def _is_right(key: str, value: Any) -> bool:
     return isinstance(value, bytes) and value == value_of(key, len(value))
 
 
-def _asked(client: ClientDoor, keys: list[str]) -> dict[str, Any]:
+def _asked(client: ClientLike, keys: list[str]) -> dict[str, Any]:
     if len(keys) > 1:
         return client.get_many(keys)
     value = client.get(keys[0], None)
     return {} if value is None else {keys[0]: value}
 
 
-def _write(client: ClientDoor, keys: list[str], work: Work, tally: Tally) -> None:
+def _write(client: ClientLike, keys: list[str], work: Work, tally: Tally) -> None:
     values = {key: value_of(key, work.value_size) for key in keys}
     began = work.clock()
     if len(values) > 1:

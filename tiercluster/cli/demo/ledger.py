@@ -66,7 +66,7 @@ def shares(trace: Iterable[str], players: int) -> list[list[str]]:
 
 
 @dataclass(slots=True)
-class Tally:
+class PhaseTally:
     """The counts of one thread in one phase. ``seconds`` are the durations of reads."""
 
     reads: int = 0
@@ -77,7 +77,7 @@ class Tally:
     failed_writes: int = 0
     seconds: list[float] = field(default_factory=list)
 
-    def add(self, other: Tally) -> None:
+    def add(self, other: PhaseTally) -> None:
         self.reads += other.reads
         self.hits += other.hits
         self.failed_reads += other.failed_reads
@@ -96,15 +96,15 @@ class Tally:
         return ordered[min(len(ordered) - 1, int(share * len(ordered)))] * 1e6 if ordered else 0.0
 
 
-def total(tallies: Iterable[Tally]) -> Tally:
-    summed = Tally()
+def total(tallies: Iterable[PhaseTally]) -> PhaseTally:
+    summed = PhaseTally()
     for tally in tallies:
         summed.add(tally)
     return summed
 
 
 @dataclass(frozen=True, slots=True)
-class Moments:
+class DemoTimes:
     """The times of the events in monotonic seconds; None if one did not happen. ``routed`` has one
     entry for each client that has routed around the tier."""
 
@@ -138,12 +138,12 @@ class Findings:
     ref: str
     trace_requests: int
     clients: int
-    phases: dict[str, Tally]
+    phases: dict[str, PhaseTally]
     phase_seconds: dict[str, float]
-    moments: Moments
+    moments: DemoTimes
 
     @property
-    def total(self) -> Tally:
+    def total(self) -> PhaseTally:
         return total(self.phases.values())
 
     @property

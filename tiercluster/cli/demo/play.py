@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from tiercluster.cli.observer import Observer, observed
 from tiercluster.cli.picture.scene import Mark, Scene
 from tiercluster.cli.processes import NodePlan, Nodes
-from tiercluster.cli.session import AdminDoor, Session
+from tiercluster.cli.session import AdminLike, Invocation
 from tiercluster.cli.top.deeds import DEEDS, Done
 from tiercluster.cli.top.model import BINDINGS, Binding, orders
 from tiercluster.cli.top.screen import Screen
@@ -20,9 +20,9 @@ from tiercluster.cluster.client.admin import Admin
 from tiercluster.tiermap import TierRef
 
 from .disk import Disk
-from .ledger import PHASES, Database, Tally, total
+from .ledger import PHASES, Database, PhaseTally, total
 from .show import REF, REQUESTS, trace
-from .traffic import Stage, Worker, crowd, merged, playing
+from .traffic import DemoClient, Stage, crowd, merged, playing
 
 LOOK_S = 0.5
 MAX_MARKS = 200  # the newest
@@ -44,14 +44,14 @@ class Play:
     stage: Stage = field(default_factory=Stage)
     marks: deque[Mark] = field(default_factory=lambda: deque(maxlen=MAX_MARKS))
     broken: set[TierRef] = field(default_factory=set)
-    workers: Sequence[Worker] = ()
+    workers: Sequence[DemoClient] = ()
     _told: tuple[float, int] = (0.0, 0)
 
     def run(self) -> Scene:
         """Play until the user leaves; return what the picture shows."""
         addresses = ",".join(plan.listen for plan in self.cluster)
         deeds = {**DEEDS, "break": self._break, "kill": self._kill}
-        with Admin(addresses) as admin, observed(Session(addresses)) as observer:
+        with Admin(addresses) as admin, observed(Invocation(addresses)) as observer:
             self.stage.began = time.monotonic()
             self.workers = crowd(addresses, self.database, self.stage, trace()[:REQUESTS])
             screen = Screen(admin, Terminal(), LOOK_S, (*KEYS, *BINDINGS), deeds, self._facts)
@@ -60,12 +60,12 @@ class Play:
         return self._scene(observer)
 
     @property
-    def seen(self) -> Tally:
+    def seen(self) -> PhaseTally:
         return total(worker.tallies[name] for worker in self.workers for name in PHASES)
 
     # --- the keys -------------------------------------------------------------------------------
 
-    def _break(self, admin: AdminDoor, ref: TierRef) -> Done:
+    def _break(self, admin: AdminLike, ref: TierRef) -> Done:
         is_broken = ref in self.broken
         if self.disk is not None and ref == REF:
             self.disk.heal() if is_broken else self.disk.break_()
@@ -76,7 +76,7 @@ class Play:
             return self._did(f"{ref} healed")
         return self._did(f"{ref} broken", "; its node notices when it next uses it")
 
-    def _kill(self, _: AdminDoor, ref: TierRef) -> Done:
+    def _kill(self, _: AdminLike, ref: TierRef) -> Done:
         process = self.nodes.running[ref.node]
         if process.poll() is None:
             process.kill()

@@ -13,14 +13,14 @@ from tiercluster.cli.observer import observed
 from tiercluster.cli.picture.scene import Mark, Scene
 from tiercluster.cli.picture.timeline import Timeline
 from tiercluster.cli.processes import NodePlan
-from tiercluster.cli.session import Session
+from tiercluster.cli.session import Invocation
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.client.client import Client
 from tiercluster.tiermap import Health, TierMap, TierRecord, TierRef, TierState
 
 from .disk import Disk, Injected
-from .ledger import PHASES, Database, Findings, Moments, total
-from .traffic import Stage, Worker, crowd, merged, playing
+from .ledger import PHASES, Database, DemoTimes, Findings, total
+from .traffic import DemoClient, Stage, crowd, merged, playing
 from .view import Teller
 
 REF = TierRef.parse("n2/cold")
@@ -54,7 +54,10 @@ class Show:
     def run(self) -> Findings:
         addresses = ",".join(plan.listen for plan in self.cluster)
         requests = trace()[:REQUESTS]
-        with Admin(tuple(addresses.split(","))) as admin, observed(Session(addresses)) as observer:
+        with (
+            Admin(tuple(addresses.split(","))) as admin,
+            observed(Invocation(addresses)) as observer,
+        ):
             self.stage.began = self.entered = time.monotonic()
             workers = crowd(addresses, self.database, self.stage, requests)
             with playing(self.stage, workers):
@@ -90,7 +93,9 @@ class Show:
 
     # --- the acts -------------------------------------------------------------------------------
 
-    def _acts(self, admin: Admin, addresses: str, workers: Sequence[Worker]) -> tuple[Moments, str]:
+    def _acts(
+        self, admin: Admin, addresses: str, workers: Sequence[DemoClient]
+    ) -> tuple[DemoTimes, str]:
         self.teller.say(f"{len(workers)} clients play the trace, the cold tiers fill up")
         self._warm_up(workers)
         self._enter("before")
@@ -106,7 +111,7 @@ class Show:
         self._enter("after")
         return moments, disk.how
 
-    def _warm_up(self, workers: Sequence[Worker]) -> None:
+    def _warm_up(self, workers: Sequence[DemoClient]) -> None:
         """Wait until each player has replayed its share once, to make hit ratios comparable."""
         deadline, told = time.monotonic() + WARM_UP_S, time.monotonic()
         while (now := time.monotonic()) < deadline and not all(w.is_through for w in workers):
@@ -123,8 +128,8 @@ class Show:
         )
 
     def _break(
-        self, admin: Admin, addresses: str, workers: Sequence[Worker], disk: Disk
-    ) -> Moments:
+        self, admin: Admin, addresses: str, workers: Sequence[DemoClient], disk: Disk
+    ) -> DemoTimes:
         seen = admin.hello()
         self.stage.ref, self.stage.watched = str(REF), key_of(addresses, REF)
         broken = time.monotonic()
@@ -132,21 +137,21 @@ class Show:
         self.teller.say(f"BROKEN: {REF}: {disk.how}")
         found = until(admin, seen, lambda r: r.health is not Health.UP, FAILOVER_S)
         if found is None:
-            return Moments(broken)
+            return DemoTimes(broken)
         at, record = found
         self._wait_for_routes(workers)
         routed = tuple(w.routed_at for w in workers if w.routed_at is not None)
         evidence = ", ".join(f"{k} {v}" for k, v in record.evidence)
         self.teller.say(f"FAILED OVER: {REF} is {record.state}: {record.reason} ({evidence})")
         self.teller.say(f"{len(routed)} of {len(workers)} clients route around it")
-        return Moments(broken, first_error(admin, seen.version, broken), at, routed)
+        return DemoTimes(broken, first_error(admin, seen.version, broken), at, routed)
 
-    def _wait_for_routes(self, workers: Sequence[Worker]) -> None:
+    def _wait_for_routes(self, workers: Sequence[DemoClient]) -> None:
         until_ = time.monotonic() + NOTICE_S
         while any(w.routed_at is None for w in workers) and time.monotonic() < until_:
             time.sleep(0.01)
 
-    def _heal(self, admin: Admin, moments: Moments, disk: Disk) -> Moments:
+    def _heal(self, admin: Admin, moments: DemoTimes, disk: Disk) -> DemoTimes:
         healed = time.monotonic()
         disk.heal()
         self.teller.say(f"HEALED: {REF}; its node probes it")

@@ -20,7 +20,7 @@ from tiercluster.cli.picture.timeline import Timeline
 from tiercluster.cluster.client.client import Client
 from tiercluster.cluster.errors import TierclusterError
 
-from .ledger import PHASES, Database, Tally, shares
+from .ledger import PHASES, Database, PhaseTally, shares
 
 PLAYERS = 3
 UPDATE_EACH = 40  # requests
@@ -43,7 +43,7 @@ class Stage:
     began: float = 0.0
 
 
-class Worker(threading.Thread):
+class DemoClient(threading.Thread):
     """One client in its own thread. ``routed_at`` is when it first routed around the broken tier,
     in monotonic seconds."""
 
@@ -51,7 +51,7 @@ class Worker(threading.Thread):
         super().__init__(name=name, daemon=True)
         self._database, self._stage = database, stage
         self._client = Client(addresses, timeout=TIMEOUT_S)
-        self.tallies = {phase: Tally() for phase in PHASES}
+        self.tallies = {phase: PhaseTally() for phase in PHASES}
         self.timeline = Timeline(stage.began)
         self.routed_at: float | None = None
         self.errors: list[str] = []
@@ -73,10 +73,10 @@ class Worker(threading.Thread):
     def keys(self) -> Any:
         raise NotImplementedError
 
-    def request(self, key: str, tally: Tally) -> None:
+    def request(self, key: str, tally: PhaseTally) -> None:
         raise NotImplementedError
 
-    def read(self, key: str, tally: Tally) -> Any:
+    def read(self, key: str, tally: PhaseTally) -> Any:
         """Read a key, then check and count the result. Returns the value or None."""
         floor = self._database.floor(key)
         began = time.monotonic()
@@ -111,7 +111,7 @@ class Worker(threading.Thread):
             self.routed_at = time.monotonic()
 
 
-class Player(Worker):
+class Player(DemoClient):
     """Replays its share of the trace, over and over."""
 
     def __init__(
@@ -125,7 +125,7 @@ class Player(Worker):
     def keys(self) -> Any:
         return itertools.cycle(self._share)
 
-    def request(self, key: str, tally: Tally) -> None:
+    def request(self, key: str, tally: PhaseTally) -> None:
         self._count += 1
         self.is_through |= self._count > len(self._share)
         if self._count % UPDATE_EACH == 0:
@@ -133,7 +133,7 @@ class Player(Worker):
         if self.read(key, tally) is None:
             self._store(key, self._database.load(key), tally)
 
-    def _store(self, key: str, value: Any, tally: Tally) -> None:
+    def _store(self, key: str, value: Any, tally: PhaseTally) -> None:
         """Store a value and retry if that fails: the cache may still hold the row's old value."""
         for _ in range(STORE_TRIES):
             tally.writes += 1
@@ -150,7 +150,7 @@ class Player(Worker):
         return True
 
 
-class Auditor(Worker):
+class RandomReader(DemoClient):
     """Reads keys of all players at random."""
 
     def __init__(
@@ -164,23 +164,23 @@ class Auditor(Worker):
         while True:
             yield self._rng.choice(self._keys)
 
-    def request(self, key: str, tally: Tally) -> None:
+    def request(self, key: str, tally: PhaseTally) -> None:
         self.read(key, tally)
 
 
 def crowd(
     addresses: str, database: Database, stage: Stage, requests: Sequence[str]
-) -> list[Worker]:
+) -> list[DemoClient]:
     """All clients: the players share the requests, the auditor reads any of them."""
     common = (addresses, database, stage)
     players = [
         Player(f"player-{i}", *common, share) for i, share in enumerate(shares(requests, PLAYERS))
     ]
-    return [*players, Auditor("auditor", *common, requests)]
+    return [*players, RandomReader("auditor", *common, requests)]
 
 
 @contextmanager
-def playing(stage: Stage, workers: Sequence[Worker]) -> Iterator[None]:
+def playing(stage: Stage, workers: Sequence[DemoClient]) -> Iterator[None]:
     """Have them play until the end of the block."""
     for worker in workers:
         worker.start()
@@ -192,7 +192,7 @@ def playing(stage: Stage, workers: Sequence[Worker]) -> Iterator[None]:
             worker.join()
 
 
-def merged(workers: Sequence[Worker], stage: Stage) -> Timeline:
+def merged(workers: Sequence[DemoClient], stage: Stage) -> Timeline:
     """The reads of all of them, over time."""
     total = Timeline(stage.began)
     for worker in workers:

@@ -10,7 +10,7 @@ import click
 from tiercluster.cli.admin_connection import look_through
 from tiercluster.cli.cluster_view import View, tier_list_document
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.session import AdminDoor
+from tiercluster.cli.session import AdminLike
 from tiercluster.cli.units import short_size
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.tiermap import (
@@ -69,7 +69,7 @@ def _rate(reads_per_s: float) -> float:
     return round(reads_per_s, 1)
 
 
-def preview(admin: AdminDoor, member: Member, drain: Drain) -> Preview:
+def preview(admin: AdminLike, member: Member, drain: Drain) -> Preview:
     """What this drain of one tier would do."""
     view, ref = look_through(admin), TierRef(drain.node, drain.tiers[0])
     held = next(tier for tier in tier_list_document(view) if tier["ref"] == str(ref))
@@ -88,7 +88,7 @@ def _goes_to(view: View, member: Member, ref: TierRef) -> str:
     return "other nodes, which have copies" if view.map.copies > 1 else "nowhere: it is lost"
 
 
-def foreseen(admin: AdminDoor, tier_map: TierMap, ref: TierRef) -> Forecast | None:
+def foreseen(admin: AdminLike, tier_map: TierMap, ref: TierRef) -> Forecast | None:
     """What the node's sample of its reads says; None if it has none, or does not answer."""
     member = tier_map.member(ref.node)
     usable = [record.tier for record in member.tiers if record.is_usable] if member else []

@@ -17,10 +17,10 @@ from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.parameters import Seconds, size
 from tiercluster.cli.picture.saving import picture_flag, save
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.session import Session, session_of
+from tiercluster.cli.session import Invocation, session_of
 
 from .plan import ALL, SCENARIOS, Plan, Spot, Wish, make_plan
-from .report import COLUMNS, Report, Round
+from .report import COLUMNS, DayReport, Round
 from .run import GameDay
 from .scene import scene
 
@@ -154,11 +154,11 @@ def _ask(is_sure: bool) -> None:
         raise Stop(Code.REFUSED, "not confirmed, nothing was touched; --yes does not ask")
 
 
-def _play(session: Session, plan: Plan, timeout_s: float, as_json: bool) -> Report:
+def _play(session: Invocation, plan: Plan, timeout_s: float, as_json: bool) -> DayReport:
     teller = Teller(to_stderr=as_json)
     with _interruptible():
         rounds: list[Round] = list(GameDay(session, plan, timeout_s, teller).play())
-    return Report(plan, rounds)
+    return DayReport(plan, rounds)
 
 
 @contextmanager
@@ -174,7 +174,7 @@ def _interruptible() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _show(report: Report) -> None:
+def _show(report: DayReport) -> None:
     click.echo()
     print_table(COLUMNS, report.rows())
     click.echo()

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import count, islice
 
 from tiercluster.checks import INF, Op
-from tiercluster.cli.session import ClientDoor
+from tiercluster.cli.session import ClientLike
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.wire import wire_key
 from tiercluster.tiermap import TierMap
@@ -52,7 +52,7 @@ class Filling:
     numbers: dict[str, int] = field(default_factory=dict)
     ops: list[Op] = field(default_factory=list)
 
-    def pour(self, client: ClientDoor, keys: Iterator[str], size_bytes: int) -> None:
+    def pour(self, client: ClientLike, keys: Iterator[str], size_bytes: int) -> None:
         """Write ``size_bytes`` of values that cannot be compressed."""
         left = max(1, size_bytes // VALUE_BYTES)
         at_once = max(1, min(BATCH, left // BATCHES))
@@ -61,7 +61,7 @@ class Filling:
             self._store(client, batch)
             left -= len(batch)
 
-    def _store(self, client: ClientDoor, keys: list[str]) -> None:
+    def _store(self, client: ClientLike, keys: list[str]) -> None:
         pad, began = random.randbytes(VALUE_BYTES), time.monotonic()
         refused = set(client.set_many({key: [1, pad] for key in keys}, TTL_S))
         ended = time.monotonic()
@@ -70,7 +70,7 @@ class Filling:
             until = INF if key in refused else ended
             self.ops.append(Op(FILLER, key, "w", 1, None, began, until))
 
-    def found_in(self, client: ClientDoor, tier: str) -> list[str]:
+    def found_in(self, client: ClientLike, tier: str) -> list[str]:
         """Some keys that this tier holds now; reading them keeps it busy. Looks at the oldest keys,
         which have moved down furthest."""
         oldest = islice(list(self.numbers), SAMPLE)

@@ -13,7 +13,7 @@ from tiercluster.tiermap import Event
 
 from .keys import CONTENDED
 from .plan import Plan, Step
-from .traffic import Diary, Trouble
+from .traffic import Diary, FailedCall
 
 MAX_TOLD = 3  # problems of one kind that are listed
 
@@ -53,7 +53,7 @@ class Round:
         return [op for diary in self.diaries for op in diary.ops]
 
     @cached_property
-    def troubles(self) -> list[Trouble]:
+    def troubles(self) -> list[FailedCall]:
         return sorted((t for d in self.diaries for t in d.troubles), key=lambda t: t.at)
 
     @cached_property
@@ -213,7 +213,7 @@ def _decision(event: Event) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class DayReport:
     """The whole game day. ``rounds`` is shorter than the plan's steps if the day ended early."""
 
     plan: Plan

@@ -13,14 +13,14 @@ from tiercluster.cli.admin_connection import open_admin
 from tiercluster.cli.client_connection import open_client
 from tiercluster.cli.demo.view import Teller
 from tiercluster.cli.observer import AGAIN_S, Observer
-from tiercluster.cli.session import AdminDoor, Session
+from tiercluster.cli.session import AdminLike, Invocation
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.tiermap import Event, NodeState, Tier, TierMap
 
 from .keys import CONTENDED, VALUE_BYTES, Filling, keys_on, mixed_keys
 from .plan import FILL_MARGIN, Plan, Spot, Step, is_all_up
 from .report import Moments, Round
-from .traffic import Contender, LowReader, Reader, Worker, Writer
+from .traffic import Contender, LowReader, Reader, TrafficClient, Writer
 
 WRITERS, KEYS_EACH = 3, 40
 CONTENDERS, CONTENDED_KEYS = 2, 6
@@ -35,7 +35,7 @@ FILL_TIMEOUT_S = 5.0
 class GameDay:
     """Plays a plan. ``timeout_s`` is how long to wait for recovery after each fault."""
 
-    session: Session
+    session: Invocation
     plan: Plan
     timeout_s: float
     teller: Teller
@@ -85,7 +85,7 @@ class GameDay:
 
     # --- one scenario ---------------------------------------------------------------------------
 
-    def _round(self, admin: AdminDoor, step: Step) -> Round:
+    def _round(self, admin: AdminLike, step: Step) -> Round:
         seen = admin.hello()
         held = self._fill(step, seen)
         self.teller.say(f"{step}: traffic begins")
@@ -116,7 +116,7 @@ class GameDay:
         return made
 
     def _acts(
-        self, admin: AdminDoor, step: Step, observer: Observer, workers: Sequence[Worker]
+        self, admin: AdminLike, step: Step, observer: Observer, workers: Sequence[TrafficClient]
     ) -> Moments:
         with _ended(admin, step, self.teller):
             injected = time.monotonic()
@@ -132,7 +132,7 @@ class GameDay:
         recovered = self._until_steady(observer, workers)
         return Moments(injected, healed if step.scenario.ends else injected, recovered)
 
-    def _inject(self, admin: AdminDoor, step: Step) -> None:
+    def _inject(self, admin: AdminLike, step: Step) -> None:
         for_ms = self.plan.duration_s * 1000
         scenario = step.scenario
         for spot in step.spots:
@@ -148,7 +148,7 @@ class GameDay:
             self.teller.say(f"FAILED OVER after {after_s:.2f} s (map {tier_map.version})")
         return is_out
 
-    def _until_steady(self, observer: Observer, workers: Sequence[Worker]) -> float | None:
+    def _until_steady(self, observer: Observer, workers: Sequence[TrafficClient]) -> float | None:
         """Wait until everything is UP, and still is after AFTER_S of traffic. Returns when it
         recovered, or None if not in time. A tier that fails late must also recover."""
         until = time.monotonic() + self.timeout_s
@@ -160,7 +160,7 @@ class GameDay:
         return None
 
     def _await_recovery(
-        self, observer: Observer, workers: Sequence[Worker], until: float
+        self, observer: Observer, workers: Sequence[TrafficClient], until: float
     ) -> float | None:
         """When everything was UP, in a map at least as new as any client's; None if not in time."""
         while time.monotonic() < until:
@@ -174,7 +174,7 @@ class GameDay:
 
     def _workers(
         self, step: Step, seen: TierMap, held: list[str], begun: threading.Event
-    ) -> list[Worker]:
+    ) -> list[TrafficClient]:
         """Create the clients. ``held``: keys now in the target tier; ``begun``: set with the
         fault."""
         session, space = self.session, self.plan.namespace
@@ -197,7 +197,7 @@ class GameDay:
         lower = [LowReader(session, space, next(seeds), share, begun) for share in shares if share]
         return [*writers, *contenders, reader, *lower, *self._filler(next(seeds))]
 
-    def _filler(self, seed: int) -> list[Worker]:
+    def _filler(self, seed: int) -> list[TrafficClient]:
         """A writer that keeps the lower tiers busy and rewrites what they have lost. It mostly
         reads: a tier that corrupts what it returns still accepts every write."""
         numbers = self.filling.numbers
@@ -213,7 +213,7 @@ class GameDay:
 
 
 @contextmanager
-def _running(threads: list[Observer | Worker]) -> Iterator[None]:
+def _running(threads: list[Observer | TrafficClient]) -> Iterator[None]:
     for thread in threads:
         thread.start()
     try:
@@ -226,7 +226,7 @@ def _running(threads: list[Observer | Worker]) -> Iterator[None]:
 
 
 @contextmanager
-def _ended(admin: AdminDoor, step: Step, teller: Teller) -> Iterator[None]:
+def _ended(admin: AdminLike, step: Step, teller: Teller) -> Iterator[None]:
     """End the step's faults on exit, also after an error, as far as we can."""
     try:
         yield
@@ -238,7 +238,7 @@ def _ended(admin: AdminDoor, step: Step, teller: Teller) -> Iterator[None]:
                 teller.say(f"{spot}: the fault ends by itself ({type(error).__name__})")
 
 
-def _end(admin: AdminDoor, step: Step, spot: Spot) -> None:
+def _end(admin: AdminLike, step: Step, spot: Spot) -> None:
     if spot.tier is not None:
         admin.fault(spot.node, str(spot.tier), "", 0.0, 0.0)
     elif step.scenario.name == "partition":
@@ -254,7 +254,7 @@ def _is_out(spot: Spot, tier_map: TierMap) -> bool:
     return spot.tier is not None and not member.tier(spot.tier).is_usable
 
 
-def _decisions(admin: AdminDoor, step: Step, since: int) -> tuple[Event, ...]:
+def _decisions(admin: AdminLike, step: Step, since: int) -> tuple[Event, ...]:
     """The first committed change of each target after the fault."""
     try:
         events = admin.events(since)
@@ -272,7 +272,7 @@ def _first_about(events: list[Event], spot: Spot) -> Event | None:
 
 
 def _committed(
-    decisions: tuple[Event, ...], step: Step, observer: Observer, workers: list[Worker]
+    decisions: tuple[Event, ...], step: Step, observer: Observer, workers: list[TrafficClient]
 ) -> tuple[float, tuple[float, ...]] | None:
     """When the last failover was first seen by anyone, and by each client that learned of it. None
     if not all failovers were committed."""

@@ -20,7 +20,7 @@ from typing import Any
 
 from tiercluster.checks import INF, Op
 from tiercluster.cli.client_connection import open_client
-from tiercluster.cli.session import ClientDoor, Session
+from tiercluster.cli.session import ClientLike, Invocation
 from tiercluster.cluster.errors import TierclusterError
 
 PACE_S = 0.01  # per client: a game day observes a cluster, it does not load it
@@ -31,7 +31,7 @@ WRITES, DELETES = 0.4, 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class FailedCall:
     """A call that raised an error; ``at`` is in monotonic seconds."""
 
     at: float
@@ -45,7 +45,7 @@ class Diary:
     """One client's calls and answers. ``versions``: when it first knew each map version."""
 
     ops: list[Op] = field(default_factory=list)
-    troubles: list[Trouble] = field(default_factory=list)
+    troubles: list[FailedCall] = field(default_factory=list)
     versions: list[tuple[float, int]] = field(default_factory=list)
 
     def knew(self, version: int) -> float | None:
@@ -53,10 +53,10 @@ class Diary:
         return next((at for at, known in self.versions if known >= version), None)
 
 
-class Worker(threading.Thread):
+class TrafficClient(threading.Thread):
     """One client. ``problem`` is the error that ended it, if any."""
 
-    def __init__(self, session: Session, namespace: str, seed: int) -> None:
+    def __init__(self, session: Invocation, namespace: str, seed: int) -> None:
         super().__init__(name=f"{type(self).__name__}-{seed}".lower(), daemon=True)
         self._session, self._namespace = session, namespace
         self._number = seed
@@ -77,10 +77,10 @@ class Worker(threading.Thread):
         except Exception as error:  # noqa: BLE001 - reported, and fails the verdict
             self.problem = f"{type(error).__name__}: {error}"
 
-    def step(self, client: ClientDoor) -> None:
+    def step(self, client: ClientLike) -> None:
         raise NotImplementedError
 
-    def _note_version(self, client: ClientDoor) -> None:
+    def _note_version(self, client: ClientLike) -> None:
         version, versions = client.stats().map_version, self.diary.versions
         if not versions or version > versions[-1][1]:
             versions.append((time.monotonic(), version))
@@ -93,7 +93,7 @@ class Worker(threading.Thread):
         except TierclusterError as error:
             now = time.monotonic()
             text = f"{type(error).__name__}: {error}"
-            self.diary.troubles.append(Trouble(now, f == "r", type(error).__name__, text))
+            self.diary.troubles.append(FailedCall(now, f == "r", type(error).__name__, text))
             self.diary.ops.append(Op(self._number, key, f, arg, None, began, INF))
             return False
         is_known = f != "w" or out is True  # a refused write may have removed the old value
@@ -107,13 +107,13 @@ def number_in(value: Any) -> int | None:
     return None if value is None else int(value[0])
 
 
-class Writer(Worker):
+class Writer(TrafficClient):
     """The only writer of its keys. ``numbers`` has the last number of each key; it continues from
     there and updates them. With ``refills`` it writes a key again after a miss, as an application
     fills its cache; do not combine that with ``others``, which have their own writers."""
 
     def __init__(
-        self, session: Session, namespace: str, seed: int, *,
+        self, session: Invocation, namespace: str, seed: int, *,
         numbers: dict[str, int], others: Sequence[str] = (), size: int = 100,
         writes: float = WRITES, deletes: float = DELETES, refills: bool = False,
     ) -> None:  # fmt: skip
@@ -124,7 +124,7 @@ class Writer(Worker):
         self._pad = self._rng.randbytes(size)  # incompressible
         self._writes, self._deletes, self._refills = writes, deletes, refills
 
-    def step(self, client: ClientDoor) -> None:
+    def step(self, client: ClientLike) -> None:
         dice = self._rng.random()
         if dice < self._deletes:
             self._until_done(client, self._rng.choice(self._own), self._delete_next)
@@ -133,23 +133,23 @@ class Writer(Worker):
         else:
             self._read(client, self._rng.choice(self._all))
 
-    def _read(self, client: ClientDoor, key: str) -> None:
+    def _read(self, client: ClientLike, key: str) -> None:
         is_known = self.call(key, "r", None, lambda: number_in(client.get(key)))
         if self._refills and is_known and self.diary.ops[-1].out is None:
             self._until_done(client, key, self._write_next)
 
     def _until_done(
-        self, client: ClientDoor, key: str, act: Callable[[ClientDoor, str], bool]
+        self, client: ClientLike, key: str, act: Callable[[ClientLike, str], bool]
     ) -> None:
         """Retry until it succeeds, to measure for how long the key's writes are refused."""
         while not act(client, key) and not self._stopping.wait(AGAIN_S):
             self._note_version(client)
 
-    def _write_next(self, client: ClientDoor, key: str) -> bool:
+    def _write_next(self, client: ClientLike, key: str) -> bool:
         number = self._next(key)
         return self.call(key, "w", number, lambda: client.set(key, [number, self._pad], TTL_S))
 
-    def _delete_next(self, client: ClientDoor, key: str) -> bool:
+    def _delete_next(self, client: ClientLike, key: str) -> bool:
         number = self._next(key)
         return self.call(key, "d", number, lambda: client.delete(key))
 
@@ -158,15 +158,15 @@ class Writer(Worker):
         return self._numbers[key]
 
 
-class Contender(Worker):
+class Contender(TrafficClient):
     """One of several writers of the same keys."""
 
-    def __init__(self, session: Session, namespace: str, seed: int, keys: Sequence[str]) -> None:
+    def __init__(self, session: Invocation, namespace: str, seed: int, keys: Sequence[str]) -> None:
         super().__init__(session, namespace, seed)
         self._keys = keys
         self._count = 0
 
-    def step(self, client: ClientDoor) -> None:
+    def step(self, client: ClientLike) -> None:
         key = self._rng.choice(self._keys)
         if self._rng.random() >= WRITES:
             self.call(key, "r", None, lambda: client.get(key))
@@ -176,17 +176,17 @@ class Contender(Worker):
         self.call(key, "w", value, lambda: client.set(key, value, TTL_S))
 
 
-class Reader(Worker):
+class Reader(TrafficClient):
     """Reads the writers' keys."""
 
-    def __init__(self, session: Session, namespace: str, seed: int, keys: Sequence[str]) -> None:
+    def __init__(self, session: Invocation, namespace: str, seed: int, keys: Sequence[str]) -> None:
         super().__init__(session, namespace, seed)
         self._keys = keys
 
-    def step(self, client: ClientDoor) -> None:
+    def step(self, client: ClientLike) -> None:
         self.read(client, self._rng.choice(self._keys))
 
-    def read(self, client: ClientDoor, key: str) -> None:
+    def read(self, client: ClientLike, key: str) -> None:
         self.call(key, "r", None, lambda: number_in(client.get(key)))
 
 
@@ -195,13 +195,13 @@ class LowReader(Reader):
     faster tier, which would leave the target tier without work when it fails."""
 
     def __init__(
-        self, session: Session, namespace: str, seed: int, keys: Sequence[str],
+        self, session: Invocation, namespace: str, seed: int, keys: Sequence[str],
         begun: threading.Event,
     ) -> None:  # fmt: skip
         super().__init__(session, namespace, seed, keys)
         self._begun = begun
         self._next_keys = itertools.cycle(keys)
 
-    def step(self, client: ClientDoor) -> None:
+    def step(self, client: ClientLike) -> None:
         if self._begun.is_set():
             self.read(client, next(self._next_keys))

@@ -16,7 +16,7 @@ from tiercluster.cli.exit_codes import tell
 from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.parameters import Seconds
 from tiercluster.cli.rendering import console, print_json, table
-from tiercluster.cli.session import AdminDoor, session_of
+from tiercluster.cli.session import AdminLike, session_of
 from tiercluster.cli.status import TIER_COLUMNS, headline, notes, tier_rows
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 
@@ -58,7 +58,7 @@ def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -
             return
 
 
-def _stream(admin: AdminDoor, interval: float, count: int | None) -> None:
+def _stream(admin: AdminLike, interval: float, count: int | None) -> None:
     for view, trouble in _looks(admin, interval, count):
         if trouble:
             tell(trouble)
@@ -67,7 +67,7 @@ def _stream(admin: AdminDoor, interval: float, count: int | None) -> None:
             sys.stdout.flush()
 
 
-def _looks(admin: AdminDoor, interval: float, count: int | None) -> Iterator[tuple[View, str]]:
+def _looks(admin: AdminLike, interval: float, count: int | None) -> Iterator[tuple[View, str]]:
     """The view at each look; the one before, and the trouble, if no member answers."""
     view = look_through(admin)  # an unreachable cluster is reported at once
     yield view, ""
@@ -82,7 +82,7 @@ def _looks(admin: AdminDoor, interval: float, count: int | None) -> Iterator[tup
             yield view, f"no member answers: {error}"
 
 
-def _print_frames(admin: AdminDoor, interval: float, count: int | None) -> None:
+def _print_frames(admin: AdminLike, interval: float, count: int | None) -> None:
     """Every frame on a terminal that cannot be painted on, elsewhere only the last one."""
     out = console()
     last: Group | None = None

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from tiercluster.cli import proposals
 from tiercluster.cli.events import lines_about
 from tiercluster.cli.exit_codes import Stop, advice_on, one_line
-from tiercluster.cli.session import AdminDoor
+from tiercluster.cli.session import AdminLike
 from tiercluster.cli.tier import explained, summary
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.tiermap import OutcomeCode, Restore, TierRef
@@ -24,10 +24,10 @@ class Done:
     page: tuple[str, ...] = ()
 
 
-Deed = Callable[[AdminDoor, TierRef], Done]
+Deed = Callable[[AdminLike, TierRef], Done]
 
 
-def drain(admin: AdminDoor, ref: TierRef) -> Done:
+def drain(admin: AdminLike, ref: TierRef) -> Done:
     command = proposals.drain_of(admin, proposals.Target(ref.node, (ref.tier,)))
     decided = proposals.propose(admin, command, str(ref))
     if decided.code == OutcomeCode.NOOP:
@@ -35,7 +35,7 @@ def drain(admin: AdminDoor, ref: TierRef) -> Done:
     return Done(f"{ref} is being drained (map version {decided.version})")
 
 
-def restore(admin: AdminDoor, ref: TierRef) -> Done:
+def restore(admin: AdminLike, ref: TierRef) -> Done:
     command = Restore(node=ref.node, tiers=(ref.tier,), **proposals.envelope())  # type: ignore[arg-type]
     decided = proposals.propose(admin, command, str(ref))
     if decided.code == OutcomeCode.NOOP:
@@ -43,7 +43,7 @@ def restore(admin: AdminDoor, ref: TierRef) -> Done:
     return Done(f"{ref} comes back once probes succeed (map version {decided.version})")
 
 
-def probe(admin: AdminDoor, ref: TierRef) -> Done:
+def probe(admin: AdminLike, ref: TierRef) -> Done:
     found = admin.probe(ref.node, str(ref.tier))
     if found.get("ok"):
         return Done(f"{ref} works: probed in {found.get('took_ms', 0):.1f} ms")
@@ -51,7 +51,7 @@ def probe(admin: AdminDoor, ref: TierRef) -> Done:
     return Done(f"{ref} does not work: {why}")
 
 
-def why(admin: AdminDoor, ref: TierRef) -> Done:
+def why(admin: AdminLike, ref: TierRef) -> Done:
     found = explained(admin.hello(), ref, admin.events(0))
     history = [line for event in reversed(found["history"]) for line in lines_about(event)]
     return Done("", (*summary(found), "", *(history or ["no decision about it is remembered"])))
@@ -60,7 +60,7 @@ def why(admin: AdminDoor, ref: TierRef) -> Done:
 DEEDS: Mapping[str, Deed] = {"drain": drain, "restore": restore, "probe": probe, "why": why}
 
 
-def carry_out(admin: AdminDoor, order: Order, deeds: Mapping[str, Deed]) -> Done:
+def carry_out(admin: AdminLike, order: Order, deeds: Mapping[str, Deed]) -> Done:
     """Do it; an error is what is told of it."""
     try:
         return deeds[order.kind](admin, TierRef.parse(order.ref))

@@ -21,7 +21,7 @@ PAGE_ROWS = 10
 MAX_FILTER = 40  # letters
 
 
-class Mode(Enum):
+class InputMode(Enum):
     LIST = auto()
     FILTER = auto()
     ASK = auto()
@@ -53,7 +53,7 @@ class Model:
     sort: int = 0
     is_reversed: bool = False
     wanted: str = ""
-    mode: Mode = Mode.LIST
+    mode: InputMode = InputMode.LIST
     said: str = ""
     asked: Order | None = None
     question: str = ""
@@ -87,24 +87,24 @@ class Binding:
 def press(model: Model, key: str) -> Stepped:
     """What this key does now."""
     match model.mode:
-        case Mode.LIST:
+        case InputMode.LIST:
             binding = next((b for b in model.bindings if key in b.keys), None)
             return binding.act(replace(model, said="")) if binding else (model, None)
-        case Mode.FILTER:
+        case InputMode.FILTER:
             return _typed(model, key), None
-        case Mode.ASK:
-            calm = replace(model, mode=Mode.LIST, asked=None, question="")
+        case InputMode.ASK:
+            calm = replace(model, mode=InputMode.LIST, asked=None, question="")
             return (calm, model.asked) if key in "yY" else (replace(calm, said="not done"), None)
-        case Mode.PAGE:
+        case InputMode.PAGE:
             return _read(model, key), None
 
 
 def _typed(model: Model, key: str) -> Model:
     match key:
         case "enter":
-            return replace(model, mode=Mode.LIST)
+            return replace(model, mode=InputMode.LIST)
         case "esc":
-            return replace(model, mode=Mode.LIST, wanted="")
+            return replace(model, mode=InputMode.LIST, wanted="")
         case "backspace":
             return replace(model, wanted=model.wanted[:-1])
         case _:
@@ -121,7 +121,7 @@ def _read(model: Model, key: str) -> Model:
     if key in STEPS:
         top = min(max(0, model.top + STEPS[key]), max(0, len(model.page) - 1))
         return replace(model, top=top)
-    return replace(model, mode=Mode.LIST, page=(), top=0)
+    return replace(model, mode=InputMode.LIST, page=(), top=0)
 
 
 # --- the actions of the bindings ----------------------------------------------------------------
@@ -161,7 +161,7 @@ def asks(kind: str, what: Callable[[Row], str]) -> Callable[[Model], Stepped]:
         if model.row is None:
             return model, None
         order = Order(kind, model.row.ref)
-        return replace(model, mode=Mode.ASK, asked=order, question=what(model.row)), None
+        return replace(model, mode=InputMode.ASK, asked=order, question=what(model.row)), None
 
     return ask
 
@@ -176,7 +176,7 @@ def _drain_means(row: Row) -> str:
 def _help(model: Model) -> Stepped:
     names = [", ".join(b.keys).replace(" ,", "space,").removesuffix(" ") for b in model.bindings]
     lines = [f"{name:<20} {b.help}" for name, b in zip(names, model.bindings, strict=True)]
-    return replace(model, mode=Mode.PAGE, page=tuple(lines)), None
+    return replace(model, mode=InputMode.PAGE, page=tuple(lines)), None
 
 
 BINDINGS = (
@@ -204,7 +204,7 @@ BINDINGS = (
         ("/",),
         "filter",
         "only tiers or states with these letters",
-        lambda m: (replace(m, mode=Mode.FILTER, wanted=""), None),
+        lambda m: (replace(m, mode=InputMode.FILTER, wanted=""), None),
     ),
     Binding(("?", "h"), "help", "this page", _help),
     Binding(("q",), "quit", "leave; ctrl-c does, too", lambda m: (m, QUIT)),

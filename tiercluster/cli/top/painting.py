@@ -13,7 +13,7 @@ import textwrap
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from .model import Mode, Model
+from .model import InputMode, Model
 from .rows import COLUMNS, Column, Row
 
 Line = list["Span"]
@@ -34,7 +34,7 @@ def paint(model: Model, width: int, height: int) -> list[Line]:
     head = [_line(model.headline, "bold"), *_wrapped(model.notes, width, "note")[: height // 4]]
     foot = _foot(model, width)[-max(1, height - 2) :]
     room = max(0, height - len(head) - len(foot) - 1)
-    body = _page(model, width, room) if model.mode is Mode.PAGE else _table(model, width, room)
+    body = _page(model, width, room) if model.mode is InputMode.PAGE else _table(model, width, room)
     filled = [*head, [], *body, *([[]] * (room - len(body))), *foot]
     return [_cut(line, width) for line in filled[-height:]]
 
@@ -108,16 +108,16 @@ def _fitted(text: str, column: Column, width: int) -> str:
 
 def _foot(model: Model, width: int) -> list[Line]:
     match model.mode:
-        case Mode.ASK:
+        case InputMode.ASK:
             return [
                 *_wrapped([model.question], width, "bold"),
                 _line("y: do it   any other key: no"),
             ]
-        case Mode.PAGE:
+        case InputMode.PAGE:
             return [[], _line("up, down: move   q: back to the list")]
-        case Mode.FILTER:
+        case InputMode.FILTER:
             return [_line(f"filter: {model.wanted}_", "bold"), _line("enter: keep it   esc: all")]
-        case Mode.LIST:
+        case InputMode.LIST:
             return [*_about(model, width), _line(model.said or _order(model)), *_keys(model, width)]
 
 

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field, replace
 
 from tiercluster.cli.admin_connection import look_through
 from tiercluster.cli.cluster_view import View
-from tiercluster.cli.session import AdminDoor
+from tiercluster.cli.session import AdminLike
 from tiercluster.cli.status import headline, notes
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.node.inbox import Inbox
 
 from .deeds import DEEDS, Deed, Done, carry_out
-from .model import BINDINGS, QUIT, Binding, Mode, Model, Order, press
+from .model import BINDINGS, QUIT, Binding, InputMode, Model, Order, press
 from .painting import paint
 from .rows import lookups_per_s, rows_of
 from .terminal import Terminal
@@ -52,7 +52,7 @@ class Screen:
     """Shows the cluster until a key ends it. Threads of their own look and carry out orders, so
     that a node that hangs never holds up a key. ``facts``: more lines above the table."""
 
-    admin: AdminDoor
+    admin: AdminLike
     terminal: Terminal
     interval_s: float
     bindings: Sequence[Binding] = BINDINGS
@@ -99,8 +99,8 @@ class Screen:
                 case Done(said, page):
                     self._wanted.set()
                     model = replace(model, said=said)
-                    if page and model.mode is Mode.LIST:
-                        model = replace(model, mode=Mode.PAGE, page=page, top=0)
+                    if page and model.mode is InputMode.LIST:
+                        model = replace(model, mode=InputMode.PAGE, page=page, top=0)
 
     # --- the threads ----------------------------------------------------------------------------
 
