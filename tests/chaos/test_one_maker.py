@@ -16,7 +16,7 @@ from tests.harness.crew import Crew
 from tests.harness.figures import report
 from tests.harness.traffic import owned_by
 from tiercluster import Client
-from tiercluster.cluster.calls.locks import Lease
+from tiercluster.cluster.calls.locks import LockState
 from tiercluster.cluster.calls.members import look
 from tiercluster.errors import TierclusterError
 
@@ -98,7 +98,7 @@ def lock_keys(client: Client, node: str, count: int) -> list[str]:
     """Names whose locks this node owns."""
     names, number = list[str](), 0
     while len(names) < count:
-        lease = Lease(client._api, f"l{number}", 1.0)
+        lease = LockState(client._api, f"l{number}", 1.0)
         router = client._run(look(client._api))
         if router.owner_of(lease.wire) == node:
             names.append(f"l{number}")

@@ -13,7 +13,7 @@ from typing import Any
 import cbor2
 import zstandard
 
-from tiercluster.cluster.serialization import Encoding, Values
+from tiercluster.cluster.serialization import Encoding, ValueCodec
 from tiercluster.cluster.session.curve_keys import make_keys
 from tiercluster.cluster.wire import (
     CLIENT_ID_BYTES,
@@ -239,7 +239,7 @@ def configs() -> tuple[bytes, ...]:
 
 
 def values() -> tuple[bytes, ...]:
-    cbor_, json_ = Values("cbor"), Values("json")
+    cbor_, json_ = ValueCodec("cbor"), ValueCodec("json")
     made = [cbor_.encode(v) for v in (1, b"x", {"a": [1, None, 2.5]}, {1, 2}, Decimal("1.5"))]
     made += [cbor_.encode(2**100), json_.encode({"a": [1, "x", None]})]
     stored = [bytes((flags,)) + data for data, flags in made]

@@ -19,9 +19,9 @@ from tiercluster.cluster.calls.members import report_of
 from tiercluster.cluster.errors import InvalidKey, ProtocolError, SerializationError
 from tiercluster.cluster.keys import decode_text, encode_text
 from tiercluster.cluster.options import arguments_of_url
-from tiercluster.cluster.serialization import Values
+from tiercluster.cluster.serialization import ValueCodec
 from tiercluster.cluster.session.curve_keys import read_pair, read_public
-from tiercluster.cluster.session.map_feed import Feed
+from tiercluster.cluster.session.map_feed import MapFeed
 from tiercluster.cluster.wire import MapUpdate, Report, WireError
 from tiercluster.cluster.wire.codec import (
     decode_plain,
@@ -131,7 +131,7 @@ def delta(data: bytes) -> None:
 
 def feed(data: bytes) -> None:
     """What a client takes of a map that is pushed to it; then it routes by it."""
-    known = Feed()
+    known = MapFeed()
     known.take(MapUpdate(0, encode_map(seeds.state().map)), seeds.state().map.version)
     for base in (0, seeds.state().map.version):
         with contextlib.suppress(ProtocolError):
@@ -286,7 +286,7 @@ def value(data: bytes) -> None:
     for serializer in ("cbor", "json"):
         with contextlib.suppress(SerializationError):
             # Flags of pickle are refused: nobody here asked for it.
-            Values(serializer).decode(stored, flags)
+            ValueCodec(serializer).decode(stored, flags)
 
 
 def key(data: bytes) -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from tiercluster.cluster.near_cache.copies import ABSENT, FOREVER, NearCache, Read
 from tiercluster.cluster.near_cache.feed import OVERDUE_S
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.serialization import RAW, Values
+from tiercluster.cluster.serialization import RAW, ValueCodec
 from tiercluster.cluster.wire import Invalidated
 from tiercluster.node.effects import Watching
 from tiercluster.node.near_cache.invalidation_table import InvalidationTable
@@ -72,7 +72,7 @@ class NearWorld:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.now = 100.0
-        self.cache = NearCache(LIMIT, Values("bytes"))
+        self.cache = NearCache(LIMIT, ValueCodec("bytes"))
         self.nodes = [Node("n1", InvalidationTable(1000)), Node("n2", InvalidationTable(5000))]
         self.owner = {key: self.nodes[i % 2] for i, key in enumerate(KEYS)}
         self.version = dict.fromkeys(KEYS, 1)

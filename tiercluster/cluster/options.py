@@ -12,7 +12,7 @@ from tiercluster.addresses import join, split
 from .keys import encode_namespace
 from .near_cache.copies import MAX_ENTRIES
 from .numbers import integer
-from .serialization import TTL, Serializer, Values, seconds
+from .serialization import TTL, Serializer, ValueCodec, seconds
 
 DEFAULT_NODES = "127.0.0.1:7701"
 DEFAULT_PORT = 7701
@@ -38,7 +38,7 @@ class Options:
     seeds: tuple[str, ...]
     namespace: bytes
     default_ttl: float | None
-    values: Values
+    values: ValueCodec
     timeout: float
     swallows: bool  # on_error="miss"
     near_cache: int = 0  # entries
@@ -60,7 +60,7 @@ def make_options(
         seeds=parse_nodes(nodes),
         namespace=encode_namespace(namespace),
         default_ttl=seconds(default_ttl),
-        values=Values(serializer),
+        values=ValueCodec(serializer),
         timeout=check_timeout(timeout),
         swallows=on_error == "miss",
         near_cache=integer("near_cache", near_cache, 0, MAX_ENTRIES),

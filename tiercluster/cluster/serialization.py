@@ -152,7 +152,7 @@ _READ_BY_ALL: dict[int, Serializer] = {
 }
 
 
-class Values:
+class ValueCodec:
     """How one client encodes and decodes values."""
 
     __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "name")

@@ -22,7 +22,7 @@ from tiercluster import AsyncClient
 from tiercluster.cluster.calls.on_error import Swallowed
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
 
-from .keys import Pattern, fit
+from .keys import KeyGlob, fit
 from .scripts import Change, run_async, update
 from .settings import client_arguments
 
@@ -126,7 +126,7 @@ class TierclusterBackend(Backend):
         return await self._try(self._client.exists(fit(key)), False)
 
     async def scan(self, pattern: str, batch_size: int = 100) -> AsyncIterator[str]:
-        glob = Pattern(pattern)
+        glob = KeyGlob(pattern)
         try:
             async for key in self._client.scan(glob.prefix):
                 if glob.matches(key):

@@ -18,7 +18,7 @@ from tiercluster import AsyncClient, Client
 from tiercluster.cluster.client.async_objects import AsyncLock
 from tiercluster.cluster.client.objects import Lock
 
-from .keys import Pattern, fit
+from .keys import KeyGlob, fit
 from .settings import client_arguments
 
 MAX_CLIENTS = 64  # different settings, of which most projects have one or two
@@ -233,20 +233,20 @@ class TierclusterCache(BaseCache):
 
     def iter_keys(self, pattern: str, version: int | None = None) -> Iterator[str]:
         """Iterate over the keys that match a glob pattern, as ``"user:*"``, in any order."""
-        start, glob = self._start(version), Pattern(pattern)
+        start, glob = self._start(version), KeyGlob(pattern)
         for name in self._client.scan(start + glob.prefix):
             if glob.matches(key := name.removeprefix(start)):
                 yield key
 
     async def aiter_keys(self, pattern: str, version: int | None = None) -> AsyncIterator[str]:
-        start, glob = self._start(version), Pattern(pattern)
+        start, glob = self._start(version), KeyGlob(pattern)
         async for name in self._async.scan(start + glob.prefix):
             if glob.matches(key := name.removeprefix(start)):
                 yield key
 
     def delete_pattern(self, pattern: str, version: int | None = None) -> int:
         """Delete the keys that match a glob pattern; return how many there were."""
-        start, glob = self._start(version), Pattern(pattern)
+        start, glob = self._start(version), KeyGlob(pattern)
         if glob.is_prefix:
             return self._client.delete_prefix(start + glob.prefix)
         found, deleted = self.iter_keys(pattern, version), 0
@@ -255,7 +255,7 @@ class TierclusterCache(BaseCache):
         return deleted
 
     async def adelete_pattern(self, pattern: str, version: int | None = None) -> int:
-        start, glob = self._start(version), Pattern(pattern)
+        start, glob = self._start(version), KeyGlob(pattern)
         if glob.is_prefix:
             return await self._async.delete_prefix(start + glob.prefix)
         names: list[str] = []

@@ -23,7 +23,7 @@ def fit(key: str) -> str:
     return f"{encoded[:_KEPT].decode('utf-8', 'ignore')}#{sha256(encoded).hexdigest()}"
 
 
-class Pattern:
+class KeyGlob:
     """A glob pattern: ``*``, ``?``, ``[abc]``, ``[!abc]``. All that match start with ``prefix``;
     with ``is_prefix``, all that start with it match."""
 

@@ -1,6 +1,6 @@
 """Calls of a client as scripts, which threads and asyncio run alike.
 
-A script yields `Call`s, and numbers of seconds to wait; it gets what they return or raise.
+A script yields `MethodCall`s, and numbers of seconds to wait; it gets what they return or raise.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ LONGEST_PAUSE_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class MethodCall:
     """A method of the client, by its name."""
 
     method: str
@@ -30,13 +30,13 @@ class Call:
     named: dict[str, Any]
 
 
-Script = Generator[Call | float, Any, T]
+Script = Generator[MethodCall | float, Any, T]
 # From the old value (None: absent) to the new one (None: no change) and what `update` returns.
 Change = Callable[[Any], tuple[Any, T]]
 
 
 def call(method: str, *arguments: Any, **named: Any) -> Script[Any]:
-    return (yield Call(method, arguments, named))
+    return (yield MethodCall(method, arguments, named))
 
 
 def update(key: str, change: Change[T], ttl: float | None) -> Script[T]:
@@ -63,8 +63,8 @@ def update(key: str, change: Change[T], ttl: float | None) -> Script[T]:
 def run(client: Client, script: Script[T]) -> T:
     """Run a script in this thread."""
 
-    def carry_out(step: Call | float) -> Any:
-        if isinstance(step, Call):
+    def carry_out(step: MethodCall | float) -> Any:
+        if isinstance(step, MethodCall):
             return getattr(client, step.method)(*step.arguments, **step.named)
         return time.sleep(step)
 
@@ -74,8 +74,8 @@ def run(client: Client, script: Script[T]) -> T:
 async def run_async(client: AsyncClient, script: Script[T]) -> T:
     """Run a script in this task."""
 
-    async def carry_out(step: Call | float) -> Any:
-        if isinstance(step, Call):
+    async def carry_out(step: MethodCall | float) -> Any:
+        if isinstance(step, MethodCall):
             return await getattr(client, step.method)(*step.arguments, **step.named)
         return await asyncio.sleep(step)
 

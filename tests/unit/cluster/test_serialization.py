@@ -16,7 +16,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiercluster.cluster.errors import SerializationError, ValueTooLarge
-from tiercluster.cluster.serialization import INT, MAX_INT, MIN_INT, RAW, Encoding, Values, seconds
+from tiercluster.cluster.serialization import (
+    INT,
+    MAX_INT,
+    MIN_INT,
+    RAW,
+    Encoding,
+    ValueCodec,
+    seconds,
+)
 from tiercluster.cluster.shapes import MAX_DEPTH
 from tiercluster.cluster.wire import MAX_VALUE_BYTES
 
@@ -35,7 +43,7 @@ def nested(one: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 @settings(max_examples=100)
 @pytest.mark.parametrize("name", ["cbor", "pickle"])
 def test_cbor_and_pickle_bring_back_what_they_were_given(name: str, value: Any) -> None:
-    values = Values(name)
+    values = ValueCodec(name)
     found = values.decode(*values.encode(value))
     assert found == value
     assert type(found) is type(value)
@@ -44,29 +52,30 @@ def test_cbor_and_pickle_bring_back_what_they_were_given(name: str, value: Any) 
 @given(nested(SCALARS))
 @settings(max_examples=60)
 def test_json_brings_back_what_it_was_given(value: Any) -> None:
-    values = Values("json")
+    values = ValueCodec("json")
     assert values.decode(*values.encode(value)) == value
 
 
 @given(st.integers(MIN_INT, MAX_INT), st.sampled_from(["cbor", "json", "bytes", "pickle"]))
 def test_integers_are_decimals_under_every_serializer(value: int, name: str) -> None:
-    data, flags = Values(name).encode(value)
+    data, flags = ValueCodec(name).encode(value)
     assert (data, flags) == (str(value).encode(), INT)
-    assert Values("bytes").decode(data, flags) == value
+    assert ValueCodec("bytes").decode(data, flags) == value
 
 
 @pytest.mark.parametrize("value", [True, False, MAX_INT + 1, MIN_INT - 1])
 def test_what_incr_could_not_count_is_no_integer(value: int) -> None:
-    data, flags = Values("cbor").encode(value)
+    data, flags = ValueCodec("cbor").encode(value)
     assert flags == Encoding.CBOR
     assert (
-        Values("cbor").decode(data, flags) is value or Values("cbor").decode(data, flags) == value
+        ValueCodec("cbor").decode(data, flags) is value
+        or ValueCodec("cbor").decode(data, flags) == value
     )
 
 
 def test_bytes_are_stored_as_they_are() -> None:
-    assert Values("cbor").encode(b"\x00raw") == (b"\x00raw", RAW)
-    assert Values("bytes").encode(bytearray(b"raw")) == (b"raw", RAW)
+    assert ValueCodec("cbor").encode(b"\x00raw") == (b"\x00raw", RAW)
+    assert ValueCodec("bytes").encode(bytearray(b"raw")) == (b"raw", RAW)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +83,7 @@ def test_bytes_are_stored_as_they_are() -> None:
 )
 def test_what_a_serializer_cannot_write_is_an_error(name: str, value: Any) -> None:
     with pytest.raises(SerializationError, match="cannot write"):
-        Values(name).encode(value)
+        ValueCodec(name).encode(value)
 
 
 class Upper:
@@ -90,7 +99,7 @@ class Upper:
 
 
 def test_a_serializer_of_ones_own() -> None:
-    values = Values(Upper())
+    values = ValueCodec(Upper())
     data, flags = values.encode("abc")
     assert (data, flags) == (b"ABC", Encoding.CUSTOM)
     assert values.decode(data, flags) == "abc"
@@ -101,33 +110,33 @@ def test_a_serializer_of_ones_own() -> None:
     with pytest.raises(SerializationError):
         values.decode(b"BROKEN", flags)
     with pytest.raises(SerializationError, match="custom"):
-        Values("cbor").decode(data, flags)
+        ValueCodec("cbor").decode(data, flags)
 
 
 def test_pickle_is_not_read_unless_asked_for() -> None:
-    data, flags = Values("pickle").encode({1, 2})
+    data, flags = ValueCodec("pickle").encode({1, 2})
     for name in ("cbor", "json", "bytes"):
         with pytest.raises(SerializationError, match="pickle"):
-            Values(name).decode(data, flags)
+            ValueCodec(name).decode(data, flags)
 
 
 def test_the_limit_of_a_value_counts_its_serialized_bytes() -> None:
-    assert Values("bytes").encode(bytes(MAX_VALUE_BYTES))[1] == RAW
+    assert ValueCodec("bytes").encode(bytes(MAX_VALUE_BYTES))[1] == RAW
     with pytest.raises(ValueTooLarge, match="limit"):
-        Values("bytes").encode(bytes(MAX_VALUE_BYTES + 1))
+        ValueCodec("bytes").encode(bytes(MAX_VALUE_BYTES + 1))
     with pytest.raises(ValueTooLarge):
-        Values("cbor").encode("x" * MAX_VALUE_BYTES)
+        ValueCodec("cbor").encode("x" * MAX_VALUE_BYTES)
 
 
 @pytest.mark.parametrize("serializer", ["yaml", ""])
 def test_an_unknown_serializer_is_a_value_error(serializer: str) -> None:
     with pytest.raises(ValueError, match="cbor"):
-        Values(serializer)
+        ValueCodec(serializer)
 
 
 def test_an_object_that_is_no_serializer_is_a_type_error() -> None:
     with pytest.raises(TypeError):
-        Values(object())  # type: ignore[arg-type]
+        ValueCodec(object())  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -174,7 +183,7 @@ def _references(depth: int) -> bytes:
 )
 def test_a_value_that_would_blow_up_in_its_reader_is_refused(data: bytes) -> None:
     with pytest.raises(SerializationError):
-        Values("cbor").decode(data, int(Encoding.CBOR))
+        ValueCodec("cbor").decode(data, int(Encoding.CBOR))
 
 
 @pytest.mark.parametrize(
@@ -182,13 +191,13 @@ def test_a_value_that_would_blow_up_in_its_reader_is_refused(data: bytes) -> Non
     [2**8191, -(2**8191), 2**64, re.compile("a+b"), Fraction(3, 4), Decimal("1.5"), {1, 2}],
 )
 def test_values_that_python_has_come_back_as_they_were(value: Any) -> None:
-    data, flags = Values("cbor").encode(value)
-    assert Values("cbor").decode(data, flags) == value
+    data, flags = ValueCodec("cbor").encode(value)
+    assert ValueCodec("cbor").decode(data, flags) == value
 
 
 def test_an_integer_that_could_not_be_read_is_not_written() -> None:
     with pytest.raises(SerializationError, match="1024 bytes"):
-        Values("cbor").encode(2**8192)
+        ValueCodec("cbor").encode(2**8192)
 
 
 _WAYS: list[Callable[[Any], Any]] = [
@@ -200,7 +209,7 @@ _WAYS: list[Callable[[Any], Any]] = [
 
 @pytest.mark.parametrize("way", _WAYS)
 def test_what_is_nested_too_deep_to_be_read_is_not_written(way: Callable[[Any], Any]) -> None:
-    values, value = Values("cbor"), way(1)
+    values, value = ValueCodec("cbor"), way(1)
     for _ in range(MAX_DEPTH - 1):
         value = way(value)
     assert values.decode(*values.encode(value)) == value
@@ -213,12 +222,12 @@ def test_a_value_nested_without_end_does_not_end_the_process() -> None:
     for _ in range(20_000):
         value = [value]
     with pytest.raises(SerializationError, match="deep"):
-        Values("cbor").encode(value)
+        ValueCodec("cbor").encode(value)
 
 
 def test_one_value_that_cannot_be_read_hides_no_other() -> None:
-    values, found = Values("cbor"), {}
-    good, bad = values.encode([1]), Values("pickle").encode({1, 2})
+    values, found = ValueCodec("cbor"), {}
+    good, bad = values.encode([1]), ValueCodec("pickle").encode({1, 2})
     datas, flags = zip(good, bad, good, strict=True)
 
     def decode() -> None:

@@ -17,11 +17,11 @@ import cbor2
 import pytest
 
 from tiercluster.cluster.errors import SerializationError
-from tiercluster.cluster.serialization import Encoding, Values
+from tiercluster.cluster.serialization import Encoding, ValueCodec
 from tiercluster.cluster.shapes import MAX_DEPTH, NAMED, dumps_key
 
 Point = namedtuple("Point", "x y")
-CBOR = Values("cbor")
+CBOR = ValueCodec("cbor")
 
 
 class Row(NamedTuple):

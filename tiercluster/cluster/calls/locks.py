@@ -49,7 +49,7 @@ def wait_s(blocking: bool, timeout: float, usual_s: float | None) -> float | Non
     return number("timeout", timeout, 0.0)
 
 
-class Lease:
+class LockState:
     """The state of a lock: its key, and the version it holds (0: none). ``is_lost``: the last lease
     ended before it was released."""
 

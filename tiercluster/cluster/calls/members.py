@@ -14,7 +14,7 @@ from tiercluster.cluster.patterns import Pattern
 from tiercluster.cluster.results import Placement, TierStatus
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.routing.router import Route, Router
+from tiercluster.cluster.routing.router import Router, SlotRoute
 from tiercluster.cluster.session.operation import LookOp, Operation
 from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, NodeOp, ScanOp
 from tiercluster.cluster.wire import MAX_SCAN_PAGE, Kind, Report, StatusQuery, WireError
@@ -189,7 +189,7 @@ def tiers(api: Api) -> Script[list[TierStatus]]:
     return statuses
 
 
-def placement(route: Route, copies: tuple[str, ...]) -> Placement:
+def placement(route: SlotRoute, copies: tuple[str, ...]) -> Placement:
     """A route as users see it."""
     return Placement(
         owner=route.owner or "",

@@ -20,7 +20,7 @@ from tiercluster.cluster.keys import Key, encode_key
 from tiercluster.cluster.numbers import integer, number
 from tiercluster.cluster.results import Allowance
 from tiercluster.cluster.serialization import MAX_TTL_S, TTL, seconds
-from tiercluster.cluster.session.operations import Found, GetOp, IncrOp
+from tiercluster.cluster.session.operations import Fetched, GetOp, IncrOp
 from tiercluster.cluster.wire import Incr
 
 from .scripts import Api
@@ -29,7 +29,7 @@ from .steps import Script
 MIN_WINDOW_S = 0.01
 
 
-class Counter(NamedTuple):
+class WindowCount(NamedTuple):
     """``left_s``: until it is gone."""
 
     wire: bytes
@@ -57,7 +57,7 @@ def _asked(
     yield get
     earlier, this = sorted(map(_counter, wires, map(get.found, range(2))), key=lambda c: c.left_s)
     if this.left_s <= per_s:  # its window has ended, and the other counter is gone
-        earlier, this = this, Counter(earlier.wire, 0, 2 * per_s)
+        earlier, this = this, WindowCount(earlier.wire, 0, 2 * per_s)
     before = _still_counting(earlier, limit, per_s)
     if before + this.calls + cost <= limit:
         incr = IncrOp(Incr(this.wire, cost, 0, 2 * per_s))
@@ -70,16 +70,18 @@ def _asked(
     return Allowance(False, 0, _wait_s(earlier, this, limit, cost, per_s))
 
 
-def _counter(wire: bytes, found: Found | None) -> Counter:
-    return Counter(wire, int(found.data), found.ttl or 0.0) if found else Counter(wire, 0, 0.0)
+def _counter(wire: bytes, found: Fetched | None) -> WindowCount:
+    return (
+        WindowCount(wire, int(found.data), found.ttl or 0.0) if found else WindowCount(wire, 0, 0.0)
+    )
 
 
-def _still_counting(earlier: Counter, limit: int, per_s: float) -> int:
+def _still_counting(earlier: WindowCount, limit: int, per_s: float) -> int:
     """The calls of the earlier window that count now. No more than ``limit`` were allowed."""
     return max(0, ceil(min(earlier.calls, limit) * earlier.left_s / per_s) - 1)
 
 
-def _wait_s(earlier: Counter, this: Counter, limit: int, cost: int, per_s: float) -> float:
+def _wait_s(earlier: WindowCount, this: WindowCount, limit: int, cost: int, per_s: float) -> float:
     """Seconds until a call of this cost is allowed, if nobody else calls: until few enough of the
     earlier window's calls count, or, if this window alone has too many, of this one's."""
     free = limit - cost - this.calls

@@ -25,7 +25,7 @@ from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.serialization import DEFAULT, ENVELOPE, TTL, Default, seconds
 from tiercluster.cluster.session.operations import (
     DeleteOp,
-    Found,
+    Fetched,
     GetOp,
     IncrOp,
     OnceStoreOp,
@@ -84,7 +84,7 @@ class Api:
     def ttl_of(self, ttl: TTL | Default) -> float | None:
         return self.options.default_ttl if ttl is DEFAULT else seconds(ttl)
 
-    def _decoded(self, found: Found) -> Any:
+    def _decoded(self, found: Fetched) -> Any:
         return self.values.decode(found.data, found.flags)
 
     # --- reads ----------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class Api:
             return None
         return self._item(found, wire, operation.router)
 
-    def _item(self, found: Found, wire: bytes, router: Router | None) -> Item[Any]:
+    def _item(self, found: Fetched, wire: bytes, router: Router | None) -> Item[Any]:
         place = PLACES.get(found.place)
         if place is None:
             raise ProtocolError(f"a value was found in place {found.place}, which is none")

@@ -12,7 +12,7 @@ from tiercluster.cluster.calls import members
 from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
 from tiercluster.cluster.calls.freshness import Freshness
 from tiercluster.cluster.calls.function_keys import KeyMaker
-from tiercluster.cluster.calls.locks import Lease
+from tiercluster.cluster.calls.locks import LockState
 from tiercluster.cluster.calls.rate_limits import rate_limit
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.keys import Key
@@ -78,7 +78,7 @@ class AsyncClient(AsyncValueCalls):
 
         It ends after ``ttl`` seconds. ``wait``: seconds to wait for the lock; 0: try once, None: no
         limit. If another client still holds it then, ``async with`` raises DeadlineExceeded."""
-        return AsyncLock(self._run, Lease(self._api, name, ttl), name, wait)
+        return AsyncLock(self._run, LockState(self._api, name, ttl), name, wait)
 
     def cached(
         self,

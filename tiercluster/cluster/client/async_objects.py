@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
 from tiercluster.cluster.calls.cached_functions import CachedCalls
-from tiercluster.cluster.calls.locks import Lease, wait_s
+from tiercluster.cluster.calls.locks import LockState, wait_s
 from tiercluster.cluster.calls.pipelines import Calls
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Script
@@ -21,7 +21,7 @@ P = ParamSpec("P")
 Q = ParamSpec("Q")
 
 
-class AsyncRun(Protocol):
+class AsyncRunScript(Protocol):
     """Runs a script in the running event loop."""
 
     def __call__(self, script: Script[R], /) -> Coroutine[Any, Any, R]: ...
@@ -30,7 +30,9 @@ class AsyncRun(Protocol):
 class AsyncLock:
     """A lock that one client in the cluster holds at a time; see `Lock`."""
 
-    def __init__(self, run: AsyncRun, lease: Lease, name: Key, wait: float | None) -> None:
+    def __init__(
+        self, run: AsyncRunScript, lease: LockState, name: Key, wait: float | None
+    ) -> None:
         self._run, self._lease, self._name, self._wait = run, lease, name, wait
 
     def __repr__(self) -> str:
@@ -82,7 +84,7 @@ class AsyncPipeline(Calls):
     Calls on the same key take effect in their order; others may not. `execute` sends them; a
     ``with`` block only forgets, at its end, those that were not sent. Not for several tasks."""
 
-    def __init__(self, run: AsyncRun, api: Api) -> None:
+    def __init__(self, run: AsyncRunScript, api: Api) -> None:
         super().__init__(api)
         self._run = run
 
@@ -105,7 +107,7 @@ class AsyncCachedFunction(Generic[P, T]):
     """A coroutine function whose results are cached in the cluster."""
 
     def __init__(
-        self, run: AsyncRun, calls: CachedCalls, function: Callable[P, Awaitable[T]]
+        self, run: AsyncRunScript, calls: CachedCalls, function: Callable[P, Awaitable[T]]
     ) -> None:
         self._run, self._calls = run, calls
         self._first: tuple[Any, ...] = ()  # the instance of a method

@@ -11,7 +11,7 @@ from tiercluster.cluster.calls import members
 from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
 from tiercluster.cluster.calls.freshness import Freshness
 from tiercluster.cluster.calls.function_keys import KeyMaker
-from tiercluster.cluster.calls.locks import Lease
+from tiercluster.cluster.calls.locks import LockState
 from tiercluster.cluster.calls.rate_limits import rate_limit
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.near_cache.near_cache import Near, NearFigures
@@ -20,7 +20,7 @@ from tiercluster.cluster.results import Allowance, Placement, Stats, TierStatus
 from tiercluster.cluster.serialization import DEFAULT, TTL, Default
 from tiercluster.cluster.session.connection import CurveKeys
 from tiercluster.cluster.session.counts import Counts
-from tiercluster.cluster.session.event_watcher import Watcher
+from tiercluster.cluster.session.event_watcher import EventWatcher
 from tiercluster.cluster.session.pool import Pool
 from tiercluster.cluster.session.session import Session
 from tiercluster.tiermap import Event
@@ -50,7 +50,7 @@ class Client(ValueCalls):
     Wrong arguments raise ValueError or TypeError. Calls raise `TierclusterError`, ``incr`` also
     KeyError."""
 
-    _watcher: Watcher | None = None
+    _watcher: EventWatcher | None = None
 
     def _connect(self, options: Options, curve: CurveKeys | None) -> Pool:
         return Pool(options.seeds, curve)
@@ -84,7 +84,7 @@ class Client(ValueCalls):
 
         It ends after ``ttl`` seconds. ``wait``: seconds to wait for the lock; 0: try once, None: no
         limit. If another client still holds it then, ``with`` raises DeadlineExceeded."""
-        return Lock(self._run, Lease(self._api, name, ttl), name, wait)
+        return Lock(self._run, LockState(self._api, name, ttl), name, wait)
 
     def cached(
         self,
@@ -161,7 +161,7 @@ class Client(ValueCalls):
         Changes arrive in the order in which they were committed, in a separate thread."""
         if self._watcher is None:
             since = self._run(members.look(self._api)).version
-            self._watcher = Watcher(self._connection, since, self._options.timeout)
+            self._watcher = EventWatcher(self._connection, since, self._options.timeout)
         self._watcher.add(callback)
 
     def stats(self) -> Stats:

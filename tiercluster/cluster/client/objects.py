@@ -9,7 +9,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from tiercluster.cluster.calls import members
 from tiercluster.cluster.calls.cached_functions import CachedCalls
-from tiercluster.cluster.calls.locks import Lease, wait_s
+from tiercluster.cluster.calls.locks import LockState, wait_s
 from tiercluster.cluster.calls.pipelines import Calls
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Script
@@ -22,7 +22,7 @@ P = ParamSpec("P")
 Q = ParamSpec("Q")
 
 
-class Run(Protocol):
+class RunScript(Protocol):
     """Runs a script, blocking."""
 
     def __call__(self, script: Script[R], /) -> R: ...
@@ -36,7 +36,7 @@ class Lock:
     ``fence`` grows with each acquisition and extension: a resource that checks it can reject an
     earlier holder."""
 
-    def __init__(self, run: Run, lease: Lease, name: Key, wait: float | None) -> None:
+    def __init__(self, run: RunScript, lease: LockState, name: Key, wait: float | None) -> None:
         self._run, self._lease, self._name, self._wait = run, lease, name, wait
 
     def __repr__(self) -> str:
@@ -88,7 +88,7 @@ class Pipeline(Calls):
     Calls on the same key take effect in their order; others may not. `execute` sends them; a
     ``with`` block only forgets, at its end, those that were not sent. Not for several threads."""
 
-    def __init__(self, run: Run, api: Api) -> None:
+    def __init__(self, run: RunScript, api: Api) -> None:
         super().__init__(api)
         self._run = run
 
@@ -110,7 +110,7 @@ class Pipeline(Calls):
 class CachedFunction(Generic[P, T]):
     """A function whose results are cached in the cluster."""
 
-    def __init__(self, run: Run, calls: CachedCalls, function: Callable[P, T]) -> None:
+    def __init__(self, run: RunScript, calls: CachedCalls, function: Callable[P, T]) -> None:
         self._run, self._calls = run, calls
         self._first: tuple[Any, ...] = ()  # the instance of a method
         self.__wrapped__ = function
@@ -153,7 +153,7 @@ class CacheMapping(MutableMapping[str, Any]):
     """A namespace as a mapping; ``len`` and iteration scan all its keys."""
 
     def __init__(
-        self, run: Run, api: Api, scan: Callable[[], Iterator[str]], ttl: TTL | Default
+        self, run: RunScript, api: Api, scan: Callable[[], Iterator[str]], ttl: TTL | Default
     ) -> None:
         api.ttl_of(ttl)  # a wrong TTL is reported here, not by the first write
         self._run, self._api, self._scan, self._ttl = run, api, scan, ttl

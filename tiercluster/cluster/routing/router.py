@@ -21,7 +21,7 @@ _FIRST_KEYS = 4  # mostly enough to see that many keys have several owners
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class SlotRoute:
     """The routing of one slot. ``tiers``: where the work of each of the owner's tiers goes; None:
     nowhere. ``read_order``: the owner's tiers that may hold the key, fastest first. ``skipped``:
     the nodes (``n1``) and tiers (``n2/cold``) that were passed over, with the reason in words."""
@@ -45,7 +45,7 @@ def serving_nodes(tier_map: TierMap) -> frozenset[str]:
     return frozenset(m.id for m in tier_map.serving)
 
 
-def route(ring: Ring, tier_map: TierMap, slot: int) -> Route:
+def route(ring: Ring, tier_map: TierMap, slot: int) -> SlotRoute:
     """The complete routing of one slot, with the reasons."""
     preference = ring.preference(slot)
     node = owner(ring, tier_map, slot)
@@ -66,8 +66,8 @@ def _frozen(
     read_order: tuple[TierRef, ...],
     skipped: dict[str, str],
     version: int,
-) -> Route:
-    return Route(
+) -> SlotRoute:
+    return SlotRoute(
         owner=node,
         preference=preference,
         tiers=MappingProxyType(tiers),
@@ -175,6 +175,6 @@ class Router:
         """The node that owns the slot; None if no member serves."""
         return self._owners[slot]
 
-    def route(self, slot: int) -> Route:
+    def route(self, slot: int) -> SlotRoute:
         """The complete routing of one slot, with the reasons."""
         return route(self.ring, self.tier_map, slot)

@@ -28,7 +28,7 @@ from tiercluster.tiermap import Member, NodeState, TierMap, decode_map, process_
 from .attempt import SILENCE_S, Attempt
 from .connection import CurveKeys, Link
 from .curve_keys import renewed
-from .map_feed import Feed
+from .map_feed import MapFeed
 from .operation import LookOp
 from .outages import ANYBODY
 from .sockets import Context
@@ -64,7 +64,7 @@ class Members:
         self._keys_at = 0.0  # when they were read last
         self._client = client
         self._opened, self._closing = opened, closing
-        self.feed = Feed(router)
+        self.feed = MapFeed(router)
         self.happened = True
         self.last_rid = 0
         self.links: dict[str, Link] = {}  # by address

@@ -35,7 +35,7 @@ def events_of(result: Result | None, since: int) -> list[Event]:
     return [event for event in events if event.version > since]
 
 
-class Watcher:
+class EventWatcher:
     """Owns one session of the pool. Delivers each event once, in order. A callback that raises is
     logged and stays registered."""
 

@@ -39,7 +39,7 @@ class Question(NamedTuple):
     stamp: int
 
 
-class Answer(NamedTuple):
+class Received(NamedTuple):
     """What came. ``bad``: why it cannot be read; ``left``: the keys that must be asked for
     again."""
 
@@ -48,7 +48,7 @@ class Answer(NamedTuple):
     left: Part = ()
 
 
-NOTHING = Answer()
+NOTHING = Received()
 
 
 class QuickSession(Session):
@@ -92,7 +92,7 @@ class QuickSession(Session):
 
     def _answer_to(
         self, question: Question, operation: Operation, clock: Callable[[], float]
-    ) -> Answer | None:
+    ) -> Received | None:
         """None: the answer was OK and has been taken; otherwise what came instead."""
         frames, link = question.way.frames(), question.link
         if frames is None:  # none came soon
@@ -100,13 +100,13 @@ class QuickSession(Session):
         try:
             reply = decode_reply(frames)
         except WireError as error:
-            return Answer(bad=str(error))
+            return Received(bad=str(error))
         link.heard(reply.clock_ms, clock())
         if self._outages:
             self._heard(link)
         is_good = reply.status is Status.OK and reply.kind is operation.kind
         if reply.rid != question.rid or not is_good:
-            return Answer(reply)
+            return Received(reply)
         operation.answered_by, operation.router = link.node, self.feed.router
         try:
             left = operation.take(question.part, reply)
@@ -117,10 +117,10 @@ class QuickSession(Session):
         if reply.map_version > self.feed.version:
             self._chores_at = 0.0
             self._members.want_map(link)
-        return Answer(left=left) if left else None
+        return Received(left=left) if left else None
 
     def _leave_straight(
-        self, attempt: Attempt, waiting: list[Question], answer: Answer, now: float
+        self, attempt: Attempt, waiting: list[Question], answer: Received, now: float
     ) -> Attempt:
         """Continue with an attempt for the unanswered parts. ``answer``: what came for the first of
         ``waiting``."""

@@ -8,7 +8,7 @@ from tiercluster.cluster.wire import MapUpdate
 from tiercluster.tiermap import TierMap, decode_delta, decode_map, patch
 
 
-class Feed:
+class MapFeed:
     """Holds a Router. Accepts snapshots and deltas if they are newer and of the same cluster."""
 
     __slots__ = ("router",)

@@ -20,11 +20,11 @@ MOST = 100  # reads in one request
 DEADLINES_S = 0.01  # reads whose deadlines differ by more are not merged
 
 
-class Call(Protocol):
+class PendingCall(Protocol):
     operation: Operation
 
 
-C = TypeVar("C", bound=Call)
+C = TypeVar("C", bound=PendingCall)
 
 
 class MergedRead(Operation):
@@ -78,6 +78,6 @@ def groups(calls: Iterable[C], router: Router) -> list[list[C]]:
     return [group for mine in by_owner.values() for group in mine]
 
 
-def _may_join(operation: Operation, group: Sequence[Call]) -> bool:
+def _may_join(operation: Operation, group: Sequence[PendingCall]) -> bool:
     first = group[0].operation
     return len(group) < MOST and abs(operation.until - first.until) < DEADLINES_S

@@ -61,7 +61,7 @@ def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
     return [next(found) if size >= 0 else None for size in sizes]
 
 
-class Found(NamedTuple):
+class Fetched(NamedTuple):
     data: bytes
     flags: int
     version: int
@@ -83,13 +83,13 @@ class GetOp(Operation):
         self._metas: dict[int, tuple[int, float | None, int]] = {}
         self._nodes: dict[int, str] = {}
 
-    def found(self, index: int) -> Found | None:
+    def found(self, index: int) -> Fetched | None:
         """The value of one key, or None; version, TTL, place and node only if ``meta``."""
         data = self.datas[index]
         if data is None:
             return None
         meta, node = self._metas.get(index, (0, None, 0)), self._nodes.get(index, "")
-        return Found(data, self.flags[index], *meta, node)
+        return Fetched(data, self.flags[index], *meta, node)
 
     def hits_and_misses(self) -> tuple[int, int]:
         misses = self.datas.count(None)

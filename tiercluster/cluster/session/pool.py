@@ -25,7 +25,7 @@ from .sockets import Context, close_all, new_context, share
 MAX_IDLE = 64  # sessions kept for the next call
 
 
-class Opened:
+class ProcessSockets:
     """The ZeroMQ context of one process, and the sockets of each session in it. It refers to
     sessions only weakly, because it outlives them."""
 
@@ -81,7 +81,7 @@ class _Own:
         self.process = process()
         self.idle: deque[QuickSession] = deque()
         self.router: Router | None = None
-        self.opened = Opened()
+        self.opened = ProcessSockets()
         # Runs when this object is collected, whether or not the client was closed.
         weakref.finalize(self, self.opened.end, everything=True).atexit = False
 

@@ -16,7 +16,7 @@ from tiercluster.cluster.near_cache.copies import (
     NearCache,
     Read,
 )
-from tiercluster.cluster.serialization import INT, RAW, Encoding, Values
+from tiercluster.cluster.serialization import INT, RAW, Encoding, ValueCodec
 
 K, L = b"\0k", b"\0l"
 CBOR = int(Encoding.CBOR)
@@ -26,7 +26,7 @@ UNTIL = 10.4
 
 def cache(limit: int = 10) -> NearCache:
     """With a lease of n1 under subscription 7, after message 3."""
-    made = NearCache(limit, Values("cbor"))
+    made = NearCache(limit, ValueCodec("cbor"))
     assert made.granted("n1", 7, 3, UNTIL)
     return made
 

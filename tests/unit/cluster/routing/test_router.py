@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.cluster.routing.ring import SLOTS, ring_of, slot_of
-from tiercluster.cluster.routing.router import Route, Router, owner, route
+from tiercluster.cluster.routing.router import Router, SlotRoute, owner, route
 from tiercluster.tiermap import (
     TIERS,
     Admin,
@@ -47,7 +47,7 @@ def slot_preferring(*names: str) -> int:
 SLOT = slot_preferring("n1", "n2", "n3")
 
 
-def routed(*members: Member) -> Route:
+def routed(*members: Member) -> SlotRoute:
     tier_map = TierMap(version=9, members=members)
     return route(ring_of(tier_map), tier_map, SLOT)
 

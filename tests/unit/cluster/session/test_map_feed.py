@@ -9,7 +9,7 @@ import pytest
 from tests.unit.cluster.session.attempt_world import map_of
 from tiercluster.cluster.errors import ProtocolError
 from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.session.map_feed import Feed
+from tiercluster.cluster.session.map_feed import MapFeed
 from tiercluster.cluster.wire import MapUpdate
 from tiercluster.tiermap import TierMap, diff, encode_delta, encode_map
 
@@ -19,7 +19,7 @@ def update(tier_map: TierMap) -> MapUpdate:
 
 
 def test_the_feed_takes_newer_maps_of_the_same_cluster_only() -> None:
-    feed = Feed()
+    feed = MapFeed()
     old, new = map_of(version=10), map_of("n1", version=11)
     assert feed.take(update(old), 10)
     assert feed.take(MapUpdate(10, encode_delta(diff(old, new))), 11)
@@ -33,7 +33,7 @@ def test_the_feed_takes_newer_maps_of_the_same_cluster_only() -> None:
 
 
 def test_a_delta_that_does_not_fit_asks_for_a_snapshot() -> None:
-    feed = Feed()
+    feed = MapFeed()
     delta = MapUpdate(10, encode_delta(diff(map_of(version=10), map_of("n1", version=12))))
     assert not feed.take(delta, 12)
     assert feed.take(update(map_of(version=11)), 11)
@@ -43,6 +43,6 @@ def test_a_delta_that_does_not_fit_asks_for_a_snapshot() -> None:
 
 @pytest.mark.parametrize("base", [0, 10])
 def test_bytes_that_are_no_map_are_a_protocol_error(base: int) -> None:
-    feed = Feed(Router(map_of(version=10)))
+    feed = MapFeed(Router(map_of(version=10)))
     with pytest.raises(ProtocolError):
         feed.take(MapUpdate(base, b"\xff"), 11)

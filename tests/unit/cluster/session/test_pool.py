@@ -12,7 +12,7 @@ from tests.harness.cluster import wait_until
 from tiercluster import Client
 from tiercluster.cluster.near_cache import feed
 from tiercluster.cluster.near_cache.near_cache import Near
-from tiercluster.cluster.serialization import Values
+from tiercluster.cluster.serialization import ValueCodec
 from tiercluster.cluster.session.fork_lock import _renew, fork_lock
 from tiercluster.cluster.session.pool import Pool
 from tiercluster.cluster.session.sockets import new_context
@@ -23,7 +23,7 @@ ADDRESS = "127.0.0.1:1"
 
 @pytest.mark.parametrize(
     "make",
-    [lambda: Pool((ADDRESS,), None), lambda: Near(10, (ADDRESS,), None, Values("cbor"))],
+    [lambda: Pool((ADDRESS,), None), lambda: Near(10, (ADDRESS,), None, ValueCodec("cbor"))],
     ids=["pool", "near"],
 )
 def test_a_child_leaves_what_it_inherited_alone(monkeypatch: pytest.MonkeyPatch, make: Any) -> None:
@@ -79,7 +79,7 @@ def test_a_near_cache_begins_once_descriptors_are_there(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(feed, "AGAIN_S", 0.01)
     monkeypatch.setattr(zmq, "Context", refuse_once)
-    one = Near(10, (ADDRESS,), None, Values("cbor"))
+    one = Near(10, (ADDRESS,), None, ValueCodec("cbor"))
     one.reading((b"k",))
     wait_until(lambda: len(asked) == 2, "another try")
     one.close()
