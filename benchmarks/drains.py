@@ -24,7 +24,7 @@ from tiercluster.cli.forecast.forecast import Forecast, forecast
 from tiercluster.cluster.wire import Report
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.tier_stats import sampled
-from tiercluster.tiermap import TIERS, Admin, Tier
+from tiercluster.tiermap import TIERS, AdminState, Tier
 
 SHARES = 0.05, 0.10, 0.25  # of the distinct keys that fit into hot, warm and cold
 PACKED_BYTES, HOT_BYTES = 40, 280  # that an entry takes beside its value
@@ -54,9 +54,9 @@ class Node:
                 world.tick()
 
     def drain(self, tier: Tier) -> None:
-        self.world.set_tier(tier, admin=Admin.DRAINING)
+        self.world.set_tier(tier, admin=AdminState.DRAINING)
         self.world.tick(0.05, 100)
-        self.world.set_tier(tier, admin=Admin.OUT)
+        self.world.set_tier(tier, admin=AdminState.OUT)
 
     @property
     def counts(self) -> tuple[int, int]:

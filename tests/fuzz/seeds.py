@@ -65,7 +65,7 @@ from tiercluster.tiermap import (
 from tiercluster.tiermap.encoding import cbor
 from tiercluster.tiermap.raft import snapshot
 from tiercluster.tiermap.raft.journal import _record
-from tiercluster.tiermap.raft.messages import Hello, encode_hello, encode_raft
+from tiercluster.tiermap.raft.messages import PeerHello, encode_hello, encode_raft
 from tiercluster.tiermap.raft.unpickle import dumps
 
 _ONE: dict[str, Any] = {
@@ -198,7 +198,7 @@ def raft_messages() -> tuple[bytes, ...]:
         {"type": "apply_command", "command": b"\x00x", "request_id": 5},
         {"type": "apply_command_response", "request_id": 5, "log_idx": 6, "log_term": 1},
     ]  # fmt: skip
-    hello = encode_hello(Hello("c", "n1", 5, 6, 1, 2, 3, "digest"))
+    hello = encode_hello(PeerHello("c", "n1", 5, 6, 1, 2, 3, "digest"))
     return (hello, *(encode_raft(5, 6, body) for body in bodies))
 
 

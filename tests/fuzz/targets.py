@@ -56,7 +56,7 @@ from tiercluster.tiermap.raft.data_directory import MAGIC as MARKER_MAGIC
 from tiercluster.tiermap.raft.data_directory import read_marker
 from tiercluster.tiermap.raft.files import seal
 from tiercluster.tiermap.raft.journal import _scan
-from tiercluster.tiermap.raft.messages import Hello, decode, encode_hello, encode_raft
+from tiercluster.tiermap.raft.messages import PeerHello, decode, encode_hello, encode_raft
 from tiercluster.tiermap.raft.pysyncobj_setup import is_append
 from tiercluster.tiermap.raft.unpickle import loads
 from tiercluster.tiermap.raft.vote import MAGIC as VOTE_MAGIC
@@ -151,7 +151,7 @@ def raft_message(data: bytes) -> None:
         message = decode(data)
         again = (
             encode_hello(message)
-            if isinstance(message, Hello)
+            if isinstance(message, PeerHello)
             else encode_raft(message.session, message.to_session, message.body)
         )
         assert decode(again) == message

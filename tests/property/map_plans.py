@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tiercluster.tiermap import (
     SLOW,
     TIERS,
-    Admin,
+    AdminState,
     Barrier,
     ChangeVoters,
     Command,
@@ -169,7 +169,7 @@ def aimed(tier_map: TierMap, command: Command) -> Command:
             by, node = accused.unreachable_by[-1], accused.id
             return replace(command, by=by, node=node, incarnation=accused.incarnation)
         case Drained():
-            refs = [r for r, record in tier_map.refs() if record.admin is Admin.DRAINING]
+            refs = [r for r, record in tier_map.refs() if record.admin is AdminState.DRAINING]
             node = refs[0].node if refs else command.node
             return replace(command, node=node, tiers=TIERS, incarnation=incarnation(node))
         case NodeFilled():

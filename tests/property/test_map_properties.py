@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tiercluster.tiermap import (
     TIERS,
-    Admin,
+    AdminState,
     Barrier,
     Command,
     Drain,
@@ -176,7 +176,7 @@ def check_state(state: MapState) -> None:
         counting = member.lost_by if is_full else member.unreachable_by
         assert 2 * len(counting) <= len(up) - 1 or not counting
         for record in member.tiers:
-            if record.admin is Admin.DRAINING:
+            if record.admin is AdminState.DRAINING:
                 assert member.id in up
                 assert record.health is Health.UP
             if record.suspect:

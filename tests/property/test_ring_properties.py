@@ -12,7 +12,7 @@ from tiercluster.cluster.routing.ring import SLOTS, Ring, ring_of
 from tiercluster.cluster.routing.router import route
 from tiercluster.tiermap import (
     TIERS,
-    Admin,
+    AdminState,
     Health,
     Member,
     NodeState,
@@ -54,7 +54,7 @@ def tier_maps(draw: st.DrawFn) -> TierMap:
             TierRecord,
             tier=st.just(TIERS[0]),
             health=st.sampled_from(Health),
-            admin=st.sampled_from(Admin),
+            admin=st.sampled_from(AdminState),
         )
 
     def member(name: str) -> Member:

@@ -26,7 +26,7 @@ from tiercluster.cluster.wire import (
 )
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import DrainDone
-from tiercluster.tiermap import TIERS, Admin, Health, Tier
+from tiercluster.tiermap import TIERS, AdminState, Health, Tier
 
 VERSION = 1 << 40  # of a key that cannot be seen
 ROWS: dict[str, tuple[Tier, ...]] = {
@@ -200,7 +200,7 @@ def bring_into(world: World, tiers: tuple[Tier, ...], state: str) -> None:
             gone = Failure(FailureKind.GONE)
             world.shard._tier_health.is_dead_now(TIERS.index(tier), gone, world.now)
         if state in ("DRAINING", "DRAINED"):
-            world.set_tier(tier, admin=Admin.DRAINING)
+            world.set_tier(tier, admin=AdminState.DRAINING)
         if state in ("DOWN", "RECOVERING"):
             world.fail(tier)
         if state == "RECOVERING":
@@ -211,7 +211,7 @@ def bring_into(world: World, tiers: tuple[Tier, ...], state: str) -> None:
         world.tick(0.1, 50)
         assert {r.tiers[0] for r in world.reported(DrainDone)} == set(tiers)
         for tier in tiers:
-            world.set_tier(tier, admin=Admin.OUT)
+            world.set_tier(tier, admin=AdminState.OUT)
 
 
 def becomes_read_only(world: World) -> None:

@@ -9,7 +9,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tiercluster.tiermap import Admin, Member, NodeState, TierMap, TierRecord, TierRef, TierState
+from tiercluster.tiermap import (
+    AdminState,
+    Member,
+    NodeState,
+    TierMap,
+    TierRecord,
+    TierRef,
+    TierState,
+)
 
 Said = Mapping[str, Any]  # a node's answer to STATUS
 
@@ -40,13 +48,13 @@ def _authority(said: Said) -> tuple[int, bool, bool]:
 
 def state_of(member: Member, record: TierRecord) -> TierState:
     """A tier's effective state: DOWN if its node is not UP, unless an operator took it out."""
-    if member.state is NodeState.UP or record.admin is Admin.OUT:
+    if member.state is NodeState.UP or record.admin is AdminState.OUT:
         return record.state
     return TierState.DOWN
 
 
 def reason_of(member: Member, record: TierRecord) -> str:
-    if member.state is NodeState.UP or record.admin is Admin.OUT:
+    if member.state is NodeState.UP or record.admin is AdminState.OUT:
         return record.reason
     return f"{member.id} is {member.state}" + (f": {member.reason}" if member.reason else "")
 
@@ -109,7 +117,7 @@ def tier_list_document(view: View) -> list[dict[str, Any]]:
 
 
 def _since(member: Member, record: TierRecord) -> int:
-    if member.state is NodeState.UP or record.admin is Admin.OUT:
+    if member.state is NodeState.UP or record.admin is AdminState.OUT:
         return record.since_version
     return member.since_version
 

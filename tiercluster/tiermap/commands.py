@@ -15,7 +15,7 @@ SLOW = "slow: "  # prefix of the reason of a TierFailed for a slow tier
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Envelope:
+class CommandHeader:
     """The fields that every command carries."""
 
     id: str
@@ -24,7 +24,7 @@ class Envelope:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeJoined(Envelope):
+class NodeJoined(CommandHeader):
     """A node starts, restarts, or comes back after it was voted out.
 
     Conditional: the map's incarnation of the node is ``expected`` ("" if it has none). Raises the
@@ -45,7 +45,7 @@ class NodeJoined(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeStopped(Envelope):
+class NodeStopped(CommandHeader):
     """A clean stop, proposed by the node itself once it no longer serves."""
 
     node: str
@@ -53,7 +53,7 @@ class NodeStopped(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ReportUnreachable(Envelope):
+class ReportUnreachable(CommandHeader):
     """``by`` has not heard from ``node`` for the detector's timeout.
 
     Reports by a majority of the other members that are UP make the node DOWN. ``by_incarnation`` is
@@ -69,7 +69,7 @@ class ReportUnreachable(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ReportReachable(Envelope):
+class ReportReachable(CommandHeader):
     """``by`` withdraws its report."""
 
     node: str
@@ -77,7 +77,7 @@ class ReportReachable(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RemoveNode(Envelope):
+class RemoveNode(CommandHeader):
     """An operator removes a node for good (LEFT). It may join again only after a Restore of all its
     tiers. Refused while it is UP unless ``force``."""
 
@@ -86,7 +86,7 @@ class RemoveNode(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ChangeVoters(Envelope):
+class ChangeVoters(CommandHeader):
     """An operator makes a node a voter, with its Raft port at ``raft``, or demotes it (""). Voters
     change one at a time, so that any old majority overlaps any new one."""
 
@@ -95,7 +95,7 @@ class ChangeVoters(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TierFailed(Envelope):
+class TierFailed(CommandHeader):
     """The tier's own node has stopped using it. Conditional on ``generation``; guarded.
 
     If the reason begins with SLOW, the tier works, but much more slowly than its peers. Its node
@@ -113,7 +113,7 @@ class TierFailed(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TierRecovering(Envelope):
+class TierRecovering(CommandHeader):
     """The first probe after the hold-down succeeded."""
 
     ref: TierRef
@@ -122,7 +122,7 @@ class TierRecovering(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TierRecovered(Envelope):
+class TierRecovered(CommandHeader):
     """Enough probes have succeeded over a stable time. The generation goes up in the same step,
     unless the node can prove that the tier lost nothing (``keep``)."""
 
@@ -133,7 +133,7 @@ class TierRecovered(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Drain(Envelope):
+class Drain(CommandHeader):
     """An operator takes tiers of one node out of service. Guarded unless ``force``. ``evidence``
     holds the forecast."""
 
@@ -144,7 +144,7 @@ class Drain(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Drained(Envelope):
+class Drained(CommandHeader):
     """The node has moved the entries that it could, and no longer reads from these tiers."""
 
     node: str
@@ -154,7 +154,7 @@ class Drained(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Restore(Envelope):
+class Restore(CommandHeader):
     """An operator puts tiers back into service. This ends a drain; a drained tier also gets a new
     generation, as its medium may have been replaced. Drained, latched and DOWN tiers become
     RECOVERING and are probed again."""
@@ -164,7 +164,7 @@ class Restore(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeFilled(Envelope):
+class NodeFilled(CommandHeader):
     """The node has received all entries of the keys that it will own, or has waited long enough for
     them. Conditional on its incarnation. Stale if an owner has declared it apart, or the ring has
     changed, since version ``known``."""
@@ -176,7 +176,7 @@ class NodeFilled(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rebalanced(Envelope):
+class Rebalanced(CommandHeader):
     """All serving members have the entries that the ring of the present members assigns to them, as
     of version ``known``, or have waited long enough. Keys are placed by that ring from now on."""
 
@@ -185,7 +185,7 @@ class Rebalanced(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HandedOver(Envelope):
+class HandedOver(CommandHeader):
     """The node is about to stop (``stops``) or is drained, and all other serving members have the
     entries that they are to keep, as of version ``known``. From now on this node owns and
     replicates nothing. Conditional on its incarnation."""
@@ -197,7 +197,7 @@ class HandedOver(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CopiesApart(Envelope):
+class CopiesApart(CommandHeader):
     """``node`` does not confirm the writes of ``by``, so it no longer replicates the keys of
     ``by``. Conditional on both incarnations."""
 
@@ -208,7 +208,7 @@ class CopiesApart(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CopiesTogether(Envelope):
+class CopiesTogether(CommandHeader):
     """``by`` reaches ``node`` again."""
 
     node: str
@@ -217,7 +217,7 @@ class CopiesTogether(Envelope):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Barrier(Envelope):
+class Barrier(CommandHeader):
     """Changes nothing. Once it is applied, this member is known to be up to date."""
 
 

@@ -43,7 +43,7 @@ class Health(StrEnum):
     RECOVERING = "RECOVERING"
 
 
-class Admin(StrEnum):
+class AdminState(StrEnum):
     IN = "IN"
     DRAINING = "DRAINING"
     OUT = "OUT"
@@ -91,7 +91,7 @@ class TierRecord:
 
     tier: Tier
     health: Health = Health.UP
-    admin: Admin = Admin.IN
+    admin: AdminState = AdminState.IN
     generation: int = 1
     suspect: bool = False  # its DOWN was refused by the guard
     reason: str = ""
@@ -102,23 +102,23 @@ class TierRecord:
     @property
     def is_usable(self) -> bool:
         """Whether new work may be placed here (if its node is UP)."""
-        return self.health is Health.UP and self.admin is Admin.IN
+        return self.health is Health.UP and self.admin is AdminState.IN
 
     @property
     def is_readable(self) -> bool:
         """Whether its entries may be read (if its node is UP)."""
-        return self.health is Health.UP and self.admin is not Admin.OUT
+        return self.health is Health.UP and self.admin is not AdminState.OUT
 
     @property
     def state(self) -> TierState:
         match self.admin, self.health:
-            case Admin.OUT, _:
+            case AdminState.OUT, _:
                 return TierState.DRAINED
             case _, Health.DOWN:
                 return TierState.DOWN
             case _, Health.RECOVERING:
                 return TierState.RECOVERING
-            case Admin.DRAINING, _:
+            case AdminState.DRAINING, _:
                 return TierState.DRAINING
             case _:
                 return TierState.UP

@@ -22,7 +22,7 @@ from pysyncobj import SyncObj, SyncObjConf, SyncObjConsumer, replicated
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from tiercluster.tiermap.raft.admission import Admission
+from tiercluster.tiermap.raft.admission import VoterAdmission
 from tiercluster.tiermap.raft.consensus import HardenedSyncObj
 from tiercluster.tiermap.raft.journal import Journal
 from tiercluster.tiermap.raft.machine import Machine
@@ -208,7 +208,7 @@ class Bench:
             Link(name, self.net),  # type: ignore[arg-type]
             self.journals[name],
             SnapshotStore(directory / "snapshot", fsync=False),
-            Admission(peers, True, self.clock(), 1.0),
+            VoterAdmission(peers, True, self.clock(), 1.0),
             lambda: None,
             self.machine,
             self.clock,

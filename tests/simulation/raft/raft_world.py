@@ -23,7 +23,7 @@ from pathlib import Path
 import pysyncobj.syncobj
 import pytest
 
-from tiercluster.tiermap.raft.member import Member
+from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.messages import Raft, decode
 from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES, ReplicaSettings
 
@@ -72,7 +72,7 @@ class World:
     names: tuple[str, ...] = ("a", "b", "c")
     weather: Weather = Weather()
     clock: Clock = field(default_factory=Clock)
-    members: dict[str, Member[Commands]] = field(default_factory=dict)
+    members: dict[str, RaftMember[Commands]] = field(default_factory=dict)
     queues: dict[tuple[str, str], collections.deque[bytes]] = field(
         default_factory=lambda: collections.defaultdict(collections.deque)
     )
@@ -110,7 +110,7 @@ class World:
             bootstrap_patience_s=1e9,
         )
         wire = SimWire(name, self)
-        self.members[name] = Member(
+        self.members[name] = RaftMember(
             settings, MACHINE, lambda settings: wire, self.clock, self.sessions
         )
         self.checked[name] = 0
@@ -244,7 +244,7 @@ class World:
         last = f"last{self.seed}"
         end = self.clock.now + limit_s
         while last not in self.order or not self._all_hold_the_order():
-            assert self.clock.now < end, f"no agreement in {limit_s} s: {self._standing()}"
+            assert self.clock.now < end, f"no agreement in {limit_s} s: {self._leader_status()}"
             proposer = self.rng.choice(list(self.members))
             if last not in self.order and self.members[proposer].can_propose:
                 self.members[proposer].propose(last.encode())
@@ -254,7 +254,7 @@ class World:
     def _all_hold_the_order(self) -> bool:
         return all(list(self.commands_of(name)) == self.order for name in self.members)
 
-    def _standing(self) -> dict[str, tuple[object, ...]]:
+    def _leader_status(self) -> dict[str, tuple[object, ...]]:
         return {
             name: (m.consensus.leader_id, m.consensus.raftCurrentTerm, m.admission.phase)
             for name, m in self.members.items()

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from tiercluster.tiermap.raft import groups
 from tiercluster.tiermap.raft.data_directory import read_marker
 from tiercluster.tiermap.raft.machine import Machine
-from tiercluster.tiermap.raft.member import Member
+from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.settings import ReplicaSettings
 
 from .raft_directed import Commands
@@ -109,7 +109,7 @@ class VotersWorld(World):
         wire = SimWire(name, self)
         machine = self.machine.until_succeeded(group)
         settings = self._settings(name, group, peers)
-        member = Member(settings, machine, lambda _: wire, self.clock, self.sessions)
+        member = RaftMember(settings, machine, lambda _: wire, self.clock, self.sessions)
         self.members[name], self.groups[name], self.checked[name] = member, group, 0
 
     def take_up(self, name: str, state: State) -> None:

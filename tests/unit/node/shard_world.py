@@ -55,7 +55,7 @@ from tiercluster.node.tiers.entry import COLD
 from tiercluster.node.write_names import NO_NAME
 from tiercluster.tiermap import (
     TIERS,
-    Admin,
+    AdminState,
     Health,
     MapState,
     Member,
@@ -304,7 +304,7 @@ class World:
         self.set_tier(tier, health=Health.RECOVERING)
         bump = 0 if keep else 1
         generation = member.tier(tier).generation + bump
-        self.set_tier(tier, health=Health.UP, admin=Admin.IN, generation=generation)
+        self.set_tier(tier, health=Health.UP, admin=AdminState.IN, generation=generation)
 
     # --- effects --------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from tiercluster.node.settings import RecoverySettings
-from tiercluster.tiermap import TIERS, Admin, Health, Tier, TierRecord
+from tiercluster.tiermap import TIERS, AdminState, Health, Tier, TierRecord
 
 PROBE_TIMEOUT_S = 3.0  # a probe without an answer has failed
 CALM_S = 10.0  # reads must succeed for at least this long before the hold-down halves
@@ -116,7 +116,7 @@ class Prober:
         watch = self._watches[record.tier]
         was, is_new = watch.health, record.since_version != watch.since_version
         watch.health, watch.since_version = record.health, record.since_version
-        if record.admin is not Admin.IN:
+        if record.admin is not AdminState.IN:
             watch.phase = Phase.IN_USE
             self._forget_probes(watch)
         elif record.health is Health.UP and not record.suspect and not is_tripped:

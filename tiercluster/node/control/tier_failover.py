@@ -13,7 +13,7 @@ from tiercluster.node.messages import DrainDone, Probed, ProbeDenied, ShardStats
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.tiermap import (
     TIERS,
-    Admin,
+    AdminState,
     Command,
     Drained,
     Evidence,
@@ -106,7 +106,7 @@ class TierFailover:
                 if _is_back(record, trip):
                     del self._trips[record.tier]
             self.prober.use_record(record, self.is_tripped(record.tier), now, jitter)
-            if record.admin is not Admin.DRAINING:
+            if record.admin is not AdminState.DRAINING:
                 self._drained.pop(record.tier, None)
 
     def tripped(self, report: TierTripped, now: float) -> None:
@@ -188,7 +188,7 @@ class TierFailover:
         return probes, [*desires.values(), *self._drain_desires(member)]
 
     def _failed(self, record: TierRecord, trip: _Trip) -> Desire | None:
-        if record.health is not Health.UP or record.admin is Admin.OUT:
+        if record.health is not Health.UP or record.admin is AdminState.OUT:
             return None
         return self._down(record, trip.report.kind, trip.report.evidence)
 

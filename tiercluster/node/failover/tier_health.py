@@ -13,7 +13,7 @@ from tiercluster.node.messages import TierTripped
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     TIERS,
-    Admin,
+    AdminState,
     Health,
     Member,
     Tier,
@@ -173,7 +173,7 @@ class TierHealth:
         record, closed = self.tiers[place].record, self.tiers[place].closed_generation
         if record is None or closed is None:
             return False
-        return record.admin is Admin.IN and record.generation == closed
+        return record.admin is AdminState.IN and record.generation == closed
 
     def reopen(self, place: int) -> None:
         """Undo `close`."""
@@ -183,4 +183,4 @@ class TierHealth:
     def is_drained(self, place: int) -> bool:
         """Whether an operator has taken the tier out of service."""
         record = self.tiers[place].record
-        return record is not None and record.admin is Admin.OUT
+        return record is not None and record.admin is AdminState.OUT

@@ -24,7 +24,7 @@ from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failures import Failure
 from tiercluster.node.messages import DrainDone
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
-from tiercluster.tiermap import TIERS, Admin
+from tiercluster.tiermap import TIERS, AdminState
 
 from .evacuation import Evacuation, HotEvacuation, WarmEvacuation
 
@@ -86,7 +86,7 @@ class Drains:
         is_needed = me is not None and me.is_going
         for place, tier_health in enumerate(self._tier_health.tiers):
             record = tier_health.record
-            if record is None or record.admin is not Admin.DRAINING or is_needed:
+            if record is None or record.admin is not AdminState.DRAINING or is_needed:
                 self._drains.pop(place, None)
                 continue
             known = self._drains.get(place)

@@ -18,7 +18,7 @@ from tiercluster.cluster.wire import (
 )
 from tiercluster.cluster.wire.codec import decode_reply, encode_request
 from tiercluster.tiermap import TierMap
-from tiercluster.tiermap.raft import Open, Outlet
+from tiercluster.tiermap.raft import Dialer, Open
 from tiercluster.tiermap.sockets.frames import is_readable
 
 from .sockets import Curve, dealer, servers_of
@@ -28,7 +28,7 @@ RECEIVE_TURN = 100  # replies read from one link before the others get their tur
 
 class _Link(NamedTuple):
     address: str
-    outlet: Outlet
+    outlet: Dialer
 
 
 class PeerLinks:
@@ -75,7 +75,7 @@ class PeerLinks:
             self._poller.register(socket, zmq.POLLIN)
 
         keys = servers_of(self._curve)
-        outlet = Outlet(self._opener(), address, keys, opened, self._closing)
+        outlet = Dialer(self._opener(), address, keys, opened, self._closing)
         self._links[node] = _Link(address, outlet)
 
     def _opener(self) -> Open:

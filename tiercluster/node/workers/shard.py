@@ -36,7 +36,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.backlog import TURN_S, Backlog
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.tiermap import TierMap
-from tiercluster.tiermap.raft import Connections, Inlet, hang_up, source_of
+from tiercluster.tiermap.raft import Connections, Listener, hang_up, source_of
 from tiercluster.tiermap.sockets.frames import is_readable, receive_parts, send_frames
 
 from .cold import ColdProcess
@@ -72,7 +72,7 @@ class ShardWorker:
         self._cold = ColdProcess(settings.data / "cold", self._poller)
         self.tell_cold = self._cold.tell
         self._router = self._context.socket(zmq.ROUTER)
-        self._port = Inlet(self._router, settings.listen)
+        self._port = Listener(self._router, settings.listen)
         tune(self._router, server_curve(keys))
         self._router.routing_id = settings.id.encode()  # see PeerLinks
         self._connections = Connections(

@@ -18,7 +18,7 @@ from tiercluster.tiermap.limits import (
 )
 from tiercluster.tiermap.types import (
     TIERS,
-    Admin,
+    AdminState,
     Event,
     Health,
     MapState,
@@ -121,7 +121,7 @@ _RECORD = record(
     {
         "tier": _TIER,
         "health": word(Health),
-        "admin": word(Admin),
+        "admin": word(AdminState),
         "generation": COUNT,
         "suspect": FLAG,
         "reason": _REASON,

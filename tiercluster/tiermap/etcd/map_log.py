@@ -38,7 +38,7 @@ OTHER_HISTORY = (
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class EtcdEntry:
     key: str
     revision: int
     frames: tuple[bytes, ...]
@@ -52,7 +52,7 @@ class Content:
     revision: int
     kept: int
     snapshot: bytes
-    entries: tuple[Entry, ...]
+    entries: tuple[EtcdEntry, ...]
 
 
 class MapLog:
@@ -66,7 +66,7 @@ class MapLog:
         self._revision = 0  # all entries up to here are applied
         self._kept = 0
         self._base = MapState()  # the snapshot
-        self._entries: list[Entry] = []  # since the snapshot
+        self._entries: list[EtcdEntry] = []  # since the snapshot
 
     def append(self, entry_id: str, frames: Iterable[bytes]) -> None:
         """Add commands to the log. After an EtcdError, retry with the same id."""
@@ -111,7 +111,7 @@ class MapLog:
         self._entries, self.state = list(found.entries), states[-1]
         return _one_each(newer or states[-1:])
 
-    def _follow(self, entries: tuple[Entry, ...], state: MapState) -> list[MapState]:
+    def _follow(self, entries: tuple[EtcdEntry, ...], state: MapState) -> list[MapState]:
         self._entries += entries
         states = _states(state, entries)
         self.state = states[-1] if states else state
@@ -132,7 +132,7 @@ class MapLog:
 
     # --- the snapshot ---------------------------------------------------------------------------
 
-    def _keep(self, state: MapState, old: list[Entry]) -> int:
+    def _keep(self, state: MapState, old: list[EtcdEntry]) -> int:
         """Replace the snapshot and delete the entries it covers. Returns its revision, or 0 if
         another node replaced it first."""
         unchanged = {"key": b64(self._state_key), "target": "MOD", "result": "EQUAL",
@@ -145,7 +145,7 @@ class MapLog:
         return int(answer["header"]["revision"]) if answer.get("succeeded") else 0
 
 
-def _states(state: MapState, entries: Iterable[Entry]) -> list[MapState]:
+def _states(state: MapState, entries: Iterable[EtcdEntry]) -> list[MapState]:
     """The state after each command. Every node skips commands that do not decode."""
     states = []
     for frame in (frame for entry in entries for frame in entry.frames):
@@ -184,10 +184,10 @@ def _content(answer: dict[str, Any]) -> Content:
     )
 
 
-def _entry(pair: dict[str, Any]) -> Entry:
+def _entry(pair: dict[str, Any]) -> EtcdEntry:
     """Decode a log entry. Every node treats a malformed value as having no frames."""
     try:
         frames = tuple(b64decode(f, validate=True) for f in b64decode(pair["value"]).split(b"\n"))
     except (ValueError, KeyError):
         frames = ()
-    return Entry(b64decode(pair["key"]).decode(), int(pair["create_revision"]), frames)
+    return EtcdEntry(b64decode(pair["key"]).decode(), int(pair["create_revision"]), frames)

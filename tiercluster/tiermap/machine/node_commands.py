@@ -19,7 +19,7 @@ from tiercluster.tiermap.commands import (
 from tiercluster.tiermap.limits import MAX_MEMBERS, brief
 from tiercluster.tiermap.types import (
     STOPPED,
-    Admin,
+    AdminState,
     Health,
     Member,
     NodeState,
@@ -205,7 +205,7 @@ def take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
     """Let a member that LEFT join again, as if it were new: its old entries are invalid, and there
     is no incarnation for a join to expect."""
     reason = brief(f"taken back by {command.by}" if command.by else "taken back")
-    tiers = tuple(_renewed(replace(record, admin=Admin.IN)) for record in member.tiers)
+    tiers = tuple(_renewed(replace(record, admin=AdminState.IN)) for record in member.tiers)
     back = replace(member, state=NodeState.DOWN, incarnation="", apart_version=0, reason=reason,
                    tiers=tiers)  # fmt: skip
     return done(with_member(tier_map, back))
@@ -295,9 +295,9 @@ def _out(member: Member, state: NodeState, reason: str) -> Member:
     """The member once it is DOWN or LEFT. Its draining tiers count as drained: nothing can be moved
     off them any more."""
     drained = (
-        replace(r, admin=Admin.OUT, reason=f"drained when its node went {state}", evidence=())
+        replace(r, admin=AdminState.OUT, reason=f"drained when its node went {state}", evidence=())
         for r in member.tiers
-        if r.admin is Admin.DRAINING
+        if r.admin is AdminState.DRAINING
     )
     gone = replace(member, state=state, reason=reason, unreachable_by=(), lost_by=())
     return with_records(gone, *drained)

@@ -16,7 +16,7 @@ from tiercluster.tiermap.commands import (
 from tiercluster.tiermap.limits import brief
 from tiercluster.tiermap.types import (
     TIERS,
-    Admin,
+    AdminState,
     Health,
     Member,
     NodeState,
@@ -64,7 +64,7 @@ def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
         record,
         health=Health.DOWN,
         # Nothing can be read from it any more, so its drain is over.
-        admin=Admin.OUT if record.admin is Admin.DRAINING else record.admin,
+        admin=AdminState.OUT if record.admin is AdminState.DRAINING else record.admin,
         suspect=False,
         reason=command.reason,
         evidence=command.evidence,
@@ -151,12 +151,12 @@ def _refusal_of_drain(before: TierMap, after: TierMap, member: Member) -> str:
 
 
 def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
-    if record.admin is not Admin.IN:
+    if record.admin is not AdminState.IN:
         return record
     readable = member.state is NodeState.UP and record.health is Health.UP
     return replace(
         record,
-        admin=Admin.DRAINING if readable else Admin.OUT,
+        admin=AdminState.DRAINING if readable else AdminState.OUT,
         reason="drain requested" + ("" if readable else "; nothing there could be read"),
         evidence=command.evidence,
     )
@@ -171,15 +171,15 @@ def drained(tier_map: TierMap, command: Drained) -> Verdict:
     changed = _changed(member, command.tiers, lambda record: _drained(record, command))
     if changed != member:
         return done(with_member(tier_map, changed))
-    if all(member.tier(tier).admin is Admin.OUT for tier in command.tiers):
+    if all(member.tier(tier).admin is AdminState.OUT for tier in command.tiers):
         return noop(f"{_named(command.node, command.tiers)} drained already")
     return stale(f"{_named(command.node, command.tiers)} not draining any more")
 
 
 def _drained(record: TierRecord, command: Drained) -> TierRecord:
-    if record.admin is not Admin.DRAINING:
+    if record.admin is not AdminState.DRAINING:
         return record
-    return replace(record, admin=Admin.OUT, reason="drained", evidence=command.evidence)
+    return replace(record, admin=AdminState.OUT, reason="drained", evidence=command.evidence)
 
 
 def restore(tier_map: TierMap, command: Restore) -> Verdict:
@@ -197,11 +197,11 @@ def restore(tier_map: TierMap, command: Restore) -> Verdict:
 
 def _restore(record: TierRecord, member: Member) -> TierRecord:
     match record.admin, record.health:
-        case Admin.OUT, _:
+        case AdminState.OUT, _:
             return _put_back(record, Health.RECOVERING, record.generation + 1)
-        case Admin.DRAINING, _ if member.handed_over:  # it may be closed by now
+        case AdminState.DRAINING, _ if member.handed_over:  # it may be closed by now
             return _put_back(record, Health.RECOVERING, record.generation + 1)
-        case Admin.DRAINING, health:
+        case AdminState.DRAINING, health:
             return _put_back(record, health, record.generation)
         case _, Health.DOWN:
             return _put_back(record, Health.RECOVERING, record.generation)
@@ -213,7 +213,7 @@ def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord
     return replace(
         record,
         health=health,
-        admin=Admin.IN,
+        admin=AdminState.IN,
         generation=generation,
         suspect=record.suspect and health is Health.UP,
         reason="restore requested",

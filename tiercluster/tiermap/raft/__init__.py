@@ -5,8 +5,8 @@ docs/decisions/0003-raft-hardening.md which hazards of the library are closed, a
 """
 
 from tiercluster.tiermap.sockets.connections import Connections, Places, hang_up, source_of
-from tiercluster.tiermap.sockets.dialer import Open, Outlet, Way
-from tiercluster.tiermap.sockets.listener import Inlet
+from tiercluster.tiermap.sockets.dialer import Dialer, Open, Way
+from tiercluster.tiermap.sockets.listener import Listener
 
 from . import groups
 from .events import Applied, BarrierDone, Counted, Healed, LeaderStatus, ReplicaEvent, Sick, Stalled
@@ -17,26 +17,26 @@ from .replica import Replica
 from .settings import MAX_FRAME_BYTES, RaftKeys, ReplicaSettings
 
 __all__ = [
-    "Connections",
-    "Places",
+    "MAX_FRAME_BYTES",
     "Applied",
     "BarrierDone",
+    "Connections",
     "Counted",
     "DamagedError",
+    "Dialer",
     "Healed",
-    "Inlet",
     "JournalError",
-    "MAX_FRAME_BYTES",
+    "LeaderStatus",
+    "Listener",
     "Machine",
     "Open",
-    "Outlet",
+    "Places",
     "RaftKeys",
     "Replica",
     "ReplicaEvent",
     "ReplicaSettings",
     "Sick",
     "Stalled",
-    "LeaderStatus",
     "Way",
     "groups",
     "hang_up",

@@ -36,7 +36,7 @@ EMPTY_INDEX = 1  # every log starts with the same no-op
 FIRST_TERM = 1  # of a later group, until its first election
 
 
-class Phase(Enum):
+class AdmissionPhase(Enum):
     COLLECTING = "collecting"
     CATCHING_UP = "catching up"
     VOTER = "voter"
@@ -60,12 +60,12 @@ Step = Adopt | Admit
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class LogPosition:
     term: int
     last_index: int
 
 
-class Admission:
+class VoterAdmission:
     """One member's admission to voting. Pure: answers and times come in, steps go out. ``least`` is
     the log's initial index. In a later group (groups.py) it is above EMPTY_INDEX: some member must
     have the group's initial state."""
@@ -81,14 +81,14 @@ class Admission:
         self._peers = peers
         self._patience_s = patience_s
         self._since = now
-        self._answers: dict[str, Answer] = {}
+        self._answers: dict[str, LogPosition] = {}
         self._target, self._least = EMPTY_INDEX, least
         self._has_successor = False
-        self.phase = Phase.VOTER if admitted else Phase.COLLECTING
+        self.phase = AdmissionPhase.VOTER if admitted else AdmissionPhase.COLLECTING
 
     @property
     def may_vote(self) -> bool:
-        return self.phase is Phase.VOTER
+        return self.phase is AdmissionPhase.VOTER
 
     def may_lead(self, last_index: int) -> bool:
         """Whether this member may stand for election with a log that ends at this index."""
@@ -97,16 +97,16 @@ class Admission:
     @property
     def may_follow(self) -> bool:
         """Whether this member may accept and acknowledge entries."""
-        return self.phase is not Phase.COLLECTING
+        return self.phase is not AdmissionPhase.COLLECTING
 
     def heard(self, peer: str, term: int, last_index: int) -> None:
         """A peer has answered our current session. Only the first answer counts: it is the earliest
         one given after the peer stopped using the acknowledgements of our earlier sessions. (Unless
         the peer had nothing then.)"""
-        if self.phase is Phase.COLLECTING and peer in self._peers:
+        if self.phase is AdmissionPhase.COLLECTING and peer in self._peers:
             known = self._answers.get(peer)
             if known is None or known.last_index < self._least:
-                self._answers[peer] = Answer(term, last_index)
+                self._answers[peer] = LogPosition(term, last_index)
 
     def heard_of_successor(self, peer: str) -> None:
         """This peer has moved on to a later group, so our group is not new."""
@@ -115,14 +115,14 @@ class Admission:
 
     def forget_answers(self) -> None:
         """Our session has changed; ask again."""
-        if self.phase is Phase.COLLECTING:
+        if self.phase is AdmissionPhase.COLLECTING:
             self._answers.clear()
 
     def decide(self, commit_index: int, now: float) -> Step | None:
         """The next step, which the caller must carry out; None if there is nothing to do yet."""
-        if self.phase is Phase.CATCHING_UP:
+        if self.phase is AdmissionPhase.CATCHING_UP:
             return self._admit() if commit_index >= self._target else None
-        if self.phase is Phase.VOTER:
+        if self.phase is AdmissionPhase.VOTER:
             return None
         if len(self._answers) == len(self._peers) and self._somebody_has_the_state():
             return self._adopt()
@@ -131,7 +131,7 @@ class Admission:
         return None
 
     def _adopt(self) -> Adopt:
-        self.phase = Phase.CATCHING_UP
+        self.phase = AdmissionPhase.CATCHING_UP
         answers = self._answers.values()
         # With only two voters, the other one has every committed entry.
         if len(self._peers) > 1 and not self._is_needed_for_first_election():
@@ -139,7 +139,7 @@ class Admission:
         return Adopt(max((a.term for a in answers), default=0), self._target)
 
     def _admit(self) -> Admit:
-        self.phase = Phase.VOTER
+        self.phase = AdmissionPhase.VOTER
         return Admit()
 
     def _is_needed_for_first_election(self) -> bool:
@@ -159,5 +159,5 @@ class Admission:
         return (
             self._least == EMPTY_INDEX
             and 2 * (1 + len(answers)) > len(self._peers) + 1
-            and all(answer == Answer(0, EMPTY_INDEX) for answer in answers)
+            and all(answer == LogPosition(0, EMPTY_INDEX) for answer in answers)
         )

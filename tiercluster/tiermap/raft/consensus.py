@@ -16,14 +16,14 @@ from typing import Any, TypeVar
 from pysyncobj import FAIL_REASON, SyncObjConf, replicated
 from pysyncobj.node import Node
 
-from .admission import Admission, Adopt
+from .admission import Adopt, VoterAdmission
 from .elections import Elections
 from .following import Following
 from .journal import Entry, Journal
 from .leading import Leading
-from .links import Links, Status
+from .links import Links, OwnStatus
 from .machine import Machine
-from .messages import Body, Hello
+from .messages import Body, PeerHello
 from .prevote import PreVote
 from .pysyncobj_setup import BARRIER, NO_OP, REGULAR, NullNotifier, call_back, close_pipe
 from .snapshot import SnapshotStore
@@ -48,7 +48,7 @@ class HardenedSyncObj(Elections, Leading, Following[S]):
         links: Links,
         journal: Journal,
         snapshots: SnapshotStore,
-        admission: Admission,
+        admission: VoterAdmission,
         admit: Callable[[], None],
         machine: Machine[S],
         clock: Callable[[], float],
@@ -135,12 +135,12 @@ class HardenedSyncObj(Elections, Leading, Following[S]):
             else:
                 self._admit()
 
-    def _on_hello(self, peer: str, hello: Hello) -> None:
+    def _on_hello(self, peer: str, hello: PeerHello) -> None:
         self._admission.heard(peer, hello.term, hello.last_index)
         self.digests.told(peer, hello.applied, hello.digest)
 
-    def _status(self) -> Status:
-        return Status(
+    def _status(self) -> OwnStatus:
+        return OwnStatus(
             self.term,
             self._SyncObj__raftLog[-1][1],
             self.raftLastApplied,

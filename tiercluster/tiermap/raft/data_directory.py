@@ -44,7 +44,7 @@ class Marker:
         return ", ".join(sorted([self.node, *(node for node, _ in self.peers)]))
 
 
-class Directory:
+class DataDirectory:
     """A locked raft directory. JournalError if it cannot be locked or used; DamagedError if its
     content belongs to another node, has other voters, or is incomplete."""
 

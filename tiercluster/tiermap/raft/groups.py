@@ -19,7 +19,7 @@ import shutil
 from pathlib import Path
 
 from .admission import FIRST_TERM
-from .data_directory import Directory, Marker, read_marker
+from .data_directory import DataDirectory, Marker, read_marker
 from .files import read_file, replace_durably, seal, sync_directory, unseal, wrote
 from .journal import Entry, Journal
 from .pysyncobj_setup import NO_OP
@@ -65,7 +65,7 @@ def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
     beside = path.with_name(f"{path.name}.new")
     shutil.rmtree(beside, ignore_errors=True)
     marker = Marker(settings.cluster, settings.node_id, settings.group, settings.peers)
-    directory = Directory(beside, marker, settings.fsync)
+    directory = DataDirectory(beside, marker, settings.fsync)
     try:
         if has_vote:
             _begin(beside, state, settings.fsync)

@@ -25,7 +25,7 @@ from pysyncobj.transport import Transport
 
 from tiercluster.tiermap import other_protocol
 
-from .messages import Body, Hello, OtherProtocol, Raft, decode, encode_hello, encode_raft
+from .messages import Body, OtherProtocol, PeerHello, Raft, decode, encode_hello, encode_raft
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class Wire(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class OwnStatus:
     """The part of a hello that describes this member."""
 
     term: int
@@ -67,8 +67,8 @@ class _Peer:
 class Links(Transport):  # type: ignore[misc]
     """``status`` and ``on_hello`` are set by the consensus object before its first tick."""
 
-    status: Callable[[], Status]
-    on_hello: Callable[[str, Hello], None]
+    status: Callable[[], OwnStatus]
+    on_hello: Callable[[str, PeerHello], None]
     on_new_session: Callable[[], None]
     on_successor: Callable[[str], None]
 
@@ -109,7 +109,7 @@ class Links(Transport):  # type: ignore[misc]
                 log.debug("from %s: %s", sender, error)
         if peer is None or message is None:
             self.refused += 1
-        elif isinstance(message, Hello):
+        elif isinstance(message, PeerHello):
             self._hello(peer, message)
         else:
             self._raft(peer, message)
@@ -146,7 +146,7 @@ class Links(Transport):  # type: ignore[misc]
 
     # --- sessions ---------------------------------------------------------------------------------
 
-    def _hello(self, peer: _Peer, hello: Hello) -> None:
+    def _hello(self, peer: _Peer, hello: PeerHello) -> None:
         if (hello.cluster, hello.sender) != (self._cluster, peer.node.id):
             self.refused += 1
             return
@@ -217,7 +217,7 @@ class Links(Transport):  # type: ignore[misc]
 
     def _greet(self, peer: _Peer) -> None:
         status = self.status()
-        hello = Hello(
+        hello = PeerHello(
             self._cluster,
             self._id,
             self._session,

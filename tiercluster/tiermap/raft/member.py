@@ -7,9 +7,9 @@ from typing import Generic, Protocol, TypeVar
 
 from pysyncobj import SyncObjConf
 
-from .admission import EMPTY_INDEX, Admission
+from .admission import EMPTY_INDEX, VoterAdmission
 from .consensus import HardenedSyncObj
-from .data_directory import Directory, Marker
+from .data_directory import DataDirectory, Marker
 from .files import JournalError
 from .groups import FIRST
 from .journal import Journal
@@ -32,7 +32,7 @@ class PolledWire(Wire, Protocol):
     def close(self) -> None: ...
 
 
-class Member(Generic[S]):
+class RaftMember(Generic[S]):
     """One member of the consensus. If it cannot take part, it closes everything and raises
     JournalError (DamagedError if it needs an operator). With ``was_sick``, the journal is rewritten
     before it is trusted."""
@@ -65,7 +65,7 @@ class Member(Generic[S]):
         fsync, path = settings.fsync, settings.directory
         peers = frozenset(node for node, _ in settings.peers)
         marker = Marker(settings.cluster, settings.node_id, settings.group, settings.peers)
-        directory = Directory(path, marker, fsync)
+        directory = DataDirectory(path, marker, fsync)
         self._closers.append(directory.close)
         journal = Journal(path, fsync, rewrite=was_sick)
         self._closers.append(journal._destroy)
@@ -82,7 +82,7 @@ class Member(Generic[S]):
             settings.keep_warm_s,
             settings.link_timeout_s,
         )
-        self.admission = Admission(
+        self.admission = VoterAdmission(
             peers,
             directory.admitted,
             self._clock(),

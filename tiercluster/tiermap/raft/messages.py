@@ -35,7 +35,7 @@ class OtherProtocol(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Hello:
+class PeerHello:
     """Sent to each peer after a change, and now and then. A session lasts as long as its process,
     or less. ``echo`` is the receiver's session as the sender knows it, 0 if unknown.
     ``applied`` and ``digest`` let members compare their states. ``group``: see groups.py."""
@@ -157,7 +157,7 @@ _KIND_OF = {
 _HELLO: tuple[Check, ...] = (_text, _text, _count, _count, _count, _count, _count, _text, _count)
 
 
-def encode_hello(hello: Hello) -> bytes:
+def encode_hello(hello: PeerHello) -> bytes:
     return cbor.dumps([PROTOCOL, "hello", *astuple(hello)])
 
 
@@ -168,13 +168,13 @@ def encode_raft(session: int, to_session: int, body: Body) -> bytes:
     return cbor.dumps([PROTOCOL, "raft", session, to_session, kind, *fields])
 
 
-def decode(data: bytes) -> Hello | Raft:
+def decode(data: bytes) -> PeerHello | Raft:
     """ValueError for anything but a valid message; OtherProtocol if it has another version."""
     match cbor.loads(data, MAX_MESSAGE_BYTES):
         case [int(version), str(_), *_] if version != PROTOCOL:
             raise OtherProtocol(version)
         case [int(_), "hello", *rest]:
-            return Hello(*_checked(rest, _HELLO))
+            return PeerHello(*_checked(rest, _HELLO))
         case [int(_), "raft", session, to_session, str(kind), *rest] if kind in SHAPES:
             _checked([session, to_session], (_count, _count))
             library_type, fields = SHAPES[kind]

@@ -8,7 +8,7 @@ from typing import Any
 from pysyncobj import SyncObj
 from pysyncobj.node import Node
 
-from .admission import Admission
+from .admission import VoterAdmission
 from .journal import Journal
 from .links import Links
 from .prevote import PreVote
@@ -43,7 +43,7 @@ class Internals(SyncObj):  # type: ignore[misc]
     _SyncObj__pipeNotifier: Any
     _SyncObj__transport: Links
 
-    _admission: Admission
+    _admission: VoterAdmission
     _prevote: PreVote
     _snapshots: SnapshotStore
     _clock: Callable[[], float]

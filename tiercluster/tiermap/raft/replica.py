@@ -22,7 +22,7 @@ from .consensus import HardenedSyncObj
 from .events import Applied, BarrierDone, Counted, Healed, LeaderStatus, ReplicaEvent, Sick
 from .files import JournalError
 from .machine import Machine
-from .member import Member
+from .member import RaftMember
 from .settings import MAX_FRAME_BYTES, RaftKeys, ReplicaSettings
 from .state_digests import DigestError
 from .transport import ZmqWire
@@ -68,7 +68,7 @@ class Replica(Generic[S]):
         self._barriers: dict[bytes, _Barrier] = {}
         self._barrier_count = 0
         self._published: S = machine.initial
-        self._standing = NOBODY
+        self._leader_status = NOBODY
         self._counted_before = Counted()  # the sum over the members closed so far
         self._counted: Counted | None = None  # the last one delivered
         self._count_at = 0.0
@@ -163,7 +163,7 @@ class Replica(Generic[S]):
 
     def _take_part(self) -> None:
         self._take_keys()
-        member: Member[S] = Member(
+        member: RaftMember[S] = RaftMember(
             self._settings,
             self._machine,
             self._open_wire,
@@ -208,7 +208,7 @@ class Replica(Generic[S]):
 
     # --- in ---------------------------------------------------------------------------------------
 
-    def _submit(self, member: Member[S]) -> None:
+    def _submit(self, member: RaftMember[S]) -> None:
         self._take_barriers()
         if member.can_propose:
             with self._lock:
@@ -236,7 +236,7 @@ class Replica(Generic[S]):
             deadline = now + self._settings.barrier_timeout_s
             self._barriers[key] = _Barrier(token, key, deadline, now)
 
-    def _try_barriers(self, member: Member[S]) -> None:
+    def _try_barriers(self, member: RaftMember[S]) -> None:
         now = monotonic()
         for barrier in self._barriers.values():
             if now >= barrier.next_try:
@@ -252,7 +252,7 @@ class Replica(Generic[S]):
 
     # --- out --------------------------------------------------------------------------------------
 
-    def _publish(self, member: Member[S]) -> None:
+    def _publish(self, member: RaftMember[S]) -> None:
         """Called after entries were applied and before the loop waits."""
         self.has_vote = member.admission.may_vote
         if self._sick is not None and self.has_vote:
@@ -266,7 +266,7 @@ class Replica(Generic[S]):
             self._count_at = monotonic() + COUNTED_EACH_S
             self._publish_counted(self._count(member))
         consensus = member.consensus
-        self._publish_standing(
+        self._publish_leader_status(
             LeaderStatus(
                 consensus.leader_id,
                 consensus.is_leader,
@@ -292,12 +292,12 @@ class Replica(Generic[S]):
             self._published = state
             self._deliver(Applied(state))
 
-    def _publish_standing(self, standing: LeaderStatus) -> None:
-        if standing != self._standing:
-            self._standing = standing
-            self._deliver(standing)
+    def _publish_leader_status(self, leader_status: LeaderStatus) -> None:
+        if leader_status != self._leader_status:
+            self._leader_status = leader_status
+            self._deliver(leader_status)
 
-    def _count(self, member: Member[S]) -> Counted:
+    def _count(self, member: RaftMember[S]) -> Counted:
         consensus, wire = member.consensus, self._wire
         return self._counted_before + Counted(
             wire.denied if wire is not None else 0,
@@ -321,7 +321,7 @@ class Replica(Generic[S]):
             log.error("out of voting: %s", reason)
             self._sick = reason
             self._deliver(Sick(reason))
-        self._publish_standing(LeaderStatus(None, False, False, self._standing.term))
+        self._publish_leader_status(LeaderStatus(None, False, False, self._leader_status.term))
 
     def _recover(self) -> None:
         log.warning("voting again; the problem was: %s", self._sick)

@@ -23,8 +23,8 @@ import zmq
 from zmq.utils import z85
 
 from tiercluster.tiermap.sockets.connections import Connections, Places, hang_up
-from tiercluster.tiermap.sockets.dialer import Open, Outlet, Way
-from tiercluster.tiermap.sockets.listener import Inlet
+from tiercluster.tiermap.sockets.dialer import Dialer, Open, Way
+from tiercluster.tiermap.sockets.listener import Listener
 
 from .files import JournalError
 from .settings import MAX_MESSAGE_BYTES, RaftKeys, ReplicaSettings
@@ -61,19 +61,19 @@ class ZmqWire:
         self._context = zmq.Context()
         try:
             self._zap = self._open_zap() if settings.keys else None
-            self._inlet = self._open_inlet()
-            self._connections = Connections(self._inlet, Places(MAX_CONNECTIONS))
-            self._port = Inlet(self._inlet, settings.raft_address)
+            self._listener = self._open_listener()
+            self._connections = Connections(self._listener, Places(MAX_CONNECTIONS))
+            self._port = Listener(self._listener, settings.raft_address)
             self._port.bind()
             self._outlets = {
-                peer: Outlet(self._opener(), address, self._keys_of(peer))
+                peer: Dialer(self._opener(), address, self._keys_of(peer))
                 for peer, address in settings.peers
             }
         except zmq.ZMQError as error:
             self.close()
             raise JournalError(f"cannot listen on {settings.raft_address}: {error}") from error
         self._poller = zmq.Poller()
-        for source in (self._inlet, self._zap, self._woken, self._connections.monitor):
+        for source in (self._listener, self._zap, self._woken, self._connections.monitor):
             if source is not None:
                 self._poller.register(source, zmq.POLLIN)
 
@@ -92,8 +92,8 @@ class ZmqWire:
         self._by_key = _by_key(keys)
         if shown is not None and shown.public != keys.public:
             self._port.show(keys.public, keys.secret)
-        for peer, outlet in self._outlets.items():
-            outlet.renew(self._opener(), self._keys_of(peer))
+        for peer, dialer in self._outlets.items():
+            dialer.renew(self._opener(), self._keys_of(peer))
 
     def poll(self, timeout_s: float) -> None:
         """Wait for at most ``timeout_s``, and deliver the messages that have arrived."""
@@ -128,15 +128,15 @@ class ZmqWire:
         zap.bind("inproc://zeromq.zap.01")
         return zap
 
-    def _open_inlet(self) -> zmq.Socket[bytes]:
-        inlet = self._socket(zmq.DEALER, self._keys)
-        inlet.handshake_ivl = HANDSHAKE_MS
+    def _open_listener(self) -> zmq.Socket[bytes]:
+        listener = self._socket(zmq.DEALER, self._keys)
+        listener.handshake_ivl = HANDSHAKE_MS
         # Losing a connection whose queue is full aborts the process (`node/peers/sockets.py`).
-        inlet.rcvhwm = MAX_UNREAD
+        listener.rcvhwm = MAX_UNREAD
         if self._keys:
-            inlet.curve_server = True
-            inlet.zap_domain = b"raft"
-        return inlet
+            listener.curve_server = True
+            listener.zap_domain = b"raft"
+        return listener
 
     def _keys_of(self, peer: str) -> tuple[bytes | None, ...]:
         """The keys that this peer may present."""
@@ -147,21 +147,21 @@ class ZmqWire:
     def _opener(self) -> Open:
         keys = self._keys
 
-        def open_outlet(way: Way) -> zmq.Socket[bytes]:
-            outlet = self._socket(zmq.DEALER, keys)
-            outlet.immediate = True  # do not queue for a disconnected peer
-            outlet.rcvhwm, outlet.maxmsgsize = 1, MAX_UNREAD_BYTES  # answers arrive at the inlet
-            outlet.reconnect_ivl, outlet.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
-            outlet.heartbeat_ivl, outlet.heartbeat_timeout = HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
-            outlet.ipv6 = way.endpoint.startswith("[")
+        def open_dialer(way: Way) -> zmq.Socket[bytes]:
+            dialer = self._socket(zmq.DEALER, keys)
+            dialer.immediate = True  # do not queue for a disconnected peer
+            dialer.rcvhwm, dialer.maxmsgsize = 1, MAX_UNREAD_BYTES  # answers arrive at the inlet
+            dialer.reconnect_ivl, dialer.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
+            dialer.heartbeat_ivl, dialer.heartbeat_timeout = HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
+            dialer.ipv6 = way.endpoint.startswith("[")
             if way.server is not None:
-                outlet.curve_serverkey = way.server
+                dialer.curve_serverkey = way.server
             else:
-                outlet.routing_id = self._node_id.encode()
-            outlet.connect(f"tcp://{way.endpoint}")
-            return outlet
+                dialer.routing_id = self._node_id.encode()
+            dialer.connect(f"tcp://{way.endpoint}")
+            return dialer
 
-        return open_outlet
+        return open_dialer
 
     def _socket(self, kind: int, keys: RaftKeys | None) -> zmq.Socket[bytes]:
         socket = self._context.socket(kind)
@@ -177,7 +177,7 @@ class ZmqWire:
     def _drain(self) -> None:
         for _ in range(MAX_DRAINED):
             try:
-                frames = self._inlet.recv_multipart(zmq.NOBLOCK, copy=False)
+                frames = self._listener.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
                 return
             sender = self._sender(frames)

@@ -39,7 +39,7 @@ def _nothing(socket: Socket) -> None:
     pass
 
 
-class Outlet:
+class Dialer:
     """``open_`` creates a socket for one `Way` to ``address``, whose server has one of ``keys``.
     The socket must be IMMEDIATE, so that it accepts messages only while connected. ``opened`` and
     ``closing`` are called for each socket, so that the caller can poll it."""

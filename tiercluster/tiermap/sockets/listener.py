@@ -18,7 +18,7 @@ AGAIN_S = 0.002
 PATIENCE_S = 0.1  # ZeroMQ releases the port a little later, in its own thread
 
 
-class Inlet:
+class Listener:
     """Binds a server socket and changes its CURVE key. Not thread-safe."""
 
     def __init__(self, socket: zmq.Socket[bytes], address: str) -> None:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tiercluster.cluster.routing.replica_sets import filling_nodes, holders
 from tiercluster.cluster.routing.ring import SLOTS, Ring, ring_of
-from tiercluster.tiermap import Admin, Health, Member, NodeState, TierMap
+from tiercluster.tiermap import AdminState, Health, Member, NodeState, TierMap
 
 NODES = tuple(f"n{i}" for i in range(1, 7))
 SAMPLE = range(0, SLOTS, 97)
@@ -26,7 +26,7 @@ def plain(count: int) -> list[Member]:
 def members_of(node: str) -> st.SearchStrategy[Member]:
     base = Member(node, "a:1", incarnation="i")
     lame = tuple(replace(t, health=Health.DOWN) for t in base.tiers)
-    half = (replace(base.tiers[0], admin=Admin.OUT), *base.tiers[1:])
+    half = (replace(base.tiers[0], admin=AdminState.OUT), *base.tiers[1:])
     return st.builds(
         replace,
         st.just(base),

@@ -10,7 +10,7 @@ from tiercluster.cluster.routing.ring import SLOTS, ring_of, slot_of
 from tiercluster.cluster.routing.router import Router, SlotRoute, owner, route
 from tiercluster.tiermap import (
     TIERS,
-    Admin,
+    AdminState,
     Health,
     Member,
     NodeState,
@@ -24,8 +24,8 @@ RECORDS = {
     "up": TierRecord(Tier.HOT),
     "down": TierRecord(Tier.HOT, Health.DOWN, reason="EIO"),
     "recovering": TierRecord(Tier.HOT, Health.RECOVERING, reason="a probe succeeded"),
-    "draining": TierRecord(Tier.HOT, admin=Admin.DRAINING, reason="drain requested"),
-    "out": TierRecord(Tier.HOT, admin=Admin.OUT, reason="drained"),
+    "draining": TierRecord(Tier.HOT, admin=AdminState.DRAINING, reason="drain requested"),
+    "out": TierRecord(Tier.HOT, admin=AdminState.OUT, reason="drained"),
 }
 
 

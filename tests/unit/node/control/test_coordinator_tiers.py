@@ -20,7 +20,7 @@ from tiercluster.node.messages import (
     TierStats,
 )
 from tiercluster.tiermap import (
-    Admin,
+    AdminState,
     Drain,
     Drained,
     Health,
@@ -114,14 +114,14 @@ def test_a_drain_and_a_probe_do_not_undo_each_other() -> None:
     world.commit(Drain(id="d", by="op", node="n1", tiers=(Tier.COLD,)))
     world.tell(DrainDone((Tier.COLD,), 3, 1))
     world.run(0.5)
-    assert world.tier().admin is Admin.OUT
+    assert world.tier().admin is AdminState.OUT
     assert len(world.of(Drained)) == 1
     world.trip()
     world.answer_probes(5)
-    assert world.tier().admin is Admin.OUT
+    assert world.tier().admin is AdminState.OUT
     world.commit(Restore(id="r", by="op", node="n1", tiers=(Tier.COLD,)))
     world.answer_probes(5)
-    assert (world.tier().admin, world.tier().health) == (Admin.IN, Health.UP)
+    assert (world.tier().admin, world.tier().health) == (AdminState.IN, Health.UP)
 
 
 def stats(*breakers: str) -> ShardStats:

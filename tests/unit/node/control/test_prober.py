@@ -18,7 +18,7 @@ from tiercluster.node.control.prober import (
     Wish,
 )
 from tiercluster.node.settings import RecoverySettings
-from tiercluster.tiermap import Admin, Health, Tier, TierRecord
+from tiercluster.tiermap import AdminState, Health, Tier, TierRecord
 
 RULES = RecoverySettings(jitter=0.0)
 TICK = 0.05
@@ -220,10 +220,10 @@ def test_our_own_recovering_that_comes_late_is_no_restore() -> None:
 def test_what_an_operator_drained_is_not_probed() -> None:
     world = World()
     world.fail()
-    world.change(admin=Admin.OUT)
+    world.change(admin=AdminState.OUT)
     world.run(60)
     assert not world.probes
-    world.change(admin=Admin.IN, health=Health.RECOVERING, generation=2, evidence=())
+    world.change(admin=AdminState.IN, health=Health.RECOVERING, generation=2, evidence=())
     world.run(5)
     assert len(world.recovered) == 1
 

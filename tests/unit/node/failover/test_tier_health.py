@@ -13,7 +13,7 @@ from tiercluster.node.cold_messages import UNASKED, ColdFailed, ColdFault, ColdP
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import DrainDone, Probed, ProbeDenied, TierTripped
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.tiermap import TIERS, Admin, Tier
+from tiercluster.tiermap import TIERS, AdminState, Tier
 
 
 def alone() -> World:
@@ -65,7 +65,7 @@ def test_a_refused_failure_does_not_bring_the_tier_back() -> None:
 def test_a_drain_after_the_trip_does_not_bring_the_tier_back() -> None:
     world = alone()
     trip_hot(world)
-    world.set_tier(Tier.HOT, admin=Admin.DRAINING)
+    world.set_tier(Tier.HOT, admin=AdminState.DRAINING)
     assert world.get("k") is None
     assert [r.tiers for r in world.reported(DrainDone)] == []
     world.tick()

@@ -12,7 +12,7 @@ from tests.unit.node.locks.locks_world import KEYS, Cluster, T, owned
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.node.locks import lock_table
 from tiercluster.node.locks.lock_table import HELD, PATIENCE_S, No
-from tiercluster.tiermap import Admin, NodeState
+from tiercluster.tiermap import AdminState, NodeState
 
 
 def test_a_lease_is_held_by_one_and_ends_by_itself() -> None:
@@ -117,7 +117,9 @@ def test_a_drain_hands_over_what_was_granted_and_the_way_back_too() -> None:
     assert cluster.granted(theirs[:3]) == set(theirs[:3])
     out = cluster.members["n2"]
     tiers = tuple(replace(t, generation=t.generation + 1) for t in out.tiers)
-    cluster.members["n2"] = replace(out, tiers=tuple(replace(t, admin=Admin.OUT) for t in tiers))
+    cluster.members["n2"] = replace(
+        out, tiers=tuple(replace(t, admin=AdminState.OUT) for t in tiers)
+    )
     cluster.commit()
     assert cluster.granted(theirs[:5]) == set(theirs[3:5])
     cluster.members["n2"] = replace(out, tiers=tiers)

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.node.shard_world import World, fill, only
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.messages import DrainDone, Probed
-from tiercluster.tiermap import TIERS, Admin, Tier
+from tiercluster.tiermap import TIERS, AdminState, Tier
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
@@ -16,7 +16,7 @@ def test_a_drained_cold_store_is_emptied_and_closed_before_it_is_said(is_alone: 
     world.store("k", b"v")
     world.recover(Tier.HOT)
     world.hold_cold = True
-    world.set_tier(Tier.COLD, admin=Admin.DRAINING)
+    world.set_tier(Tier.COLD, admin=AdminState.DRAINING)
     world.tick(0.1, 3)
     assert [type(c) for c in world.cold_waiting] == [ColdOpen, ColdClose]
     assert not world.reported(DrainDone)
@@ -31,9 +31,9 @@ def test_a_drained_cold_store_is_emptied_and_closed_before_it_is_said(is_alone: 
 
 def test_a_probe_of_a_drained_cold_tier_leaves_its_store_closed() -> None:
     world = World()
-    world.set_tier(Tier.COLD, admin=Admin.DRAINING)
+    world.set_tier(Tier.COLD, admin=AdminState.DRAINING)
     world.tick(0.1, 3)
-    world.set_tier(Tier.COLD, admin=Admin.OUT)
+    world.set_tier(Tier.COLD, admin=AdminState.OUT)
     assert world.cold.closed
     world.shard.probe(Tier.COLD, world.now)
     world.run()
@@ -47,7 +47,7 @@ def test_a_probe_of_a_drained_cold_tier_leaves_its_store_closed() -> None:
 
 def test_a_node_that_starts_while_its_cold_tier_is_drained_closes_the_store() -> None:
     world = World()
-    world.set_tier(Tier.COLD, admin=Admin.OUT)
+    world.set_tier(Tier.COLD, admin=AdminState.OUT)
     world.shard.wipe_cold(world.now)
     world.run()
     assert world.cold.closed, "the disk cannot be taken out"
@@ -63,10 +63,10 @@ def test_a_node_that_starts_while_its_cold_tier_is_drained_closes_the_store() ->
 
 def test_a_drain_is_told_again_until_the_map_shows_it() -> None:
     world = World()
-    world.set_tier(Tier.HOT, admin=Admin.DRAINING)
+    world.set_tier(Tier.HOT, admin=AdminState.DRAINING)
     world.tick(0.1, 45)
     assert len(world.reported(DrainDone)) == 3
-    world.set_tier(Tier.HOT, admin=Admin.OUT)
+    world.set_tier(Tier.HOT, admin=AdminState.OUT)
     world.tick(0.1, 45)
     assert len(world.reported(DrainDone)) == 3
 
@@ -75,7 +75,7 @@ def test_a_drain_ends_at_its_deadline_and_says_what_stayed_behind() -> None:
     world = World()
     world.fail(Tier.HOT)
     fill(world, 20)
-    world.set_tier(Tier.WARM, admin=Admin.DRAINING)
+    world.set_tier(Tier.WARM, admin=AdminState.DRAINING)
     world.hold_cold = True
     world.tick(1.0, 31)
     assert world.reported(DrainDone) == [DrainDone((Tier.WARM,), 0, 20)]
@@ -84,8 +84,8 @@ def test_a_drain_ends_at_its_deadline_and_says_what_stayed_behind() -> None:
 def test_a_drain_that_is_called_off_leaves_the_tier_as_it_was() -> None:
     world = World()
     fill(world, 20)
-    world.set_tier(Tier.HOT, admin=Admin.DRAINING)
-    world.set_tier(Tier.HOT, admin=Admin.IN)
+    world.set_tier(Tier.HOT, admin=AdminState.DRAINING)
+    world.set_tier(Tier.HOT, admin=AdminState.IN)
     world.tick(0.1, 5)
     assert not world.reported(DrainDone)
     assert world.place(0) == "hot"
@@ -96,7 +96,7 @@ def test_a_tier_whose_drain_has_ended_is_not_used_even_as_the_last_resort() -> N
     world.store("before", b"v")
     assert world.place("before") == "hot"
     world.recover(Tier.WARM)
-    world.set_tier(Tier.HOT, admin=Admin.DRAINING)
+    world.set_tier(Tier.HOT, admin=AdminState.DRAINING)
     world.tick(0.1, 3)
     assert world.reported(DrainDone)
     world.fail(Tier.WARM)
@@ -110,10 +110,10 @@ def test_a_drain_that_is_called_off_after_its_end_here_gives_the_tier_back(tier:
     with the generation that the drain had closed."""
     world = World()
     world.store("before", b"v")
-    world.set_tier(tier, admin=Admin.DRAINING)
+    world.set_tier(tier, admin=AdminState.DRAINING)
     world.tick(0.1, 400)
     assert world.reported(DrainDone)
-    world.set_tier(tier, admin=Admin.IN)
+    world.set_tier(tier, admin=AdminState.IN)
     world.tick(0.1, 5)
     assert world.shard._store.tier_health.tiers[TIERS.index(tier)].is_usable
     assert world.store("after", b"w")

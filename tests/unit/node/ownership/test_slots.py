@@ -6,7 +6,7 @@ import pytest
 
 from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.node.ownership.slots import SlotOwnership, SlotState
-from tiercluster.tiermap import Admin, Member, NodeState, TierMap
+from tiercluster.tiermap import AdminState, Member, NodeState, TierMap
 
 FENCE_S = 0.5
 
@@ -175,7 +175,7 @@ def test_a_newcomer_that_finds_a_member_gone_waits_for_its_lease(state: NodeStat
     assert waits(ownership, 1.0)
 
 
-OUT = tuple(replace(r, admin=Admin.OUT) for r in THREE[0].tiers)
+OUT = tuple(replace(r, admin=AdminState.OUT) for r in THREE[0].tiers)
 
 
 def test_a_peer_that_is_ahead_confirms_nothing_yet():

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.node.replication.replica_state import ReplicaState
-from tiercluster.tiermap import TIERS, Admin, Member, TierMap, TierRecord
+from tiercluster.tiermap import TIERS, AdminState, Member, TierMap, TierRecord
 
-_IN, _GOING, _OUT = Admin.IN, Admin.DRAINING, Admin.OUT
+_IN, _GOING, _OUT = AdminState.IN, AdminState.DRAINING, AdminState.OUT
 _STEPS = (  # version, ring version, and of each tier of n1: admin, since
     (4, 3, ((_IN, 0), (_IN, 0), (_IN, 0))),
     (5, 3, ((_GOING, 5), (_GOING, 5), (_GOING, 5))),
@@ -19,7 +19,7 @@ _STEPS = (  # version, ring version, and of each tier of n1: admin, since
 )
 
 
-def _map(version: int, ring: int, states: tuple[tuple[Admin, int], ...]) -> TierMap:
+def _map(version: int, ring: int, states: tuple[tuple[AdminState, int], ...]) -> TierMap:
     records = tuple(TierRecord(tier) for tier in TIERS)
     drained = tuple(
         replace(record, admin=admin, since_version=since)

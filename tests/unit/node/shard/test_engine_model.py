@@ -38,7 +38,7 @@ from tiercluster.cluster.wire import (
 from tiercluster.node.entries.sight import Found
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
-from tiercluster.tiermap import TIERS, Admin, Health, MapState, Tier
+from tiercluster.tiermap import TIERS, AdminState, Health, MapState, Tier
 
 KEYS = 40
 names = st.integers(0, KEYS - 1)
@@ -292,14 +292,14 @@ class ShardAgainstHistories(RuleBasedStateMachine):
 
     @rule(tier=tiers)
     def drain(self, tier: Tier) -> None:
-        self.world.set_tier(tier, admin=Admin.DRAINING)
+        self.world.set_tier(tier, admin=AdminState.DRAINING)
         self.settle_answers()
 
     @rule(tier=tiers)
     def drained_and_restored(self, tier: Tier) -> None:
         record = self.world.map.member(ME).tier(tier)
-        if record.admin is Admin.DRAINING:
-            self.world.set_tier(tier, admin=Admin.OUT)
+        if record.admin is AdminState.DRAINING:
+            self.world.set_tier(tier, admin=AdminState.OUT)
             self.world.shard.probe(tier, self.world.now)
             self.world.recover(tier)
             self.settle_answers()

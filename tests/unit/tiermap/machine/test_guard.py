@@ -8,7 +8,7 @@ import pytest
 
 from tiercluster.tiermap import (
     TIERS,
-    Admin,
+    AdminState,
     Guard,
     Health,
     Member,
@@ -62,8 +62,8 @@ def test_each_class_counts_for_itself() -> None:
     [
         TierRecord(Tier.COLD, Health.DOWN),
         TierRecord(Tier.COLD, Health.RECOVERING),
-        TierRecord(Tier.COLD, admin=Admin.DRAINING),
-        TierRecord(Tier.COLD, admin=Admin.OUT),
+        TierRecord(Tier.COLD, admin=AdminState.DRAINING),
+        TierRecord(Tier.COLD, admin=AdminState.OUT),
     ],
 )
 def test_whatever_takes_no_new_work_is_out(record: TierRecord) -> None:

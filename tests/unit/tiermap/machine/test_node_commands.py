@@ -8,7 +8,7 @@ import pytest
 
 from tiercluster.tiermap import (
     MAX_MEMBERS,
-    Admin,
+    AdminState,
     Command,
     Health,
     MapState,
@@ -269,16 +269,16 @@ def test_a_restart_heals_memory_but_no_disk(tier: Tier, before: Health, after: H
     assert changed == ([f"n1/{tier}"] if before is not after else [])
 
 
-@pytest.mark.parametrize("admin", Admin)
+@pytest.mark.parametrize("admin", AdminState)
 @pytest.mark.parametrize("tier", Tier)
-def test_a_drain_outlives_a_restart(tier: Tier, admin: Admin) -> None:
-    tiers = tuple(TierRecord(t, admin=admin if t is tier else Admin.IN) for t in Tier)
+def test_a_drain_outlives_a_restart(tier: Tier, admin: AdminState) -> None:
+    tiers = tuple(TierRecord(t, admin=admin if t is tier else AdminState.IN) for t in Tier)
     state = apply(world(n1(tiers=tiers)), joined())
     assert state.map.members[0].tier(tier).admin is admin
 
 
 def test_who_was_removed_joins_again_only_when_taken_back_and_then_afresh() -> None:
-    tiers = tuple(TierRecord(t, Health.DOWN, Admin.OUT, generation=3) for t in Tier)
+    tiers = tuple(TierRecord(t, Health.DOWN, AdminState.OUT, generation=3) for t in Tier)
     removed = world(n1(NodeState.LEFT, tiers=tiers, reason="removed by op"))
     refused = apply(removed, joined()).outcomes[-1]
     assert (refused.code, refused.reason) == (
@@ -303,10 +303,14 @@ def test_who_goes_away_while_draining_is_drained(command: str) -> None:
     tiers = (
         TierRecord(Tier.HOT),
         TierRecord(Tier.WARM),
-        TierRecord(Tier.COLD, admin=Admin.DRAINING),
+        TierRecord(Tier.COLD, admin=AdminState.DRAINING),
     )
     state = apply(world(n1(tiers=tiers)), COMMANDS[command])
-    assert [t.admin for t in state.map.members[0].tiers] == [Admin.IN, Admin.IN, Admin.OUT]
+    assert [t.admin for t in state.map.members[0].tiers] == [
+        AdminState.IN,
+        AdminState.IN,
+        AdminState.OUT,
+    ]
     assert [(e.ref, e.to_state) for e in state.events][1:] == [("n1/cold", "DRAINED")]
 
 

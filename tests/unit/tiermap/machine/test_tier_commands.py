@@ -8,7 +8,7 @@ import pytest
 
 from tiercluster.tiermap import (
     TIERS,
-    Admin,
+    AdminState,
     Command,
     Drain,
     Drained,
@@ -84,7 +84,7 @@ def world(record: TierRecord, node: NodeState = NodeState.UP) -> MapState:
 
 def tier_in(state: str, **fields: object) -> TierRecord:
     health, admin = state.split("/")
-    record = TierRecord(Tier.COLD, Health(health), Admin(admin), generation=7)
+    record = TierRecord(Tier.COLD, Health(health), AdminState(admin), generation=7)
     return replace(record, **fields)  # type: ignore[arg-type]
 
 
@@ -220,8 +220,12 @@ def test_a_suspect_that_recovers_is_cleared(keep: bool, generation: int) -> None
     assert after.events[-1].reason.startswith("probes succeeded")
 
 
-@pytest.mark.parametrize(("admin", "is_suspect"), [(Admin.OUT, False), (Admin.DRAINING, True)])
-def test_a_restore_clears_suspicion_only_if_probes_follow(admin: Admin, is_suspect: bool) -> None:
+@pytest.mark.parametrize(
+    ("admin", "is_suspect"), [(AdminState.OUT, False), (AdminState.DRAINING, True)]
+)
+def test_a_restore_clears_suspicion_only_if_probes_follow(
+    admin: AdminState, is_suspect: bool
+) -> None:
     before = world(tier_in(f"UP/{admin}", suspect=True))
     record = apply(before, COMMANDS["restore"]).map.record(REF)
     assert record is not None
@@ -235,7 +239,7 @@ def test_a_drain_past_the_guard_is_refused_unless_forced() -> None:
     assert (after.outcomes[-1].code, after.map) == (OutcomeCode.REFUSED, before.map)
     assert after.outcomes[-1].reason.startswith("refused by the guard: 1 of 3 cold tiers")
     forced = apply(before, replace(wish, force=True))
-    assert all(t.admin is Admin.DRAINING for t in forced.map.members[1].tiers)
+    assert all(t.admin is AdminState.DRAINING for t in forced.map.members[1].tiers)
 
 
 @pytest.mark.parametrize(("share", "code"), [(0.3, OutcomeCode.REFUSED), (0.7, OutcomeCode.DONE)])

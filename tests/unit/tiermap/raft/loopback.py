@@ -76,9 +76,9 @@ class Ear:
         return states[-1] if states else ()
 
     @property
-    def standing(self) -> LeaderStatus:
-        standings = [event for event in self.events if isinstance(event, LeaderStatus)]
-        return standings[-1] if standings else LeaderStatus(None, False, False, 0)
+    def leader_status(self) -> LeaderStatus:
+        statuses = [event for event in self.events if isinstance(event, LeaderStatus)]
+        return statuses[-1] if statuses else LeaderStatus(None, False, False, 0)
 
 
 class Loopback:
@@ -132,8 +132,8 @@ class Loopback:
         first = next(iter(self.replicas))
         while monotonic() < end:
             for name in self.replicas:
-                standing = self.ears[name].standing
-                if standing.is_leader and standing.quorum:
+                leader_status = self.ears[name].leader_status
+                if leader_status.is_leader and leader_status.quorum:
                     return name
             self.ears[first].wait(lambda: True)
             threading.Event().wait(0.01)

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.tiermap.raft.admission import Admission, Admit, Adopt, Phase
+from tiercluster.tiermap.raft.admission import AdmissionPhase, Admit, Adopt, VoterAdmission
 from tiercluster.tiermap.raft.prevote import PreVote
 
 PEERS = frozenset({"b", "c"})
 
 
-def fresh(peers: frozenset[str] = PEERS) -> Admission:
-    return Admission(peers, admitted=False, now=0.0, patience_s=3.0)
+def fresh(peers: frozenset[str] = PEERS) -> VoterAdmission:
+    return VoterAdmission(peers, admitted=False, now=0.0, patience_s=3.0)
 
 
 def test_an_admitted_member_votes_at_once() -> None:
-    assert Admission(PEERS, admitted=True, now=0.0, patience_s=3.0).may_vote
+    assert VoterAdmission(PEERS, admitted=True, now=0.0, patience_s=3.0).may_vote
 
 
 def test_a_member_without_peers_needs_nobody() -> None:
@@ -65,7 +65,7 @@ def test_in_a_later_group_a_member_votes_at_once_if_the_first_election_needs_it(
     answer: tuple[int, int] | None, votes: bool
 ) -> None:
     """No answer: that peer has gone on to the next group, so this one has decided something."""
-    member = Admission(PEERS, admitted=False, now=0.0, patience_s=3.0, least=11)
+    member = VoterAdmission(PEERS, admitted=False, now=0.0, patience_s=3.0, least=11)
     member.heard("b", 1, 11)
     if answer is None:
         member.heard_of_successor("c")
@@ -81,7 +81,7 @@ def test_a_wiped_member_follows_without_a_vote_until_it_has_caught_up() -> None:
     member.heard("b", 5, 90)
     member.heard("c", 7, 80)
     assert member.decide(1, 1.0) == Adopt(7, 90)
-    assert member.phase is Phase.CATCHING_UP
+    assert member.phase is AdmissionPhase.CATCHING_UP
     assert member.may_follow
     assert not member.may_vote
     assert member.decide(89, 2.0) is None

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiercluster.tiermap.raft import journal as journal_module
-from tiercluster.tiermap.raft.data_directory import Directory, Marker
+from tiercluster.tiermap.raft.data_directory import DataDirectory, Marker
 from tiercluster.tiermap.raft.files import DamagedError, JournalError
 from tiercluster.tiermap.raft.journal import Journal
 from tiercluster.tiermap.raft.vote import Vote, read_vote
@@ -240,22 +240,22 @@ def test_bytes_that_look_like_a_record_inside_a_command_do_no_harm(tmp_path: Pat
 
 
 def test_a_second_process_cannot_use_the_directory(tmp_path: Path) -> None:
-    first = Directory(tmp_path, Marker("c", "n1"))
+    first = DataDirectory(tmp_path, Marker("c", "n1"))
     with pytest.raises(JournalError, match="in use by another process"):
-        Directory(tmp_path, Marker("c", "n1"))
+        DataDirectory(tmp_path, Marker("c", "n1"))
     first.close()
-    Directory(tmp_path, Marker("c", "n1")).close()
+    DataDirectory(tmp_path, Marker("c", "n1")).close()
 
 
 @pytest.mark.parametrize(("cluster", "node"), [("other", "n1"), ("c", "n2")])
 def test_a_directory_of_somebody_else_is_refused(tmp_path: Path, cluster: str, node: str) -> None:
-    Directory(tmp_path, Marker("c", "n1")).close()
+    DataDirectory(tmp_path, Marker("c", "n1")).close()
     with pytest.raises(DamagedError, match="belongs to node 'n1' of cluster 'c'"):
-        Directory(tmp_path, Marker(cluster, node))
+        DataDirectory(tmp_path, Marker(cluster, node))
 
 
 def test_an_admitted_member_that_lost_a_file_is_refused(tmp_path: Path) -> None:
-    directory = Directory(tmp_path, Marker("c", "n1"))
+    directory = DataDirectory(tmp_path, Marker("c", "n1"))
     closed(filled(tmp_path))
     directory.admit()
     directory.close()
@@ -263,13 +263,13 @@ def test_an_admitted_member_that_lost_a_file_is_refused(tmp_path: Path) -> None:
         (tmp_path / name).unlink()
 
     with pytest.raises(DamagedError, match="lacks journal and vote"):
-        Directory(tmp_path, Marker("c", "n1"))
+        DataDirectory(tmp_path, Marker("c", "n1"))
 
 
 def test_a_log_without_a_marker_is_refused(tmp_path: Path) -> None:
-    Directory(tmp_path, Marker("c", "n1")).close()
+    DataDirectory(tmp_path, Marker("c", "n1")).close()
     closed(filled(tmp_path))
     (tmp_path / "member").unlink()
 
     with pytest.raises(DamagedError, match="no marker of its owner"):
-        Directory(tmp_path, Marker("c", "n1"))
+        DataDirectory(tmp_path, Marker("c", "n1"))

@@ -10,8 +10,8 @@ import pytest
 from pysyncobj.node import Node
 
 from tiercluster.tiermap import PROTOCOL
-from tiercluster.tiermap.raft.links import Links, Status
-from tiercluster.tiermap.raft.messages import Hello, decode, encode_hello, encode_raft
+from tiercluster.tiermap.raft.links import Links, OwnStatus
+from tiercluster.tiermap.raft.messages import PeerHello, decode, encode_hello, encode_raft
 
 VOTE = {"type": "response_vote", "term": 1}
 
@@ -42,7 +42,7 @@ class End:
             keep_warm_s=0.25,
             link_timeout_s=2.0,
         )
-        self.links.status = lambda: Status(3, 9, 8, "d")
+        self.links.status = lambda: OwnStatus(3, 9, 8, "d")
         self.links.on_hello = lambda peer, hello: self.log.append(("hello", hello.session))
         self.links.on_new_session = lambda: self.log.append("new session")
         self.links.setOnNodeConnectedCallback(lambda node: self.log.append("up"))
@@ -148,9 +148,9 @@ def test_a_life_whose_clock_was_set_back_takes_a_later_session(a: End, b: End) -
 
 
 def test_other_clusters_and_other_names_are_refused(b: End) -> None:
-    for hello in (Hello("other", "a", 1, 200, 0, 1), Hello("c", "x", 1, 200, 0, 1)):
+    for hello in (PeerHello("other", "a", 1, 200, 0, 1), PeerHello("c", "x", 1, 200, 0, 1)):
         b.links.receive("a", encode_hello(hello))
-    b.links.receive("x", encode_hello(Hello("c", "x", 1, 200, 0, 1)))
+    b.links.receive("x", encode_hello(PeerHello("c", "x", 1, 200, 0, 1)))
     assert b.links.refused == 3
     assert b.log == []
     assert b.sent == []
@@ -179,7 +179,7 @@ def test_a_quiet_link_is_kept_warm(a: End, b: End) -> None:
         a.now += 0.125
         a.links.tick()
     assert len(a.sent) == 2  # within the time after which the link would be down
-    assert all(isinstance(decode(data), Hello) for data in a.sent)
+    assert all(isinstance(decode(data), PeerHello) for data in a.sent)
 
 
 @pytest.mark.parametrize("is_warm", [True, False])

@@ -12,8 +12,8 @@ import pytest
 from tiercluster.tiermap.encoding import cbor
 from tiercluster.tiermap.raft import unpickle
 from tiercluster.tiermap.raft.messages import (
-    Hello,
     OtherProtocol,
+    PeerHello,
     Raft,
     decode,
     encode_hello,
@@ -51,7 +51,7 @@ def test_a_message_of_the_library_comes_back_as_it_was(body: dict[str, Any]) -> 
 
 
 def test_a_hello_comes_back_as_it_was() -> None:
-    hello = Hello("c", "n1", 5, 6, 7, 8, 9, "digest")
+    hello = PeerHello("c", "n1", 5, 6, 7, 8, 9, "digest")
     assert decode(encode_hello(hello)) == hello
 
 

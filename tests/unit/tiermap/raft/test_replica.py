@@ -16,7 +16,7 @@ import pytest
 import zmq
 
 from tiercluster.tiermap.raft import MAX_FRAME_BYTES, Applied, BarrierDone, Counted, Healed, Sick
-from tiercluster.tiermap.raft.member import Member
+from tiercluster.tiermap.raft.member import RaftMember
 
 from .loopback import Loopback
 
@@ -30,8 +30,8 @@ def test_a_cluster_of_one_commits_at_once(make: MakeLoopback) -> None:
     alone.commit("n1", "c")
 
     assert alone.ears["n1"].state == ("c",)
-    assert alone.ears["n1"].standing.is_leader
-    assert alone.ears["n1"].standing.quorum
+    assert alone.ears["n1"].leader_status.is_leader
+    assert alone.ears["n1"].leader_status.quorum
 
 
 def test_what_was_committed_is_there_after_a_restart(make: MakeLoopback) -> None:
@@ -71,12 +71,12 @@ def test_a_minority_says_that_it_has_no_quorum_and_passes_no_barrier(make: MakeL
     leader = three.leader()
     three.stop(*[name for name in three.names if name != leader])
     ear = three.ears[leader]
-    ear.wait(lambda: not ear.standing.quorum)
+    ear.wait(lambda: not ear.leader_status.quorum)
     three.replicas[leader].barrier("alone")
     ear.wait(lambda: ear.has(BarrierDone, token="alone"))
 
     assert ear.has(BarrierDone, token="alone", ok=False)
-    assert not ear.standing.is_leader
+    assert not ear.leader_status.is_leader
 
 
 def test_a_majority_begins_without_the_rest_which_joins_later(make: MakeLoopback) -> None:
@@ -141,14 +141,14 @@ def test_h18_a_loop_that_ends_by_a_bug_says_so_and_begins_anew(
     alone = make(1, heal_first_s=0.05, heal_max_s=0.1)
     alone.start()
     alone.commit("n1", "before")
-    ear, bugs, tick = alone.ears["n1"], [KeyError("a bug")], Member.tick
+    ear, bugs, tick = alone.ears["n1"], [KeyError("a bug")], RaftMember.tick
 
-    def ticks(self: Member[Any], wait_s: float) -> None:
+    def ticks(self: RaftMember[Any], wait_s: float) -> None:
         if bugs:
             raise bugs.pop()
         tick(self, wait_s)
 
-    monkeypatch.setattr(Member, "tick", ticks)
+    monkeypatch.setattr(RaftMember, "tick", ticks)
     ear.wait(lambda: ear.has(Healed))
     alone.commit("n1", "after")
 

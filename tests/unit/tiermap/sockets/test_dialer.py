@@ -9,8 +9,8 @@ import pytest
 import zmq
 
 from tests.harness.ports import free_ports
-from tiercluster.tiermap.raft import Inlet, Outlet, Way
-from tiercluster.tiermap.sockets import dialer
+from tiercluster.names import NAMES
+from tiercluster.tiermap.raft import Dialer, Listener, Way
 
 Pair = tuple[bytes, bytes]
 PATIENCE_S = 120.0
@@ -28,8 +28,8 @@ class World:
         self.server.curve_publickey, self.server.curve_secretkey = self.shown[0]
         (port,) = free_ports(1)
         self.address = f"127.0.0.1:{port}"
-        self.inlet = Inlet(self.server, self.address)
-        self.inlet.bind()
+        self.listener = Listener(self.server, self.address)
+        self.listener.bind()
         self.open: set[zmq.Socket[bytes]] = set()
 
     def dealer(self, way: Way) -> zmq.Socket[bytes]:
@@ -41,14 +41,14 @@ class World:
         socket.connect(f"tcp://{way.endpoint}")
         return socket
 
-    def outlet(self, *keys: bytes) -> Outlet:
-        return Outlet(self.dealer, self.address, keys, self.open.add, self.open.discard)
+    def dialer(self, *keys: bytes) -> Dialer:
+        return Dialer(self.dealer, self.address, keys, self.open.add, self.open.discard)
 
-    def arrives(self, outlet: Outlet, text: bytes) -> bool:
+    def arrives(self, dialer: Dialer, text: bytes) -> bool:
         """Sent again until it does: what a dying connection took is lost, as it is for Raft."""
         until = time.monotonic() + PATIENCE_S
         while time.monotonic() < until:
-            outlet.send([text])
+            dialer.send([text])
             if self.server.poll(20):
                 return self.server.recv_multipart()[-1] == text
         return False
@@ -63,40 +63,40 @@ def world() -> Iterator[World]:
 
 def test_it_finds_the_key_that_is_shown(world: World) -> None:
     (first, _), (second, _) = world.shown
-    outlet = world.outlet(second, first)
-    assert world.arrives(outlet, b"by the second of its keys")
-    outlet.close()
+    dialer = world.dialer(second, first)
+    assert world.arrives(dialer, b"by the second of its keys")
+    dialer.close()
     assert not world.open
 
 
 def test_when_the_other_side_shows_its_next_key_it_is_found_again(world: World) -> None:
     (first, _), (second, secret) = world.shown
-    outlet = world.outlet(first, second)
-    assert world.arrives(outlet, b"one")
-    world.inlet.show(second, secret)
-    assert world.arrives(outlet, b"two")
+    dialer = world.dialer(first, second)
+    assert world.arrives(dialer, b"one")
+    world.listener.show(second, secret)
+    assert world.arrives(dialer, b"two")
 
 
 def test_a_connection_is_given_up_only_when_its_successor_carries(world: World) -> None:
     (first, _), (second, _) = world.shown
-    outlet = world.outlet(first)
-    assert world.arrives(outlet, b"one")
-    outlet.renew(world.dealer, (second,))  # which is not shown: no connection will come
+    dialer = world.dialer(first)
+    assert world.arrives(dialer, b"one")
+    dialer.renew(world.dealer, (second,))  # which is not shown: no connection will come
     for _ in range(20):
-        assert world.arrives(outlet, b"still")
+        assert world.arrives(dialer, b"still")
 
 
 def test_after_a_renewal_the_new_key_is_the_one_that_is_seen(world: World) -> None:
     (first, _), _ = world.shown
-    outlet = world.outlet(first)
-    assert world.arrives(outlet, b"one")
+    dialer = world.dialer(first)
+    assert world.arrives(dialer, b"one")
     opened = set(world.open)
     world.ours = zmq.curve_keypair()
-    outlet.renew(world.dealer, (first,))
+    dialer.renew(world.dealer, (first,))
     until = time.monotonic() + PATIENCE_S
-    while outlet._trying and time.monotonic() < until:
-        assert world.arrives(outlet, b"two")
-    assert not outlet._trying
+    while dialer._trying and time.monotonic() < until:
+        assert world.arrives(dialer, b"two")
+    assert not dialer._trying
     assert world.open - opened
 
 
@@ -105,9 +105,9 @@ def test_it_follows_a_name_that_leads_elsewhere(
 ) -> None:
     """The connection to the old place is lost; nothing answers there any more."""
     leads_to = ["127.0.0.1:1"]
-    monkeypatch.setattr(dialer.NAMES, "endpoints", lambda _: tuple(leads_to))
+    monkeypatch.setattr(NAMES, "endpoints", lambda _: tuple(leads_to))
     (first, _), _ = world.shown
-    outlet = world.outlet(first)
-    assert not outlet.send([b"nobody is there"])
+    dialer = world.dialer(first)
+    assert not dialer.send([b"nobody is there"])
     leads_to[:] = [world.address]
-    assert world.arrives(outlet, b"found")
+    assert world.arrives(dialer, b"found")
