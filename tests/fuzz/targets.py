@@ -36,7 +36,7 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.blocks import Packer, records_of
 from tiercluster.node.workers.http import HEADERS, _handler
 from tiercluster.node.workers.member_reports import MemberReports
-from tiercluster.node.workers.page import Page
+from tiercluster.node.workers.page import StatusPage
 from tiercluster.tiermap import (
     TierMap,
     apply,
@@ -251,7 +251,7 @@ class _Alone(MemberReports):
         return {}
 
 
-_HTTP = _handler(seeds.view, Page(seeds.view, _Alone("n1", None)))
+_HTTP = _handler(seeds.view, StatusPage(seeds.view, _Alone("n1", None)))
 _STATUS = (200, 400, 404, 408, 414, 431, 501, 505)  # of a node that is ready
 _HEADERS = {b"Server", b"Date", b"Connection", b"Content-Type", b"Content-Length",
             *(name.encode() for name in HEADERS)}  # fmt: skip

@@ -14,7 +14,7 @@ from tiercluster.node.control.actions import (
     FollowReplica,
     Log,
     ProposeFrame,
-    Stop,
+    StopRequested,
     TellShard,
     UseVoters,
 )
@@ -58,7 +58,7 @@ class ControlSeat:
 
     def stop(self, now: float, wall: float) -> None:
         """SIGTERM."""
-        self.take(Stop(), now, wall)
+        self.take(StopRequested(), now, wall)
 
     def take(self, event: ControlEvent, now: float, wall: float) -> None:
         self._carry_out(self.coordinator.handle(event, now, wall))

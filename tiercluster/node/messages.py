@@ -32,7 +32,7 @@ class TierTripped:
 
 
 @dataclass(frozen=True, slots=True)
-class TierRemedied:
+class RecoveryAttempted:
     """The result of a strategy (`recovery_table`) that keeps the tier in use, or of an emergency.
     ``ok`` only if it was carried out and seen to help."""
 
@@ -168,7 +168,7 @@ class ShardStopped:
 
 ShardReport = (
     TierTripped
-    | TierRemedied
+    | RecoveryAttempted
     | Probed
     | ProbeDenied
     | PeerHeard

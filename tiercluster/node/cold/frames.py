@@ -83,7 +83,7 @@ def decode(frame: bytes | bytearray) -> Any:
             return kind(*fields)
 
 
-class FrameReader:
+class ColdFrameReader:
     """Reads whole frames from a socket, as far as they have arrived."""
 
     def __init__(self, source: socket) -> None:

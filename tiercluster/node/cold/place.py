@@ -24,7 +24,7 @@ ASIDE = ".corrupt-"
 Inode = tuple[int, int]  # device and inode
 
 
-class Place:
+class ColdDirectory:
     """An open directory, locked for this process. All methods raise OSError."""
 
     def __init__(self, directory: str) -> None:

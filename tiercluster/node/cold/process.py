@@ -33,7 +33,7 @@ from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
 
-from .frames import LENGTH, ColdMounted, ColdNote, FrameReader, Message, decode, encode
+from .frames import LENGTH, ColdFrameReader, ColdMounted, ColdNote, Message, decode, encode
 from .store import ColdStore
 
 CHECK_S = 0.5  # between two checks of the directory
@@ -47,9 +47,9 @@ class ColdWorker:
         self, directory: str, commands: socket, faults: socket, *, was_mounted: bool = False
     ) -> None:
         self._socket = commands
-        self._commands = FrameReader(commands)
+        self._commands = ColdFrameReader(commands)
         self._fault_socket = faults
-        self._fault_orders = FrameReader(faults)
+        self._fault_orders = ColdFrameReader(faults)
         self._faults = Faults(self._hold_up)
         self._store = ColdStore(directory, self._faults)
         self._store.was_mounted = was_mounted

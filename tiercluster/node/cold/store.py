@@ -20,7 +20,7 @@ from .blocks import Block, Damaged, Segment, stored_bytes
 from .clean import CleanClose
 from .disk import forget, write_all
 from .log import BlockLog, check_files
-from .place import Place
+from .place import ColdDirectory
 
 PROBE = "block.probe"
 PROBE_BYTES = bytes(range(256)) * 16
@@ -44,7 +44,7 @@ class ColdStore:
     def __init__(self, directory: str, faults: Faults) -> None:
         self._directory = directory
         self._faults = faults
-        self._place: Place | None = None
+        self._place: ColdDirectory | None = None
         self._identity = (0, 0)
         self._log: BlockLog | None = None  # of a closed store, too: it may be opened again
         self.was_mounted = False
@@ -70,7 +70,7 @@ class ColdStore:
         return result
 
     def _open(self, wipe: bool) -> Opened:
-        self._place = there = Place(self._directory)
+        self._place = there = ColdDirectory(self._directory)
         self.was_mounted = there.is_mounted
         last, note = (None, "") if wipe else self._last_close(there)
         if last is None:
@@ -80,7 +80,7 @@ class ColdStore:
         self._start(there, last.store, last.segments)
         return Opened(last.marker, last.index)
 
-    def _last_close(self, there: Place) -> tuple[CleanClose | None, str]:
+    def _last_close(self, there: ColdDirectory) -> tuple[CleanClose | None, str]:
         """What the last clean close left, if all of it is there; or what is damaged."""
         try:
             last = clean.load(self._directory)
@@ -93,12 +93,12 @@ class ColdStore:
             return None, f"{place.set_aside(self._directory, clean.NAME)}: {damage}"
         return last, ""
 
-    def _start_empty(self, there: Place) -> None:
+    def _start_empty(self, there: ColdDirectory) -> None:
         self._log = None
         place.remove_files(self._directory)
         self._start(there, _random(), ())
 
-    def _start(self, there: Place, store: int, segments: Sequence[Segment]) -> None:
+    def _start(self, there: ColdDirectory, store: int, segments: Sequence[Segment]) -> None:
         self._identity = store, _random()
         there.name(*self._identity)
         self._log = BlockLog(self._directory, store, self._faults, segments)
@@ -195,7 +195,7 @@ class ColdStore:
     def _open_again(self) -> None:
         """Keep the blocks only if this is the store that was open here (mounted again)."""
         self._release()
-        self._place = there = Place(self._directory)
+        self._place = there = ColdDirectory(self._directory)
         try:
             if self._log is not None and self._is_same(there):
                 place.remove_marker(self._directory)
@@ -206,7 +206,7 @@ class ColdStore:
             raise
         self.was_mounted = self.was_mounted or there.is_mounted
 
-    def _is_same(self, there: Place) -> bool:
+    def _is_same(self, there: ColdDirectory) -> bool:
         try:
             return there.identity() == self._identity
         except Damaged:
@@ -214,7 +214,7 @@ class ColdStore:
 
     # --- errors become failures -----------------------------------------------------------------
 
-    def _opened(self) -> tuple[Place, BlockLog]:
+    def _opened(self) -> tuple[ColdDirectory, BlockLog]:
         if self._place is None or self._log is None:
             raise place.gone(f"{self._directory} is closed")
         return self._place, self._log

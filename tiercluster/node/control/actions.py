@@ -11,7 +11,7 @@ from tiercluster.tiermap.raft import ReplicaEvent
 
 
 @dataclass(frozen=True, slots=True)
-class Stop:
+class StopRequested:
     """An operator or a signal asks for a clean stop."""
 
 
@@ -91,4 +91,4 @@ Action = (
     | Finish
     | Log
 )
-ControlEvent = ShardReport | ReplicaEvent[Any] | Stop
+ControlEvent = ShardReport | ReplicaEvent[Any] | StopRequested

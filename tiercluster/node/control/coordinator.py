@@ -21,12 +21,12 @@ from tiercluster.node.messages import (
     PeerPaced,
     Probed,
     ProbeDenied,
+    RecoveryAttempted,
     RunProbe,
     ServingChanged,
     ShardStats,
     ShardStopped,
     ShardTurn,
-    TierRemedied,
     TierTripped,
     UseMap,
     Withhold,
@@ -40,7 +40,7 @@ from .actions import (
     AskBarrier,
     ControlEvent,
     ProposeFrame,
-    Stop,
+    StopRequested,
     TellShard,
     UseVoters,
     decided,
@@ -48,7 +48,7 @@ from .actions import (
 from .admin_requests import AdminRequests
 from .lifecycle import Lifecycle
 from .log_lines import log_line
-from .membership import Membership, Stage
+from .membership import JoinStage, Membership
 from .node_view import NodeView
 from .peer_health import PeerHealth
 from .proposals import Desire, Proposals, facts_of
@@ -111,7 +111,7 @@ class Coordinator:
         """The state that the HTTP port shows."""
         return NodeView(
             node=self._settings.id,
-            ready=self._consensus.is_caught_up and self._membership.stage is Stage.JOINED,
+            ready=self._consensus.is_caught_up and self._membership.stage is JoinStage.JOINED,
             serving=self._serving.serving,
             serving_reason=self._serving.reason,
             map=self._state.map,
@@ -143,14 +143,14 @@ class Coordinator:
         if isinstance(event, PeerPaced):
             self._slow.peer(event, now)
             return self._take_actions()
-        if isinstance(event, TierTripped | TierRemedied | DrainDone | ServingChanged):
+        if isinstance(event, TierTripped | RecoveryAttempted | DrainDone | ServingChanged):
             self._actions.append(log_line(event))
         match event:
             case Applied(state):
                 self._applied(state, now)
             case TierTripped():
                 self._tiers.tripped(event, now)
-            case TierRemedied():
+            case RecoveryAttempted():
                 self.counters[f"{event.strategy}_{'done' if event.ok else 'not_done'}"] += 1
             case Probed():
                 too_slow = self._slow.too_slow(event.tier, event.took_s)
@@ -173,7 +173,7 @@ class Coordinator:
                 self._serving = event
             case ShardStopped(reason):
                 self._actions += self._lifecycle.shard_stopped(reason, now)
-            case Stop():
+            case StopRequested():
                 self._actions += self._lifecycle.stop(now)
             case _:
                 self._actions += self._consensus.handle(event, self._state, now)
@@ -302,7 +302,7 @@ class Coordinator:
 
     def _tell_shard(self) -> None:
         """Call this before proposing: a member must get no more grants once it is reported."""
-        is_ready = self._consensus.is_caught_up and self._membership.stage is Stage.JOINED
+        is_ready = self._consensus.is_caught_up and self._membership.stage is JoinStage.JOINED
         withhold = Withhold(self._peers.withheld, is_ready, self._peers.patience)
         if withhold != self._told_withhold:
             self._told_withhold = withhold

@@ -52,7 +52,7 @@ class Back:
 
 
 @dataclass(frozen=True, slots=True)
-class Watch:
+class Detection:
     """The result of a tick: the reports and withdrawals that the map lacks, and the members that
     get no grants. ``stalled_s`` is above 0 if this node was stopped and all timers restarted;
     ``patience`` is the current factor for all times."""
@@ -112,7 +112,7 @@ class FailureDetector:
             peer.heard_at = max(peer.heard_at, at)
         return at - before
 
-    def tick(self, now: float, tier_map: TierMap, unsettled: frozenset[str]) -> Watch:
+    def tick(self, now: float, tier_map: TierMap, unsettled: frozenset[str]) -> Detection:
         """``unsettled``: members about whom a report of ours is in flight."""
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         self._follow(others, self._incarnation(tier_map), now)
@@ -121,7 +121,7 @@ class FailureDetector:
         self._patience_s = self._settings.down_after_s * patience
         withheld = frozenset(m.id for m in others if self._is_withheld(m, now, unsettled))
         findings = [self._finding(m, now) for m in others if m.id not in unsettled]
-        return Watch(tuple(f for f in findings if f is not None), withheld, stalled_s, patience)
+        return Detection(tuple(f for f in findings if f is not None), withheld, stalled_s, patience)
 
     def next_silence(self) -> float:
         """When the first member loses its grants if no member is heard from now on."""

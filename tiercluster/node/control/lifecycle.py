@@ -14,7 +14,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, TierMap
 
 from .actions import Action, BecomeReady, Finish, TellShard, decided
-from .membership import Membership, Stage, hold_down_s
+from .membership import JoinStage, Membership, hold_down_s
 from .proposals import Desire
 
 COLD_PATIENCE_S = 3.0  # a cold store that opens later than this after all else starts empty
@@ -55,7 +55,7 @@ class Lifecycle:
 
     @property
     def takes_part(self) -> bool:
-        return self._membership.stage is Stage.JOINED and self._stop_by is None
+        return self._membership.stage is JoinStage.JOINED and self._stop_by is None
 
     # --- joining --------------------------------------------------------------------------------
 
@@ -66,7 +66,7 @@ class Lifecycle:
         desire, actions = None, list[Action]()
         if not is_caught_up:
             self._behind_at = now
-        elif self._membership.stage is Stage.REMOVED and not self._refusal:
+        elif self._membership.stage is JoinStage.REMOVED and not self._refusal:
             actions += self._removed(state.map, now)
         if self._leave_by is not None:
             desire = self._membership.leave_desire()
@@ -81,7 +81,7 @@ class Lifecycle:
         return [desire] if desire is not None else [], actions
 
     def _may_join(self, now: float) -> bool:
-        is_outside = self._membership.stage is Stage.OUTSIDE and not self.is_stopping
+        is_outside = self._membership.stage is JoinStage.OUTSIDE and not self.is_stopping
         knows_cold = self.cold is not None or now - self._behind_at > COLD_PATIENCE_S
         return is_outside and knows_cold
 
@@ -91,8 +91,8 @@ class Lifecycle:
 
     def stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
         stage = self._membership.stage
-        self._joined_at = now if stage is Stage.JOINED else None
-        level = "info" if stage is Stage.JOINED else "warning"
+        self._joined_at = now if stage is JoinStage.JOINED else None
+        level = "info" if stage is JoinStage.JOINED else "warning"
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
         self._has_vote, self._refusal = me is not None and me.votes, ""
@@ -130,7 +130,7 @@ class Lifecycle:
         if self._hand_over_by is None or self._stop_by is not None:
             return []
         actions: list[Action] = []
-        if others_lack and self._membership.stage is Stage.JOINED:
+        if others_lack and self._membership.stage is JoinStage.JOINED:
             can_commit = quorum_lost_s <= ELECTION_S
             if can_commit and now < self._hand_over_by:
                 return []
@@ -157,11 +157,11 @@ class Lifecycle:
         if self._leave_by is None:
             is_late = now >= self._stop_by
             return self.shard_stopped("it did not stop in time", now) if is_late else []
-        has_left = self._membership.stage is not Stage.JOINED
+        has_left = self._membership.stage is not JoinStage.JOINED
         if not has_left and now < self._leave_by:
             return []
         self._is_finished = True
         ok = not self._counters["shard_failures"]
-        is_refused = self._membership.stage is Stage.REMOVED and not self._has_vote
+        is_refused = self._membership.stage is JoinStage.REMOVED and not self._has_vote
         finish = Finish(ok, self._refusal if is_refused else "")
         return [decided("info", "stopped", told_the_cluster=has_left), finish]

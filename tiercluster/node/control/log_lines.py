@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from tiercluster.node.messages import DrainDone, ServingChanged, TierRemedied, TierTripped
+from tiercluster.node.messages import DrainDone, RecoveryAttempted, ServingChanged, TierTripped
 
 from .actions import Log
 
 
-def log_line(report: TierTripped | TierRemedied | DrainDone | ServingChanged) -> Log:
+def log_line(report: TierTripped | RecoveryAttempted | DrainDone | ServingChanged) -> Log:
     match report:
         case TierTripped():
             level, event = "warning", "tier_tripped"
@@ -17,7 +17,7 @@ def log_line(report: TierTripped | TierRemedied | DrainDone | ServingChanged) ->
                 "generation": report.generation,
                 "evidence": dict(report.evidence),
             }
-        case TierRemedied():
+        case RecoveryAttempted():
             level, event = "info" if report.ok else "error", "recovery_attempted"
             facts = {
                 "tier": report.tier,

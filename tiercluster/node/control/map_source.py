@@ -33,7 +33,7 @@ class Voter(Source, Protocol):
     def stalled_s(self) -> float: ...
 
 
-class Feed(Source, Protocol):
+class MemberFeed(Source, Protocol):
     """The feed of another member, for a node that does not vote."""
 
     def use_keys(self, keys: NodeKeys) -> None: ...
@@ -56,7 +56,7 @@ class Consensus:
     def __init__(
         self,
         replica: Voter | None,
-        make_feed: Callable[[MapState, str], Feed],
+        make_feed: Callable[[MapState, str], MemberFeed],
         use_keys: Callable[[NodeKeys], None] = _no_keys,
         next_replica: Callable[[MapState, bool], Voter | None] = _no_replica,
         group: int = 0,

@@ -32,7 +32,7 @@ LATELY_S = 300.0
 SUBJECT = "membership"
 
 
-class Stage(StrEnum):
+class JoinStage(StrEnum):
     OUTSIDE = "outside"
     JOINED = "joined"
     REMOVED = "removed"
@@ -63,7 +63,7 @@ class Membership:
         self._token = token
         self._count = 1
         self._not_before = 0.0
-        self._stage = Stage.OUTSIDE
+        self._stage = JoinStage.OUTSIDE
 
     @property
     def incarnation(self) -> str:
@@ -71,36 +71,36 @@ class Membership:
         return f"{self._token}#{self._count}"
 
     @property
-    def stage(self) -> Stage:
+    def stage(self) -> JoinStage:
         return self._stage
 
-    def use_map(self, tier_map: TierMap, now: float) -> Stage:
+    def use_map(self, tier_map: TierMap, now: float) -> JoinStage:
         """The stage of this process according to the map."""
         me = tier_map.member(self._settings.id)
         if me is not None and me.state is NodeState.LEFT:
-            self._stage = Stage.REMOVED
+            self._stage = JoinStage.REMOVED
         elif me is not None and me.incarnation == self.incarnation:
             self._stage = self._as_shown(me, now)
-        elif self._stage is not Stage.OUTSIDE:
+        elif self._stage is not JoinStage.OUTSIDE:
             self._lose(now)
         return self._stage
 
-    def _as_shown(self, me: Member, now: float) -> Stage:
+    def _as_shown(self, me: Member, now: float) -> JoinStage:
         if me.state is NodeState.UP:
-            if self._stage is not Stage.JOINED:
+            if self._stage is not JoinStage.JOINED:
                 self._not_before = now + REJOIN_PAUSE_S
-            return Stage.JOINED
+            return JoinStage.JOINED
         self._lose(now)
-        return Stage.OUTSIDE
+        return JoinStage.OUTSIDE
 
     def _lose(self, now: float) -> None:
         self._count += 1
-        self._stage = Stage.OUTSIDE
+        self._stage = JoinStage.OUTSIDE
 
     def join_desire(self, tier_map: TierMap, cold: ColdReady | None, now: float) -> Desire | None:
         """NodeJoined, if this process should be in the map and is not. ``cold``: what the store
         reported when it was opened at start."""
-        if self._stage is not Stage.OUTSIDE or now < self._not_before:
+        if self._stage is not JoinStage.OUTSIDE or now < self._not_before:
             return None
         me, settings = tier_map.member(self._settings.id), self._settings
         expected = me.incarnation if me is not None else ""
@@ -130,7 +130,7 @@ class Membership:
 
     def leave_desire(self) -> Desire | None:
         """NodeStopped, if this process is still a member. Call it once the shard has stopped."""
-        if self._stage is not Stage.JOINED:
+        if self._stage is not JoinStage.JOINED:
             return None
         node, mine = self._settings.id, self.incarnation
         command = NodeStopped(id="", by=node, node=node, incarnation=mine)

@@ -13,7 +13,7 @@ from tiercluster.tiermap import (
     evidence,
 )
 
-from .failure_detector import Back, FailureDetector, Leaving, Silent, Watch
+from .failure_detector import Back, Detection, FailureDetector, Leaving, Silent
 from .proposals import Desire
 
 
@@ -32,7 +32,7 @@ class PeerHealth:
     def __init__(self, settings: NodeSettings) -> None:
         self._node = settings.id
         self._detector = FailureDetector(settings.detector, settings.id)
-        self._watch = Watch((), frozenset(), 0.0)
+        self._watch = Detection((), frozenset(), 0.0)
         self._told_split_at = -1
 
     @property

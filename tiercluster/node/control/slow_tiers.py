@@ -37,7 +37,7 @@ PROBE_SHARE = 2.0  # times the bar is allowed: a probe writes, syncs, reads and 
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class SlowTier:
     """A tier has become SLOW. ``refusal``: why it stays in service, empty if it must go."""
 
     slow: Slow
@@ -76,14 +76,14 @@ class SlowTiers:
 
     # --- decisions ------------------------------------------------------------------------------
 
-    def tick(self, tier_map: TierMap, now: float) -> list[Finding]:
+    def tick(self, tier_map: TierMap, now: float) -> list[SlowTier]:
         """The tiers that have become SLOW, or whose refusal has changed."""
         slow = {s.tier: s for s in self._slowness.judge(tier_map, now)}
         self._told = {tier: told for tier, told in self._told.items() if tier in slow}
         refusals = {tier: self._refusal(s, tier_map) for tier, s in slow.items()}
         self._wanted = {tier: s for tier, s in slow.items() if not refusals[tier]}
         findings = [
-            Finding(slow[tier], refusal)
+            SlowTier(slow[tier], refusal)
             for tier, refusal in refusals.items()
             if self._told.get(tier) != refusal
         ]

@@ -7,7 +7,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tiercluster.node.failover.recovery_table import FailoverAttempt, Verdict, attempt_recovery
+from tiercluster.node.failover.recovery_table import (
+    AttemptResult,
+    FailoverAttempt,
+    attempt_recovery,
+)
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.messages import DrainDone, Probed, ProbeDenied, ShardStats, TierTripped
 from tiercluster.node.settings import RecoverySettings
@@ -56,11 +60,11 @@ class TripReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class FailoverEnded:
     """A failover attempt has ended."""
 
     ref: TierRef
-    verdict: Verdict
+    verdict: AttemptResult
     took_s: float
 
 
@@ -251,14 +255,14 @@ class TierFailover:
             for tier, facts in self._drained.items()
         ]
 
-    def ended(self, tier_map: TierMap, now: float) -> list[Ended]:
+    def ended(self, tier_map: TierMap, now: float) -> list[FailoverEnded]:
         """The failovers that ended since the last call, successful or not."""
         ended = []
         for tier, attempt in list(self._attempts.items()):
             verdict = attempt_recovery(attempt, tier_map, self._codes.get(tier), now)
             if verdict is not None:
                 del self._attempts[tier]
-                ended.append(Ended(attempt.ref, verdict, now - attempt.started))
+                ended.append(FailoverEnded(attempt.ref, verdict, now - attempt.started))
         return ended
 
 

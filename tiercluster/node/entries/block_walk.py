@@ -17,7 +17,7 @@ BLOCKS = 32  # read in one step
 LOOKS = 10_000  # numbers that are tried in one step
 
 
-class Step(NamedTuple):
+class WalkStep(NamedTuple):
     """Entries with their addresses, outdated ones among them. ``after``: the block to go on with; 0
     if there is none."""
 
@@ -30,7 +30,9 @@ class BlockWalk:
         self._packed = packed
         self._queue = queue
 
-    def step(self, first: int, then: Callable[[Step, float], None], now: float) -> Step | None:
+    def step(
+        self, first: int, then: Callable[[WalkStep, float], None], now: float
+    ) -> WalkStep | None:
         """Read some blocks from this number on. None if some are on disk: ``then`` is called when
         they have been read. Blocks that cannot be read are left out."""
         in_memory, on_disk, after = self._next(first)
@@ -41,7 +43,7 @@ class BlockWalk:
                 for ordinal, record in enumerate(blocks.records(number))
             ]
         if not on_disk:
-            return Step(records, after)
+            return WalkStep(records, after)
 
         def take(read: Parts | Failure, now: float) -> None:
             blocks = () if isinstance(read, Failure) else read
@@ -49,10 +51,10 @@ class BlockWalk:
                 plain = self._packed.packer.unpack(block) if block else None
                 if isinstance(plain, bytes):
                     records.extend(enumerate(records_of(plain), number * MOST_ENTRIES))
-            then(Step(records, after), now)
+            then(WalkStep(records, after), now)
 
         is_asked = self._queue.read(on_disk, [WHOLE] * len(on_disk), take, now, now + PATIENCE_S)
-        return None if is_asked else Step(records, after)
+        return None if is_asked else WalkStep(records, after)
 
     def _next(self, first: int) -> tuple[list[tuple[int, Blocks]], list[int], int]:
         packed = self._packed

@@ -31,7 +31,7 @@ from tiercluster.node.changes import Replication
 from tiercluster.node.effects import Answered, Effects, Origin
 from tiercluster.node.tiers.entry import Entry
 
-from .block_walk import BlockWalk, Step
+from .block_walk import BlockWalk, WalkStep
 from .directory import BUCKETS, Directory, slots_in
 from .store import EntryStore
 
@@ -75,7 +75,7 @@ class ScanVerbs:
             return _NO_CURSOR
         first = cursor - _BLOCKS if cursor else 0
 
-        def page(step: Step, now: float) -> Answered:
+        def page(step: WalkStep, now: float) -> Answered:
             keys = self._listed(step, asked.prefix, now)
             if step.after:
                 return Status.OK, Page(tuple(keys), step.after + _BLOCKS), b""
@@ -83,7 +83,7 @@ class ScanVerbs:
 
         return self._read(first, page, origin, now)
 
-    def _listed(self, step: Step, prefix: bytes, now: float) -> list[bytes]:
+    def _listed(self, step: WalkStep, prefix: bytes, now: float) -> list[bytes]:
         packed, owned = self._store.packed, self._store.directory.owned
         keys = []
         for address, record in step.records:
@@ -116,11 +116,11 @@ class ScanVerbs:
         return Status.OK, Page(tuple(found), cursor + 1), b""
 
     def _read(
-        self, first: int, answer: Callable[[Step, float], Answered], origin: Origin, now: float
+        self, first: int, answer: Callable[[WalkStep, float], Answered], origin: Origin, now: float
     ) -> Answered | None:
         """Answer with what is in some blocks from ``first`` on."""
 
-        def arrived(step: Step, now: float) -> None:
+        def arrived(step: WalkStep, now: float) -> None:
             self._effects.answer(origin, answer(step, now))
 
         step = self._walk.step(first, arrived, now)
@@ -167,7 +167,7 @@ class ScanVerbs:
         """Count, and forget for good, what the marks of this prefix have hidden."""
         packed = self._store.packed
 
-        def count(step: Step, now: float) -> Answered:
+        def count(step: WalkStep, now: float) -> Answered:
             found = 0
             for address, record in step.records:
                 if record.key.startswith(asked.prefix):

@@ -22,7 +22,7 @@ from typing import Protocol
 
 from tiercluster.node.effects import Effects
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.messages import TierRemedied
+from tiercluster.node.messages import RecoveryAttempted
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierRecord, evidence
 
@@ -245,7 +245,7 @@ class Recovery:
         note = "reads miss, writes are not stored" if self._is_emergency else "it is over"
         tier, kind = self._last
         self._effects.control(
-            TierRemedied(tier, str(Strategy.EMERGENCY), kind, True, evidence(note=note))
+            RecoveryAttempted(tier, str(Strategy.EMERGENCY), kind, True, evidence(note=note))
         )
 
     # --- status ---------------------------------------------------------------------------------
@@ -266,7 +266,7 @@ class Recovery:
     def _tell(self, place: int, strategy: Strategy, kind: FailureKind, ok: bool, note: str) -> None:
         sized = self._sized[place]
         facts = evidence(note=note, capacity_bytes=sized.capacity, holds_bytes=sized.size_bytes)
-        self._effects.control(TierRemedied(TIERS[place], str(strategy), str(kind), ok, facts))
+        self._effects.control(RecoveryAttempted(TIERS[place], str(strategy), str(kind), ok, facts))
 
 
 def _is_back(record: TierRecord | None, since: int) -> bool:

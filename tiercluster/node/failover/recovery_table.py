@@ -149,7 +149,7 @@ def _is_hopeless(kind: FailureKind, context: Context) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class AttemptResult:
     """How an attempt ended; ``ok`` only if it reached its goal."""
 
     ok: bool
@@ -169,20 +169,22 @@ class FailoverAttempt:
 
 def attempt_recovery(
     attempt: FailoverAttempt, tier_map: TierMap, outcome: OutcomeCode | None, now: float
-) -> Verdict | None:
+) -> AttemptResult | None:
     """The verdict on a failover, or None while it is in progress. ``tier_map`` is the one applied
     here; ``outcome`` is that of its TierFailed, None if not known yet."""
     record = tier_map.record(attempt.ref)
     if not has_target(tier_map, attempt.ref):
-        return Verdict(False, "no other tier is left to take over")
+        return AttemptResult(False, "no other tier is left to take over")
     if record is not None and record.health is not Health.UP:
-        return Verdict(True, "DOWN is committed and applied")
+        return AttemptResult(True, "DOWN is committed and applied")
     if record is not None and record.generation != attempt.generation:
-        return Verdict(False, f"overtaken: the tier is at generation {record.generation}")
+        return AttemptResult(False, f"overtaken: the tier is at generation {record.generation}")
     if outcome is OutcomeCode.REFUSED or (record is not None and record.suspect):
-        return Verdict(False, "refused by the guard; the tier is suspect and not used here")
+        return AttemptResult(False, "refused by the guard; the tier is suspect and not used here")
     if now >= attempt.deadline:
-        return Verdict(False, f"not committed within {attempt.deadline - attempt.started:.1f} s")
+        return AttemptResult(
+            False, f"not committed within {attempt.deadline - attempt.started:.1f} s"
+        )
     return None
 
 

@@ -42,7 +42,7 @@ class Changes:
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class PageState:
     """The document at one moment, but for its events."""
 
     head: str = "{}"
@@ -56,9 +56,9 @@ class Snapshot:
 
 def snapshot(
     view: NodeView, said: Mapping[str, Said], changes: Changes, wall: float, has_keys: bool
-) -> Snapshot:
+) -> PageState:
     """``said``: the STATUS of the other members that answered; ``wall``: seconds since 1970."""
-    return Snapshot(_json(_head(view, said, wall, has_keys)), changes.use(view.events))
+    return PageState(_json(_head(view, said, wall, has_keys)), changes.use(view.events))
 
 
 def _head(view: NodeView, said: Mapping[str, Said], wall: float, has_keys: bool) -> dict[str, Any]:

@@ -46,7 +46,7 @@ def seconds(text: bytes, time: Time, wall: float, command: str) -> float:
     return given - wall if time.is_at else given
 
 
-class Options(NamedTuple):
+class SetOptions(NamedTuple):
     """``ttl``: seconds; None: never expires; KEEP: unchanged. ``is_timed``: a ttl was given."""
 
     ttl: float | None
@@ -57,7 +57,7 @@ class Options(NamedTuple):
 def options(
     given: Sequence[bytes], known: Sequence[bytes], lasting: tuple[bytes, float | None],
     wall: float, command: str,
-) -> Options:  # fmt: skip
+) -> SetOptions:  # fmt: skip
     """Read the options of SET and GETEX. ``lasting``: the option that means this ttl."""
     ttls: list[float | None] = []
     words: set[bytes] = set()
@@ -73,7 +73,7 @@ def options(
             raise CommandError(SYNTAX)
     if len(ttls) > 1:
         raise CommandError(SYNTAX)
-    return Options(ttls[0] if ttls else None, bool(ttls), frozenset(words))
+    return SetOptions(ttls[0] if ttls else None, bool(ttls), frozenset(words))
 
 
 def _lifetime(text: bytes | None, time: Time, wall: float, command: str) -> float:

@@ -38,7 +38,7 @@ T = TypeVar("T")
 Steps = Generator[Operation, None, T]
 
 
-class Read(GetOp):
+class BoundedRead(GetOp):
     """A read whose values all fit in one answer."""
 
     def take(self, part: Part, reply: Reply) -> Part:
@@ -130,7 +130,7 @@ def text_in(before: Current | None) -> bytes:
 
 def current(key: bytes) -> Steps[Current | None]:
     """The value of a wire key, with its version and time to live."""
-    operation = Read((key,), meta=True)
+    operation = BoundedRead((key,), meta=True)
     yield operation
     found = operation.found(0)
     if found is None:

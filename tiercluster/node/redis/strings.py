@@ -14,15 +14,15 @@ from .arguments import (
     NO_INTEGER,
     SYNTAX,
     TIMES,
-    Options,
+    SetOptions,
     integer,
     options,
     seconds,
 )
 from .changes import (
+    BoundedRead,
     Current,
     New,
-    Read,
     ReadOne,
     StoreOne,
     change,
@@ -58,7 +58,7 @@ def get(talk: Talk, args: list[bytes]) -> Script:
 
 
 def mget(talk: Talk, args: list[bytes]) -> Script:
-    operation = Read(tuple(map(wire, args)))
+    operation = BoundedRead(tuple(map(wire, args)))
     yield operation
     missing = operation.datas.count(None)
     talk.here.misses += missing
@@ -98,7 +98,7 @@ def set_(talk: Talk, args: list[bytes]) -> Script:
     return OK if (yield from store_if(mode, key, New(value, given.ttl))) else None
 
 
-def _set_after_reading(key: bytes, value: bytes, given: Options) -> Script:
+def _set_after_reading(key: bytes, value: bytes, given: SetOptions) -> Script:
     """SET with GET or KEEPTTL, which depend on what is there."""
 
     def is_meant(before: Current | None) -> bool:

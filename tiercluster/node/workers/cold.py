@@ -21,9 +21,9 @@ import zmq
 
 from tiercluster.node.cold.frames import (
     LENGTH,
+    ColdFrameReader,
     ColdMounted,
     ColdNote,
-    FrameReader,
     decode,
     encode,
 )
@@ -181,7 +181,7 @@ class _Link:
             except OSError:
                 self.close()
                 raise
-        self.frames = FrameReader(self._socket)
+        self.frames = ColdFrameReader(self._socket)
         self.last_words = ""
         self._silent_since = 0.0  # when its sockets were found closed
         self.unsent: deque[memoryview] = deque()

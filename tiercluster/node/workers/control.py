@@ -24,7 +24,7 @@ from tiercluster.node.control.actions import (
     FollowReplica,
     Log,
     ProposeFrame,
-    Stop,
+    StopRequested,
     TellShard,
     UseVoters,
 )
@@ -94,7 +94,7 @@ class ControlWorker:
     def stop(self) -> None:
         """Begin a clean stop; `on_end` follows."""
         self._is_stopping.set()
-        self.inbox.tell(Stop())
+        self.inbox.tell(StopRequested())
 
     def join(self, timeout_s: float) -> None:
         self._thread.join(timeout_s)

@@ -23,7 +23,7 @@ from tiercluster.node.security.keys import NodeKeys
 from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
 
 from .member_reports import MemberReports
-from .page import Page
+from .page import StatusPage
 
 View = Callable[[], NodeView]
 REQUEST_TIMEOUT_S = 5.0
@@ -144,7 +144,7 @@ def _counters(view: NodeView) -> Iterator[Metric]:
 
 
 def _handler(
-    view: View, page: Page, is_alive: Callable[[], bool] = lambda: True
+    view: View, page: StatusPage, is_alive: Callable[[], bool] = lambda: True
 ) -> type[BaseHTTPRequestHandler]:
     registry = CollectorRegistry()
     registry.register(_NodeCollector(view))
@@ -200,7 +200,9 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = MAX_CONNECTIONS
 
-    def __init__(self, address: str, view: View, page: Page, is_alive: Callable[[], bool]) -> None:
+    def __init__(
+        self, address: str, view: View, page: StatusPage, is_alive: Callable[[], bool]
+    ) -> None:
         self._page = page
         self._places = threading.BoundedSemaphore(MAX_CONNECTIONS)
         self.address_family, where = resolve(address)
@@ -238,7 +240,7 @@ class HttpServer:
         keys: NodeKeys | None = None,
         is_alive: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._page = Page(view, MemberReports(view().node, keys))
+        self._page = StatusPage(view, MemberReports(view().node, keys))
         self.use_keys = self._page.use_keys
         self._server = _Server(address, view, self._page, is_alive)
         self._thread = threading.Thread(

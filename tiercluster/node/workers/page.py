@@ -9,7 +9,7 @@ from importlib.resources import files
 from typing import NamedTuple
 
 from tiercluster.node.control.node_view import NodeView
-from tiercluster.node.page.document import Changes, Snapshot, snapshot
+from tiercluster.node.page.document import Changes, PageState, snapshot
 from tiercluster.node.security.keys import NodeKeys
 
 from .member_reports import MemberReports
@@ -29,14 +29,14 @@ class File(NamedTuple):
     body: bytes
 
 
-class Page:
+class StatusPage:
     """Safe to use from several threads."""
 
     def __init__(self, view: Callable[[], NodeView], members: MemberReports) -> None:
         self._view = view
         self._members = members
         self._lock = threading.Lock()
-        self._snapshot = Snapshot()
+        self._snapshot = PageState()
         self._changes = Changes()
         self._made_at = self._read_at = -IDLE_S
         self.files = {

@@ -8,7 +8,7 @@ from tiercluster.node.control.actions import (
     Finish,
     FollowFeed,
     FollowReplica,
-    Stop,
+    StopRequested,
     UseVoters,
 )
 from tiercluster.node.control.quorum import QuorumStatus
@@ -196,7 +196,7 @@ def test_orders_that_were_lost_are_told_again() -> None:
 
 def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:
     world = World("n2")
-    world.tell(Stop())
+    world.tell(StopRequested())
     assert world.of(StopServing)
     world.run(0.2)
     assert not world.of(NodeStopped)
@@ -210,7 +210,7 @@ def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:
 def test_while_it_stops_it_reports_nobody_and_does_not_come_back() -> None:
     world = World("n2", "n3")
     world.run(2)
-    world.tell(Stop())
+    world.tell(StopRequested())
     world.silent = {"n2"}
     world.run(1)
     assert not world.of(ReportUnreachable)
@@ -222,7 +222,7 @@ def test_while_it_stops_it_reports_nobody_and_does_not_come_back() -> None:
 def test_a_stop_without_quorum_ends_all_the_same() -> None:
     world = World("n2")
     world.commits = False
-    world.tell(Stop())
+    world.tell(StopRequested())
     world.tell(ShardStopped("stopped"))
     world.run(0.9)
     assert not world.of(Finish)
@@ -232,7 +232,7 @@ def test_a_stop_without_quorum_ends_all_the_same() -> None:
 
 def test_a_shard_that_does_not_stop_is_not_waited_for_longer_than_its_grace() -> None:
     world = World()
-    world.tell(Stop())
+    world.tell(StopRequested())
     world.run(SETTINGS.stop_grace_s + 1.5)
     assert not world.of(Finish)
     world.run(1.0)

@@ -6,7 +6,7 @@ import pytest
 
 from tiercluster.node.control.actions import Log
 from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.messages import TierRemedied
+from tiercluster.node.messages import RecoveryAttempted
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import Tier
 
@@ -14,7 +14,9 @@ from tiercluster.tiermap import Tier
 @pytest.mark.parametrize(("ok", "level"), [(True, "info"), (False, "error")])
 def test_a_strategy_that_ended_is_logged_and_counted(ok: bool, level: str) -> None:
     coordinator = Coordinator(NodeSettings(), "t", lambda: "id", lambda: 0.5, 0.0)
-    report = TierRemedied(Tier.COLD, "degrade", "read_only", ok, (("note", "a read succeeded"),))
+    report = RecoveryAttempted(
+        Tier.COLD, "degrade", "read_only", ok, (("note", "a read succeeded"),)
+    )
     logs = [a for a in coordinator.handle(report, 0.1, 0.1) if isinstance(a, Log)]
     (line,) = [log for log in logs if log.event == "recovery_attempted"]
     facts = dict(line.facts)

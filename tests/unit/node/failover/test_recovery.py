@@ -11,7 +11,7 @@ from tiercluster.node.cold_messages import ColdProbe, ColdWrite
 from tiercluster.node.failover.recovery import SHRINK_QUIET_S
 from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.messages import TierRemedied, TierTripped
+from tiercluster.node.messages import RecoveryAttempted, TierTripped
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import TIERS, Health, Tier
@@ -20,8 +20,8 @@ K = FailureKind
 
 
 def told(world: World) -> list[tuple[str, bool]]:
-    reports = world.reported(TierRemedied)
-    return [(r.strategy, r.ok) for r in reports if isinstance(r, TierRemedied)]
+    reports = world.reported(RecoveryAttempted)
+    return [(r.strategy, r.ok) for r in reports if isinstance(r, RecoveryAttempted)]
 
 
 def trips(world: World) -> list[FailureKind]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tiercluster.cluster.session.operation import Operation
-from tiercluster.node.redis.changes import NOTHING, Current, Read, TakeOp, remove
+from tiercluster.node.redis.changes import NOTHING, BoundedRead, Current, TakeOp, remove
 
 KEY = b"\0k"
 
@@ -16,7 +16,7 @@ def removed(*versions: int) -> tuple[Current | None, list[int]]:
     operation: Operation = next(steps)
     try:
         while True:
-            if isinstance(operation, Read):
+            if isinstance(operation, BoundedRead):
                 version = found.pop(0)
                 if version:
                     operation.datas, operation._metas[0] = [b"v"], (version, None, 0)

@@ -37,7 +37,7 @@ def address() -> Iterator[str]:
 
 
 def test_the_page_loads_its_own_files_and_nothing_else() -> None:
-    served = page.Page(view, Members("n1", None)).files
+    served = page.StatusPage(view, Members("n1", None)).files
     seen, waiting = set(), ["/"]
     while waiting:
         path = waiting.pop()
@@ -72,7 +72,7 @@ def test_any_question_gets_the_cluster(address: str, query: str) -> None:
 
 def test_members_are_asked_once_a_second_whoever_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     members = Members("n1", None)
-    shown = page.Page(view, members)
+    shown = page.StatusPage(view, members)
     monkeypatch.setattr(page, "FRESH_S", 1000.0)
     shown._made_at = -1000.0
     for since in range(5):
