@@ -24,7 +24,7 @@ from tiercluster.cluster.session.operations import DeleteOp, GetOp
 
 from .freshness import Freshness
 from .function_keys import FunctionKeys, KeyMaker
-from .making import LEASE_S, Making, last_wait, lease_name, lease_seconds, leased, made
+from .making import MAKER_LOCK_S, Making, last_wait, lock_name, lock_seconds, made, try_lock
 from .scripts import Api
 from .steps import Script
 
@@ -63,7 +63,7 @@ class CachedCalls:
         """Raises for invalid options here, not in the first call."""
         self._api, self._function, self._caching = api, function, caching
         self._ttl_s = api.ttl_of(caching.ttl)
-        self._lease_s = lease_seconds(caching.lock)
+        self._lock_s = lock_seconds(caching.lock)
         checked_tags(caching.tags)
         self._keys = FunctionKeys(function, caching.key, caching.tags)
 
@@ -83,7 +83,7 @@ class CachedCalls:
                 return (yield from self._renewed(aged, self._making(key, args, kwargs)))
             if aged is not None:
                 return aged.value
-        return (yield from made(self._making(key, args, kwargs), self._lease_s, late))
+        return (yield from made(self._making(key, args, kwargs), self._lock_s, late))
 
     def _aged(self, wire: bytes) -> Script[Aged | None]:
         """From the owner: a near cache does not know how old a value is."""
@@ -99,9 +99,9 @@ class CachedCalls:
     def _renewed(self, aged: Aged, making: Making) -> Script[Any]:
         """Make the result anew if no other client does so; else return the one that is there. If
         the function fails, the lease stays: others try again only after its end."""
-        name = lease_name(self._api, making.wire)
+        name = lock_name(self._api, making.wire)
         version = yield from self._api.spared(
-            leased(name, self._lease_s or LEASE_S), 0, "returned as it is cached"
+            try_lock(name, self._lock_s or MAKER_LOCK_S), 0, "returned as it is cached"
         )
         if not version:
             return aged.value

@@ -36,9 +36,9 @@ T = TypeVar("T")
 MAKER_MARK = b"m"  # before the names of leases
 FAILED_MARK = b"f"  # before the names of leases whose holder left no value
 FAILED_S = 5.0  # how long a failure is known; waiting callers look every MAX_PAUSE_S
-LEASE_S = 10.0  # of one maker, by default
-MIN_LEASE_S = 0.05  # a lease that ends before its answer comes would be asked for endlessly
-MAX_LEASE_S = 86_400.0
+MAKER_LOCK_S = 10.0  # of one maker, by default
+MIN_MAKER_LOCK_S = 0.05  # a lease that ends before its answer comes would be asked for endlessly
+MAX_MAKER_LOCK_S = 86_400.0
 PAUSE_S = 0.02  # between checks for a value that another client is making
 MAX_PAUSE_S = 0.2
 
@@ -52,13 +52,13 @@ def get_or_set(
     tags: Iterable[Key] = (),
 ) -> Script[Any]:
     """The cached value, or one that is made now; ValueError for an invalid ``lock``."""
-    wire, lease_s = api.space.wire(key), lease_seconds(lock)
+    wire, lock_s = api.space.wire(key), lock_seconds(lock)
     api.ttl_of(ttl)  # raises for an invalid TTL before the value is made
     tags, late = checked_tags(tags), last_wait(api)
     found = yield from api.cached(wire)
     if found is not None:
         return found.value
-    return (yield from made(Making(api, key, make, ttl, tags), lease_s, late))
+    return (yield from made(Making(api, key, make, ttl, tags), lock_s, late))
 
 
 def last_wait(api: Api) -> float:
@@ -104,15 +104,15 @@ class Making:
         return (yield from self.api.spared(notes, None, "returned, and not cached"))
 
 
-def made(making: Making, lease_s: float, late: float) -> Script[Any]:
-    """Make a missing value. With ``lease_s`` only one of many callers does so, and the others wait
+def made(making: Making, lock_s: float, late: float) -> Script[Any]:
+    """Make a missing value. With ``lock_s`` only one of many callers does so, and the others wait
     until ``late``."""
-    if lease_s:
-        return (yield from _OneOfMany(making, lease_s, late).value())
+    if lock_s:
+        return (yield from _OneOfMany(making, lock_s, late).value())
     return (yield from making.value())
 
 
-def lease_name(api: Api, wire: bytes) -> bytes:
+def lock_name(api: Api, wire: bytes) -> bytes:
     """Of the lease to make the value of this key."""
     return api.space.locks().prefix + MAKER_MARK + xxh3_128_digest(wire)
 
@@ -121,15 +121,15 @@ class _OneOfMany:
     """One of many callers, of which only one should make the value. ``late`` (monotonic seconds):
     from then on it does not wait for another."""
 
-    def __init__(self, making: Making, lease_s: float, late: float) -> None:
+    def __init__(self, making: Making, lock_s: float, late: float) -> None:
         self._making, self._api, self._wire = making, making.api, making.wire
-        self._lease_s, self._late = lease_s, late
-        self._lease = lease_name(self._api, self._wire)
+        self._lock_s, self._late = lock_s, late
+        self._lock = lock_name(self._api, self._wire)
 
     def value(self) -> Script[Any]:
         holder, pause = 0, PAUSE_S
         while monotonic() < self._late:
-            made = None if holder else (yield from self._by_lease())
+            made = None if holder else (yield from self._under_lock())
             if made is not None:
                 return made.value
             yield Pause(min(pause, max(self._late - monotonic(), 0.0)))
@@ -149,7 +149,7 @@ class _OneOfMany:
     def _look(self, holder: int) -> Script[tuple[int, bool]]:
         """The version of the lease in force (0: none known), and whether ``holder`` left no
         value."""
-        peek = PeekOp((self._lease, self._failure_of(holder)))
+        peek = PeekOp((self._lock, self._failure_of(holder)))
         yield peek
         return peek.versions[0], peek.versions[1] != 0
 
@@ -157,11 +157,11 @@ class _OneOfMany:
         name = FAILED_MARK + xxh3_128_digest(self._wire) + b"%d" % holder
         return self._api.space.locks().prefix + name
 
-    def _by_lease(self) -> Script[Just | None]:
+    def _under_lock(self) -> Script[Just | None]:
         """Make the value if we get the lease. None: another caller has it, or may have it by
         now."""
-        until = ends_at(self._lease_s)
-        asked = self._api.soft(leased(self._lease, self._lease_s), -1)
+        until = ends_at(self._lock_s)
+        asked = self._api.soft(try_lock(self._lock, self._lock_s), -1)
         version = yield from self._before_late(asked)
         if version < 0:  # the cluster failed, so there is no lease
             return Just((yield from self._making.value()))
@@ -188,25 +188,27 @@ class _OneOfMany:
         end = monotonic() + self._api.options.timeout
         with suppress(TierclusterError):  # the lease ends by itself
             if has_failed:
-                yield from by(end, leased(self._failure_of(version), FAILED_S))
-            delete = DeleteOp((self._lease,), version)
+                yield from by(end, try_lock(self._failure_of(version), FAILED_S))
+            delete = DeleteOp((self._lock,), version)
             delete.until = end
             yield delete
 
 
-def leased(name: bytes, lease_s: float) -> Script[int]:
+def try_lock(name: bytes, lock_s: float) -> Script[int]:
     """Ask for a lease. Returns its version if we get it; 0: another caller has it."""
-    add = OnceStoreOp(Mode.ADD, (name,), (b"",), RAW_FLAGS, lease_s)
+    add = OnceStoreOp(Mode.ADD, (name,), (b"",), RAW_FLAGS, lock_s)
     yield add
     return add.versions[0]
 
 
-def lease_seconds(lock: bool | float | None) -> float:
+def lock_seconds(lock: bool | float | None) -> float:
     """The seconds of a maker's lease; 0: none is wanted. ValueError for an invalid ``lock``."""
     if not lock:
         return 0.0
     if lock is True:
-        return LEASE_S
-    if not isinstance(lock, int | float) or not MIN_LEASE_S <= lock <= MAX_LEASE_S:
-        raise ValueError(f"lock is True or {MIN_LEASE_S:g} to {MAX_LEASE_S:g} s, not {lock!r}")
+        return MAKER_LOCK_S
+    if not isinstance(lock, int | float) or not MIN_MAKER_LOCK_S <= lock <= MAX_MAKER_LOCK_S:
+        raise ValueError(
+            f"lock is True or {MIN_MAKER_LOCK_S:g} to {MAX_MAKER_LOCK_S:g} s, not {lock!r}"
+        )
     return float(lock)

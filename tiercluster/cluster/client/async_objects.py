@@ -31,9 +31,9 @@ class AsyncLock:
     """A lock that one client in the cluster holds at a time; see `Lock`."""
 
     def __init__(
-        self, run: AsyncRunScript, lease: LockState, name: Key, wait: float | None
+        self, run: AsyncRunScript, state: LockState, name: Key, wait: float | None
     ) -> None:
-        self._run, self._lease, self._name, self._wait = run, lease, name, wait
+        self._run, self._state, self._name, self._wait = run, state, name, wait
 
     def __repr__(self) -> str:
         return f"AsyncLock({self._name!r}, fence={self.fence})"
@@ -41,7 +41,7 @@ class AsyncLock:
     @property
     def fence(self) -> int:
         """The fencing number of the last acquisition or extension; 0 if the lock is not held."""
-        return self._lease.version
+        return self._state.version
 
     async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         """Acquire the lock; return whether that succeeded. The arguments are those of
@@ -49,23 +49,23 @@ class AsyncLock:
 
         ``blocking``: False tries once; ``timeout``: seconds to wait; -1: the ``wait`` with which
         the lock was created."""
-        return await self._run(self._lease.acquire(wait_s(blocking, timeout, self._wait)))
+        return await self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
 
     async def release(self) -> bool:
         """Release the lock; return False if it had already ended."""
-        return await self._run(self._lease.release())
+        return await self._run(self._state.release())
 
     async def extend(self, ttl: TTL = None) -> bool:
         """Hold the lock for ``ttl`` seconds from now (None: its first TTL); return False if it was
         lost."""
-        return await self._run(self._lease.extend(ttl))
+        return await self._run(self._state.extend(ttl))
 
     async def locked(self) -> bool:
         """Return whether any client holds the lock now."""
-        return await self._run(self._lease.locked())
+        return await self._run(self._state.locked())
 
     async def __aenter__(self) -> Self:
-        await self._run(self._lease.enter(self._wait, self._name))
+        await self._run(self._state.enter(self._wait, self._name))
         return self
 
     async def __aexit__(
@@ -74,7 +74,7 @@ class AsyncLock:
         error: BaseException | None,
         trace: types.TracebackType | None,
     ) -> None:
-        await self._run(self._lease.leave(error, self._name))
+        await self._run(self._state.leave(error, self._name))
 
 
 class AsyncPipeline(Calls):

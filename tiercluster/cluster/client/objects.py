@@ -36,8 +36,8 @@ class Lock:
     ``fence`` grows with each acquisition and extension: a resource that checks it can reject an
     earlier holder."""
 
-    def __init__(self, run: RunScript, lease: LockState, name: Key, wait: float | None) -> None:
-        self._run, self._lease, self._name, self._wait = run, lease, name, wait
+    def __init__(self, run: RunScript, state: LockState, name: Key, wait: float | None) -> None:
+        self._run, self._state, self._name, self._wait = run, state, name, wait
 
     def __repr__(self) -> str:
         return f"Lock({self._name!r}, fence={self.fence})"
@@ -45,7 +45,7 @@ class Lock:
     @property
     def fence(self) -> int:
         """The fencing number of the last acquisition or extension; 0 if the lock is not held."""
-        return self._lease.version
+        return self._state.version
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         """Acquire the lock; return whether that succeeded. The arguments are those of
@@ -53,23 +53,23 @@ class Lock:
 
         ``blocking``: False tries once; ``timeout``: seconds to wait; -1: the ``wait`` with which
         the lock was created."""
-        return self._run(self._lease.acquire(wait_s(blocking, timeout, self._wait)))
+        return self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
 
     def release(self) -> bool:
         """Release the lock; return False if it had already ended."""
-        return self._run(self._lease.release())
+        return self._run(self._state.release())
 
     def extend(self, ttl: TTL = None) -> bool:
         """Hold the lock for ``ttl`` seconds from now (None: its first TTL); return False if it was
         lost."""
-        return self._run(self._lease.extend(ttl))
+        return self._run(self._state.extend(ttl))
 
     def locked(self) -> bool:
         """Return whether any client holds the lock now."""
-        return self._run(self._lease.locked())
+        return self._run(self._state.locked())
 
     def __enter__(self) -> Self:
-        self._run(self._lease.enter(self._wait, self._name))
+        self._run(self._state.enter(self._wait, self._name))
         return self
 
     def __exit__(
@@ -78,7 +78,7 @@ class Lock:
         error: BaseException | None,
         trace: types.TracebackType | None,
     ) -> None:
-        self._run(self._lease.leave(error, self._name))
+        self._run(self._state.leave(error, self._name))
 
 
 class Pipeline(Calls):

@@ -70,8 +70,8 @@ KINDS = {
     Kind.REPLICATE: Spec(requests.Replicate, replies.Confirmed, Role.NODE, Route.REPLICA),
     Kind.FILL: Spec(requests.Fill, replies.Ack, Role.NODE, Route.ENGINE),
     Kind.REPLICA_GET: Spec(requests.Get, replies.Values, Role.NODE, Route.ENGINE),
-    Kind.LEASES_ASK: Spec(requests.LeasesAsked, requests.Leases, Role.NODE, Route.ENGINE),
-    Kind.LEASES_TELL: Spec(requests.Leases, replies.Ack, Role.NODE, Route.ENGINE),
+    Kind.LOCKS_ASK: Spec(requests.LocksAsked, requests.Locks, Role.NODE, Route.ENGINE),
+    Kind.LOCKS_TELL: Spec(requests.Locks, replies.Ack, Role.NODE, Route.ENGINE),
 }
 # The last two are sent without a request, with rid 0.
 REPLIES: dict[Kind, type[Result]] = {kind: spec.reply for kind, spec in KINDS.items()} | {

@@ -64,8 +64,8 @@ class Kind(IntEnum):
     REPLICATE = 44
     FILL = 45
     PEER_PACE = 46
-    LEASES_ASK = 47
-    LEASES_TELL = 48
+    LOCKS_ASK = 47
+    LOCKS_TELL = 48
 
 
 class OpKind(IntEnum):

@@ -216,7 +216,7 @@ class Paced(Fields):
 
 
 @message
-class LeasesAsked(Fields):
+class LocksAsked(Fields):
     """Ask the node that owned this slot until ``ring_version`` which leases it has granted
     there."""
 
@@ -226,10 +226,10 @@ class LeasesAsked(Fields):
 
 
 @message
-class Leases(Fields, Result):
+class Locks(Fields, Result):
     """The leases that a node has granted. ``left_ms``: until each one ends; ``clear_ms``: for how
     long the node has known of all leases there were, CLEAR_EVER: always; ``known`` False: it cannot
-    tell. This answers LeasesAsked. A node that has lost slots, or stops, also sends it to all
+    tell. This answers LocksAsked. A node that has lost slots, or stops, also sends it to all
     members. Then ``clear_ms`` has a number for each slot, and ``lost`` the ring version at which
     the node lost it: 0 if it never had it or cannot tell, -1 if it was the owner to the end."""
 

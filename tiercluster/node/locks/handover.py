@@ -30,12 +30,12 @@ class Owner(NamedTuple):
 
 class Told(NamedTuple):
     """The leases that an owner has granted. ``clear_s``: for how long it has known of all leases;
-    inf: always. ``leases``: key, version, seconds left. In a farewell, ``clear_s`` has a number for
+    inf: always. ``locks``: key, version, seconds left. In a farewell, ``clear_s`` has a number for
     each slot, and ``lost`` has the ring version at which the owner lost it, NEVER_HAD, or
     HAS_STILL."""
 
     clear_s: tuple[float, ...]
-    leases: tuple[tuple[bytes, int, float], ...]
+    locks: tuple[tuple[bytes, int, float], ...]
     lost: tuple[int, ...] = ()
 
 
@@ -51,10 +51,10 @@ class Farewell(NamedTuple):
         return slot < known and self.lost[slot] in (HAS_STILL, gained)
 
 
-def leases_by_slot(told: Told, now: float) -> dict[int, dict[bytes, Held]]:
+def locks_by_slot(told: Told, now: float) -> dict[int, dict[bytes, Held]]:
     """Leases by slot, computed from their keys, whatever the sender says."""
     slots: dict[int, dict[bytes, Held]] = {}
-    for key, version, left_s in told.leases:
+    for key, version, left_s in told.locks:
         slot = slot_of(key)
         slots.setdefault(slot, {})[key] = Held(version, now + left_s, slot)
     return slots
@@ -65,16 +65,16 @@ def tell_all(
 ) -> Told | None:
     """A farewell, with ``since`` and ``lost`` of each slot; None if the leases do not fit into one
     message."""
-    leases = _left(held, now)
-    if len(leases) > MAX_TOLD:
+    locks = _left(held, now)
+    if len(locks) > MAX_TOLD:
         return None
-    return Told(tuple([max(0.0, now - one) for one in since]), leases, lost)
+    return Told(tuple([max(0.0, now - one) for one in since]), locks, lost)
 
 
 def tell_slot(since: float, held: Iterable[tuple[bytes, Held]], now: float) -> Told | None:
     """The leases of one slot; None if it is not settled, or if they do not fit into one message."""
-    leases = _left(held, now)
-    return None if since == inf or len(leases) > MAX_TOLD else Told((now - since,), leases)
+    locks = _left(held, now)
+    return None if since == inf or len(locks) > MAX_TOLD else Told((now - since,), locks)
 
 
 def _left(held: Iterable[tuple[bytes, Held]], now: float) -> tuple[tuple[bytes, int, float], ...]:

@@ -34,12 +34,12 @@ from .handover import (
     Held,
     Owner,
     Told,
-    leases_by_slot,
+    locks_by_slot,
     tell_all,
     tell_slot,
 )
 
-MAX_LEASES = 100_000  # held at one time; more are refused
+MAX_LOCKS = 100_000  # held at one time; more are refused
 ASK_S = 0.25  # before asking again a last owner that does not answer
 AGAIN_S = 0.03  # or one that does not know yet
 PATIENCE_S = 0.6  # from the first question until waiting clients are told that it is held
@@ -52,7 +52,7 @@ class No(Enum):
     """Why a lease was not granted, although no holder is known."""
 
     ASKING = auto()  # the last owner is being asked: try again in a moment
-    FULL = auto()  # MAX_LEASES
+    FULL = auto()  # MAX_LOCKS
 
 
 class _Past(NamedTuple):
@@ -64,7 +64,7 @@ class _Past(NamedTuple):
     held: Mapping[bytes, Held]
 
 
-def is_lease(key: bytes) -> bool:
+def is_lock(key: bytes) -> bool:
     """Whether this wire key belongs to a lock or to a maker's lease."""
     return key.startswith(LOCKS_MARK, 1)
 
@@ -113,7 +113,7 @@ class LockTable:
         if not self._is_clear(slot, ttl, now):
             answer = self._clear_up(slot, now)
             return self.add(key, slot, ttl, now) if answer is None else answer
-        if len(self._held) >= MAX_LEASES:
+        if len(self._held) >= MAX_LOCKS:
             return No.FULL
         return self._grant(key, slot, ttl, now)
 
@@ -190,7 +190,7 @@ class LockTable:
         if told is None and slot in self._asked:
             self._asked[slot] = (self._asked[slot][0], now - ASK_S + AGAIN_S)
         elif told is not None and told.clear_s:
-            self._learn(slot, now - told.clear_s[0], leases_by_slot(told, now).get(slot, {}))
+            self._learn(slot, now - told.clear_s[0], locks_by_slot(told, now).get(slot, {}))
 
     def _learn(self, slot: int, clear_since: float, held: Mapping[bytes, Held]) -> None:
         del self._before[slot]
@@ -234,7 +234,7 @@ class LockTable:
         owner = Owner(node, process_of(incarnation))
         if owner in self._owners:
             since = tuple([now - clear_s for clear_s in told.clear_s])
-            self._farewells[owner] = Farewell(since, leases_by_slot(told, now), told.lost)
+            self._farewells[owner] = Farewell(since, locks_by_slot(told, now), told.lost)
 
     # --- the map and time -----------------------------------------------------------------------
 

@@ -12,8 +12,8 @@ from tiercluster.cluster.wire import (
     Delete,
     Flags,
     Kind,
-    Leases,
-    LeasesAsked,
+    Locks,
+    LocksAsked,
     Mode,
     Peek,
     Peeked,
@@ -30,7 +30,7 @@ from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.tiermap import TierMap
 
 from .handover import Told
-from .lock_table import LockTable, No, is_lease
+from .lock_table import LockTable, No, is_lock
 
 _ACK = Status.OK, Ack(), b""
 _ONE_AT_A_TIME = Status.BAD_REQUEST, Refusal("a lease is added or extended, one, with a TTL"), b""
@@ -38,9 +38,9 @@ _ASKING = Status.RETRY, Refusal("the last owner is asked for the leases it grant
 _FULL = Status.SHED, Refusal("this node holds too many leases"), b""
 
 
-def is_about_leases(asked: Store | Delete | Peek) -> bool:
+def is_about_locks(asked: Store | Delete | Peek) -> bool:
     """Decided by the first key: no client asks for leases and data in one request."""
-    return len(asked.keys) > 0 and is_lease(asked.keys[0])
+    return len(asked.keys) > 0 and is_lock(asked.keys[0])
 
 
 class LockRequests:
@@ -50,7 +50,7 @@ class LockRequests:
         self._node = node
         self._peers = peers
         self._incarnation = ""
-        self.book = LockTable(node, directory.next_version, self._ask)
+        self.table = LockTable(node, directory.next_version, self._ask)
 
     # --- requests of clients --------------------------------------------------------------------
 
@@ -71,9 +71,9 @@ class LockRequests:
         key = asked.keys[0]
         match asked.mode:
             case Mode.ADD:
-                granted = self.book.add(key, slot, ttl, now)
+                granted = self.table.add(key, slot, ttl, now)
             case Mode.CAS:
-                granted = self.book.extend(key, slot, asked.versions[0], ttl, now)
+                granted = self.table.extend(key, slot, asked.versions[0], ttl, now)
             case _:
                 return _ONE_AT_A_TIME
         match granted:
@@ -85,11 +85,11 @@ class LockRequests:
                 return Status.OK, Stored((granted,)), b""
 
     def delete(self, asked: Delete, now: float) -> Answered:
-        found = tuple(self.book.release(key, asked.version, now) for key in asked.keys)
+        found = tuple(self.table.release(key, asked.version, now) for key in asked.keys)
         return Status.OK, Flags(found), b""
 
     def peek(self, asked: Peek, now: float) -> Answered:
-        versions, left = zip(*(self.book.look(key, now) for key in asked.keys), strict=True)
+        versions, left = zip(*(self.table.look(key, now) for key in asked.keys), strict=True)
         return Status.OK, Peeked(tuple(versions), tuple(left), bytes(len(versions))), b""
 
     # --- other nodes ----------------------------------------------------------------------------
@@ -97,38 +97,38 @@ class LockRequests:
     def _ask(self, node: str, slot: int, ring_version: int, now: float) -> None:
         def finish(reply: Reply | None, now: float) -> None:
             fields = reply.fields if reply is not None and reply.status is Status.OK else None
-            told = _told(fields) if isinstance(fields, Leases) else None
-            self.book.told(slot, ring_version, told, now)
+            told = _told(fields) if isinstance(fields, Locks) else None
+            self.table.told(slot, ring_version, told, now)
 
-        fields = LeasesAsked(slot, ring_version)
-        self._peers.ask(node, Kind.LEASES_ASK, fields, b"", finish, now)
+        fields = LocksAsked(slot, ring_version)
+        self._peers.ask(node, Kind.LOCKS_ASK, fields, b"", finish, now)
 
-    def answer(self, asked: LeasesAsked, now: float) -> Answered:
+    def answer(self, asked: LocksAsked, now: float) -> Answered:
         """Answer the next owner of a slot."""
-        told = self.book.answer(asked.slot, asked.ring_version, now)
-        return Status.OK, self._leases(told), b""
+        told = self.table.answer(asked.slot, asked.ring_version, now)
+        return Status.OK, self._locks(told), b""
 
-    def farewell(self, now: float, is_last: bool) -> Leases:
+    def farewell(self, now: float, is_last: bool) -> Locks:
         """The message to all members when this node has lost slots, or stops (``is_last``): all
         leases that it has granted."""
-        return self._leases(self.book.farewell(now, is_last))
+        return self._locks(self.table.farewell(now, is_last))
 
-    def hear(self, said: Leases, now: float) -> Answered:
+    def hear(self, said: Locks, now: float) -> Answered:
         """Take another node's farewell."""
         told = _told(said)
         if told is not None:
-            self.book.hear_farewell(said.node, said.incarnation, told, now)
+            self.table.hear_farewell(said.node, said.incarnation, told, now)
         return _ACK
 
-    def _leases(self, told: Told | None) -> Leases:
+    def _locks(self, told: Told | None) -> Locks:
         if told is None:
-            return Leases(self._node, self._incarnation, False)
+            return Locks(self._node, self._incarnation, False)
         clear_ms = tuple([CLEAR_EVER if s == inf else max(0, int(s * 1000)) for s in told.clear_s])
-        keys = tuple(key for key, _, _ in told.leases)
-        versions = tuple(version for _, version, _ in told.leases)
+        keys = tuple(key for key, _, _ in told.locks)
+        versions = tuple(version for _, version, _ in told.locks)
         # Rounded up: the next owner must not take a running lease for expired.
-        left_ms = tuple(int(left_s * 1000) + 1 for _, _, left_s in told.leases)
-        return Leases(
+        left_ms = tuple(int(left_s * 1000) + 1 for _, _, left_s in told.locks)
+        return Locks(
             self._node, self._incarnation, True, clear_ms, keys, versions, left_ms, told.lost
         )
 
@@ -137,16 +137,16 @@ class LockRequests:
     def use_map(self, tier_map: TierMap, ownership: SlotOwnership) -> bool:
         """Take a map; True if other members should be told of our leases."""
         self._incarnation = ownership.incarnation
-        return self.book.use_map(tier_map, ownership.slots, ownership.gained)
+        return self.table.use_map(tier_map, ownership.slots, ownership.gained)
 
 
-def _told(said: Leases) -> Told | None:
+def _told(said: Locks) -> Told | None:
     """The leases in a message; None if the sender does not know them, or the message is
     malformed."""
     is_whole = len(said.keys) == len(said.versions) == len(said.left_ms)
     if not said.known or not is_whole:
         return None
     clear_s = tuple([inf if ms >= CLEAR_EVER else ms / 1000 for ms in said.clear_ms])
-    leases = zip(said.keys, said.versions, said.left_ms, strict=True)
-    found = tuple((key, v, left / 1000) for key, v, left in leases if is_lease(key))
+    locks = zip(said.keys, said.versions, said.left_ms, strict=True)
+    found = tuple((key, v, left / 1000) for key, v, left in locks if is_lock(key))
     return Told(clear_s, found, said.lost)

@@ -149,7 +149,7 @@ class ShardCore:
             self._watch_copies(now)
             self._ownership.tick(now)
             if self._ownership.is_settled:
-                self._shard.leases.book.settled(now)
+                self._shard.leases.table.settled(now)
             self._serving.tell(now)
         if now >= self._next_stats:
             self._next_stats = now + STATS_PERIOD_S
@@ -304,7 +304,7 @@ class ShardCore:
     def _stop(self, grace_s: float, now: float) -> None:
         self._heartbeats.is_leaving = True
         self._serving.open_gate()  # shuts it, so no lease is granted after the farewell
-        self._heartbeats.tell_all(Kind.LEASES_TELL, self._shard.leases.farewell(now, is_last=True))
+        self._heartbeats.tell_all(Kind.LOCKS_TELL, self._shard.leases.farewell(now, is_last=True))
         self._shard.begin_stop(now, grace_s)
         self._heartbeats.ping_all(now, self._shard.replica_state.is_whole)
 
@@ -326,7 +326,7 @@ class ShardCore:
             self._watches.drop_all()
             if self._shard.leases.use_map(new, self._ownership):
                 told = self._shard.leases.farewell(now, is_last=False)
-                self._heartbeats.tell_all(Kind.LEASES_TELL, told)
+                self._heartbeats.tell_all(Kind.LOCKS_TELL, told)
         self._serving.open_gate()
         self._cold_start.decide(now, wall)
         self._data.carry_out(now)

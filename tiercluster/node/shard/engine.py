@@ -19,8 +19,8 @@ from tiercluster.cluster.wire import (
     Get,
     Incr,
     Kind,
-    Leases,
-    LeasesAsked,
+    Locks,
+    LocksAsked,
     Peek,
     Refusal,
     Replicate,
@@ -49,7 +49,7 @@ from tiercluster.node.entries.writes import WriteVerbs
 from tiercluster.node.failover.recovery import Recovery
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.failures import Failure
-from tiercluster.node.locks.requests import LockRequests, is_about_leases
+from tiercluster.node.locks.requests import LockRequests, is_about_locks
 from tiercluster.node.maintenance.cold_adoption import ColdAdoption
 from tiercluster.node.maintenance.drain import Drains
 from tiercluster.node.maintenance.probe import Probes
@@ -183,11 +183,11 @@ class ShardEngine:
                 return read_at_once(self._store, self._read, asked, slots, origin, now)
             case Get():
                 return self._read.get(asked, slots or slots_of(asked.keys), origin, now)
-            case Store() | Delete() | Peek() if is_about_leases(asked):
+            case Store() | Delete() | Peek() if is_about_locks(asked):
                 return self.leases.handle(asked, slots, now)
-            case LeasesAsked():
+            case LocksAsked():
                 return self.leases.answer(asked, now)
-            case Leases():
+            case Locks():
                 return self.leases.hear(asked, now)
             case Store():
                 slots = slots or slots_of(asked.keys)
@@ -269,7 +269,7 @@ class ShardEngine:
         self._backfill.tick(now)
         self.streams.tick(now)
         self._auditor.tick(now)
-        self.leases.book.tick(now)
+        self.leases.table.tick(now)
         self._sweep.tick(now)
         self._drains.tick(now)
         self._tiering.tick(now)
@@ -335,6 +335,6 @@ class ShardEngine:
             ("peer_failures", self._peers.failures),
             ("near_watches", self._watches.count),
             ("near_told", self._watches.told),
-            ("leases", self.leases.book.count),
-            ("leases_refused_unknown", self.leases.book.refused),
+            ("leases", self.leases.table.count),
+            ("leases_refused_unknown", self.leases.table.refused),
         )

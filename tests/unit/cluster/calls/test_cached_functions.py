@@ -12,7 +12,7 @@ import pytest
 from tests.unit.cluster.calls.memory import Going, Memory
 from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
 from tiercluster.cluster.calls.freshness import Freshness
-from tiercluster.cluster.calls.making import LEASE_S
+from tiercluster.cluster.calls.making import MAKER_LOCK_S
 from tiercluster.cluster.errors import SerializationError, Unavailable
 from tiercluster.cluster.session.operations import OnceStoreOp
 
@@ -80,7 +80,7 @@ def test_after_a_failure_the_others_keep_the_old_result_for_a_while(memory: Memo
         report()
     assert [report(), report()] == [1, 1]
     report.calls._function = report.make
-    memory.now += LEASE_S
+    memory.now += MAKER_LOCK_S
     assert report() == 2
 
 

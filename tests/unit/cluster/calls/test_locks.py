@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.cluster.calls.owner import Owner, calls
-from tiercluster.cluster.calls import locks as leases_module
+from tiercluster.cluster.calls import locks as locks_module
 from tiercluster.cluster.calls import scripts as api_module
 from tiercluster.cluster.calls.locks import MIN_LOCK_S, LockState
 from tiercluster.cluster.errors import DeadlineExceeded
@@ -14,7 +14,7 @@ from tiercluster.cluster.errors import DeadlineExceeded
 @pytest.fixture
 def owner(monkeypatch: pytest.MonkeyPatch) -> Owner:
     owner = Owner()
-    for module in (api_module, leases_module):
+    for module in (api_module, locks_module):
         monkeypatch.setattr(module, "monotonic", lambda: owner.now)
     return owner
 

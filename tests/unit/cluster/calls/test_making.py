@@ -9,7 +9,7 @@ import pytest
 from tests.unit.cluster.calls.owner import Outcome, Owner, Takes, calls
 from tiercluster.cluster.calls import making as making_module
 from tiercluster.cluster.calls import scripts as api_module
-from tiercluster.cluster.calls.making import LEASE_S, get_or_set
+from tiercluster.cluster.calls.making import MAKER_LOCK_S, get_or_set
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Make, Pause, Script
 
@@ -105,7 +105,7 @@ def test_without_them_a_lease_whose_holder_died_is_waited_for(owner: Owner) -> N
     began = owner.now
     outcomes = owner.run_all(callers(4, Takes(0.2, "made")))
     assert len(owner.made) == 1
-    assert longest(owner, outcomes, began) == pytest.approx(LEASE_S + 0.2, abs=0.5)
+    assert longest(owner, outcomes, began) == pytest.approx(MAKER_LOCK_S + 0.2, abs=0.5)
 
 
 @pytest.mark.parametrize("lock", [None, True])

@@ -23,7 +23,7 @@ class Node:
         self.cluster, self.name, self.token = cluster, name, token
         self.ownership = SlotOwnership(name, token, 0.5)
         self.versions = 0
-        self.book = LockTable(name, self._next, self._ask)
+        self.table = LockTable(name, self._next, self._ask)
         self.is_cut = False  # its questions are not answered
 
     def _next(self) -> int:
@@ -34,19 +34,19 @@ class Node:
         other = self.cluster.nodes.get(node)
         if other is None or self.is_cut or other.is_cut:
             return
-        self.book.told(slot, ring_version, other.book.answer(slot, ring_version, now), now)
+        self.table.told(slot, ring_version, other.table.answer(slot, ring_version, now), now)
 
     def use(self, tier_map: TierMap, now: float) -> None:
         changed = self.ownership.use_map(tier_map, now)
         slots, gained = self.ownership.slots, self.ownership.gained
-        if changed and self.book.use_map(tier_map, slots, gained) and not self.is_cut:
-            told = self.book.farewell(now, is_last=False)
+        if changed and self.table.use_map(tier_map, slots, gained) and not self.is_cut:
+            told = self.table.farewell(now, is_last=False)
             for other in self.cluster.nodes.values():
                 if told is not None and other is not self and not other.is_cut:
-                    other.book.hear_farewell(self.name, self.ownership.incarnation, told, now)
+                    other.table.hear_farewell(self.name, self.ownership.incarnation, told, now)
 
     def add(self, key: bytes, ttl: float = T) -> int | No:
-        return self.book.add(key, slot_of(key), ttl, self.cluster.now)
+        return self.table.add(key, slot_of(key), ttl, self.cluster.now)
 
 
 class Cluster:
@@ -91,11 +91,11 @@ class Cluster:
 
     def stop(self, name: str) -> None:
         """Cleanly: it says farewell to all."""
-        told = self.nodes[name].book.farewell(self.now)
+        told = self.nodes[name].table.farewell(self.now)
         incarnation = self.members[name].incarnation
         for node in self.nodes.values():
             if told is not None:
-                node.book.hear_farewell(name, incarnation, told, self.now)
+                node.table.hear_farewell(name, incarnation, told, self.now)
         self.crash(name)
 
     def commit(self) -> None:
@@ -118,8 +118,8 @@ class Cluster:
         for node in self.nodes.values():
             node.ownership.tick(self.now)
             if node.ownership.is_settled:
-                node.book.settled(self.now)
-            node.book.tick(self.now)
+                node.table.settled(self.now)
+            node.table.tick(self.now)
 
     def owner(self, key: bytes) -> Node:
         return self.nodes[Router(self.map).owner_of(key) or ""]

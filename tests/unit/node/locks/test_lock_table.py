@@ -28,16 +28,16 @@ def test_a_lease_is_held_by_one_and_ends_by_itself() -> None:
 
 def test_only_its_holder_extends_and_releases_it() -> None:
     cluster = Cluster("n1")
-    book, key = cluster.nodes["n1"].book, KEYS[0]
+    table, key = cluster.nodes["n1"].table, KEYS[0]
     version = cluster.add(key)
     assert isinstance(version, int)
-    assert book.extend(key, slot_of(key), version + 1, T, cluster.now) == HELD
-    newer = book.extend(key, slot_of(key), version, T, cluster.now)
+    assert table.extend(key, slot_of(key), version + 1, T, cluster.now) == HELD
+    newer = table.extend(key, slot_of(key), version, T, cluster.now)
     assert newer > version
-    assert not book.release(key, version, cluster.now)
-    assert book.release(key, newer, cluster.now)
-    assert book.look(key, cluster.now) == (0, 0.0)
-    assert book.extend(key, slot_of(key), newer, T, cluster.now) == HELD
+    assert not table.release(key, version, cluster.now)
+    assert table.release(key, newer, cluster.now)
+    assert table.look(key, cluster.now) == (0, 0.0)
+    assert table.extend(key, slot_of(key), newer, T, cluster.now) == HELD
 
 
 def test_in_a_cluster_that_grows_nothing_is_waited_for_and_nothing_is_granted_twice() -> None:
@@ -62,7 +62,7 @@ def test_after_a_crash_nobody_gets_a_lease_until_the_longest_of_before_has_ended
         cluster.later(0.5)
     cluster.later(1.2)
     assert cluster.granted(theirs) == set(theirs)
-    assert all(n.book.refused for n in cluster.nodes.values())
+    assert all(n.table.refused for n in cluster.nodes.values())
 
 
 @pytest.mark.parametrize("tells", [True, False])
@@ -168,7 +168,7 @@ def test_a_whole_cluster_that_crashed_waits_too() -> None:
 
 
 def test_more_leases_than_there_is_room_for_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_table, "MAX_LEASES", 2)
+    monkeypatch.setattr(lock_table, "MAX_LOCKS", 2)
     cluster = Cluster("n1")
     assert [cluster.add(key) is No.FULL for key in KEYS[:3]] == [False, False, True]
     cluster.later(T + lock_table.SWEEP_S)
@@ -199,7 +199,7 @@ def test_at_most_one_holder_whatever_members_do(seed: int) -> None:
             cluster.later(random.choice([0.1, 1.0, 4.0]))
         elif step == "release" and held:
             key = random.choice(sorted(held))
-            if cluster.owner(key).book.release(key, held[key][1], cluster.now):
+            if cluster.owner(key).table.release(key, held[key][1], cluster.now):
                 del held[key]
         elif step == "cut":
             node = cluster.nodes[random.choice(up)]

@@ -10,29 +10,29 @@ from tests.unit.node.locks.locks_world import KEYS, Cluster, T, owned
 from tests.unit.node.shard_world import World
 from tiercluster.cluster.keys import Space
 from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.wire import CLEAR_EVER, Delete, Flags, Leases, Peek, Peeked, Status, Store
+from tiercluster.cluster.wire import CLEAR_EVER, Delete, Flags, Locks, Peek, Peeked, Status, Store
 from tiercluster.node.locks import handover
 from tiercluster.node.locks.handover import Told
-from tiercluster.node.locks.lock_table import is_lease
+from tiercluster.node.locks.lock_table import is_lock
 from tiercluster.node.locks.requests import _told
 
 
 def test_an_owner_that_has_not_lost_the_slot_yet_says_nothing() -> None:
     cluster = Cluster("n1", "n2")
     key = owned(cluster, "n1")[0]
-    book = cluster.nodes["n1"].book
-    assert book.answer(slot_of(key), cluster.version, cluster.now) is None
+    table = cluster.nodes["n1"].table
+    assert table.answer(slot_of(key), cluster.version, cluster.now) is None
     lost = owned(cluster, "n2")[0]
-    assert book.answer(slot_of(lost), cluster.version, cluster.now) is not None
-    assert book.answer(slot_of(lost), cluster.version - 1, cluster.now) is None
-    assert book.answer(1 << 40, cluster.version, cluster.now) is None
+    assert table.answer(slot_of(lost), cluster.version, cluster.now) is not None
+    assert table.answer(slot_of(lost), cluster.version - 1, cluster.now) is None
+    assert table.answer(1 << 40, cluster.version, cluster.now) is None
 
 
 def test_a_farewell_of_another_process_says_nothing() -> None:
     cluster = Cluster("n1", "n2", "n3")
     theirs = owned(cluster, "n2")
     for node in cluster.nodes.values():
-        node.book.hear_farewell("n2", "another#1", Told((float("inf"),) * SLOTS, ()), cluster.now)
+        node.table.hear_farewell("n2", "another#1", Told((float("inf"),) * SLOTS, ()), cluster.now)
     cluster.crash("n2")
     assert not cluster.granted(theirs)
 
@@ -53,16 +53,16 @@ def test_a_farewell_says_nothing_of_what_went_to_another_before() -> None:
 
 def test_farewells_are_kept_of_processes_that_the_map_knows_only() -> None:
     cluster = Cluster("n1", "n2", "n3")
-    book = cluster.nodes["n1"].book
+    table = cluster.nodes["n1"].table
     for number in range(100):
-        book.hear_farewell(
+        table.hear_farewell(
             "n2", f"another#{number}", Told((float("inf"),) * SLOTS, ()), cluster.now
         )
-    assert {owner.process for owner in book._farewells} <= {"n2-1"}
+    assert {owner.process for owner in table._farewells} <= {"n2-1"}
     for number in range(5):
         cluster.stop("n2")
         cluster.join("n2", f"n2-again-{number}")
-    assert len(book._farewells) <= 3
+    assert len(table._farewells) <= 3
 
 
 def test_who_holds_more_than_fits_a_message_tells_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,18 +70,18 @@ def test_who_holds_more_than_fits_a_message_tells_nothing(monkeypatch: pytest.Mo
     theirs = owned(cluster, "n2")
     cluster.granted(theirs)
     monkeypatch.setattr(handover, "MAX_TOLD", len(theirs) - 1)
-    assert cluster.nodes["n2"].book.farewell(cluster.now) is None
+    assert cluster.nodes["n2"].table.farewell(cluster.now) is None
 
 
 def test_names_of_leases_are_told_from_keys() -> None:
-    assert all(map(is_lease, KEYS))
-    assert is_lease(Space(b"users").locks().prefix + b"m123")
-    assert is_lease(Space(b"").wire("\0lock:"))  # of no namespace, see below
-    assert not is_lease(Space(b"users").wire("x"))
+    assert all(map(is_lock, KEYS))
+    assert is_lock(Space(b"users").locks().prefix + b"m123")
+    assert is_lock(Space(b"").wire("\0lock:"))  # of no namespace, see below
+    assert not is_lock(Space(b"users").wire("x"))
 
 
 def test_what_is_said_of_leases_is_checked() -> None:
-    good = Leases("n", "i", True, (CLEAR_EVER,), (KEYS[0], b"\0data"), (7, 8), (1000, 1000))
+    good = Locks("n", "i", True, (CLEAR_EVER,), (KEYS[0], b"\0data"), (7, 8), (1000, 1000))
     assert _told(good) == Told((float("inf"),), ((KEYS[0], 7, 1.0),))
     assert _told(replace(good, versions=(7,))) is None
     assert _told(replace(good, known=False)) is None

@@ -14,7 +14,7 @@ EVERYBODY = {
 ADMINS = {Kind.PROPOSE, Kind.READ_SAMPLE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT}
 NODES = {
     Kind.PEER_PING, Kind.PEER_PACE, Kind.REPLICA_GET, Kind.REPLICATE,
-    Kind.FILL, Kind.LEASES_ASK, Kind.LEASES_TELL,
+    Kind.FILL, Kind.LOCKS_ASK, Kind.LOCKS_TELL,
 }  # fmt: skip
 
 
