@@ -270,10 +270,10 @@ def blocks() -> tuple[bytes, ...]:
 
 def view() -> NodeView:
     """Of a node that serves."""
-    standing = LeaderKnown("n1", True, True, "")
+    leader = LeaderKnown("n1", True, True, "")
     tiers, breakers = (TierStats(1, 2, 3, 4, 5, note="shrunk"),) * 3, ("closed", "open", "closed")
     stats = ShardStats(tiers, (("reads", 7),), breakers)
-    return NodeView("n1", True, True, "lease held", state().map, standing, stats, (("ticks", 1),))
+    return NodeView("n1", True, True, "lease held", state().map, leader, stats, (("ticks", 1),))
 
 
 def http_requests() -> tuple[bytes, ...]:

@@ -90,10 +90,10 @@ def _trouble(member: Member, record: TierRecord, said: Said) -> Trouble | None:
             advice = f"`tiercluster tier restore {ref}` puts it back; `tier why` says who did it"
             return Trouble(ref, "DRAINED on purpose", advice, Runbook.DRAIN)
         case TierState.UP:
-            return _remedied(ref, said)
+            return _restricted(ref, said)
 
 
-def _remedied(ref: str, said: Said) -> Trouble | None:
+def _restricted(ref: str, said: Said) -> Trouble | None:
     """A tier in service, but not as it was configured."""
     match said.get("note"):
         case "shrunk":

@@ -83,10 +83,10 @@ class QuickSession(Session):
                 if answer.left:
                     unsent, waiting = [answer.left, *unsent], waiting[1:]
                 attempt = self._attempt(operation, now, deadline, unsent)
-                return self._leave_straight(attempt, waiting, answer, clock())
+                return self._leave_fast_path(attempt, waiting, answer, clock())
         if unsent:
             attempt = self._attempt(operation, now, deadline, unsent)
-            return self._leave_straight(attempt, [], NOTHING, clock())
+            return self._leave_fast_path(attempt, [], NOTHING, clock())
         self._count(operation)
         return None
 
@@ -119,7 +119,7 @@ class QuickSession(Session):
             self._members.want_map(link)
         return Received(left=left) if left else None
 
-    def _leave_straight(
+    def _leave_fast_path(
         self, attempt: Attempt, waiting: list[Question], answer: Received, now: float
     ) -> Attempt:
         """Continue with an attempt for the unanswered parts. ``answer``: what came for the first of

@@ -55,12 +55,12 @@ _READS, _WRITES, _SERVICE = range(3)
 
 @dataclass(slots=True)
 class _Sent:
-    """A message in flight. ``epoch`` and ``shrinks`` of the tier are from when it was sent."""
+    """A message in flight. ``breaker_epoch`` and ``shrinks`` are from when it was sent."""
 
     finish: Finish
     due: float
     kind: int
-    epoch: int = 0
+    breaker_epoch: int = 0
     shrinks: int = 0
 
 
@@ -192,10 +192,10 @@ class ColdQueue:
         is_write = sent.kind == _WRITES
         self._meters[sent.kind].record(answer.took_s, now)
         if isinstance(answer, ColdBlocks) and answer.damaged is not None:
-            trial = Trial(is_write, sent.epoch, sent.shrinks)
+            trial = Trial(is_write, sent.breaker_epoch, sent.shrinks)
             self._recovery.failed(COLD, answer.damaged, now, trial)
             return
-        self._tier_health.succeeded(COLD, now, sent.epoch, is_write=is_write)
+        self._tier_health.succeeded(COLD, now, sent.breaker_epoch, is_write=is_write)
         self._recovery.succeeded(COLD, is_write, now)
 
     def _end(self, token: int, failure: Failure, now: float) -> None:
@@ -206,7 +206,7 @@ class ColdQueue:
         if sent.kind != _SERVICE:
             if failure.kind is FailureKind.TIMEOUT:
                 self._meters[sent.kind].record(self._deadline_s, now)
-            trial = Trial(sent.kind == _WRITES, sent.epoch, sent.shrinks)
+            trial = Trial(sent.kind == _WRITES, sent.breaker_epoch, sent.shrinks)
             self._recovery.failed(COLD, failure, now, trial)
         sent.finish(failure, now)
 

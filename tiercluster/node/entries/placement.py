@@ -52,8 +52,8 @@ class Placer:
         if straight:
             return straight
         store = self._store
-        if store.watches.count:
-            store.watches.fire(key, slot)
+        if store.invalidation.count:
+            store.invalidation.fire(key, slot)
         version = store.directory.next_version()
         store.forget(key, slot)
         record = Record(key, version, flags, expires, value)
@@ -79,8 +79,8 @@ class Placer:
             return 0
         bucket = directory.buckets[slot >> BUCKET_SHIFT]
         row = bucket.get(key)
-        if store.watches.count:
-            store.watches.fire(key, slot)
+        if store.invalidation.count:
+            store.invalidation.fire(key, slot)
         version = version or directory.next_version()
         if row is not None:
             hot.put(row, key, version, flags, expires, value, directory.era, live[HOT])

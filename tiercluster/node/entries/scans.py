@@ -57,11 +57,11 @@ class ScanVerbs:
     """Covers only slots that this node owns; other owners report their own."""
 
     def __init__(
-        self, store: EntryStore, walk: BlockWalk, streams: Replication, effects: Effects
+        self, store: EntryStore, walk: BlockWalk, replication: Replication, effects: Effects
     ) -> None:
         self._store = store
         self._walk = walk
-        self._streams = streams
+        self._replication = replication
         self._effects = effects
 
     # --- SCAN -----------------------------------------------------------------------------------
@@ -141,7 +141,7 @@ class ScanVerbs:
             found = self._delete_bucket(asked.prefix, bucket, now)
             budget -= 1 + size // LOOKS_AN_ENTRY + found
             count, bucket = count + found, bucket + 1
-        self._streams.clear(asked.prefix, tuple(range(asked.cursor, bucket)))
+        self._replication.clear(asked.prefix, tuple(range(asked.cursor, bucket)))
         if bucket == BUCKETS and asked.prefix not in self._store.packed.clears:
             bucket = END
         return Status.OK, Count(count, bucket), b""
@@ -157,8 +157,8 @@ class ScanVerbs:
                 store.directory.remove(entry.key, slot)
         slots = [slot for slot in slots_in(bucket) if owned[slot]]
         store.forget_writing(prefix, slots)
-        if store.watches.count:
-            store.watches.fire_bucket(bucket, prefix)
+        if store.invalidation.count:
+            store.invalidation.fire_bucket(bucket, prefix)
         return count + store.packed.forget_prefix(prefix, slots)
 
     def _count_packed(

@@ -24,10 +24,10 @@ class EntryStore:
     (``writing``: the version, until the disk has it)."""
 
     def __init__(
-        self, settings: NodeSettings, tier_health: TierHealth, watches: Invalidation
+        self, settings: NodeSettings, tier_health: TierHealth, invalidation: Invalidation
     ) -> None:
         self.tier_health = tier_health
-        self.watches = watches  # told of every write, before its new value can be read
+        self.invalidation = invalidation  # told of every write, before its new value can be read
         self.hot = HotTier(settings.hot)
         self.directory = Directory(self.hot)
         self.packed = PackedEntries(settings, tier_health)

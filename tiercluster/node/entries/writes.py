@@ -81,14 +81,14 @@ class WriteVerbs:
         placer: Placer,
         lookup: Lookup,
         effects: Effects,
-        streams: Replication,
+        replication: Replication,
     ) -> None:
         self._store = store
         self._tiering = tiering
         self._placer = placer
         self._lookup = lookup
         self._effects = effects
-        self._streams = streams
+        self._replication = replication
         self.stored = self.not_stored = self.deleted = 0
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -118,9 +118,9 @@ class WriteVerbs:
         version = self._placer.put_in_hot(key, slot, value, flags, expires)
         if version:
             self.stored += 1
-            if self._streams.is_on:
+            if self._replication.is_on:
                 name = name_of(origin, now)
-                self._streams.put(slot, key, version, flags, expires, value, name)
+                self._replication.put(slot, key, version, flags, expires, value, name)
         return version
 
     def _answered(self, version: int, origin: Origin, now: float) -> Answered | None:
@@ -137,8 +137,8 @@ class WriteVerbs:
     ) -> Answered | None:  # fmt: skip
         """``found``: what is there, if the write depends on it."""
         storing = _Storing(origin, len(asked.keys), NOT_STORED if found is None else UNSTORED)
-        streams = self._streams
-        is_copied = streams.is_on
+        replication = self._replication
+        is_copied = replication.is_on
         name = self._name(origin, now)
         versions, put_in_hot = storing.versions, self._placer.put_in_hot
         expires = expires_at(asked.ttls[0], now)
@@ -153,7 +153,7 @@ class WriteVerbs:
                 versions[index] = version
                 self.stored += 1
                 if is_copied:
-                    streams.put(slot, key, version, flags, expires, value, name)
+                    replication.put(slot, key, version, flags, expires, value, name)
             else:
                 self._store_one(storing, index, key, slot, value, flags, expires, name, now)
             if index % ROOM_EACH == ROOM_EACH - 1:
@@ -177,7 +177,7 @@ class WriteVerbs:
             self._effects.answer(storing.origin, storing.answer())
 
     def _name(self, origin: Origin, now: float) -> bytes:
-        return name_of(origin, now) if self._streams.is_on else NO_NAME
+        return name_of(origin, now) if self._replication.is_on else NO_NAME
 
     def _store_one(self, storing: _Storing, index: int, key: bytes, slot: int, value: bytes,
                    flags: int, expires: float, name: bytes, now: float) -> None:  # fmt: skip
@@ -199,12 +199,12 @@ class WriteVerbs:
     def _copy(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
               name: bytes) -> None:  # fmt: skip
         """Tell the replicas what became of a write, after which the key has no older value."""
-        if not self._streams.is_on:
+        if not self._replication.is_on:
             return
         if version:
-            self._streams.put(slot, key, version, flags, expires, value, name)
+            self._replication.put(slot, key, version, flags, expires, value, name)
         else:
-            self._streams.drop(slot, key)
+            self._replication.drop(slot, key)
 
     def _copy_late(self, slot: int, key: bytes, version: int, flags: int, expires: float,
                    value: bytes, name: bytes, is_replaced: bool) -> None:  # fmt: skip
@@ -212,8 +212,8 @@ class WriteVerbs:
         came after it, unless that waits itself: then they must not keep what was before both."""
         if not is_replaced:
             self._copy(slot, key, version, flags, expires, value, name)
-        elif key in self._store.writing and self._streams.is_on:
-            self._streams.drop(slot, key)
+        elif key in self._store.writing and self._replication.is_on:
+            self._replication.drop(slot, key)
 
     def _count(self, version: int) -> None:
         if version == NOT_STORED:
@@ -247,9 +247,9 @@ class WriteVerbs:
             return False
         # Even if it is invisible: its tier may come back with its contents.
         self._store.forget(key, slot)
-        if self._streams.is_on:
+        if self._replication.is_on:
             # Even without an entry here: a replica may still have one that this node evicted.
-            self._streams.drop(slot, key, found is not None, name)
+            self._replication.drop(slot, key, found is not None, name)
         self.deleted += found is not None
         return found is not None
 
@@ -273,13 +273,13 @@ class WriteVerbs:
             self._store.directory.retime(key, slot, expires)
         elif not self._tiering.promote(key, slot, touched, now):
             self._store.packed.retime(key, slot, found.version, expires)
-        if self._streams.is_on:
-            self._streams.touch(slot, key, found.version, expires)
+        if self._replication.is_on:
+            self._replication.touch(slot, key, found.version, expires)
 
     def _fire(self, key: bytes, slot: int) -> None:
         """Invalidate the key in the near caches."""
-        if self._store.watches.count:
-            self._store.watches.fire(key, slot)
+        if self._store.invalidation.count:
+            self._store.invalidation.fire(key, slot)
 
     # --- INCR -----------------------------------------------------------------------------------
 

@@ -53,11 +53,11 @@ class Sized(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """The operation that failed. ``epoch`` of the breaker and ``shrinks`` of the tier are from when
+    """The operation that failed. ``breaker_epoch`` and ``shrinks`` of the tier are from when
     it began, None for a synchronous one."""
 
     is_write: bool
-    epoch: int | None = None
+    breaker_epoch: int | None = None
     shrinks: int | None = None
 
 
@@ -115,7 +115,7 @@ class Recovery:
     def failed(self, place: int, failure: Failure, now: float, trial: Trial) -> Order:
         """Do what the tier needs, and return the order for the operation."""
         tier_health, tier = self._tier_health.tiers[place], TIERS[place]
-        is_of_now = trial.epoch is None or trial.epoch == tier_health.breaker.epoch
+        is_of_now = trial.breaker_epoch is None or trial.breaker_epoch == tier_health.breaker.epoch
         if not is_of_now or not tier_health.is_readable:
             return Failover(tier, of_the_tier=False)
         if failure.counts:

@@ -127,9 +127,9 @@ class TierHealth:
         return record.generation if record is not None else 0
 
     def succeeded(
-        self, place: int, now: float, epoch: int | None = None, *, is_write: bool = False
+        self, place: int, now: float, breaker_epoch: int | None = None, *, is_write: bool = False
     ) -> None:
-        self.tiers[place].breaker.record_success(now, epoch, is_write=is_write)
+        self.tiers[place].breaker.record_success(now, breaker_epoch, is_write=is_write)
 
     def failed(self, place: int, failure: Failure, now: float, *, is_write: bool = False) -> None:
         """Count a failure. If it opens the breaker, stop using the tier and tell control."""

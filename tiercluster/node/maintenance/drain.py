@@ -94,10 +94,10 @@ class Drains:
                 self._drains[place] = self._begin(place, record.generation, now)
 
     def _begin(self, place: int, generation: int, now: float) -> _Drain:
-        work = self._emptying(place) if self._tier_health.tiers[place].is_draining else None
+        work = self._evacuation(place) if self._tier_health.tiers[place].is_draining else None
         return _Drain(place, generation, work, now + DRAIN_S, now)
 
-    def _emptying(self, place: int) -> Evacuation | None:
+    def _evacuation(self, place: int) -> Evacuation | None:
         """What is on the disk is not moved: the replicas have it, and are asked for it."""
         if place == HOT:
             return HotEvacuation(self._store, self._tiering)

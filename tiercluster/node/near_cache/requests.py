@@ -40,15 +40,15 @@ class IsOpen(Protocol):
 
 
 class NearCacheRequests:
-    def __init__(self, watches: InvalidationTable, gate: IsOpen, lease: Lease) -> None:
-        self._watches = watches
+    def __init__(self, table: InvalidationTable, gate: IsOpen, lease: Lease) -> None:
+        self._table = table
         self._gate = gate
         self._lease = lease
 
     def renew(self, request: Request, identity: bytes, now: float) -> NearGrant:
         """Renew a client's near-cache lease."""
         assert isinstance(request.fields, NearLease)
-        watching = self._watches.renew(request.client, identity, request.fields.subscription, now)
+        watching = self._table.renew(request.client, identity, request.fields.subscription, now)
         valid_s = self._valid_s(now) if watching.subscription else 0.0
         return NearGrant(watching.subscription, watching.seq, int(valid_s * 1000))
 
@@ -61,13 +61,13 @@ class NearCacheRequests:
 
     def watch(self, asked: WatchGet, slots: Sequence[int]) -> Watching:
         """Watch the keys; call this before they are read."""
-        return self._watches.watch(asked.watcher, asked.keys, slots)
+        return self._table.watch(asked.watcher, asked.keys, slots)
 
     def found(self, asked: WatchGet, watching: Watching, fields: Result) -> None:
         """Stop watching keys that were not found; only for an answer that goes out at once."""
         if watching.added and isinstance(fields, Values) and MISS in fields.sizes:
             missing = [k for k, size in zip(asked.keys, fields.sizes, strict=True) if size == MISS]
-            self._watches.unwatch(asked.watcher, [k for k in missing if k in watching.added])
+            self._table.unwatch(asked.watcher, [k for k in missing if k in watching.added])
 
 
 def watched(fields: Result, watching: Watching) -> Result:

@@ -28,7 +28,7 @@ class NearCopiesAgainstHistories(ShardAgainstHistories):
 
     @property
     def watches(self) -> InvalidationTable:
-        return self.world.shard._store.watches
+        return self.world.shard._store.invalidation
 
     @rule(chosen=several)
     def get_near(self, chosen: list[int]) -> None:

@@ -211,7 +211,7 @@ def test_what_is_told_goes_out_before_the_lease_that_counts_it() -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
-    watches = world.front._shard._store.watches
+    watches = world.front._shard._store.invalidation
     watches.drop_all()  # by another client that watches too much
     world.sent.clear()
     assert world.lease(world.subscription).seq == 1
