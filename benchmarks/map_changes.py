@@ -28,7 +28,7 @@ from tiercluster.tiermap import (
 
 
 class World:
-    """The log of the cluster, and what takes what the member under test sends."""
+    """The log of the cluster."""
 
     def __init__(self, members: int) -> None:
         self.state, self._count = MapState(), 0
@@ -50,39 +50,22 @@ class World:
         member = self.state.map.member(name)
         return member.incarnation if member is not None else ""
 
-    # What the front asks of its thread.
 
-    def reply(self, identity: bytes, reply: Any) -> bool:
-        return True
-
-    def send_peer(self, *message: Any) -> bool:
-        return True
-
-    def link_peers(self, tier_map: Any) -> None:
-        pass
-
-    def tell_cold(self, command: Any) -> bool:
-        return True
-
-    def tell_control(self, report: Any) -> bool:
-        return True
-
-
-def measured(world: World, front: ShardCore, change: Callable[[], None]) -> tuple[float, float]:
+def measured(world: World, core: ShardCore, change: Callable[[], None]) -> tuple[float, float]:
     """The time for the map that the change makes: of the serving thread, and to prepare it."""
     change()
     began = time.perf_counter()
     prepare(world.state.map)
     prepared = time.perf_counter()
-    front.obey(UseMap(world.state), time.monotonic(), time.time())
+    core.step(UseMap(world.state), time.monotonic())
     return time.perf_counter() - prepared, prepared - began
 
 
 def run(members: int) -> None:
     world = World(members)
-    front = ShardCore(NodeSettings(id="n0"), "n0", world, time.monotonic())
-    front.obey(Withhold(frozenset(), True), time.monotonic(), time.time())
-    front.obey(UseMap(world.state), time.monotonic(), time.time())
+    core = ShardCore(NodeSettings(id="n0"), "n0", time.monotonic())
+    core.step(Withhold(frozenset(), True), time.monotonic())
+    core.step(UseMap(world.state), time.monotonic())
     map_ = world.state.map
 
     def report(by: str) -> None:
@@ -103,7 +86,7 @@ def run(members: int) -> None:
         "a return": [lambda: world.join("n1", world.incarnation("n1")), lambda: fill("n1")],
     }
     for name, steps in changes.items():
-        took = [measured(world, front, step) for step in steps]
+        took = [measured(world, core, step) for step in steps]
         longest, prepared = max(t for t, _ in took) * 1000, max(p for _, p in took) * 1000
         print(
             f"{members:4} members, {name:12}: {longest:6.1f} ms; to prepare it {prepared:6.1f} ms"

@@ -148,7 +148,7 @@ class Checkers:
         front: Any = node.front
         if front is None:
             return
-        tier_map = front._map
+        tier_map = front.view.map
         boot, known = self._map_of.get(node.name, (0, TierMap()))
         if boot != node.boot:
             known = TierMap()
@@ -197,7 +197,7 @@ class Checkers:
 
     def _me(self, node: SimNode) -> tuple[TierMap, Member | None]:
         front: Any = node.front
-        tier_map: TierMap = front._map
+        tier_map: TierMap = front.view.map
         return tier_map, tier_map.member(node.name)
 
     def request_taken(self, node: SimNode, identity: bytes, request: Request) -> None:

@@ -134,7 +134,7 @@ class ReplicationReceiver:
     def _judge_keepers(self, node: SimNode, key: bytes, version: int) -> None:
         """Those who keep the slot by the map of the node that answers, and have it too: who has
         an older one may have been apart and together again since."""
-        slot, version_of_map = self._slots[key], _front(node)._map.version
+        slot, version_of_map = self._slots[key], _front(node).view.map.version
         kept_by = _front(node)._shard.replica_state.table[slot]
         if kept_by[:1] != (node.name,):
             return  # an answer that was given before, and is repeated
@@ -142,7 +142,7 @@ class ReplicationReceiver:
             if other is node or other.name not in kept_by or other.front is None:
                 continue
             theirs = _front(other)._shard.replica_state.table[slot]
-            if _front(other)._map.version != version_of_map:
+            if _front(other).view.map.version != version_of_map:
                 continue
             if theirs[:1] != (node.name,) or other.name not in theirs:
                 continue
@@ -180,7 +180,7 @@ class ReplicationReceiver:
 
     def _is_up_to_date(self, node: SimNode) -> bool:
         front: Any = node.front
-        if front is None or front._map.version != self.newest_map.version:
+        if front is None or front.view.map.version != self.newest_map.version:
             return False
         me = self.newest_map.member(node.name)
         is_ours = me is not None and me.process == front._ownership._token

@@ -30,10 +30,19 @@ from tiercluster.cluster.wire.codec import (
 )
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand
 from tiercluster.node.control.peer_health import may_wait
+from tiercluster.node.events import (
+    Event,
+    PeerReplied,
+    Requested,
+    Started,
+    TurnBegan,
+    TurnEnded,
+)
 from tiercluster.node.messages import ShardOrder, ShardReport, ShardStopped, UseMap
 from tiercluster.node.ownership.serving_lease import RELINK_S
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
+from tiercluster.node.shard.driver import drive
 from tiercluster.tiermap import MapState, NodeState, TierMap
 from tiercluster.tiermap.raft.events import ReplicaEvent
 
@@ -116,12 +125,12 @@ class SimNode:
         self._control_at = 0.0
         self.cold = ColdModel(self._loop, self.disk, self._bound(self._cold_says),
                               lambda: self.is_running, self._slow_close_s)  # fmt: skip
-        self.front = ShardCore(settings, token, self, now)
+        self.front = ShardCore(settings, token, now)
         self.front.reports.direct_port = self.direct_port
         watch_reads(self.front, lambda place: self._checkers.read(self, place))
         self.control = ControlSeat(settings, token, self, now)
-        self.front.turn(now, self.wall())
-        self.front.start()
+        self.step(TurnBegan(self.wall()))
+        self.step(Started())
         self._consensus.restarted(self.name)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._tick, self.boot)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._control_tick, self.boot)
@@ -266,44 +275,46 @@ class SimNode:
         if self._loop.now < self._busy_until:
             self._wake_shard(self._busy_until - self._loop.now)
             return
-        front, now = self.front, self.clock()
+        front = self.front
         assert front is not None
         if not self._is_in_mid_turn:
-            front.turn(now, self.wall())
+            self.step(TurnBegan(self.wall()))
         self._is_in_mid_turn = False
         is_answered = bool(self._orders or self._cold_answers or self._replies)
         while self._orders:
             order = self._orders.popleft()
-            front.obey(order, now, self.wall())
+            self.step(order)
             if isinstance(order, UseMap) and order.state.map.ring_version != self._ring_version:
                 self._ring_version = order.state.map.ring_version
                 self._busy_until = max(self._busy_until, self._loop.now) + RING_S
             self._checkers.node_changed(self)
         while self._cold_answers:
-            front.cold_answered(self._cold_answers.popleft(), now, self.wall())
+            self.step(self._cold_answers.popleft())
         while self._replies:
-            self._take_reply(*self._replies.popleft(), now)
+            self._take_reply(*self._replies.popleft())
         for _ in range(min(REQUEST_TURN, len(self._requests))):
-            self._take_request(*self._requests.popleft(), now)
+            self._take_request(*self._requests.popleft())
         if self._requests:
             self._wake_shard()
-        front.end_turn(now, is_answered)
+        self.step(TurnEnded(is_answered))
         self._checkers.node_changed(self)
         if front.is_stopped:  # the thread ends
             self._is_shard_over = True
             self.tell_control(ShardStopped("stopped"))
 
-    def _take_reply(self, node: str, message: Any, now: float) -> None:
+    def step(self, event: Event) -> None:
         assert self.front is not None
+        drive(self.front, self, event, self.clock())
+
+    def _take_reply(self, node: str, message: Any) -> None:
         reply = message if isinstance(message, Reply) else decode_reply(message)
-        self.front.peer_reply(node, reply, now)
+        self.step(PeerReplied(node, reply))
         self._checkers.node_changed(self)
 
-    def _take_request(self, identity: bytes, message: Any, now: float) -> None:
-        assert self.front is not None
+    def _take_request(self, identity: bytes, message: Any) -> None:
         request = message if isinstance(message, Request) else decode_request(message)
         self._checkers.request_taken(self, identity, request)
-        self.front.request(identity, request, now)
+        self.step(Requested(identity, request))
 
     def _wake_control(self) -> None:
         if not self._control_due:
@@ -415,7 +426,7 @@ class SimNode:
     def is_serving(self) -> bool:
         """Whether it answers for all keys that are its own by the newest map."""
         front: Any = self.front
-        if front is None or front._map is not self._consensus.state.map:
+        if front is None or front.view.map is not self._consensus.state.map:
             return False
         is_served, _ = front._serving.state(self.clock())
         return is_served and front._ownership.is_settled

@@ -84,7 +84,7 @@ def _one_version_a_turn(stack: ExitStack) -> None:
 
         return tick
 
-    all_of(wrapped(Directory, "next_version", made), wrapped(ShardCore, "tick", ends))(stack)
+    all_of(wrapped(Directory, "next_version", made), wrapped(ShardCore, "_tick", ends))(stack)
 
 
 def _cut_short(original: Any) -> Any:

@@ -230,8 +230,8 @@ class World:
                 if record.state is not TierState.UP or record.suspect:
                     return f"{node.name}/{record.tier} is {record.state} {record.reason}"
             front: Any = node.front
-            if front._map is not state.map:
-                return f"{node.name} uses map {front._map.version} of {state.map.version}"
+            if front.view.map is not state.map:
+                return f"{node.name} uses map {front.view.map.version} of {state.map.version}"
             serving, why = front._serving.state(node.clock())
             if not serving or not front._ownership.is_settled:
                 return f"{node.name} does not serve: {why}"

@@ -1,4 +1,9 @@
-"""What the shard core asks its shell to do: answer, tell the cold worker, a peer or control."""
+"""The outputs of the shard core. Its inputs are in `events`.
+
+    ShardEngine --EngineEffect--> RequestPipeline --Effect--> the shell
+
+Effects are carried out in order. Like events, they stay within one thread and are not frozen.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tiercluster.cluster.wire import Fields, Kind, Result, Status
+from tiercluster.cluster.wire import Fields, Kind, Reply, Result, Status
+from tiercluster.tiermap import TierMap
 
 from .cold_messages import ColdCommand
 from .messages import ShardReport
@@ -41,7 +47,7 @@ class Origin(NamedTuple):
     done: Sequence[int] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Answer:
     """The late answer to a request for which `ShardEngine.handle` returned None."""
 
@@ -51,12 +57,12 @@ class Answer:
     body: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ToCold:
     command: ColdCommand
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ToPeer:
     """A request to a member. `ShardEngine.peer_answer` gets the reply, or None, with the token."""
 
@@ -67,22 +73,38 @@ class ToPeer:
     token: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ToControl:
     report: ShardReport
 
 
-Effect = Answer | ToCold | ToPeer | ToControl
+@dataclass(slots=True)
+class ToClient:
+    """A reply, or a push, on the connection ``identity``."""
+
+    identity: bytes
+    reply: Reply
+
+
+@dataclass(slots=True)
+class LinkPeers:
+    """Connect to the members of this map, and disconnect from all others."""
+
+    tier_map: TierMap
+
+
+Effect = ToClient | ToCold | ToPeer | ToControl | LinkPeers
+EngineEffect = Answer | ToCold | ToPeer | ToControl
 Answered = tuple[Status, Result, bytes]
 
 
 class Effects:
-    """The effects that the shell has not taken yet; each part of the core appends to it."""
+    """The engine's effects that have not been taken yet; each of its parts appends to it."""
 
     __slots__ = ("waiting",)
 
     def __init__(self) -> None:
-        self.waiting: list[Effect] = []
+        self.waiting: list[EngineEffect] = []
 
     def answer(self, origin: Origin, answered: Answered) -> None:
         self.waiting.append(Answer(origin, *answered))

@@ -263,7 +263,7 @@ class PackedEntries:
 
     # --- tiers that come and go -----------------------------------------------------------------
 
-    def use_map(self, now: float) -> None:
+    def drop_old_generations(self, now: float) -> None:
         """Drop what tiers held in an earlier generation. Replicas may still have it."""
         warm, disk = self.warm, self.disk
         generation = self._tier_health.generation(WARM)

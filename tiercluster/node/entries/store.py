@@ -126,9 +126,6 @@ class EntryStore:
         self.directory.buckets[slot >> BUCKET_SHIFT][record.key] = row
         return None
 
-    def use_map(self, now: float) -> None:
-        self.packed.use_map(now)
-
     @property
     def held(self) -> int:
         """About how many entries there are. The index of those on the disk outlives them."""

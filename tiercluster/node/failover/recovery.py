@@ -211,7 +211,7 @@ class Recovery:
 
     # --- back to normal, and EMERGENCY ----------------------------------------------------------
 
-    def use_map(self) -> None:
+    def restore_recovered(self) -> None:
         """Restore the tiers that the map has brought back."""
         for place, tier_health in enumerate(self._tier_health.tiers):
             if _is_back(tier_health.record, self._treated[place].since):

@@ -9,15 +9,14 @@ from dataclasses import dataclass
 
 from tiercluster.node.effects import Effects
 from tiercluster.node.failures import Failure
+from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import TierTripped
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     TIERS,
     AdminState,
     Health,
-    Member,
     Tier,
-    TierMap,
     TierRecord,
 )
 
@@ -83,21 +82,21 @@ class TierHealth:
     to be readable, NOT_LIVE if the place may not be read. ``writable`` are the places for new
     entries, best first. ``is_emergency``: this member has no tier left."""
 
-    def __init__(self, settings: NodeSettings, effects: Effects) -> None:
+    def __init__(self, settings: NodeSettings, view: MapView, effects: Effects) -> None:
         self._node = settings.id
         self._effects = effects
         limits = (settings.hot, settings.warm, settings.cold)
         self.tiers = tuple(
             LocalTier(tier, Breaker(limit)) for tier, limit in zip(TIERS, limits, strict=True)
         )
-        self.map = TierMap()
+        self._view = view
         self.live: list[int] = [NOT_LIVE] * len(TIERS)
         self.writable: tuple[int, ...] = ()
         self.is_emergency = False
 
-    def use_map(self, tier_map: TierMap, now: float) -> None:
-        self.map = tier_map
-        member: Member | None = tier_map.member(self._node)
+    def update(self, now: float) -> None:
+        """Take each tier's record from the newest map."""
+        member = self._view.me
         for tier_health in self.tiers:
             tier_health.use(member.tier(tier_health.tier) if member else None, now)
         self._refresh()
@@ -113,13 +112,13 @@ class TierHealth:
 
     @property
     def _has_any(self) -> bool:
-        return self.map.member(self._node) is None or any(s.is_readable for s in self.tiers)
+        return self._view.me is None or any(s.is_readable for s in self.tiers)
 
     def has_other(self, place: int) -> bool:
         """Whether another tier, here or elsewhere, can take over from this place."""
         if any(s.is_usable for p, s in enumerate(self.tiers) if p != place):
             return True
-        return has_cold_elsewhere(self.map, self._node)
+        return has_cold_elsewhere(self._view.map, self._node)
 
     def generation(self, place: int) -> int:
         """The place's current generation in the map; 0 if there is none yet."""

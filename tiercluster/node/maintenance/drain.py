@@ -22,6 +22,7 @@ from tiercluster.node.entries.cold_queue import Answered, ColdQueue
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failures import Failure
+from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import DrainDone
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.tiermap import TIERS, AdminState
@@ -53,7 +54,7 @@ class Drains:
 
     def __init__(
         self,
-        node: str,
+        view: MapView,
         store: EntryStore,
         tiering: Tiering,
         writer: BlockWriter,
@@ -62,7 +63,7 @@ class Drains:
         effects: Effects,
         count: Callable[[], tuple[int, int]],
     ) -> None:
-        self._node = node
+        self._view = view
         self._store = store
         self._tier_health = store.tier_health
         self._tiering = tiering
@@ -79,10 +80,10 @@ class Drains:
     def is_idle(self) -> bool:
         return not (self._drains or self._is_forgetting)
 
-    def use_map(self, now: float) -> None:
+    def update(self, now: float) -> None:
         """Begin the drains that the map asks for, and drop those that it has ended. While the whole
         node is drained, its tiers keep everything until other nodes have it."""
-        me = self._tier_health.map.member(self._node)
+        me = self._view.me
         is_needed = me is not None and me.is_going
         for place, tier_health in enumerate(self._tier_health.tiers):
             record = tier_health.record

@@ -17,9 +17,9 @@ from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Kind, Peek, Peeked, Reply, Status
 from tiercluster.node.entries.directory import BUCKETS
 from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.map_view import MapView
 from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.node.tiers.entry import Entry
-from tiercluster.tiermap import TierMap
 
 from .replica_state import ReplicaState
 
@@ -31,23 +31,22 @@ class Auditor:
     """Counts the replicas of keys that were ``checked`` and that were ``stale``; ``stale`` must be
     0."""
 
-    def __init__(self, store: EntryStore, replica_state: ReplicaState, peers: PeerRequests) -> None:
+    def __init__(
+        self, view: MapView, store: EntryStore, replica_state: ReplicaState, peers: PeerRequests
+    ) -> None:
         self._store = store
         self._replica_state = replica_state
         self._peers = peers
-        self._map = TierMap()
+        self._view = view
         self._bucket = 0
         self._due = 0.0
         self.checked = self.stale = 0
-
-    def use_map(self, tier_map: TierMap) -> None:
-        self._map = tier_map
 
     def tick(self, now: float) -> None:
         if now < self._due:
             return
         self._due = now + PERIOD_S
-        if self._map.copies == 1:
+        if self._view.map.copies == 1:
             return
         for owner, entries in self._next(now).items():
             self._ask(owner, entries, now)
@@ -73,10 +72,10 @@ class Auditor:
     def _ask(self, owner: str, entries: list[Entry], now: float) -> None:
         if not owner:
             return
-        under = self._map.version
+        under = self._view.version
 
         def finish(reply: Reply | None, now: float) -> None:
-            if reply is None or reply.status is not Status.OK or self._map.version != under:
+            if reply is None or reply.status is not Status.OK or self._view.version != under:
                 return
             if reply.map_version == under and isinstance(reply.fields, Peeked):
                 self._compare(entries, reply.fields.versions, now)

@@ -39,9 +39,10 @@ from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.writes import integer_of
 from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.map_view import MapView
 from tiercluster.node.tiers.entry import COLD, NEVER
 from tiercluster.node.write_names import BY_KEY, COUNTED, NO_NAME, SetKeys, sets_in
-from tiercluster.tiermap import NodeState, TierMap
+from tiercluster.tiermap import NodeState
 
 from .replica_state import ReplicaState
 
@@ -52,11 +53,11 @@ ASKED_SLOTS = 4096  # per message
 _PUT, _DROP = int(OpKind.PUT), int(OpKind.DROP)
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "who keeps what has changed since that was sent"
-_OTHER_STINT = "that was meant for another incarnation, or comes from one"
+_OTHER_INCARNATION = "that was meant for another incarnation, or comes from one"
 _CLOSING = "this node is stopping, and its store is closed"
 _GAP = "messages before this one are missing"
 _ACK = Status.OK, Ack(), b""
-_STALE_FILL = Status.REFUSED, Refusal(_OTHER_STINT), b""
+_STALE_FILL = Status.REFUSED, Refusal(_OTHER_INCARNATION), b""
 
 
 class Remembered(NamedTuple):
@@ -85,6 +86,7 @@ class ReplicationReceiver:
     def __init__(
         self,
         node: str,
+        view: MapView,
         store: EntryStore,
         tiering: Tiering,
         placer: Placer,
@@ -99,7 +101,7 @@ class ReplicationReceiver:
         self._replica_state = replica_state
         self._effects = effects
         self._begin_fill = begin_fill
-        self._map = TierMap()
+        self._view = view
         self._sources: dict[str, _Source] = {}
         self._ask_at = 0.0
         self._memory: tuple[int, ...] = (NOT_LIVE,) * COLD  # the live generations of hot and warm
@@ -107,9 +109,9 @@ class ReplicationReceiver:
         self._taken_then = 0
         self.messages = self.taken = self.refused = 0
 
-    def use_map(self, tier_map: TierMap) -> None:
-        self._map = tier_map
-        known = {m.id: m.incarnation for m in tier_map.members if m.state is NodeState.UP}
+    def forget_departed(self) -> None:
+        """Forget the streams of owners that the newest map shows as gone or restarted."""
+        known = {m.id: m.incarnation for m in self._view.map.members if m.state is NodeState.UP}
         for node, source in list(self._sources.items()):
             if known.get(node) != source.incarnation:
                 del self._sources[node]
@@ -149,20 +151,20 @@ class ReplicationReceiver:
         assert isinstance(asked, Get)
         table = self._replica_state.table
         is_kept = all(self._node in table[slot][1:] for slot in slots_of(asked.keys))
-        return request.map_version <= self._map.version and is_kept
+        return request.map_version <= self._view.version and is_kept
 
     def _refusal(self, asked: Replicate, version: int, mine: str) -> str:
-        if version > self._map.version:
+        if version > self._view.version:
             return _BEHIND
-        sender = self._map.member(asked.node)
+        sender = self._view.map.member(asked.node)
         is_up = sender is not None and sender.state is NodeState.UP
         if not is_up or sender is None or sender.incarnation != asked.incarnation:
-            return _OTHER_STINT
+            return _OTHER_INCARNATION
         if asked.to != mine or not mine:
-            return _OTHER_STINT
+            return _OTHER_INCARNATION
         known = self._sources.get(asked.node)
         if known is not None and asked.epoch < known.epoch:
-            return _OTHER_STINT
+            return _OTHER_INCARNATION
         # Under an older map the keys may have gone to another owner or replica, and come back
         # since. Otherwise both nodes have the same table: the sender owns the slots, and this node
         # replicates them.
@@ -251,11 +253,11 @@ class ReplicationReceiver:
             return
         has_come, self._taken_then = self.messages > self._taken_then, self.messages
         self._ask_at = now + (ASK_AGAIN_S if has_come else ASK_SOON_S)
-        me = self._map.member(self._node)
+        me = self._view.me
         if me is None:
             return
         for owner, slots in self._replica_state.wanted().items():
-            member = self._map.member(owner)
+            member = self._view.map.member(owner)
             if member is None:
                 continue
             for start in range(0, len(slots), ASKED_SLOTS):
@@ -278,7 +280,7 @@ class ReplicationReceiver:
         """Begin to fill a node that asks for slots of this one."""
         asked = request.fields
         assert isinstance(asked, Fill)
-        me, sender = self._map.member(self._node), self._map.member(asked.node)
+        me, sender = self._view.me, self._view.map.member(asked.node)
         is_ours = me is not None and me.incarnation == asked.to
         if not is_ours or sender is None or sender.incarnation != asked.incarnation:
             return _STALE_FILL

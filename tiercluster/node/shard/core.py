@@ -1,8 +1,7 @@
-"""All decisions of the shard thread, without its sockets: requests, pings, orders, cold answers.
+"""All decisions of the shard thread: ``step(event, now) -> effects``.
 
-`ShardCore` holds the cores (`engine`, `gate`, `slots`, `serving_lease`) and connects them to the
-outside: `RequestPipeline` handles data requests, `Heartbeats` the other members, `Replies` outgoing
-messages, and `Startup` the cold store of an earlier process. It reads no clock and opens nothing,
+`RequestPipeline` takes data requests to the `ShardEngine`, `Heartbeats` deals with other members,
+and `Startup` with the cold store of an earlier process. The core reads no clock and sends nothing,
 so the simulation runs it unchanged."""
 
 from __future__ import annotations
@@ -14,13 +13,23 @@ from tiercluster.cluster.wire import (
     Paced,
     Ping,
     Pong,
+    Replicate,
     Reply,
     Request,
     Route,
     Status,
 )
+from tiercluster.node import events
 from tiercluster.node.cold_messages import ColdAnswer
-from tiercluster.node.effects import Origin
+from tiercluster.node.effects import (
+    Effect,
+    LinkPeers,
+    Origin,
+    ToClient,
+    ToCold,
+    ToControl,
+    ToPeer,
+)
 from tiercluster.node.messages import (
     AdminAnswer,
     AdminAsked,
@@ -32,13 +41,10 @@ from tiercluster.node.messages import (
     UseMap,
     Withhold,
 )
-from tiercluster.node.near_cache.invalidation_table import InvalidationTable
-from tiercluster.node.near_cache.requests import first_subscription
-from tiercluster.node.outbound import Outbound
 from tiercluster.node.ownership.serving_lease import Lease, LeaseState
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, TierMap
+from tiercluster.tiermap import MapState
 
 from .engine import ShardEngine
 from .gate import DATA, Gate
@@ -59,32 +65,25 @@ LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of 
 
 
 class ShardCore:
-    """One node's data path. ``now`` is monotonic, ``wall`` the wall clock, both in seconds."""
+    """One node's data path. ``now`` is in monotonic seconds."""
 
-    def __init__(self, settings: NodeSettings, token: str, outbound: Outbound, now: float) -> None:
+    def __init__(self, settings: NodeSettings, token: str, now: float) -> None:
         self._settings = settings
-        self._outbound = outbound
         detector = settings.detector
-        self._watches = InvalidationTable(first_subscription(token))
-        self._shard = ShardEngine(settings, token, self._watches)
-        self._lease = Lease(detector, is_voter=not settings.follows)
-        self._ownership = SlotOwnership(settings.id, token, detector.down_after_s)
-        self._streams = self._shard.streams
-        self._gate = Gate(self._ownership, self._lease, settings.on_quorum_loss)
-        self.reports = StatusReports(settings, token, now)
-        self.replies = Replies(outbound, self.reports)
-        self._heartbeats = Heartbeats(
-            settings, outbound, self._lease, self._ownership, self._streams
-        )
-        self._serving = Serving(
-            settings, outbound, self._gate, self._lease, self._ownership, self._heartbeats
-        )
-        self._data = RequestPipeline(self._shard, self._gate, self._lease, self._watches,
-        self._heartbeats,
-                              self.replies, self.reports, outbound)  # fmt: skip
-        self._hot = HotReads(self._shard, self._gate, self.replies)
-        self._cold_start = Startup(settings.id, token, self._shard, self._ownership, outbound)
-        self._map = TierMap()
+        self._outbox = outbox = list[Effect]()
+        self._shard = engine = ShardEngine(settings, token, now)
+        self.view = view = engine.view
+        self._lease = lease = Lease(detector, is_voter=not settings.follows)
+        self._ownership = ownership = SlotOwnership(settings.id, token, detector.down_after_s)
+        self._streams = engine.streams
+        self._gate = gate = Gate(view, ownership, lease, settings.on_quorum_loss)
+        self.reports = StatusReports(settings, token, view, now)
+        self._replies = Replies(view, outbox)
+        self._heartbeats = Heartbeats(settings, view, outbox, lease, ownership, self._streams)
+        self._serving = Serving(settings, view, outbox, gate, lease, ownership, self._heartbeats)
+        self._data = RequestPipeline(engine, gate, lease, self._replies, self.reports, outbox)
+        self._hot = HotReads(engine, gate, self._replies)
+        self._cold_start = Startup(engine, ownership, outbox)
         self._pending_admin = PendingAdmin()
         self._last_moment = now
         self._stall_s = detector.stall_s
@@ -103,45 +102,47 @@ class ShardCore:
         """True once a requested stop is complete."""
         return self._heartbeats.is_leaving and self._shard.is_stopped
 
-    def start(self) -> None:
-        """Open the cold store. Whether its rows can be kept is decided once the map is known."""
-        self._cold_start.ask()
+    def step(self, event: events.Event, now: float) -> list[Effect]:
+        """Handle one event. Its effects must be carried out in order, before the next event."""
+        gap_s, self._last_moment = now - self._last_moment, now
+        if gap_s > LONG_TURN_S:
+            self._was_suspended(gap_s, now)
+        if type(event) is events.Requested:
+            self._request(event.identity, event.request, now, event.has_room)
+        elif type(event) is events.TurnEnded:
+            if now >= self.due or self._is_stirred:
+                self._end_turn(now, event.is_answered)
+        elif type(event) is events.TurnBegan:
+            self._shard.use_wall(event.wall - now)
+        else:
+            self._is_stirred = True
+            self._handle(event, now)
+        effects = self._outbox.copy()
+        self._outbox.clear()
+        return effects
 
     # --- time -----------------------------------------------------------------------------------
 
-    def turn(self, now: float, wall: float) -> None:
-        """Begin a turn of the loop."""
-        self._shard.use_wall(wall - now)
-        self._notice_stop(now)
-
-    def _notice_stop(self, now: float) -> None:
-        """Detect that this process was suspended, between two turns or within one. Called for every
-        input, before the silence of other nodes, or of the disk, is held against them."""
-        gap_s, self._last_moment = now - self._last_moment, now
-        if gap_s > LONG_TURN_S:
-            self._shard.held_up(gap_s - LONG_TURN_S)
+    def _was_suspended(self, gap_s: float, now: float) -> None:
+        """This process did not run for so long: that silence is not the disk's, nor a peer's."""
+        self._shard.held_up(gap_s - LONG_TURN_S)
         if gap_s > self._stall_s:
             self._lease.stalled(now)
             self._streams.stalled(now)
 
-    def end_turn(self, now: float, is_answered: bool) -> None:
-        """End a turn of the loop. ``is_answered``: answers arrived in it, so background work may
-        continue; requests alone leave little to do, and so do confirmations of replicas. Reads that
-        were answered at once leave nothing."""
-        if now < self.due and not self._is_stirred:
-            return
+    def _end_turn(self, now: float, is_answered: bool) -> None:
+        """Answers may let background work continue; requests alone leave little to do."""
         self._is_stirred = False
         if now >= self.due or (is_answered and self._is_working):
-            self.tick(now)
+            self._tick(now)
         else:
-            self.flush(now)
+            self._flush(now)
         self._is_working = self._shard.is_working
         is_busy = self._is_working or self._streams.is_busy
         self.due = self._ticked_at + TICK_S if is_busy else self._pulse.due
 
-    def tick(self, now: float) -> None:
+    def _tick(self, now: float) -> None:
         """Run everything that is due: pings, expiries, reports, the shard's background work."""
-        self._notice_stop(now)
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)
@@ -154,21 +155,21 @@ class ShardCore:
         if now >= self._next_stats:
             self._next_stats = now + STATS_PERIOD_S
             stats = self.reports.counted(self._shard.stats())
-            self._outbound.tell_control(stats)
+            self._outbox.append(ToControl(stats))
             self._heartbeats.tell_paces(stats)
         is_untidy = now >= self._next_tidy
         if is_untidy:
             self._next_tidy = now + TIDY_S
             self._data.expire(now)
-            self.replies.subscribers.expire(now)
+            self._replies.subscribers.expire(now)
             self._pending_admin.expire(now)
         if is_untidy or self._shard.is_working:
             self._shard.tick(now)
         else:
             self._streams.tick(now)
-        self.flush(now)
+        self._flush(now)
 
-    def flush(self, now: float) -> None:
+    def _flush(self, now: float) -> None:
         """Send the writes of this turn to the replicas, one message to each. The other members
         wait for a ping that confirms new owners; one does for all maps of the turn."""
         if self._has_new_ring:
@@ -188,32 +189,28 @@ class ShardCore:
     def _tell_turn(self, now: float) -> None:
         after_s = self._settings.detector.down_after_s * self._lease.patience
         told, self._told_turn = self._told_turn, (
-            self._heartbeats.withheld, self._map.version, self._shard.replica_state.is_whole,
+            self._heartbeats.withheld, self.view.version, self._shard.replica_state.is_whole,
             self._streams.unreachable(now, after_s),
         )  # fmt: skip
         is_news = told != self._told_turn
-        self._outbound.tell_control(ShardTurn(now, *self._told_turn, is_news))
+        self._outbox.append(ToControl(ShardTurn(now, *self._told_turn, is_news)))
 
     # --- requests -------------------------------------------------------------------------------
 
-    def request(self, identity: bytes, request: Request, now: float, has_room: bool = True) -> None:
-        """Handle a request of a client or a peer. If its connection is over the limit (``has_room``
-        False), it can get the map but no data."""
-        self._notice_stop(now)
+    def _request(self, identity: bytes, request: Request, now: float, has_room: bool) -> None:
         if request.kind is Kind.GET and has_room and self._hot.answer(identity, request, now):
             self._pulse.hurried_at = now
             return
         is_data = request.kind in DATA
         origin = Origin(identity, request.rid, request.kind, request.deadline_ms / 1000, None,
-                        keys_of(request) if is_data else (), None,
-                        self._gate.map_version)  # fmt: skip
+                        keys_of(request) if is_data else (), None, self.view.version)  # fmt: skip
         if is_data:
             self._pulse.hurried_at = now
             self._data.serve(origin, request, now, has_room)
             if request.kind is Kind.GET and self._shard.is_still:
                 return
         elif request.kind is Kind.WATCH_GET and not has_room:
-            self.replies.refuse(origin, Status.SHED, NO_ROOM, now)
+            self._replies.refuse(origin, Status.SHED, NO_ROOM, now)
         elif request.kind is Kind.WATCH_GET:
             self._data.serve_watched(origin, request, now)
         else:
@@ -225,7 +222,7 @@ class ShardCore:
             case Route.HEARTBEATS:
                 self._hear_peer(origin, request, now)
             case Route.SUBSCRIBERS:
-                self.replies.subscribe(origin, request, now)
+                self._replies.subscribe(origin, request, now)
             case Route.NEAR_CACHE:
                 self._data.renew_near(origin, request, now)
             case Route.CONTROL:
@@ -235,37 +232,56 @@ class ShardCore:
             case Route.ENGINE:
                 answer = self._shard.handle(request, origin, now)
                 if answer is not None:
-                    self.replies.send(origin, *answer, now)
+                    self._replies.send(origin, *answer, now)
                 self._data.carry_out(now)
             case _ if request.kind is Kind.STATUS:
                 report = self.reports.report(self._shard.stats(), *self._serving.state(now), now)
-                self.replies.send(origin, Status.OK, report, b"", now)
+                self._replies.send(origin, Status.OK, report, b"", now)
             case _:
-                self.replies.send(origin, *self.reports.answer(request), b"", now)
+                self._replies.send(origin, *self.reports.answer(request), b"", now)
 
     def _hear_peer(self, origin: Origin, request: Request, now: float) -> None:
         match request.fields:
             case Ping() as ping:
-                self.replies.send(origin, Status.OK, self._heartbeats.pinged(ping, now), b"", now)
+                self._replies.send(origin, Status.OK, self._heartbeats.pinged(ping, now), b"", now)
                 self._pulse.join(now)
                 self.due = min(self.due, self._pulse.due)
             case Paced() as paced:
-                self.replies.send(origin, *self._heartbeats.paced(paced), b"", now)
+                self._replies.send(origin, *self._heartbeats.paced(paced), b"", now)
 
     def _ask_control(self, origin: Origin, request: Request, now: float) -> None:
         token = self._pending_admin.begin(origin, now)
         if token:
-            self._outbound.tell_control(AdminAsked(token, request))
+            self._outbox.append(ToControl(AdminAsked(token, request)))
         else:
             text = "too many admin requests are waiting"
-            self.replies.refuse(origin, Status.SHED, text, now)
+            self._replies.refuse(origin, Status.SHED, text, now)
 
-    # --- answers of peers, orders, cold answers -------------------------------------------------
+    # --- all other events -----------------------------------------------------------------------
 
-    def peer_reply(self, node: str, reply: Reply, now: float) -> None:
-        """Handle a peer's answer to a ping, a replication message or a cold operation."""
-        self._notice_stop(now)
-        self._is_stirred = True
+    def _handle(self, event: events.Event, now: float) -> None:
+        match event:
+            case events.PeerReplied():
+                self._peer_replied(event.node, event.reply, now)
+            case _ if isinstance(event, ColdAnswer):
+                if self._cold_start.takes(event, now):
+                    self._cold_start.decide(now)
+                else:
+                    self._shard.cold_answer(event, now)
+                self._data.carry_out(now)
+            case events.NotSent(effect):
+                self._not_sent(effect, now)
+            case events.Intercepted(identity, rid, kind, status, fields):
+                self._replies.say(identity, rid, kind, status, fields, b"", now)
+            case events.Revoked(identity):
+                self._replies.subscribers.drop(identity)
+            case events.Started():
+                self._cold_start.ask()
+            case _:
+                assert isinstance(event, ShardOrder)
+                self._obey(event, now)
+
+    def _peer_replied(self, node: str, reply: Reply, now: float) -> None:
         match reply.fields:
             case Pong() as pong:
                 self._heartbeats.ponged(node, pong, reply.clock_ms, now)
@@ -276,13 +292,27 @@ class ShardCore:
                 self._shard.peer_answer(reply.rid, reply, now)
         self._data.carry_out(now)
 
-    def obey(self, order: ShardOrder, now: float, wall: float) -> None:
-        """Carry out one order of the control worker."""
-        self._notice_stop(now)
-        self._is_stirred = True
+    def _not_sent(self, effect: Effect, now: float) -> None:
+        match effect:
+            case ToClient(_, reply) if reply.kind not in (Kind.MAP_PUSH, Kind.INVALIDATE):
+                self.reports.count("answers_dropped")
+            case ToControl():
+                self.reports.count("reports_dropped")
+            case ToPeer(node, Kind.PEER_PING):
+                self._heartbeats.not_pinged(node)
+            case ToPeer(node, _, Replicate(seq=seq)):
+                self._streams.not_sent(node, seq, now)
+            case ToPeer(token=token):
+                self._shard.peer_answer(token, None, now)
+            case ToCold(command):
+                self.reports.count("cold_shed")
+                self._shard.cold_shed(command, now)
+        self._data.carry_out(now)
+
+    def _obey(self, order: ShardOrder, now: float) -> None:
         match order:
-            case UseMap(state):
-                self._use_map(state, now, wall)
+            case UseMap(state) if state.map.version >= self.view.version:
+                self._use_map(state, now)
             case Withhold(nodes, ready, patience):
                 self._heartbeats.withheld, self._heartbeats.grants = nodes, ready
                 self._heartbeats.be_patient(patience)
@@ -294,7 +324,7 @@ class ShardCore:
             case AdminAnswer(token, status, fields):
                 origin = self._pending_admin.end(token)
                 if origin is not None:
-                    self.replies.send(origin, status, fields, b"", now)
+                    self._replies.send(origin, status, fields, b"", now)
             case LeaderKnown():
                 self.reports.leader_status = order
                 self._lease.use_quorum(order.quorum)
@@ -308,38 +338,22 @@ class ShardCore:
         self._shard.begin_stop(now, grace_s)
         self._heartbeats.ping_all(now, self._shard.replica_state.is_whole)
 
-    def _use_map(self, state: MapState, now: float, wall: float) -> None:
-        old, new = self._map, state.map
-        if new.version < old.version:
-            return
-        self._map = self.reports.use_state(state, now)
-        self.replies.use_map(new)
-        self._data.use_map(new)
-        self._serving.use_map(new)
-        self._cold_start.use_map(new)
-        self._outbound.link_peers(new)
-        self._heartbeats.use_map(new, now)
-        changed = self._ownership.use_map(new, now)
+    def _use_map(self, state: MapState, now: float) -> None:
+        """Tiers, members, slots; then everything that follows from a change of slots."""
+        old, new = self.view.map, state.map
+        self._outbox.append(LinkPeers(new))
         self._shard.use_map(state, now)
-        self._shard.use_incarnation(new, self._ownership.incarnation, changed, now)
+        self._heartbeats.update_members(now)
+        changed = self._ownership.use_map(new, now)
+        self._shard.use_ownership(self._ownership.incarnation, changed, now)
         if changed:
-            self._watches.drop_all()
+            self._shard.watches.drop_all()
             if self._shard.leases.use_map(new, self._ownership):
                 told = self._shard.leases.farewell(now, is_last=False)
                 self._heartbeats.tell_all(Kind.LOCKS_TELL, told)
         self._serving.open_gate()
-        self._cold_start.decide(now, wall)
+        self._cold_start.decide(now)
         self._data.carry_out(now)
         if new.version != old.version:
-            self.replies.push(old, now)
+            self._replies.push(now)
             self._has_new_ring |= new.ring_version != old.ring_version
-
-    def cold_answered(self, answer: ColdAnswer, now: float, wall: float) -> None:
-        """Handle one answer of the cold worker."""
-        self._notice_stop(now)
-        self._is_stirred = True
-        if self._cold_start.takes(answer, now):
-            self._cold_start.decide(now, wall)
-        else:
-            self._shard.cold_answer(answer, now)
-        self._data.carry_out(now)

@@ -1,4 +1,4 @@
-"""The shard core: what one node does with its keys. No socket, clock, thread or randomness.
+"""The shard's engine: what one node does with its keys. No socket, clock, thread or randomness.
 
     request --handle--> answer at once, or None and an Answer effect later
     cold_answer, peer_answer, tick, use_map --> effects
@@ -32,7 +32,7 @@ from tiercluster.cluster.wire import (
     Touch,
 )
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdOpened
-from tiercluster.node.effects import Answered, Effect, Effects, Origin
+from tiercluster.node.effects import Answered, Effects, EngineEffect, Origin
 from tiercluster.node.entries.block_reads import BlockReads
 from tiercluster.node.entries.block_walk import BlockWalk
 from tiercluster.node.entries.block_writer import BlockWriter
@@ -55,8 +55,10 @@ from tiercluster.node.maintenance.drain import Drains
 from tiercluster.node.maintenance.probe import Probes
 from tiercluster.node.maintenance.read_only import ReadOnlyWatch
 from tiercluster.node.maintenance.shutdown import Shutdown
+from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ShardStats
 from tiercluster.node.near_cache.invalidation_table import InvalidationTable
+from tiercluster.node.near_cache.requests import first_subscription
 from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.node.replication.auditor import Auditor
 from tiercluster.node.replication.backfill import Backfill
@@ -65,7 +67,7 @@ from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import COLD
-from tiercluster.tiermap import MapState, Tier, TierMap
+from tiercluster.tiermap import MapState, Tier
 
 from .at_once import read_at_once
 from .fault_injection import inject
@@ -74,27 +76,26 @@ from .tier_stats import sampled, shard_stats
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("no request for the shard core"), b""
 _NO_REPLICA = Status.REFUSED, Refusal("this node has no replica of that"), b""
-_NOTHING: list[Effect] = []
+_NOTHING: list[EngineEffect] = []
 
 
 class ShardEngine:
     """One node's keys. The caller has already checked lease, ownership, deadline and duplicates."""
 
-    def __init__(
-        self, settings: NodeSettings, incarnation: str, watches: InvalidationTable | None = None
-    ) -> None:
+    def __init__(self, settings: NodeSettings, token: str, now: float = 0.0) -> None:
+        self.view = MapView(settings.id, token, now)
         self._settings = settings
         self._effects = Effects()
         self._now = 0.0
         cold_s, pace_s = settings.cold.deadline_s, settings.slowness.pace_window_s
-        self._tier_health = TierHealth(settings, self._effects)
+        self._tier_health = TierHealth(settings, self.view, self._effects)
         self._recovery = Recovery(settings, self._tier_health, self._effects)
         self._queue = ColdQueue(cold_s, self._tier_health, self._recovery, self._effects, pace_s)
         self.held_up = self._queue.held_up
-        self._watches = watches or InvalidationTable()
-        self._store = store = EntryStore(settings, self._tier_health, self._watches)
+        self.watches = InvalidationTable(first_subscription(token))
+        self._store = store = EntryStore(settings, self._tier_health, self.watches)
         self._peers = PeerRequests(cold_s, self._effects)
-        self.replica_state = ReplicaState(settings.id, incarnation)
+        self.replica_state = ReplicaState(settings.id, token)
         self.streams = ReplicationSender(settings.id, self._effects, settings.write_ack == "all")
         self._writer = BlockWriter(store.packed, self._queue, self._tier_health)
         self._tiering = Tiering(store, self._writer, self._recovery, self.streams)
@@ -111,40 +112,38 @@ class ShardEngine:
         self._scan = ScanVerbs(store, walk, self.streams, self._effects)
         self._backfill = Backfill(store, self._reads, self.streams)
         self._copies = ReplicationReceiver(
-            settings.id, store, self._tiering, placer, self.replica_state, self._effects,
+            settings.id, self.view, store, self._tiering, placer, self.replica_state, self._effects,
             self._backfill.begin,
         )  # fmt: skip
         self.take_remembered = self._copies.take_remembered
-        self._auditor = Auditor(store, self.replica_state, self._peers)
+        self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
         self.leases = LockRequests(settings.id, store.directory, self._peers)
         self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
         self._sweep = ExpirySweep(store)
         self._drains = Drains(
-            settings.id, store, self._tiering, self._writer, self._queue, self.streams,
+            self.view, store, self._tiering, self._writer, self._queue, self.streams,
             self._effects, self._read.count,
         )  # fmt: skip
         self._restart = ColdAdoption(store, self._queue)
         self._stopping = Shutdown(
-            store, self._tiering, self._writer, self._queue, self._sweep, incarnation
+            store, self._tiering, self._writer, self._queue, self._sweep, token
         )
 
     # --- the map --------------------------------------------------------------------------------
 
     def use_map(self, state: MapState, now: float) -> None:
-        """Apply the state of this node's tiers."""
-        self._tier_health.use_map(state.map, now)
-        self._recovery.use_map()
-        self._store.use_map(now)
-        self._drains.use_map(now)
-        self._copies.use_map(state.map)
-        self._auditor.use_map(state.map)
+        """Advance the view, and bring this node's tiers into the state that it shows."""
+        self.view.advance(state, now)
+        self._tier_health.update(now)
+        self._recovery.restore_recovered()
+        self._store.packed.drop_old_generations(now)
+        self._drains.update(now)
 
-    def use_incarnation(
-        self, tier_map: TierMap, incarnation: str, changed: bool, now: float
-    ) -> None:
-        """Update which slots this node owns and which nodes have replicas. Call it after `use_map`.
-        ``changed``: the set of owned slots may have changed."""
-        replica_state = self.replica_state
+    def use_ownership(self, incarnation: str, changed: bool, now: float) -> None:
+        """Update the slots that this node keeps, and its replication streams. The arguments come
+        from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
+        tier_map, replica_state = self.view.map, self.replica_state
+        self._copies.forget_departed()
         is_kept_anew = replica_state.use_map(tier_map)
         replica_state.note_time(now)
         if changed or is_kept_anew:
@@ -283,13 +282,10 @@ class ShardEngine:
 
     # --- start and stop -------------------------------------------------------------------------
 
-    def adopt_cold(
-        self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float, wall: float
-    ) -> None:
+    def adopt_cold(self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float) -> None:
         """Take over what a clean stop left in cold, for the slots that this node owns, if the map
-        still has its generation. ``wall`` is the wall clock at ``now``."""
-        self.use_wall(wall - now)
-        self._restart.adopt(opened, is_mine, now, wall - now)
+        still has its generation."""
+        self._restart.adopt(opened, is_mine, now, self._stopping.wall_offset_s)
 
     def wipe_cold(self, now: float) -> None:
         """Empty the cold store, because what it holds cannot be trusted."""
@@ -307,7 +303,7 @@ class ShardEngine:
 
     # --- effects and figures --------------------------------------------------------------------
 
-    def take_effects(self) -> list[Effect]:
+    def take_effects(self) -> list[EngineEffect]:
         """Return the effects since the last call, in order. An empty list must not be modified."""
         self._queue.flush(self._now)
         waiting = self._effects.waiting
@@ -333,8 +329,8 @@ class ShardEngine:
             ("cold_reads_shed", self._reads.shed),
             ("cold_operations_shed", self._queue.sheds),
             ("peer_failures", self._peers.failures),
-            ("near_watches", self._watches.count),
-            ("near_told", self._watches.told),
+            ("near_watches", self.watches.count),
+            ("near_told", self.watches.told),
             ("leases", self.leases.table.count),
             ("leases_refused_unknown", self.leases.table.refused),
         )

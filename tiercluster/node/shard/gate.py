@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tiercluster.cluster.wire import Incr, Request, Route, Status, Store, kinds_for
+from tiercluster.node.map_view import MapView
 from tiercluster.node.ownership.serving_lease import Lease, LeaseState
 from tiercluster.node.ownership.slots import SlotOwnership, SlotState
 
@@ -42,12 +43,14 @@ _READ_ONLY = Verdict(Status.READ_ONLY, "quorum is lost and on_quorum_loss is rea
 class Gate:
     """Checks each data request once; a batch passes as a whole or not at all."""
 
-    def __init__(self, ownership: SlotOwnership, lease: Lease, on_quorum_loss: str) -> None:
+    def __init__(
+        self, view: MapView, ownership: SlotOwnership, lease: Lease, on_quorum_loss: str
+    ) -> None:
+        self._view = view
         self._ownership = ownership
         self._lease = lease
         self._on_quorum_loss = on_quorum_loss
         self.open = False  # the shell opens it when this incarnation may serve
-        self.map_version = 0
 
     def is_clear(self, slot: int, request: Request, now: float) -> bool:
         """True if nothing speaks against a request for one key in this slot; `check` says what
@@ -56,7 +59,7 @@ class Gate:
         return (
             self.open
             and now < self._lease.held_until
-            and ownership.newest_gain <= version <= self.map_version
+            and ownership.newest_gain <= version <= self._view.version
             and ownership.slots[slot] == _SERVED
             and (not request.deadline_ms or now * 1000 <= request.deadline_ms)
         )
@@ -74,7 +77,7 @@ class Gate:
             refusal = self._without_lease(request, now)
             if refusal is not None:
                 return refusal
-        if request.map_version > self.map_version:
+        if request.map_version > self._view.version:
             return _BEHIND
         if request.kind in WHOLE_NODE:
             if request.map_version < self._ownership.ring_version:

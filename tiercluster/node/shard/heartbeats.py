@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from tiercluster.cluster.wire import (
     Ack,
     Fields,
@@ -14,13 +16,18 @@ from tiercluster.cluster.wire import (
     Status,
 )
 from tiercluster.node.control.patience import LONGEST
+from tiercluster.node.effects import (
+    Effect,
+    ToControl,
+    ToPeer,
+)
+from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import PeerHeard, ShardStats
-from tiercluster.node.outbound import Outbound
 from tiercluster.node.ownership.serving_lease import Lease
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import NodeState, TierMap
+from tiercluster.tiermap import NodeState
 
 from .grants import Grants
 from .pace_talk import heard, told
@@ -32,30 +39,30 @@ class Heartbeats:
     ownership and the control worker. ``withheld``: members that get no grant; ``grants`` False:
     nobody does."""
 
-    def __init__(self, settings: NodeSettings, outbound: Outbound, lease: Lease,
+    def __init__(self, settings: NodeSettings, view: MapView, outbox: list[Effect], lease: Lease,
                  ownership: SlotOwnership, streams: ReplicationSender) -> None:  # fmt: skip
         self._settings = settings
-        self._outbound = outbound
+        self._outbox = outbox
         self._lease = lease
         self._ownership = ownership
         self._streams = streams
-        self._map = TierMap()
+        self._view = view
         self._grants = Grants(settings.detector)
         self._renewals = Renewals(settings.detector)
         self.withheld: frozenset[str] = frozenset()
         self.grants = False
         self.is_leaving = False
 
-    def use_map(self, new: TierMap, now: float) -> None:
-        before, self._map = {m.id: m.incarnation for m in self._map.members}, new
-        others = self.others_up()
+    def update_members(self, now: float) -> None:
+        """Forget the grants of members that have left or restarted with the newest map."""
+        new, me, others = self._view.map, self._view.me, self._view.others_up
+        before = {m.id: m.incarnation for m in self._view.previous.members}
         joined = [m for m in new.members if before.get(m.id) != m.incarnation]
         self._grants.use_members(others, [m.id for m in joined])
         self._renewals.keep(set(others).difference(m.id for m in joined))
         for member in joined:
             self._lease.joined(member.id, member.since_version)
         if new.voters_since:
-            me = new.member(self._settings.id)
             self._lease.is_voter = me is not None and bool(me.raft)
         self._lease.use_map(new.version, others, now, self._other_voters(), new.is_on_etcd)
 
@@ -69,33 +76,26 @@ class Heartbeats:
         self._ownership.leases_until = self._grants.long_until
         return long_ms
 
-    def others_up(self) -> list[str]:
-        me = self._settings.id
-        return [m.id for m in self._map.members if m.state is NodeState.UP and m.id != me]
-
     def _other_voters(self) -> list[str]:
-        if self._map.is_on_etcd:
-            return [m.id for m in self._map.present if m.id != self._settings.id]
-        if not self._settings.follows and not self._map.voters_since:
+        if self._view.map.is_on_etcd:
+            return [m.id for m in self._view.map.present if m.id != self._settings.id]
+        if not self._settings.follows and not self._view.map.voters_since:
             return [node for node, _ in self._settings.peers]
         # Members that LEFT are still voters: Raft counts them.
-        return [m.id for m in self._map.voters if m.id != self._settings.id]
+        return [m.id for m in self._view.map.voters if m.id != self._settings.id]
 
     # --- outgoing -------------------------------------------------------------------------------
 
-    def tell(self, node: str, kind: Kind, fields: Fields, body: bytes = b"", rid: int = 0) -> bool:
-        return self._outbound.send_peer(node, kind, rid, self._map.version, fields, body)
-
     def tell_all(self, kind: Kind, fields: Fields) -> None:
-        for node in self.others_up():
-            self.tell(node, kind, fields)
+        for node in self._view.others_up:
+            self._outbox.append(ToPeer(node, kind, fields, b"", 0))
 
     def ping_all(self, now: float, is_whole: bool = False) -> None:
-        self._ping(self.others_up(), now, is_whole)
+        self._ping(self._view.others_up, now, is_whole)
 
     def ping_due(self, now: float, next_beat: float, is_whole: bool) -> None:
         """Ping the members whose grants are due for renewal."""
-        due = self._renewals.due(self.others_up(), self._lease.patience, next_beat)
+        due = self._renewals.due(self._view.others_up, self._lease.patience, next_beat)
         self._ping(due, now, is_whole)
 
     def _ping(self, nodes: list[str], now: float, is_whole: bool) -> None:
@@ -103,12 +103,16 @@ class Heartbeats:
         if not me:
             return
         self._lease.pinged(now)
-        version = self._map.version
-        ping = Ping(self._settings.id, me, int(now * 1000), version, self._map.digest,
+        version = self._view.version
+        ping = Ping(self._settings.id, me, int(now * 1000), version, self._view.map.digest,
                     self.is_leaving, is_whole, self._long_ms(now))  # fmt: skip
         for node in nodes:
-            if self._outbound.send_peer(node, Kind.PEER_PING, 0, version, ping, b""):
-                self._renewals.asked(node, now)
+            self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
+            self._renewals.asked(node, now)
+
+    def not_pinged(self, node: str) -> None:
+        """The link did not take a ping: try again with the next heartbeat."""
+        self._renewals.asked(node, -math.inf)
 
     def tell_paces(self, stats: ShardStats) -> None:
         """Send the paces of our tiers to the other members, for comparison with theirs."""
@@ -119,21 +123,20 @@ class Heartbeats:
     # --- incoming -------------------------------------------------------------------------------
 
     def pinged(self, ping: Ping, now: float) -> Pong:
-        member = self._map.member(ping.node)
+        member = self._view.map.member(ping.node)
         known = member is not None and member.incarnation == ping.incarnation
         is_up = member is not None and known and member.state is NodeState.UP
         is_granted = is_up and self.grants and ping.node not in self.withheld
-        lease_s = self._grants.lease_s(self.others_up()) if is_granted else 0.0
+        lease_s = self._grants.lease_s(self._view.others_up) if is_granted else 0.0
         self._grants.heard(ping.long_ms, now)
         long_ms = self._long_ms(now)
         if known:
-            self._outbound.tell_control(
-                PeerHeard(ping.node, ping.incarnation, now, ping.map_version, ping.digest,
-                          ping.leaving, ping.whole, now + lease_s)
-            )  # fmt: skip
+            report = PeerHeard(ping.node, ping.incarnation, now, ping.map_version, ping.digest,
+                               ping.leaving, ping.whole, now + lease_s)  # fmt: skip
+            self._outbox.append(ToControl(report))
             self._ownership.confirm(ping.node, ping.incarnation, ping.map_version, now)
         return Pong(self._settings.id, self._ownership.incarnation, ping.sent_ms,
-                    self._map.version, self._map.digest, int(lease_s * 1000),
+                    self._view.version, self._view.map.digest, int(lease_s * 1000),
                     long_ms)  # fmt: skip
 
     def ponged(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
@@ -153,7 +156,7 @@ class Heartbeats:
     def paced(self, paced: Paced) -> tuple[Status, Result]:
         """Pass on a peer's paces, unless they make no sense."""
         try:
-            self._outbound.tell_control(heard(paced))
+            self._outbox.append(ToControl(heard(paced)))
         except ValueError as error:
             return Status.BAD_REQUEST, Refusal(str(error))
         return Status.OK, Ack()

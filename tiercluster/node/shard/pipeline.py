@@ -14,25 +14,25 @@ from tiercluster.cluster.wire import (
     Incr,
     Kind,
     Refusal,
-    Replicate,
     Request,
     Result,
     Status,
     Stored,
     WatchGet,
 )
-from tiercluster.node.effects import Answer, Effect, Origin, ToCold, ToControl, ToPeer
-from tiercluster.node.near_cache.invalidation_table import InvalidationTable
+from tiercluster.node.effects import (
+    Answer,
+    Effect,
+    EngineEffect,
+    Origin,
+)
 from tiercluster.node.near_cache.requests import NearCacheRequests, watched
-from tiercluster.node.outbound import Outbound
 from tiercluster.node.ownership.serving_lease import Lease
 from tiercluster.node.write_names import SetKeys
-from tiercluster.tiermap import TierMap
 
 from .dedup import Answered, RequestDedup
 from .engine import ShardEngine
 from .gate import WHOLE_NODE, WRITES, Gate, Verdict, is_repeatable
-from .heartbeats import Heartbeats
 from .replies import Replies
 from .set_retries import SetRetries, is_set, rest_of, whole
 from .status import LONGEST_CALL_S, StatusReports
@@ -54,31 +54,23 @@ class RequestPipeline:
         shard: ShardEngine,
         gate: Gate,
         lease: Lease,
-        watches: InvalidationTable,
-        heartbeats: Heartbeats,
         replies: Replies,
         reports: StatusReports,
-        outbound: Outbound,
+        outbox: list[Effect],
     ) -> None:
         self._shard = shard
         self._streams = shard.streams
         self._gate = gate
         self._lease = lease
-        self._watches = watches
-        self._near = NearCacheRequests(watches, gate, lease)
-        self._heartbeats = heartbeats
+        self._watches = shard.watches
+        self._near = NearCacheRequests(shard.watches, gate, lease)
+        self._view = shard.view
         self._replies = replies
         self._reports = reports
-        self._outbound = outbound
+        self._outbox = outbox
         self._writes = RequestDedup()
         self._sets = SetRetries(shard)
         self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
-        self._replicated_under = -1  # the newest version of the map that had replicas
-
-    def use_map(self, new: TierMap) -> None:
-        self._gate.map_version = new.version
-        if new.copies > 1:
-            self._replicated_under = new.version
 
     def expire(self, now: float) -> None:
         self._writes.expire(now - CLOCK_SLACK_S)
@@ -134,7 +126,7 @@ class RequestPipeline:
         if is_write:
             self._writes.begin(request.client, request.rid, deadline, now)
             origin = Origin(origin.identity, origin.rid, origin.kind, deadline, request.client,
-                            origin.keys, None, self._gate.map_version, origin.prior,
+                            origin.keys, None, self._view.version, origin.prior,
                             origin.done)  # fmt: skip
         answer = self._shard.handle(request, origin, now, slots)
         if self._watches.has_news:
@@ -270,7 +262,7 @@ class RequestPipeline:
         """True if the keys changed owner while the request waited for the disk or a replica. That
         owner may never have seen a write that is to be confirmed, or that a read has found here.
         If there were no replicas all the while, the next owner begins empty."""
-        if origin.under > self._replicated_under:
+        if origin.under > self._view.last_replicated:
             return False
         slots = slots_of(origin.keys)
         is_ours = self._streams.owned.has_all(origin.keys)
@@ -312,25 +304,15 @@ class RequestPipeline:
                 self._carry_out_one(effect, now)
             effects = self._shard.take_effects()
 
-    def _carry_out_one(self, effect: Effect, now: float) -> None:
+    def _carry_out_one(self, effect: EngineEffect, now: float) -> None:
         match effect:
             case Answer(origin, status, fields, body):
                 if status is Status.OK and self._has_moved(origin):
                     self._say_moved(origin, whole(fields, origin.done), now)
                 else:
                     self._answer(origin, status, whole(fields, origin.done), body, now)
-            case ToCold(command):
-                if not self._outbound.tell_cold(command):
-                    self._reports.count("cold_shed")
-                    self._shard.cold_shed(command, now)
-            case ToPeer(node, kind, fields, body, token):
-                if self._heartbeats.tell(node, kind, fields, body, token):
-                    return
-                if isinstance(fields, Replicate):
-                    self._streams.not_sent(node, fields.seq, now)
-                self._shard.peer_answer(token, None, now)
-            case ToControl(report):
-                self._outbound.tell_control(report)
+            case _:
+                self._outbox.append(effect)
 
 
 def keys_of(request: Request) -> Sequence[bytes]:

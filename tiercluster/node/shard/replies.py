@@ -13,15 +13,17 @@ from tiercluster.cluster.wire import (
     Reply,
     Request,
     Result,
-    Role,
     Status,
     Subscribe,
 )
-from tiercluster.node.effects import Origin
-from tiercluster.node.outbound import Outbound
-from tiercluster.tiermap import TierMap, diff, encode_delta, encode_map
+from tiercluster.node.effects import (
+    Effect,
+    Origin,
+    ToClient,
+)
+from tiercluster.node.map_view import MapView
+from tiercluster.tiermap import diff, encode_delta
 
-from .status import StatusReports
 from .subscribers import Subscribers
 
 KEPT_CHANGES = 1024  # of the map; a death takes one for each report, by half of all members
@@ -29,10 +31,9 @@ REPLAYED_CHANGES = 64  # for one request; they must fit into the connection's se
 
 
 class Replies:
-    def __init__(self, outbound: Outbound, reports: StatusReports) -> None:
-        self._outbound = outbound
-        self._reports = reports
-        self._map, self._encoded = TierMap(), b""
+    def __init__(self, view: MapView, outbox: list[Effect]) -> None:
+        self._outbox = outbox
+        self._view = view
         self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
         self.subscribers = Subscribers()
 
@@ -43,30 +44,13 @@ class Replies:
     def say(self, identity: bytes, rid: int, kind: Kind, status: Status, fields: Result,
             body: bytes, now: float) -> None:  # fmt: skip
         """`send`, where there is no Origin."""
-        reply = Reply(kind, rid, self._map.version, int(now * 1000), status, fields, body)
-        if not self._outbound.reply(identity, reply):
-            self._reports.count("answers_dropped")
+        reply = Reply(kind, rid, self._view.version, int(now * 1000), status, fields, body)
+        self._outbox.append(ToClient(identity, reply))
 
     def refuse(self, origin: Origin, status: Status, text: str, now: float) -> None:
         """Send a refusal: STALE_MAP with the newer map, any other status with a text."""
         fields = self._snapshot() if status is Status.STALE_MAP else Refusal(text)
         self.send(origin, status, fields, b"", now)
-
-    def refuse_bytes(self, identity: bytes, text: str, now: float) -> None:
-        """Answer a message that is not a valid request."""
-        self._reports.count("bad_requests")
-        self.refuse(Origin(identity, 0, Kind.HELLO), Status.BAD_REQUEST, text, now)
-
-    def forbid(self, identity: bytes, request: Request, role: Role, now: float) -> None:
-        """Refuse a request that the sender's key does not allow."""
-        self._reports.count("forbidden")
-        text = f"{request.kind.name} needs another key than a {role.name.lower()}'s"
-        self.refuse(Origin(identity, request.rid, request.kind), Status.FORBIDDEN, text, now)
-
-    def drop(self, identity: bytes) -> None:
-        """Stop pushing map changes to a connection whose key is no longer known."""
-        self._reports.count("forbidden")
-        self.subscribers.drop(identity)
 
     def subscribe(self, origin: Origin, request: Request, now: float) -> None:
         """Send the map to this connection, and every change from now on. A follower first gets the
@@ -83,26 +67,21 @@ class Replies:
 
     def _changes_since(self, version: int) -> list[MapUpdate]:
         """Empty if the first of them is not kept."""
-        if not 0 < version < self._map.version:
+        if not 0 < version < self._view.version:
             return []
         return list(dropwhile(lambda change: change.base != version, self._changes))
 
     def recall(self, identity: bytes, news: Invalidated, now: float) -> None:
         """Tell a client that entries in its near cache are out of date."""
-        reply = Reply(Kind.INVALIDATE, 0, self._map.version, int(now * 1000), Status.OK, news)
-        self._outbound.reply(identity, reply)
+        self.say(identity, 0, Kind.INVALIDATE, Status.OK, news, b"", now)
 
-    def use_map(self, new: TierMap) -> None:
-        self._map, self._encoded = new, b""
-
-    def push(self, old: TierMap, now: float) -> None:
-        """Send the changes since ``old`` to all subscribers."""
-        update = MapUpdate(old.version, encode_delta(diff(old, self._map)))
+    def push(self, now: float) -> None:
+        """Send the newest change of the map to all subscribers."""
+        old = self._view.previous
+        update = MapUpdate(old.version, encode_delta(diff(old, self._view.map)))
         self._changes.append(update)
-        reply = Reply(Kind.MAP_PUSH, 0, self._map.version, int(now * 1000), Status.OK, update)
         for identity in self.subscribers.identities():
-            self._outbound.reply(identity, reply)
+            self.say(identity, 0, Kind.MAP_PUSH, Status.OK, update, b"", now)
 
     def _snapshot(self) -> MapUpdate:
-        self._encoded = self._encoded or encode_map(self._map)
-        return MapUpdate(0, self._encoded)
+        return MapUpdate(0, self._view.encoded)

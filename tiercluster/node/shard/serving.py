@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from tiercluster.node.effects import (
+    Effect,
+    ToControl,
+)
+from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ServingChanged
-from tiercluster.node.outbound import Outbound
 from tiercluster.node.ownership.serving_lease import Lease, LeaseState
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import TierMap
 
 from .gate import Gate
 from .heartbeats import Heartbeats
@@ -19,23 +22,21 @@ class Serving:
     def __init__(
         self,
         settings: NodeSettings,
-        outbound: Outbound,
+        view: MapView,
+        outbox: list[Effect],
         gate: Gate,
         lease: Lease,
         ownership: SlotOwnership,
         heartbeats: Heartbeats,
     ) -> None:
         self._settings = settings
-        self._outbound = outbound
+        self._outbox = outbox
         self._gate = gate
         self._lease = lease
         self._ownership = ownership
         self._heartbeats = heartbeats
-        self._map = TierMap()
+        self._view = view
         self._told: tuple[bool, str] | None = None
-
-    def use_map(self, new: TierMap) -> None:
-        self._map = new
 
     def open_gate(self) -> None:
         """Open the gate if this node may serve, else shut it."""
@@ -44,7 +45,7 @@ class Serving:
 
     def state(self, now: float) -> tuple[bool, str]:
         """Whether this node serves, and the reason in words."""
-        me = self._map.member(self._settings.id)
+        me = self._view.me
         if self._gate.open and me is not None and not me.serves:
             what = "syncing: it takes the keys that it will own" if me.filling else "drained"
             return False, what
@@ -66,4 +67,4 @@ class Serving:
         serving = self.state(now)
         if self._told != serving:
             self._told = serving
-            self._outbound.tell_control(ServingChanged(*serving, self._map.version))
+            self._outbox.append(ToControl(ServingChanged(*serving, self._view.version)))

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from tiercluster.node.cold_messages import ColdAnswer, ColdFailed, ColdOpen, ColdOpened
+from tiercluster.node.effects import (
+    Effect,
+    ToCold,
+    ToControl,
+)
 from tiercluster.node.messages import ColdReady
-from tiercluster.node.outbound import Outbound
 from tiercluster.node.ownership.slots import SlotOwnership
-from tiercluster.tiermap import Tier, TierMap
+from tiercluster.tiermap import Tier
 
 from .engine import ShardEngine
 
@@ -14,29 +18,18 @@ OPEN_TOKEN = 0  # of the first ColdOpen; the engine's own tokens begin at 1
 
 
 class Startup:
-    """Opens the cold store and decides about its rows. ``node`` is this node's id, ``token``
-    identifies this process."""
+    """Opens the cold store and decides about its rows."""
 
-    def __init__(self, node: str, token: str, shard: ShardEngine, ownership: SlotOwnership,
-                 outbound: Outbound) -> None:  # fmt: skip
-        self._node = node
-        self._token = token
+    def __init__(self, shard: ShardEngine, ownership: SlotOwnership, outbox: list[Effect]) -> None:
+        self._view = shard.view
         self._shard = shard
         self._ownership = ownership
-        self._outbound = outbound
-        self._map = TierMap()
-        self._before = ""  # this node's previous process, according to the map
+        self._outbox = outbox
         self._opened: ColdOpened | None = None
 
     def ask(self) -> None:
         """Open the cold store and ask for its rows."""
-        self._outbound.tell_cold(ColdOpen(OPEN_TOKEN, wipe=False))
-
-    def use_map(self, new: TierMap) -> None:
-        self._map = new
-        me = new.member(self._node)
-        if me is not None and me.process != self._token:
-            self._before = me.process
+        self._outbox.append(ToCold(ColdOpen(OPEN_TOKEN, wipe=False)))
 
     def takes(self, answer: ColdAnswer, now: float) -> bool:
         """Handle the answer to `ask`; False if ``answer`` belongs to another command."""
@@ -44,23 +37,23 @@ class Startup:
             self._opened = answer
             incarnation, generation = answer.marker or ("", 0)
             keepable = answer.marker is not None
-            self._outbound.tell_control(ColdReady(keepable, incarnation, generation, None))
+            self._outbox.append(ToControl(ColdReady(keepable, incarnation, generation, None)))
         elif isinstance(answer, ColdFailed) and answer.token == OPEN_TOKEN:
-            self._outbound.tell_control(ColdReady(False, "", 0, answer.failure))
+            self._outbox.append(ToControl(ColdReady(False, "", 0, answer.failure)))
             self._shard.cold_is_missing(answer.failure, now)
         else:
             return False
         return True
 
-    def decide(self, now: float, wall: float) -> None:
+    def decide(self, now: float) -> None:
         """Adopt or wipe the rows, once this incarnation is in the map. They are adopted if this
         node's previous process left them and the map still has their generation."""
-        opened, me = self._opened, self._map.member(self._node)
+        opened, me = self._opened, self._view.me
         if opened is None or me is None or me.incarnation != self._ownership.incarnation:
             return
         self._opened = None
         # The generation alone proves nothing: a new cluster starts with the same numbers.
-        if opened.marker == (self._before, me.tier(Tier.COLD).generation):
-            self._shard.adopt_cold(opened, self._ownership.is_mine, now, wall)
+        if opened.marker == (self._view.predecessor, me.tier(Tier.COLD).generation):
+            self._shard.adopt_cold(opened, self._ownership.is_mine, now)
         else:
             self._shard.wipe_cold(now)

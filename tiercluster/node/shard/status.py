@@ -20,9 +20,10 @@ from tiercluster.cluster.wire import (
     Status,
     Welcome,
 )
+from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import LeaderKnown, ShardStats
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import TIERS, MapState, TierMap, encode_event, encode_map
+from tiercluster.tiermap import TIERS, encode_event
 
 LONGEST_CALL_S = 60.0  # how long a write without a deadline is remembered
 
@@ -45,18 +46,14 @@ def tier_figures(stats: ShardStats) -> list[dict[str, Any]]:
 class StatusReports:
     """Answers to requests that touch no entry."""
 
-    def __init__(self, settings: NodeSettings, token: str, now: float) -> None:
+    def __init__(self, settings: NodeSettings, token: str, view: MapView, now: float) -> None:
         self._settings = settings
         self._token = token
-        self._state = MapState()
-        self._map_at = self._started = now
+        self._view = view
+        self._started = now
         self.leader_status = LeaderKnown(None, False, bool(not settings.follows), "starting")
         self.counters: Counter[str] = Counter()
         self.direct_port = 0  # 0: there is none
-
-    def use_state(self, state: MapState, now: float) -> TierMap:
-        self._state, self._map_at = state, now
-        return state.map
 
     def count(self, name: str) -> None:
         self.counters[name] += 1
@@ -74,17 +71,15 @@ class StatusReports:
             case Hello():
                 return Status.OK, self._welcome()
             case EventsQuery(since):
-                events = (e for e in self._state.events if e.version > since)
+                events = (e for e in self._view.state.events if e.version > since)
                 return Status.OK, EventList(tuple(map(encode_event, events)))
             case _:
                 return Status.BAD_REQUEST, Refusal(f"no answer to {request.kind.name}")
 
     def _welcome(self) -> Welcome:
-        me = self._state.map.member(self._settings.id)
+        me = self._view.me
         incarnation = me.incarnation if me else self._token
-        return Welcome(
-            self._settings.id, incarnation, encode_map(self._state.map), self.direct_port
-        )
+        return Welcome(self._settings.id, incarnation, self._view.encoded, self.direct_port)
 
     def report(self, stats: ShardStats, serving: bool, reason: str, now: float) -> Result:
         """Answer STATUS with plain values, measured here."""
@@ -93,24 +88,26 @@ class StatusReports:
             {**figures, "latched": figures["tier"] in leader_status.latched}
             for figures in tier_figures(stats)
         ]
+        settings, tier_map = self._settings, self._view.map
         return Report(cbor2.dumps({
-            "id": self._settings.id, "pid": os.getpid(), "incarnation": self._token,
-            "raft": self._settings.raft_address,
-            "version": self._state.map.version, "ring_version": self._state.map.ring_version,
-            "digest": self._state.map.digest, "cluster": self._state.map.cluster,
-            "replicas": self._state.map.replicas,
-            "leader": leader_status.leader, "quorum": leader_status.quorum, "voting":
-            leader_status.voting, "note": leader_status.note, "serving": serving, "serving_reason":
-            reason, "map_age_s": round(now - self._map_at, 3), "uptime_s": round(now -
-            self._started, 3), "tiers": tiers, "counters": dict(stats.counters),
-            "digest_mismatches": leader_status.digest_mismatches, "allows_faults":
-            self._settings.allow_faults, "on_quorum_loss": self._settings.on_quorum_loss,
-            "write_ack": self._settings.write_ack, "absent": self._absent(),
+            "id": settings.id, "pid": os.getpid(), "incarnation": self._token,
+            "raft": settings.raft_address,
+            "version": tier_map.version, "ring_version": tier_map.ring_version,
+            "digest": tier_map.digest, "cluster": tier_map.cluster, "replicas": tier_map.replicas,
+            "leader": leader_status.leader, "quorum": leader_status.quorum,
+            "voting": leader_status.voting, "note": leader_status.note,
+            "serving": serving, "serving_reason": reason,
+            "map_age_s": round(now - self._view.applied_at, 3),
+            "uptime_s": round(now - self._started, 3),
+            "tiers": tiers, "counters": dict(stats.counters),
+            "digest_mismatches": leader_status.digest_mismatches,
+            "allows_faults": settings.allow_faults, "on_quorum_loss": settings.on_quorum_loss,
+            "write_ack": settings.write_ack, "absent": self._absent(),
         }))  # fmt: skip
 
     def _absent(self) -> list[str]:
         """The first voters that have never joined."""
-        tier_map = self._state.map
+        tier_map = self._view.map
         if not tier_map.members or tier_map.voters_since:
             return []
         return [node for node, _ in self._settings.peers if tier_map.member(node) is None]

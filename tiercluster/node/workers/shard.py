@@ -15,9 +15,30 @@ from typing import Any
 import structlog
 import zmq
 
-from tiercluster.cluster.wire import KINDS, Fields, Kind, NodeFault, Reply, Role, WireError
+from tiercluster.cluster.wire import (
+    KINDS,
+    Fields,
+    Kind,
+    NodeFault,
+    Refusal,
+    Reply,
+    Request,
+    Role,
+    Status,
+    WireError,
+)
 from tiercluster.cluster.wire.codec import decode_request, encode_reply
 from tiercluster.node.descriptors import REMEDY, client_places, tcp_places
+from tiercluster.node.events import (
+    Event,
+    Intercepted,
+    PeerReplied,
+    Requested,
+    Revoked,
+    Started,
+    TurnBegan,
+    TurnEnded,
+)
 from tiercluster.node.gameday.node_faults import NodeFaults
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import (
@@ -35,6 +56,7 @@ from tiercluster.node.security.permissions import Access, Strangers
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.backlog import TURN_S, Backlog
 from tiercluster.node.shard.core import ShardCore
+from tiercluster.node.shard.driver import drive
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.raft import Connections, Listener, hang_up, source_of
 from tiercluster.tiermap.sockets.frames import is_readable, receive_parts, send_frames
@@ -89,18 +111,18 @@ class ShardWorker:
         self._authenticator = self._access.guard(self._context) if self._access else None
         self._peers = PeerLinks(
             self._context, self._poller, settings.id, own_curve(keys),
-            on_bad_reply=lambda: self._front.reports.count("bad_replies"),
+            on_bad_reply=lambda: self._core.reports.count("bad_replies"),
         )  # fmt: skip
-        self._front = ShardCore(settings, token, self, time.monotonic())
-        self._backlog = Backlog(self._front.request, time.monotonic)
+        self._core = ShardCore(settings, token, time.monotonic())
+        self._backlog = Backlog(self.request, time.monotonic)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._redis = (
-            RedisDoor(settings, self._context, self._poller, self._front, keys,
-                      self._front.reports.counters, tcp_places())
+            RedisDoor(settings, self._context, self._poller, self, keys,
+                      self._core.reports.counters, tcp_places())
             if settings.redis else None
         )  # fmt: skip
         self._direct = (
-            DirectPort(self._poller, self._serve, tcp_places(), self._front.reports.counters)
+            DirectPort(self._poller, self._serve, tcp_places(), self._core.reports.counters)
             if keys is None else None
         )  # fmt: skip
         self._faults = NodeFaults(settings.allow_faults, tell_control)
@@ -111,7 +133,7 @@ class ShardWorker:
         self._port.bind()
         if self._direct is not None:
             self._direct_port = self._direct.listen(self._address, 0)
-            self._front.reports.direct_port = self._direct_port
+            self._core.reports.direct_port = self._direct_port
         if self._redis is not None:
             self._redis.bind()
 
@@ -144,20 +166,20 @@ class ShardWorker:
             self._tell_control(ShardStopped(reason))
 
     def _loop(self) -> None:
-        front = self._front
+        core = self._core
         for readable in (self._router, self.orders, self._connections.monitor):
             self._poller.register(readable, zmq.POLLIN)
         redis, direct, waiting = self._redis, self._direct, self._backlog.waiting
-        front.turn(time.monotonic(), time.time())
-        front.start()
-        while not front.is_stopped:
+        drive(core, self, TurnBegan(time.time()), time.monotonic())
+        drive(core, self, Started(), time.monotonic())
+        while not core.is_stopped:
             redis_due = redis.due if redis is not None else math.inf
-            due = min(front.due, redis_due, direct.due if direct is not None else math.inf)
+            due = min(core.due, redis_due, direct.due if direct is not None else math.inf)
             ready = self._poller.wait(0.0 if waiting else due - time.monotonic())
             now, requests = time.monotonic(), 0
             self._bulk_until = 0.0 if waiting else now + TURN_S
-            if now >= front.due or not _CLIENTS.issuperset(map(type, ready)):
-                front.turn(now, time.time())
+            if now >= core.due or not _CLIENTS.issuperset(map(type, ready)):
+                drive(core, self, TurnBegan(time.time()), now)
                 requests = self._hear(ready, now)
             if direct is not None:
                 requests += direct.turn(ready, now)
@@ -165,18 +187,18 @@ class ShardWorker:
                 requests += redis.turn(ready, time.monotonic(), time.time())
             if waiting:
                 self._backlog.serve_some()
-            front.end_turn(time.monotonic(), len(ready) > requests)
+            drive(core, self, TurnEnded(len(ready) > requests), time.monotonic())
 
     def _hear(self, ready: dict[Any, int], now: float) -> int:
         """Handle everything but clients over plain TCP. Return how much of it were requests."""
-        front = self._front
+        core = self._core
         if self.orders.fileno() in ready:
             self._poller.has_used_zmq = True
             for order in self.orders.drain():
                 self._obey(order)
         if self._cold.fileno() in ready:
             for answer in self._cold.drain():
-                front.cold_answered(answer, time.monotonic(), time.time())
+                drive(core, self, answer, time.monotonic())
         for socket in ready:
             if self._peers.owns(socket):
                 self._read_peer(socket)
@@ -193,8 +215,8 @@ class ShardWorker:
     def _count_connections(self, now: float) -> None:
         self._connections.read_monitor()
         # Whoever is to be turned away must not come in at the other port.
-        self._front.reports.direct_port = 0 if self._connections.without_room else self._direct_port
-        self._front.reports.counters["hung_up"] = self._connections.hung_up
+        self._core.reports.direct_port = 0 if self._connections.without_room else self._direct_port
+        self._core.reports.counters["hung_up"] = self._connections.hung_up
         if self._connections.without_room and now >= self._full_said_at + FULL_EACH_S:
             self._full_said_at = now
             log.warning("connections_full", connections=len(self._connections), remedy=REMEDY)
@@ -207,7 +229,7 @@ class ShardWorker:
                 assert self._redis is not None
                 self._redis.use_secrets(secrets)
             case _:
-                self._front.obey(order, time.monotonic(), time.time())
+                drive(self._core, self, order, time.monotonic())
 
     def _use_keys(self, keys: NodeKeys) -> None:
         assert self._access is not None
@@ -243,7 +265,8 @@ class ShardWorker:
     def _turn_away(self, parts: list[zmq.Frame]) -> None:
         """The key of this connection was revoked: hang up without an answer. A client that has a
         new key reconnects with it and asks again; ZAP refuses any other."""
-        self._front.replies.drop(parts[0].bytes)
+        self._core.reports.count("forbidden")
+        drive(self._core, self, Revoked(parts[0].bytes), time.monotonic())
         hang_up(parts[-1])
 
     def _serve(
@@ -253,25 +276,37 @@ class ShardWorker:
         try:
             request = decode_request(frames)
         except WireError as error:
-            self._front.replies.refuse_bytes(identity, str(error), now)
+            self._core.reports.count("bad_requests")
+            refused = Intercepted(identity, 0, Kind.HELLO, Status.BAD_REQUEST, Refusal(str(error)))
+            drive(self._core, self, refused, now)
             return
+        event: Event
         if role < KINDS[request.kind].role:
-            self._front.replies.forbid(identity, request, role, now)
+            self._core.reports.count("forbidden")
+            why = Refusal(f"{request.kind.name} needs another key than a {role.name.lower()}'s")
+            event = Intercepted(identity, request.rid, request.kind, Status.FORBIDDEN, why)
         elif isinstance(request.fields, NodeFault):
             answer = self._faults.answer(request.fields, now)
-            self._front.replies.say(identity, request.rid, request.kind, *answer, b"", now)
-        elif self._faults.drops(request.kind, now):
+            event = Intercepted(identity, request.rid, request.kind, *answer)
+        elif self._faults.drops(request.kind, now) or (
+            now >= self._bulk_until and has_room and self._backlog.takes(identity, request)
+        ):
             return
-        elif now < self._bulk_until or not has_room or not self._backlog.takes(identity, request):
-            self._front.request(identity, request, now, has_room)
+        else:
+            event = Requested(identity, request, has_room)
+        drive(self._core, self, event, now)
+
+    def request(self, identity: bytes, request: Request, now: float) -> None:
+        """Serve a request from the backlog or the Redis port."""
+        drive(self._core, self, Requested(identity, request), now)
 
     def _read_peer(self, socket: zmq.Socket[bytes]) -> None:
         for node, reply in self._peers.receive(socket):
             now = time.monotonic()
             if not self._faults.is_cut_off(now):
-                self._front.peer_reply(node, reply, now)
+                drive(self._core, self, PeerReplied(node, reply), now)
 
-    # --- called by the core ---------------------------------------------------------------------
+    # --- the core's effects ---------------------------------------------------------------------
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
         if not identity:  # ZeroMQ gives no connection an empty one
@@ -286,10 +321,7 @@ class ShardWorker:
         return True
 
     def tell_control(self, report: ShardReport) -> object:
-        taken = self._tell_control(report)
-        if taken is False:
-            self._front.reports.count("reports_dropped")
-        return taken
+        return self._tell_control(report)
 
     def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
                   body: bytes) -> bool:  # fmt: skip

@@ -25,7 +25,8 @@ def restarted(world: World, wall_offset: float = WALL) -> World:
     world.shard = world.start("boot-2")
     world.shard.use_map(MapState(world.map), world.now)
     wall = world.now + wall_offset
-    world.shard.adopt_cold(world.cold.opened(), lambda _: True, world.now, wall)
+    world.shard.use_wall(wall - world.now)
+    world.shard.adopt_cold(world.cold.opened(), lambda _: True, world.now)
     return world
 
 
@@ -78,7 +79,8 @@ def test_only_slots_that_are_still_this_node_s_are_taken_over() -> None:
     world.shard = world.start("boot-2")
     world.shard.use_map(MapState(world.map), world.now)
     opened = world.cold.opened()
-    world.shard.adopt_cold(opened, lambda slot: slot % 2 == 0, world.now, world.now + WALL)
+    world.shard.use_wall(WALL)
+    world.shard.adopt_cold(opened, lambda slot: slot % 2 == 0, world.now)
     found = sum(world.get(number) == noise(number) for number in range(50))
     assert 10 < found < 40
 

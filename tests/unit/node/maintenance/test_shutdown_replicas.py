@@ -12,6 +12,11 @@ from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Confirmed, Kind, OpKind, Replicate, Request, Status, Values
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
+from tiercluster.node.events import (
+    Requested,
+    Started,
+    TurnBegan,
+)
 from tiercluster.node.messages import StopServing, UseMap, Withhold
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.tiermap import (
@@ -75,8 +80,8 @@ class Shutdown(World):
     def run(self, ticks: int) -> None:
         for _ in range(ticks):
             self.now += 0.01
-            self.front.turn(self.now, self.now)
-            self.front.tick(self.now)
+            self.step(TurnBegan(self.now))
+            self.tick()
             while self.cold:
                 self._do(self.cold.pop(0))
 
@@ -89,7 +94,7 @@ class Shutdown(World):
     def answer(self, command: Any) -> None:
         answer = self.disk.do(command)
         if answer is not None:
-            self.front.cold_answered(answer, self.now, self.now)
+            self.step(answer)
 
     def told(self, seq: int, name: bytes, version: int, value: bytes) -> Confirmed:
         """By n3, which owns the key."""
@@ -98,7 +103,7 @@ class Shutdown(World):
             (len(value),), b"\0", (None,), b"", b"", (), (slot_of(name),),
         )  # fmt: skip
         asked = Request(Kind.REPLICATE, seq, self.map.version, 0, bytes(8), False, message, value)
-        self.front.request(b"n3", asked, self.now)
+        self.step(Requested(b"n3", asked))
         fields = self.replies[b"n3", seq].fields
         assert isinstance(fields, Confirmed)
         return fields
@@ -118,21 +123,21 @@ def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> by
     world = World.__new__(World)
     world.now, world.replies, world.sent, world.turns, world.cold = 1000.0, {}, [], [], []
     config = replace(settings(), on_quorum_loss="fence", peers=())
-    world.front = ShardCore(config, "again", world, world.now)
-    world.front.obey(Withhold(frozenset(), True), world.now, world.now)
-    world.front.start()
-    world.front.obey(UseMap(MapState(before)), world.now, world.now)
+    world.front = ShardCore(config, "again", world.now)
+    world.step(Withhold(frozenset(), True))
+    world.step(Started())
+    world.step(UseMap(MapState(before)))
     world.use(after)
-    world.front.cold_answered(disk.opened(), world.now, world.now)
+    world.step(disk.opened())
     for _ in range(20):
         world.now += 0.1
-        world.front.turn(world.now, world.now)
-        world.front.tick(world.now)
+        world.step(TurnBegan(world.now))
+        world.tick()
     read = world.get(1, name)
     for command in world.cold:
         answer = disk.do(command)
         if answer is not None:
-            world.front.cold_answered(answer, world.now, world.now)
+            world.step(answer)
     reply = read()
     assert reply is not None
     assert reply.status is Status.OK
@@ -148,7 +153,7 @@ def test_what_was_this_node_s_own_is_there_after_a_clean_stop_and_a_start() -> N
     stored = world.begin(1, put(name, b"mine"), b"mine")
     world.confirm()
     assert stored() is not None
-    world.front.obey(StopServing(5.0), world.now, world.now)
+    world.step(StopServing(5.0))
     world.run(200)
     assert world.front.is_stopped
     committed.stop("n3", "n2", "n1")
@@ -160,7 +165,7 @@ def test_while_the_store_is_closed_nothing_is_confirmed() -> None:
     world = Shutdown(committed, holds_close=True)
     name = a_key(committed.map, "n3", "n1")
     assert world.told(1, name, 5, b"old").why == ""
-    world.front.obey(StopServing(5.0), world.now, world.now)
+    world.step(StopServing(5.0))
     world.run(200)
     (closing,) = world.held
     assert world.told(2, name, 6, b"new").applied == 1
@@ -176,7 +181,7 @@ def test_what_an_owner_changed_without_a_node_that_stops_is_not_taken_over() -> 
     world = Shutdown(committed)
     name = a_key(committed.map, "n3", "n1")
     assert world.told(1, name, 5, b"old").why == ""
-    world.front.obey(StopServing(5.0), world.now, world.now)
+    world.step(StopServing(5.0))
     world.run(9)  # what memory holds is on its way to the disk
     world.use(committed.commit(CopiesApart, "n3", node="n1", incarnation="boot#1",
                                by_incarnation="i3"))  # fmt: skip

@@ -28,6 +28,10 @@ from tiercluster.cluster.wire import (
     Watched,
     WatchGet,
 )
+from tiercluster.node.events import (
+    Requested,
+)
+from tiercluster.node.map_view import MapView
 from tiercluster.node.near_cache.invalidation_table import InvalidationTable
 from tiercluster.node.near_cache.requests import NEAR_LEASE_S, NearCacheRequests, first_subscription
 from tiercluster.node.ownership.serving_lease import Lease
@@ -52,7 +56,7 @@ class NearWorld(FrontWorld):
 
     def lease(self, subscription: int = 0) -> NearGrant:
         request = Request(Kind.NEAR_LEASE, 1, 0, 0, NEAR, False, NearLease(subscription))
-        self.front.request(FEED, request, self.now)
+        self.step(Requested(FEED, request))
         grant = self.replies[FEED, 1].fields
         assert isinstance(grant, NearGrant)
         return grant
@@ -61,7 +65,7 @@ class NearWorld(FrontWorld):
         fields = WatchGet(tuple(map(key, names)), NEAR)
         version = self.map.version if version is None else version
         request = Request(Kind.WATCH_GET, 5, version, 0, CLIENT, False, fields)
-        self.front.request(b"reader", request, self.now)
+        self.step(Requested(b"reader", request))
         return self.replies[b"reader", 5]
 
     def store(self, name: str, value: bytes, ttl: float | None = None) -> Reply:
@@ -158,7 +162,7 @@ def test_nobody_is_told_whose_lease_was_never_asked_for() -> None:
     world.store("k", b"1")
     fields = WatchGet((key("k"),), b"stranger")
     request = Request(Kind.WATCH_GET, 5, 2, 0, CLIENT, False, fields)
-    world.front.request(b"reader", request, world.now)
+    world.step(Requested(b"reader", request))
     watched = world.replies[b"reader", 5].fields
     assert isinstance(watched, Watched)
     assert watched.subscription == 0
@@ -181,7 +185,9 @@ def test_a_node_alone_grants_the_longest_lease_and_no_more() -> None:
     lease = Lease(DetectorSettings())
     lease.use_map(1, [], 0.0)
     announcer = NearCacheRequests(
-        InvalidationTable(), Gate(SlotOwnership("n1", "boot", 0.5), lease, "serve"), lease
+        InvalidationTable(),
+        Gate(MapView("n1", "boot"), SlotOwnership("n1", "boot", 0.5), lease, "serve"),
+        lease,
     )
     asked = Request(Kind.NEAR_LEASE, 1, 0, 0, NEAR, False, NearLease(0))
     assert announcer.renew(asked, FEED, 0.0).valid_ms == 0

@@ -49,7 +49,7 @@ class World:
         me = tier_map.member("n1")
         assert me is not None
         self.shard.use_map(MapState(tier_map), self.now)
-        self.shard.use_incarnation(tier_map, me.incarnation, True, self.now)
+        self.shard.use_ownership(me.incarnation, True, self.now)
         self.run()
 
     def keys(self, count: int) -> list[bytes]:

@@ -55,7 +55,7 @@ class World:
         me = tier_map.member("n3")
         assert me is not None
         self.shard.use_map(MapState(tier_map), self.now)
-        self.shard.use_incarnation(tier_map, me.incarnation, True, self.now)
+        self.shard.use_ownership(me.incarnation, True, self.now)
         self.asked()
 
     def key_of(self, *kept_by: str, number: int = 0) -> bytes:

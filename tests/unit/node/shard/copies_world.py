@@ -23,6 +23,10 @@ from tiercluster.cluster.wire import (
     Store,
 )
 from tiercluster.node.cold_messages import ColdCommand, ColdWrite, ColdWritten
+from tiercluster.node.events import (
+    PeerReplied,
+    Requested,
+)
 from tiercluster.node.messages import ShardReport, ShardTurn, Withhold
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.tiermap import Member, NodeState, TierMap
@@ -63,8 +67,8 @@ class World(FrontWorld):
         self.cold: list[ColdCommand] = []
         peers = (("n2", "b:2"), ("n3", "b:3"))
         config = replace(settings(), on_quorum_loss=on_quorum_loss, peers=peers)
-        self.front = ShardCore(config, "boot", self, self.now)
-        self.front.obey(Withhold(frozenset(), True), self.now, self.now)
+        self.front = ShardCore(config, "boot", self.now)
+        self.step(Withhold(frozenset(), True))
         self.use(tier_map)
         self.granted()
         if any(m.state is not NodeState.UP for m in tier_map.members):
@@ -74,7 +78,7 @@ class World(FrontWorld):
 
     def granted(self) -> None:
         self.answer_pings()
-        self.front.tick(self.now)
+        self.tick()
 
     def answer_pings(self) -> None:
         version, sent_ms = self.map.version, int(self.now * 1000)
@@ -82,7 +86,7 @@ class World(FrontWorld):
             if member.id != "n1" and member.state is NodeState.UP:
                 pong = Pong(member.id, member.incarnation, sent_ms, version, "", 400)
                 reply = Reply(Kind.PEER_PING, 0, version, 0, Status.OK, pong)
-                self.front.peer_reply(member.id, reply, self.now)
+                self.step(PeerReplied(member.id, reply))
 
     def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
                   body: bytes) -> bool:  # fmt: skip
@@ -103,19 +107,19 @@ class World(FrontWorld):
     def written(self, asked: ColdWrite) -> None:
         """The disk has done it."""
         number = asked.blocks[0][0]
-        self.front.cold_answered(ColdWritten(asked.token, number, 1, 0.001), self.now, self.now)
+        self.step(ColdWritten(asked.token, number, 1, 0.001))
 
     def confirm(self) -> None:
         """Whoever was sent a message confirms it, until there are no more."""
-        self.front.flush(self.now)
+        self.flush()
         while any(isinstance(asked, Replicate) for _, asked in self.sent):
             sent, self.sent = self.sent, []
             for node, asked in sent:
                 if isinstance(asked, Replicate):
                     confirmed = Confirmed(asked.to, asked.epoch, asked.seq, "")
                     reply = Reply(Kind.REPLICATE, 0, self.map.version, 0, Status.OK, confirmed)
-                    self.front.peer_reply(node, reply, self.now)
-            self.front.flush(self.now)
+                    self.step(PeerReplied(node, reply))
+            self.flush()
 
     def begin(self, rid: int, fields: Fields, body: bytes = b"", *, prior: int = 0,
               retry: bool = False, began: float = 100.001,
@@ -124,7 +128,7 @@ class World(FrontWorld):
         request = Request(KINDS[type(fields).__name__], rid, self.map.version,
                           int((self.now + 5.0) * 1000), CLIENT, retry or bool(prior), fields, body,
                           prior, round(began * 1000))  # fmt: skip
-        self.front.request(b"me", request, self.now)
+        self.step(Requested(b"me", request))
         return lambda: self.replies.get((b"me", rid))
 
     def get(self, rid: int, name: bytes) -> Callable[[], Reply | None]:

@@ -29,10 +29,18 @@ from tiercluster.cluster.wire import (
     Subscribe,
 )
 from tiercluster.node.cold_messages import ColdCommand
+from tiercluster.node.events import (
+    Event,
+    PeerReplied,
+    Requested,
+    TurnBegan,
+    TurnEnded,
+)
 from tiercluster.node.messages import ServingChanged, ShardReport, UseMap, Withhold
 from tiercluster.node.shard import pending_admin
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.dedup import Answered, RequestDedup
+from tiercluster.node.shard.driver import drive
 from tiercluster.tiermap import MapState, Member, TierMap, decode_delta, decode_map, patch
 
 TOKEN = "boot"
@@ -55,24 +63,37 @@ class FrontWorld:
         self.replies: dict[tuple[bytes, int], Reply] = {}
         self.reports: list[ShardReport] = []
         config = replace(settings(), on_quorum_loss=on_quorum_loss, peers=peers)
-        self.front = ShardCore(config, TOKEN, self, self.now)
-        self.front.obey(Withhold(frozenset(), True), self.now, self.now)
+        self.front = ShardCore(config, TOKEN, self.now)
+        self.step(Withhold(frozenset(), True))
         self.use(tier_map)
         self.granted()
 
+    def step(self, event: Event) -> None:
+        drive(self.front, self, event, self.now)
+
+    def tick(self) -> None:
+        """End a turn in which the timers are due."""
+        self.front.due = self.now
+        self.step(TurnEnded(False))
+
+    def flush(self) -> None:
+        """End a turn before any timer is due."""
+        self.front.due = max(self.front.due, self.now + 1e-6)
+        self.step(TurnEnded(False))
+
     def use(self, tier_map: TierMap) -> None:
         self.map = tier_map
-        self.front.obey(UseMap(MapState(tier_map)), self.now, self.now)
+        self.step(UseMap(MapState(tier_map)))
 
     def granted(self) -> None:
-        self.front.tick(self.now)
+        self.tick()
         version, sent_ms = self.map.version, int(self.now * 1000)
         pong = Pong("n2", "x", sent_ms, version, "", 400)
-        self.front.peer_reply("n2", Reply(Kind.PEER_PING, 0, version, 0, Status.OK, pong), self.now)
+        self.step(PeerReplied("n2", Reply(Kind.PEER_PING, 0, version, 0, Status.OK, pong)))
 
     def pass_by(self, seconds: float) -> None:
         self.now += seconds
-        self.front.tick(self.now)
+        self.tick()
 
     # --- doors ----------------------------------------------------------------------------------
 
@@ -103,7 +124,7 @@ class FrontWorld:
             self.map.version if version is None else version,
         )
         request = Request(kind, rid, version, int(deadline * 1000), client, retry, fields, body)
-        self.front.request(connection, request, self.now)
+        self.step(Requested(connection, request))
         return self.replies[connection, rid]
 
     def value(self, name: str) -> bytes:
@@ -117,7 +138,7 @@ def store(value: bytes) -> Store:
 def test_who_subscribed_is_told_what_changes_in_the_map() -> None:
     world = FrontWorld()
     subscribe = Request(Kind.SUBSCRIBE, 5, 0, 0, CLIENT, False, Subscribe(0))
-    world.front.request(b"c", subscribe, world.now)
+    world.step(Requested(b"c", subscribe))
     snapshot = world.replies[b"c", 5].fields
     newer = replace(WITH_N2, version=3, digest="d3")
     world.use(newer)
@@ -133,7 +154,7 @@ def test_only_new_owners_are_confirmed_at_once(ring_version: int, pinged: list[i
     with mock.patch.object(world, "send_peer") as send:
         for version in range(3, 10):
             world.use(replace(WITH_N2, version=version, ring_version=ring_version))
-        world.front.end_turn(world.now, False)
+        world.step(TurnEnded(False))
     assert [c.args[3] for c in send.call_args_list if c.args[1] is Kind.PEER_PING] == pinged
 
 
@@ -170,7 +191,7 @@ def test_a_retry_that_arrives_after_the_first_copy_was_refused_is_not_applied() 
 def test_an_answer_to_a_ping_that_was_never_sent_gives_no_lease_without_an_end() -> None:
     world = FrontWorld()
     pong = Pong("n2", "x", int(world.now * 1000) + 3_600_000, 2, "", 400)
-    world.front.peer_reply("n2", Reply(Kind.PEER_PING, 0, 2, 0, Status.OK, pong), world.now)
+    world.step(PeerReplied("n2", Reply(Kind.PEER_PING, 0, 2, 0, Status.OK, pong)))
     assert world.ask(7, store(b"1"), b"1").status is Status.OK
     world.pass_by(1.0)
     assert world.ask(8, store(b"1"), b"1").status is Status.RETRY
@@ -181,7 +202,7 @@ def test_a_node_stopped_in_the_middle_of_a_turn_is_not_alone_when_it_goes_on() -
     must not be answered with what this node had, for the others may have voted it out."""
     world = FrontWorld(on_quorum_loss="serve")
     assert world.ask(1, store(b"1"), b"1").status is Status.OK
-    world.front.turn(world.now, world.now)
+    world.step(TurnBegan(world.now))
     world.now += 5.0
     assert world.ask(2, Get((key("k"),), False)).status is Status.RETRY
     for _ in range(20):
@@ -229,11 +250,11 @@ def test_admin_requests_that_were_lost_on_the_way_leave_room_for_others() -> Non
     world = FrontWorld()
     request = Request(Kind.PROPOSE, 0, 2, 0, CLIENT, False, Propose(b"x"))
     for rid in range(1, pending_admin.MOST + 2):
-        world.front.request(b"new", request._replace(rid=rid), world.now)
+        world.step(Requested(b"new", request._replace(rid=rid)))
     assert [r.status for r in world.replies.values()] == [Status.SHED]
     world.pass_by(pending_admin.LONGEST_S)
     world.replies.clear()
-    world.front.request(b"new", request, world.now)
+    world.step(Requested(b"new", request))
     assert not world.replies
 
 
@@ -244,7 +265,7 @@ def test_that_this_process_refused_a_write_is_no_answer_to_who_asks_on_for_it() 
     assert world.ask(7, store(b"1"), b"1", retry=True).status is Status.RETRY
     world.granted()
     again = Request(Kind.STORE, 8, world.map.version, 200_000, CLIENT, False, store(b"1"), b"1")
-    world.front.request(b"new", again._replace(prior=7, began_ms=101_000), world.now)
+    world.step(Requested(b"new", again._replace(prior=7, began_ms=101_000)))
     assert world.replies[b"new", 8].status is Status.OK
     assert world.value("k") == b"1"
 
@@ -256,7 +277,7 @@ def test_that_the_keys_had_moved_is_said_once() -> None:
     world.front._data._writes.finish(CLIENT, 7, Answered(Status.MOVED, Refusal("moved"), b""))
     clear = DeletePrefix(b"", 0)
     again = Request(Kind.DELETE_PREFIX, 8, world.map.version, 200_000, CLIENT, False, clear, b"")
-    world.front.request(b"new", again._replace(prior=7), world.now)
+    world.step(Requested(b"new", again._replace(prior=7)))
     assert world.replies[b"new", 8].status is Status.OK
 
 

@@ -20,6 +20,10 @@ from tiercluster.cluster.wire import (
     Status,
     Stored,
 )
+from tiercluster.node.events import (
+    TurnBegan,
+    TurnEnded,
+)
 from tiercluster.node.replication.stream import MAX_BYTES, RESEND_S
 from tiercluster.node.shard.core import TICK_S, TIDY_S
 from tiercluster.tiermap import Health, Tier
@@ -54,7 +58,7 @@ def test_a_write_that_a_later_one_overtakes_is_answered_when_no_older_copy_is_le
     first, later = world.begin(2, put(name), b"1"), world.begin(3, put(name), b"2")
     (earlier,) = world.writes()
     world.written(earlier)
-    world.front.flush(world.now)
+    world.flush()
     assert first() is None
     told = [op for _, f in world.sent if isinstance(f, Replicate) for op in f.kinds]
     assert told == [OpKind.DROP]
@@ -86,7 +90,7 @@ def test_a_clear_is_one_message_to_each_who_keeps_copies() -> None:
     world = World()
     world.confirm()
     cleared = world.begin(1, DeletePrefix(b"\0k", 0))
-    world.front.flush(world.now)
+    world.flush()
     told = [(node, m.cleared) for node, m in world.sent if isinstance(m, Replicate) and m.cleared]
     assert sorted(told) == [("n2", (*range(256),)), ("n3", (*range(256),))]
     world.confirm()
@@ -109,7 +113,7 @@ def test_a_version_that_the_owner_has_evicted_is_deleted_where_it_is_kept() -> N
     store.directory.remove(entry.key, slot_of(name))  # what eviction does
     world.sent.clear()
     deleted = world.begin(2, Delete((name,), reply.fields.versions[0]))
-    world.front.flush(world.now)
+    world.flush()
     told = [kind for _, f in world.sent if isinstance(f, Replicate) for kind in f.kinds]
     assert (told, deleted()) == ([OpKind.DROP], None)
 
@@ -136,7 +140,7 @@ def test_in_a_minority_answers_wait_for_nobody_and_afterwards_the_peers_forget()
     world.pass_by(0.1)
     written = world.begin(1, put(name), b"v")
     for _ in range(20):
-        world.front.turn(world.now, world.now)
+        world.step(TurnBegan(world.now))
         world.pass_by(0.1)
     assert status(written) is Status.OK
     assert status(world.begin(2, put(name), b"w")) is Status.OK
@@ -159,7 +163,7 @@ def test_an_audit_that_waits_for_a_copy_is_not_answered_when_the_copies_are_let_
     world.pass_by(0.1)
     written, audit = world.begin(1, put(name), b"v"), world.begin(2, Peek((name,)))
     for _ in range(20):
-        world.front.turn(world.now, world.now)
+        world.step(TurnBegan(world.now))
         world.pass_by(0.1)
     assert (status(written), status(audit)) == (Status.OK, Status.RETRY)
 
@@ -169,16 +173,16 @@ def test_a_read_that_ends_a_minority_does_not_wait_for_the_next_timer() -> None:
     world = World(on_quorum_loss="serve")
     name = key_of("n1", "n2")
     for _ in range(20):
-        world.front.turn(world.now, world.now)
+        world.step(TurnBegan(world.now))
         world.pass_by(0.1)
     assert status(world.begin(1, put(name), b"v")) is Status.OK, "nobody else is asked"
-    world.front.end_turn(world.now, False)
+    world.step(TurnEnded(False))
     world.sent.clear()
     world.answer_pings()
-    world.front.end_turn(world.now, True)
+    world.step(TurnEnded(True))
     assert world.front.due > world.now
     read = world.get(2, name)
-    world.front.end_turn(world.now, False)
+    world.step(TurnEnded(False))
     assert {asked.to for _, asked in world.sent if isinstance(asked, Replicate)} == {"i2", "i3"}
     assert read() is None
     world.confirm()
@@ -190,7 +194,7 @@ def test_where_a_minority_does_not_write_the_copies_are_not_let_go(mode: str) ->
     world = World(on_quorum_loss=mode)
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     for _ in range(20):
-        world.front.turn(world.now, world.now)
+        world.step(TurnBegan(world.now))
         world.pass_by(0.1)
     assert written() is None
 
@@ -200,7 +204,7 @@ def test_the_control_worker_hears_who_confirms_nothing() -> None:
     world.begin(1, put(key_of("n1", "n2")), b"v")
     for _ in range(7):
         world.now += 0.1
-        world.front.turn(world.now, world.now)
+        world.step(TurnBegan(world.now))
         world.granted()
     assert world.turns[-1].unreachable == {"n2"}
     assert not world.turns[-1].whole
@@ -213,13 +217,13 @@ def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_pin
     for owner, slots in replica_state.wanted().items():
         replica_state.filled(owner, tuple(slots))
     world.now += heartbeat_s
-    world.front.end_turn(world.now, False)
+    world.step(TurnEnded(False))
     assert world.front.due == pytest.approx(world.now + heartbeat_s)
     world.begin(1, put(key_of("n1", "n2")), b"v")
-    world.front.end_turn(world.now, False)
+    world.step(TurnEnded(False))
     assert world.front.due == pytest.approx(world.now + TICK_S)
     world.confirm()
-    world.front.end_turn(world.now, True)
+    world.step(TurnEnded(True))
     assert world.front.due == pytest.approx(world.now + heartbeat_s)
 
 
@@ -231,7 +235,7 @@ def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
     world.pass_by(TIDY_S)
     world.granted()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
-    world.front.flush(world.now)
+    world.flush()
     world.sent.clear()
     with patch.object(engine, "tick", wraps=engine.tick) as tick:
         world.pass_by(RESEND_S + TICK_S)

@@ -23,6 +23,9 @@ from tiercluster.cluster.wire import (
     Status,
     Stored,
 )
+from tiercluster.node.events import (
+    Requested,
+)
 from tiercluster.node.replication.replica_state import NEW_S
 from tiercluster.node.write_names import COUNTED
 from tiercluster.tiermap import NodeState
@@ -48,7 +51,7 @@ def test_what_waits_is_answered_where_it_was_asked_last_too() -> None:
     fields = put(key_of("n1", "n2"))
     world.begin(1, fields, b"v")
     retry = Request(Kind.STORE, 1, 1, int((world.now + 5.0) * 1000), CLIENT, True, fields, b"v")
-    world.front.request(b"by another", retry, world.now)
+    world.step(Requested(b"by another", retry))
     assert (b"by another", 1) not in world.replies
     world.confirm()
     assert world.replies[b"by another", 1].fields == world.replies[b"me", 1].fields
@@ -101,7 +104,7 @@ def told_by(world: World, node: str, seq: int, name: bytes, value: bytes,
         b"\0", (None,), names, b"", (), (slot_of(name),),
     )  # fmt: skip
     asked = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-xx-", False, message, value)
-    world.front.request(node.encode(), asked, world.now)
+    world.step(Requested(node.encode(), asked))
     fields = world.replies[node.encode(), seq].fields
     assert isinstance(fields, Confirmed)
     assert (fields.applied, fields.why) == (seq, "")
@@ -146,7 +149,7 @@ def replicated(world: World, name: bytes, value: bytes, names: bytes, seq: int =
         names, b"", (), (),
     )  # fmt: skip
     request = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-n3-", False, message, value)
-    world.front.request(b"n3", request, world.now)
+    world.step(Requested(b"n3", request))
     reply = world.replies[b"n3", seq]
     assert isinstance(reply.fields, Confirmed)
     assert reply.fields.applied == seq

@@ -22,6 +22,9 @@ from tiercluster.cluster.wire import (
     Stored,
 )
 from tiercluster.node.cold_messages import ColdBlocks, ColdRead
+from tiercluster.node.events import (
+    Requested,
+)
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.tiermap import Health, Member, NodeState, Tier
 
@@ -47,7 +50,7 @@ def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "bo
         b"\0", (None,), b"", b"", (), (slot_of(name),),
     )  # fmt: skip
     peer = Request(Kind.REPLICATE, 1, world.map.version, 0, bytes(8), False, message, value)
-    world.front.request(b"n2", peer, world.now)
+    world.step(Requested(b"n2", peer))
     fields = world.replies[b"n2", 1].fields
     assert isinstance(fields, Confirmed)
     return fields.why
@@ -139,7 +142,7 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
     read = next(command for command in world.cold if isinstance(command, ColdRead))
     world.use(map_of(3, N1, N2, N3))
     parts = Packer().cut([data for _, data in asked.blocks], read.ordinals)
-    world.front.cold_answered(ColdBlocks(read.token, parts, 0.001), world.now, world.now)
+    world.step(ColdBlocks(read.token, parts, 0.001))
     world.confirm()
     assert world.front._shard._store.directory.count == 0
     assert status(waits) is answer
@@ -153,7 +156,7 @@ def test_the_disk_is_late_only_by_the_time_in_which_the_shard_listened(
     world.begin(1, put(key_of("n1", "n2"), LARGE), LARGE)
     for _ in range(turns):
         world.now += 0.28 / turns
-        world.front.tick(world.now)
+        world.tick()
     assert world.front._shard._queue.is_idle is is_given_up
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
-
 import pytest
 
 from tiercluster.cluster.wire import Kind, Request, Subscribe
 from tiercluster.node.effects import Origin
+from tiercluster.node.map_view import MapView
 from tiercluster.node.shard.replies import KEPT_CHANGES, REPLAYED_CHANGES, Replies
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import MapState, TierMap
 
 NEWEST = KEPT_CHANGES + 10
 
@@ -28,11 +27,11 @@ NEWEST = KEPT_CHANGES + 10
 def test_missed_changes_come_in_order_before_the_whole_map(
     asked: Subscribe, bases: list[int]
 ) -> None:
-    outbound = Mock()
-    replies = Replies(outbound, Mock())
+    view, outbox = MapView("n1", "boot"), []
+    replies = Replies(view, outbox)
     for version in range(NEWEST):
-        replies.use_map(TierMap("c", version + 1))
-        replies.push(TierMap("c", version), 0.0)
+        view.advance(MapState(TierMap("c", version + 1)), 0.0)
+        replies.push(0.0)
     request = Request(Kind.SUBSCRIBE, 1, 0, 0, bytes(8), False, asked)
     replies.subscribe(Origin(b"follower", 1, Kind.SUBSCRIBE), request, 0.0)
-    assert bases == [call.args[1].fields.base for call in outbound.reply.call_args_list]
+    assert bases == [sent.reply.fields.base for sent in outbox]

@@ -29,7 +29,7 @@ def read(world: World, *keys: bytes) -> list[bytes]:
 
 def names_sent(world: World) -> list[bytes]:
     """Without the time that is left."""
-    world.front.flush(world.now)
+    world.flush()
     names = b"".join(asked.names for _, asked in world.sent if isinstance(asked, Replicate))
     return [names[at : at + NAME_BYTES - 4] for at in range(0, len(names), NAME_BYTES)]
 

@@ -13,6 +13,9 @@ from tests.unit.node.control.coordinator_world import World
 from tests.unit.node.shard.test_core import FrontWorld
 from tests.unit.node.shard_world import key, only
 from tiercluster.cluster.wire import Store
+from tiercluster.node.events import (
+    TurnBegan,
+)
 from tiercluster.node.messages import PeerHeard, ShardTurn, UseMap
 from tiercluster.tiermap import Health, Tier, TierFailed
 
@@ -77,11 +80,11 @@ def test_nobody_is_voted_out_and_nothing_fails_or_recovers_by_a_jump() -> None:
 @pytest.mark.parametrize("wall", JUMPS)
 def test_a_lease_is_held_and_served_through_a_jump(wall: float) -> None:
     world = FrontWorld()
-    world.front.turn(world.now, wall)
+    world.step(TurnBegan(wall))
     world.granted()
     world.now += 0.1
-    world.front.turn(world.now, wall)
-    world.front.obey(UseMap(world.front.reports._state), world.now, wall)
+    world.step(TurnBegan(wall))
+    world.step(UseMap(world.front.view.state))
     assert world.front._lease.state(world.now) == "held"
 
 

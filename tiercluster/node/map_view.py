@@ -1,0 +1,41 @@
+"""The shard's one view of the tier map. Its parts read the view instead of keeping copies."""
+
+from __future__ import annotations
+
+from tiercluster.tiermap import MapState, Member, NodeState, encode_map
+
+
+class MapView:
+    """The applied map as the process ``token`` of ``node`` sees it. It advances before any part of
+    the shard reacts to a new map, so all of them read the same version."""
+
+    def __init__(self, node: str, token: str, now: float = 0.0) -> None:
+        self._node = node
+        self._token = token
+        self.state = MapState()
+        self.map = self.previous = self.state.map
+        self.version = self.map.version
+        self.applied_at = now  # monotonic seconds
+        self.me: Member | None = None
+        self.others_up: list[str] = []
+        self.predecessor = ""  # the token of this node's previous process
+        self.last_replicated = -1  # the newest version that had replicas
+        self._encoded = b""
+
+    def advance(self, state: MapState, now: float) -> None:
+        new = state.map
+        self.previous = self.map
+        self.state, self.map, self.version, self.applied_at = state, new, new.version, now
+        self.me = me = new.member(self._node)
+        self.others_up = [m.id for m in new.members if m.state is NodeState.UP and m is not me]
+        if me is not None and me.process != self._token:
+            self.predecessor = me.process
+        if new.copies > 1:
+            self.last_replicated = new.version
+        self._encoded = b""
+
+    @property
+    def encoded(self) -> bytes:
+        """The map in its wire format, encoded at most once."""
+        self._encoded = self._encoded or encode_map(self.map)
+        return self._encoded
