@@ -11,11 +11,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tiercluster.cluster.wire import Fields, Kind, Reply, Result, Status
+from tiercluster.cluster.wire import Fields, Invalidated, Kind, Reply, Result, Status
 from tiercluster.tiermap import TierMap
 
 from .cold_messages import ColdCommand
 from .messages import ShardReport
+
+Answered = tuple[Status, Result, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +60,43 @@ class Answer:
 
 
 @dataclass(slots=True)
+class Release:
+    """An answer that has waited for the replicas. ``is_good`` False: they may never confirm it."""
+
+    origin: Origin
+    answered: Answered
+    is_good: bool
+
+
+class Recall(NamedTuple):
+    """Invalidations for the near cache of the client on the connection ``identity``."""
+
+    identity: bytes
+    news: Invalidated
+
+
+@dataclass(slots=True)
+class Remembered:
+    """A write that another node has applied. Its retry may come to this node."""
+
+    client: bytes
+    rid: int
+    left_s: float
+    answered: Answered
+    slot: int
+
+
+class SetKeys(NamedTuple):
+    """Keys that a SET has stored, with their versions. ``rid``: the id of its first request."""
+
+    client: bytes
+    rid: int
+    left_s: float
+    keys: Sequence[bytes]
+    versions: Sequence[int]
+
+
+@dataclass(slots=True)
 class ToCold:
     command: ColdCommand
 
@@ -94,8 +133,7 @@ class LinkPeers:
 
 
 Effect = ToClient | ToCold | ToPeer | ToControl | LinkPeers
-EngineEffect = Answer | ToCold | ToPeer | ToControl
-Answered = tuple[Status, Result, bytes]
+EngineEffect = Answer | Release | Recall | Remembered | SetKeys | ToCold | ToPeer | ToControl
 
 
 class Effects:

@@ -5,14 +5,13 @@ client id | flags (1 byte), request id (7) | milliseconds until its deadline (4)
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import groupby
 from struct import Struct, iter_unpack
-from typing import NamedTuple
 
 from tiercluster.cluster.wire import CLIENT_ID_BYTES, NAME_BYTES, Kind, Replicate
 
-from .effects import Origin
+from .effects import Origin, SetKeys
 
 NO_NAME = bytes(NAME_BYTES)  # for writes whose retries need not be recognized
 COUNTED = 0x80  # flag: the write was an INCR
@@ -20,17 +19,7 @@ BY_KEY = 0x40  # flag: a SET whose name other keys may share
 MOST_MS = 2**32 - 1
 
 _NAME = Struct(f">{CLIENT_ID_BYTES}sQI")
-_BY_KEY = BY_KEY << 56
-
-
-class SetKeys(NamedTuple):
-    """Keys that a SET has stored, with their versions. ``rid``: the id of its first request."""
-
-    client: bytes
-    rid: int
-    left_s: float
-    keys: Sequence[bytes]
-    versions: Sequence[int]
+_COUNTED, _BY_KEY = COUNTED << 56, BY_KEY << 56
 
 
 def name_of(origin: Origin, now: float) -> bytes:
@@ -39,11 +28,17 @@ def name_of(origin: Origin, now: float) -> bytes:
     if origin.prior or (len(origin.keys) > 1 and origin.kind is Kind.STORE):
         rid = (origin.prior or origin.rid) | _BY_KEY
     elif len(origin.keys) == 1:
-        rid = origin.rid | (COUNTED << 56 if origin.kind is Kind.INCR else 0)
+        rid = origin.rid | (_COUNTED if origin.kind is Kind.INCR else 0)
     else:
         return NO_NAME
     left_ms = min(max(int((origin.deadline - now) * 1000), 0), MOST_MS)
     return _NAME.pack(origin.client, rid, left_ms) if origin.client else NO_NAME
+
+
+def read_name(name: bytes) -> tuple[bytes, int, float, bool]:
+    """The client, the request id, the seconds left, and whether the write was an INCR."""
+    client, rid, left_ms = _NAME.unpack(name)
+    return client, rid & ~_COUNTED, left_ms / 1000, bool(rid & _COUNTED)
 
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:

@@ -31,7 +31,6 @@ class Route(Enum):
     REPORTS = auto()
     CONTROL = auto()
     HEARTBEATS = auto()
-    REPLICA = auto()
     ENGINE = auto()
     PROCESS = auto()
 
@@ -67,7 +66,7 @@ KINDS = {
     Kind.NODE_FAULT: Spec(requests.NodeFault, replies.Ack, Role.ADMIN, Route.PROCESS),
     Kind.PEER_PING: Spec(requests.Ping, replies.Pong, Role.NODE, Route.HEARTBEATS),
     Kind.PEER_PACE: Spec(requests.Paced, replies.Ack, Role.NODE, Route.HEARTBEATS),
-    Kind.REPLICATE: Spec(requests.Replicate, replies.Confirmed, Role.NODE, Route.REPLICA),
+    Kind.REPLICATE: Spec(requests.Replicate, replies.Confirmed, Role.NODE, Route.ENGINE),
     Kind.FILL: Spec(requests.Fill, replies.Ack, Role.NODE, Route.ENGINE),
     Kind.REPLICA_GET: Spec(requests.Get, replies.Values, Role.NODE, Route.ENGINE),
     Kind.LOCKS_ASK: Spec(requests.LocksAsked, requests.Locks, Role.NODE, Route.ENGINE),

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Invalidated
-from tiercluster.node.effects import Watching
+from tiercluster.node.effects import Recall, Watching
 from tiercluster.node.entries.directory import BUCKET_SHIFT, BUCKETS
 
 MAX_WATCHERS = 1000
@@ -58,7 +58,7 @@ class InvalidationTable:
             {} for _ in range(BUCKETS)
         )
         self._open: dict[Watcher, None] = {}  # those with something to report
-        self._sealed: list[tuple[bytes, Invalidated]] = []
+        self._sealed: list[Recall] = []
 
     # --- clients --------------------------------------------------------------------------------
 
@@ -180,7 +180,7 @@ class InvalidationTable:
 
     # --- messages -------------------------------------------------------------------------------
 
-    def take(self) -> list[tuple[bytes, Invalidated]]:
+    def take(self) -> list[Recall]:
         """The messages since the last call, in order, each with the connection it goes to."""
         for watcher in tuple(self._open):
             self._seal(watcher)
@@ -197,6 +197,6 @@ class InvalidationTable:
         keys = () if watcher.everything else tuple(watcher.fired)
         self.told += len(watcher.fired)
         message = Invalidated(watcher.subscription, watcher.seq, keys, watcher.everything)
-        self._sealed.append((watcher.identity, message))
+        self._sealed.append(Recall(watcher.identity, message))
         watcher.fired, watcher.everything = [], False
         self.has_news = True

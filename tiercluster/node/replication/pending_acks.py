@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
-from tiercluster.node.effects import Answered, Origin
+from tiercluster.node.effects import Answered, Effects, Origin, Release
 
 
 class PendingAnswer:
@@ -18,21 +17,13 @@ class PendingAnswer:
         self.waits = 0
 
 
-class Release(NamedTuple):
-    """An answer to send now. ``is_good`` False: it can no longer be known whether it is true."""
-
-    origin: Origin
-    answered: Answered
-    is_good: bool
-
-
 class PendingAcks:
     """Which keys have unconfirmed changes, and which answers wait for them."""
 
-    def __init__(self) -> None:
+    def __init__(self, effects: Effects) -> None:
         self._dirty: dict[bytes, int] = {}  # by key: how many changes are unconfirmed
         self._held: dict[PendingAnswer, None] = {}  # in order
-        self._released: list[Release] = []
+        self._effects = effects
 
     def __len__(self) -> int:
         return len(self._held)
@@ -61,7 +52,7 @@ class PendingAcks:
     def hold(self, origin: Origin, answered: Answered, waited: list[list[PendingAnswer]]) -> None:
         """Hold the answer until each of these lists has been settled."""
         if not waited:
-            self._released.append(Release(origin, answered, True))
+            self._effects.waiting.append(Release(origin, answered, True))
             return
         held = PendingAnswer(origin, answered)
         for others in waited:
@@ -75,23 +66,16 @@ class PendingAcks:
             held.waits -= 1
             if not held.waits and held in self._held:
                 del self._held[held]
-                self._released.append(Release(held.origin, held.answered, True))
+                self._effects.waiting.append(Release(held.origin, held.answered, True))
 
     def give_up(self, is_lost: Callable[[PendingAnswer], bool]) -> None:
         """Release the lost answers as unknown: nobody can tell any more whether they are true."""
         for held in list(self._held):
             if is_lost(held):
                 del self._held[held]
-                self._released.append(Release(held.origin, held.answered, False))
+                self._effects.waiting.append(Release(held.origin, held.answered, False))
 
     def fail_all(self) -> None:
         """Give up all answers and changes: nobody knows what became of earlier requests."""
         self.give_up(lambda held: True)
         self._dirty.clear()
-
-    def take_released(self) -> list[Release]:
-        """Take the answers that no longer wait."""
-        if not self._released:
-            return []
-        released, self._released = self._released, []
-        return released

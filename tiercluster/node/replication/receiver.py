@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from tiercluster.cluster.routing.ring import slot_of, slots_of
 from tiercluster.cluster.wire import (
@@ -31,7 +30,7 @@ from tiercluster.cluster.wire import (
     Stored,
 )
 from tiercluster.cluster.wire.codec import values_of
-from tiercluster.node.effects import Answered, Effects, ToPeer
+from tiercluster.node.effects import Answered, Effects, Remembered, ToPeer
 from tiercluster.node.entries.directory import slots_in
 from tiercluster.node.entries.placement import Placer
 from tiercluster.node.entries.scans import starting_with
@@ -41,7 +40,7 @@ from tiercluster.node.entries.writes import integer_of
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.map_view import MapView
 from tiercluster.node.tiers.entry import COLD, NEVER
-from tiercluster.node.write_names import BY_KEY, COUNTED, NO_NAME, SetKeys, sets_in
+from tiercluster.node.write_names import BY_KEY, NO_NAME, read_name, sets_in
 from tiercluster.tiermap import NodeState
 
 from .replica_state import ReplicaState
@@ -58,16 +57,6 @@ _CLOSING = "this node is stopping, and its store is closed"
 _GAP = "messages before this one are missing"
 _ACK = Status.OK, Ack(), b""
 _STALE_FILL = Status.REFUSED, Refusal(_OTHER_INCARNATION), b""
-
-
-class Remembered(NamedTuple):
-    """A write that another node has applied. Its retry may come to this node."""
-
-    client: bytes
-    rid: int
-    left_s: float
-    answered: tuple[Status, Result, bytes]
-    slot: int
 
 
 @dataclass(slots=True)
@@ -105,7 +94,6 @@ class ReplicationReceiver:
         self._sources: dict[str, _Source] = {}
         self._ask_at = 0.0
         self._memory: tuple[int, ...] = (NOT_LIVE,) * COLD  # the live generations of hot and warm
-        self._remembered: list[Remembered | SetKeys] = []
         self._taken_then = 0
         self.messages = self.taken = self.refused = 0
 
@@ -116,13 +104,6 @@ class ReplicationReceiver:
             if known.get(node) != source.incarnation:
                 del self._sources[node]
         self._ask_at = 0.0
-
-    def take_remembered(self) -> list[Remembered | SetKeys]:
-        """Take the writes whose retries must be answered, not applied."""
-        if not self._remembered:
-            return []
-        remembered, self._remembered = self._remembered, []
-        return remembered
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -182,7 +163,7 @@ class ReplicationReceiver:
         self.messages += 1
         self._replica_state.witness.heard(asked.node, now)
         self._take_ops(asked, body, now)
-        self._remembered += sets_in(asked)
+        self._effects.waiting += sets_in(asked)
         for bucket in asked.cleared:
             self._clear(asked.node, asked.prefix, bucket)
         if asked.filled:
@@ -227,21 +208,20 @@ class ReplicationReceiver:
 
     def _remember(self, name: bytes, slot: int, kind: int, version: int, flags: int,
                   value: bytes) -> None:  # fmt: skip
-        client = name[:CLIENT_ID_BYTES]
-        rid = int.from_bytes(name[CLIENT_ID_BYTES:-4], "big")
-        left_s = int.from_bytes(name[-4:], "big") / 1000
+        client, rid, left_s, is_incr = read_name(name)
         fields: Result
         if kind == _DROP:
             fields = Flags((bool(flags),))
-        elif name[CLIENT_ID_BYTES] & COUNTED:
+        elif is_incr:
             total = integer_of(value)
             if total is None:
                 return  # no INCR returned that
-            rid &= ~(COUNTED << 56)
             fields = Counter(True, True, total, version)
         else:
             fields = Stored((version,))
-        self._remembered.append(Remembered(client, rid, left_s, (Status.OK, fields, b""), slot))
+        self._effects.waiting.append(
+            Remembered(client, rid, left_s, (Status.OK, fields, b""), slot)
+        )
 
     # --- missing entries ------------------------------------------------------------------------
 

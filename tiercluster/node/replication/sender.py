@@ -30,7 +30,7 @@ from tiercluster.tiermap import NodeState, TierMap
 
 from .contact import Contact
 from .owned_slots import OwnedSlots
-from .pending_acks import PendingAcks, Release
+from .pending_acks import PendingAcks
 from .stream import Message, Op, Stream, packed
 
 _PUT, _DROP, _TOUCH = map(int, (OpKind.PUT, OpKind.DROP, OpKind.TOUCH))
@@ -52,7 +52,7 @@ class ReplicationSender:
         self.is_let_go = False
         self._lost: set[str] = set()  # peers that lack writes of ours and do not know it yet
         self.contact = Contact()
-        self._answers = PendingAcks()
+        self._answers = PendingAcks(effects)
         self._fresh: list[Op] = []  # changes that are in no stream yet
         self.now = 0.0
         self.sent = self.resent = self.refused = 0
@@ -246,10 +246,6 @@ class ReplicationSender:
         self._spread()
         newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
         self._answers.hold(origin, answered, newest)
-
-    def take_released(self) -> list[Release]:
-        """Take the answers that no longer wait."""
-        return self._answers.take_released()
 
     # --- the streams ----------------------------------------------------------------------------
 

@@ -36,7 +36,6 @@ from tiercluster.node.messages import (
     LeaderKnown,
     RunProbe,
     ShardOrder,
-    ShardTurn,
     StopServing,
     UseMap,
     Withhold,
@@ -80,7 +79,7 @@ class ShardCore:
         self.reports = StatusReports(settings, token, view, now)
         self._replies = Replies(view, outbox)
         self._heartbeats = Heartbeats(settings, view, outbox, lease, ownership, self._streams)
-        self._serving = Serving(settings, view, outbox, gate, lease, ownership, self._heartbeats)
+        self._serving = Serving(settings, engine, outbox, gate, lease, ownership, self._heartbeats)
         self._data = RequestPipeline(engine, gate, lease, self._replies, self.reports, outbox)
         self._hot = HotReads(engine, gate, self._replies)
         self._cold_start = Startup(engine, ownership, outbox)
@@ -93,9 +92,6 @@ class ShardCore:
         self._is_stirred = False  # whether more happened in this turn than reads from hot
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
-        self._told_turn: tuple[frozenset[str], int, bool, frozenset[str]] = (
-            frozenset(), -1, False, frozenset(),
-        )  # fmt: skip
 
     @property
     def is_stopped(self) -> bool:
@@ -184,16 +180,7 @@ class ShardCore:
             self._data.take_up(now)
         elif state is LeaseState.MINORITY and self._settings.on_quorum_loss == "serve":
             self._streams.let_go()
-        self._tell_turn(now)
-
-    def _tell_turn(self, now: float) -> None:
-        after_s = self._settings.detector.down_after_s * self._lease.patience
-        told, self._told_turn = self._told_turn, (
-            self._heartbeats.withheld, self.view.version, self._shard.replica_state.is_whole,
-            self._streams.unreachable(now, after_s),
-        )  # fmt: skip
-        is_news = told != self._told_turn
-        self._outbox.append(ToControl(ShardTurn(now, *self._told_turn, is_news)))
+        self._serving.tell_turn(now)
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -227,8 +214,6 @@ class ShardCore:
                 self._data.renew_near(origin, request, now)
             case Route.CONTROL:
                 self._ask_control(origin, request, now)
-            case Route.REPLICA:
-                self._data.replicate(origin, request, now)
             case Route.ENGINE:
                 answer = self._shard.handle(request, origin, now)
                 if answer is not None:
@@ -316,7 +301,7 @@ class ShardCore:
             case Withhold(nodes, ready, patience):
                 self._heartbeats.withheld, self._heartbeats.grants = nodes, ready
                 self._heartbeats.be_patient(patience)
-                self._tell_turn(now)
+                self._serving.tell_turn(now)
                 self._serving.open_gate()
             case RunProbe(tier):
                 self._shard.probe(tier, now)

@@ -115,7 +115,6 @@ class ShardEngine:
             settings.id, self.view, store, self._tiering, placer, self.replica_state, self._effects,
             self._backfill.begin,
         )  # fmt: skip
-        self.take_remembered = self._copies.take_remembered
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
         self.leases = LockRequests(settings.id, store.directory, self._peers)
         self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
@@ -304,8 +303,11 @@ class ShardEngine:
     # --- effects and figures --------------------------------------------------------------------
 
     def take_effects(self) -> list[EngineEffect]:
-        """Return the effects since the last call, in order. An empty list must not be modified."""
+        """Return the effects since the last call, in order: recalls precede the answers to the
+        writes that caused them. An empty list must not be modified."""
         self._queue.flush(self._now)
+        if self.watches.has_news:
+            self._effects.waiting[:0] = self.watches.take()
         waiting = self._effects.waiting
         if waiting:
             self._effects.waiting = []

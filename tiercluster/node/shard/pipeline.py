@@ -25,10 +25,13 @@ from tiercluster.node.effects import (
     Effect,
     EngineEffect,
     Origin,
+    Recall,
+    Release,
+    Remembered,
+    SetKeys,
 )
 from tiercluster.node.near_cache.requests import NearCacheRequests, watched
 from tiercluster.node.ownership.serving_lease import Lease
-from tiercluster.node.write_names import SetKeys
 
 from .dedup import Answered, RequestDedup
 from .engine import ShardEngine
@@ -130,7 +133,7 @@ class RequestPipeline:
                             origin.done)  # fmt: skip
         answer = self._shard.handle(request, origin, now, slots)
         if self._watches.has_news:
-            self._tell_near(now)
+            self.carry_out(now)  # the recalls go before the answer
         if answer is not None:
             self._answer(origin, answer[0], whole(answer[1], origin.done), answer[2], now)
             return  # whatever else it led to can wait for the end of the turn
@@ -188,19 +191,6 @@ class RequestPipeline:
             self._writes.finish(request.client, request.rid, answer)
         self._replies.refuse(origin, status, text, now)
 
-    def replicate(self, origin: Origin, request: Request, now: float) -> None:
-        """Apply the writes that an owner sends to this node as a replica."""
-        answer = self._shard.handle(request, origin, now)
-        assert answer is not None
-        for write in self._shard.take_remembered():
-            if isinstance(write, SetKeys):
-                self._sets.remember(write, self._shard.replica_state.era, now)
-                continue
-            self._writes.begin(write.client, write.rid, now + write.left_s, now)
-            answered = Answered(*write.answered, write.slot, self._shard.replica_state.era)
-            self._writes.finish(write.client, write.rid, answered)
-        self._replies.send(origin, *answer, now)
-
     # --- near cache -----------------------------------------------------------------------------
 
     def serve_watched(self, origin: Origin, request: Request, now: float) -> None:
@@ -224,13 +214,8 @@ class RequestPipeline:
 
     def renew_near(self, origin: Origin, request: Request, now: float) -> None:
         grant = self._near.renew(request, origin.identity, now)
-        self._tell_near(now)  # first the invalidations that the grant's number counts
+        self.carry_out(now)  # first the invalidations that the grant's number counts
         self._replies.send(origin, Status.OK, grant, b"", now)
-
-    def _tell_near(self, now: float) -> None:
-        """Send the pending invalidations, always before the write that caused them is answered."""
-        for identity, news in self._watches.take():
-            self._replies.recall(identity, news, now)
 
     # --- answers --------------------------------------------------------------------------------
 
@@ -248,15 +233,6 @@ class RequestPipeline:
             self._streams.hold(origin, (status, fields, body))
         else:
             self._finish(origin, status, fields, body, now)
-
-    def _release(self, now: float) -> None:
-        for origin, answered, is_good in self._streams.take_released():
-            if is_good:
-                self._finish(origin, *answered, now)
-            elif origin.client:
-                self._say_moved(origin, answered[1], now)
-            else:
-                self._replies.refuse(origin, Status.RETRY, _NOT_KNOWN, now)
 
     def _has_moved(self, origin: Origin) -> bool:
         """True if the keys changed owner while the request waited for the disk or a replica. That
@@ -293,19 +269,26 @@ class RequestPipeline:
             fields = watched(fields, origin.watching)
         self._replies.send(origin, status, fields, body, now)
 
+    # --- the engine's effects -------------------------------------------------------------------
+
     def carry_out(self, now: float) -> None:
-        """Send the answers that need not wait any more, and carry out the engine's effects."""
-        self._release(now)
-        effects = self._shard.take_effects()
-        while effects or self._watches.has_news:
-            if self._watches.has_news:
-                self._tell_near(now)
+        """Turn the engine's effects into those of the core, until it has none left."""
+        while effects := self._shard.take_effects():
             for effect in effects:
                 self._carry_out_one(effect, now)
-            effects = self._shard.take_effects()
 
     def _carry_out_one(self, effect: EngineEffect, now: float) -> None:
         match effect:
+            case Release():
+                self._release(effect, now)
+            case Remembered():
+                answered = Answered(*effect.answered, effect.slot, self._shard.replica_state.era)
+                self._writes.begin(effect.client, effect.rid, now + effect.left_s, now)
+                self._writes.finish(effect.client, effect.rid, answered)
+            case SetKeys():
+                self._sets.remember(effect, self._shard.replica_state.era, now)
+            case Recall(identity, news):
+                self._replies.recall(identity, news, now)
             case Answer(origin, status, fields, body):
                 if status is Status.OK and self._has_moved(origin):
                     self._say_moved(origin, whole(fields, origin.done), now)
@@ -313,6 +296,14 @@ class RequestPipeline:
                     self._answer(origin, status, whole(fields, origin.done), body, now)
             case _:
                 self._outbox.append(effect)
+
+    def _release(self, release: Release, now: float) -> None:
+        if release.is_good:
+            self._finish(release.origin, *release.answered, now)
+        elif release.origin.client:
+            self._say_moved(release.origin, release.answered[1], now)
+        else:
+            self._replies.refuse(release.origin, Status.RETRY, _NOT_KNOWN, now)
 
 
 def keys_of(request: Request) -> Sequence[bytes]:

@@ -6,12 +6,12 @@ from tiercluster.node.effects import (
     Effect,
     ToControl,
 )
-from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import ServingChanged
+from tiercluster.node.messages import ServingChanged, ShardTurn
 from tiercluster.node.ownership.serving_lease import Lease, LeaseState
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
 
+from .engine import ShardEngine
 from .gate import Gate
 from .heartbeats import Heartbeats
 
@@ -22,7 +22,7 @@ class Serving:
     def __init__(
         self,
         settings: NodeSettings,
-        view: MapView,
+        engine: ShardEngine,
         outbox: list[Effect],
         gate: Gate,
         lease: Lease,
@@ -35,8 +35,10 @@ class Serving:
         self._lease = lease
         self._ownership = ownership
         self._heartbeats = heartbeats
-        self._view = view
+        self._engine = engine
+        self._view = engine.view
         self._told: tuple[bool, str] | None = None
+        self._told_turn: object = None
 
     def open_gate(self) -> None:
         """Open the gate if this node may serve, else shut it."""
@@ -68,3 +70,15 @@ class Serving:
         if self._told != serving:
             self._told = serving
             self._outbox.append(ToControl(ServingChanged(*serving, self._view.version)))
+
+    def tell_turn(self, now: float) -> None:
+        """Tell the control worker that the shard runs, and the state of its replication."""
+        after_s = self._settings.detector.down_after_s * self._lease.patience
+        facts = (
+            self._heartbeats.withheld,
+            self._view.version,
+            self._engine.replica_state.is_whole,
+            self._engine.streams.unreachable(now, after_s),
+        )
+        self._outbox.append(ToControl(ShardTurn(now, *facts, facts != self._told_turn)))
+        self._told_turn = facts

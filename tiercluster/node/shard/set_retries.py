@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from tiercluster.cluster.wire import Mode, Request, Result, Store, Stored
 from tiercluster.cluster.wire.codec import values_of
-from tiercluster.node.write_names import SetKeys
+from tiercluster.node.effects import SetKeys
 
 from .dedup import Answered
 from .engine import ShardEngine

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.wire import Ack, Confirmed, Kind, Replicate, Status
-from tiercluster.node.effects import Answered, Effects, Origin, ToPeer
+from tiercluster.node.effects import Answered, Effects, Origin, Release, ToPeer
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import Member, TierMap
@@ -49,11 +51,14 @@ class World:
     def put(self, name: bytes, value: bytes = b"v") -> None:
         self.streams.put(slot_of(name), name, 1, 0, NEVER, value)
 
+    def _take(self, kind: type) -> list[Any]:
+        waiting = self.effects.waiting
+        self.effects.waiting = [effect for effect in waiting if type(effect) is not kind]
+        return [effect for effect in waiting if type(effect) is kind]
+
     def sent(self) -> list[tuple[str, Replicate]]:
-        effects, self.effects.waiting = self.effects.waiting, []
         found = []
-        for effect in effects:
-            assert isinstance(effect, ToPeer)
+        for effect in self._take(ToPeer):
             assert effect.kind is Kind.REPLICATE
             assert isinstance(effect.fields, Replicate)
             found.append((effect.node, effect.fields))
@@ -82,4 +87,4 @@ class World:
         return busy and self.streams.concerns(Origin(b"me", 1, Kind.GET, 0.0, None, keys))
 
     def released(self) -> list[tuple[int, bool]]:
-        return [(r.origin.rid, r.is_good) for r in self.streams.take_released()]
+        return [(r.origin.rid, r.is_good) for r in self._take(Release)]

@@ -244,12 +244,12 @@ def test_the_names_of_writes_are_remembered_with_what_they_were_answered() -> No
     world.take(2, [name], b"5", names=name_of(8, counts=True))
     world.take(3, [name], kind=OpKind.DROP, flags=b"\1", names=name_of(9))
     world.take(4, [name], names=bytes(NAME_BYTES))
-    found = world.shard.take_remembered()
+    found = world.shard.take_effects()
     assert [(r.client, r.rid, r.left_s) for r in found] == [(CLIENT, i, 0.5) for i in (7, 8, 9)]
     assert [r.answered[1] for r in found] == [
         Stored((1,)), Counter(True, True, 5, 2), Flags((True,)),
     ]  # fmt: skip
-    assert world.shard.take_remembered() == []
+    assert world.shard.take_effects() == []
 
 
 @pytest.mark.parametrize("value", [b"", b"x", b"9" * 5000, b"99999999999999999999", b"1_0", b" 1"])
@@ -257,7 +257,7 @@ def test_a_count_that_is_no_number_is_kept_and_its_name_is_not(value: bytes) -> 
     world = World()
     name = world.key_of("n1", "n3")
     assert world.take(1, [name], value, names=name_of(8, counts=True)).applied == 1
-    assert world.shard.take_remembered() == []
+    assert world.shard.take_effects() == []
     assert world.value(name) == value
 
 
