@@ -18,15 +18,15 @@ def split(text: str, default_port: int = 0) -> tuple[str, int]:
     """Return the host, without brackets, and the port, which is required if ``default_port`` is 0.
     ValueError says what is wrong."""
     if "@" in text:
-        raise ValueError("an address holds no user or password: write HOST:PORT")
+        raise ValueError("an address cannot contain a user or password: write HOST:PORT")
     if _is_ipv6(text) or _is_ipv6(text.rpartition(":")[0]):
-        raise ValueError(f"{text!r}: an IPv6 address stands in brackets: write [HOST]:PORT")
+        raise ValueError(f"{text!r}: an IPv6 address needs brackets: write [HOST]:PORT")
     match = _ADDRESS.fullmatch(text)
     port = int(match["port"] or default_port) if match is not None else 0
     if match is None or not (match["port"] or default_port):
-        raise ValueError(f"{text!r} is no address: write HOST:PORT")
+        raise ValueError(f"{text!r} is not an address: write HOST:PORT")
     if not 0 < port < 65536:
-        raise ValueError(f"{text!r}: a port is 1 to 65535: write HOST:PORT")
+        raise ValueError(f"{text!r}: the port must be 1 to 65535: write HOST:PORT")
     if match["literal"] and not _is_ipv6(match["literal"]):
         raise ValueError(f"{text!r}: brackets are for IPv6 addresses: write HOST:PORT")
     return match["literal"] or match["name"], port
@@ -43,7 +43,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """True if the host means all interfaces, which nobody can connect to from elsewhere."""
+    """True if the host means "all interfaces", so it is not an address to connect to."""
     return host.strip("[]") in ("0.0.0.0", "::", "*")
 
 
@@ -68,8 +68,7 @@ def versions(address: str) -> tuple[int, ...]:
 
 
 def is_name(address: str) -> bool:
-    """True if this address may lead to another machine tomorrow: it is no IP address, nor this
-    machine itself."""
+    """True if the address is a host name (other than loopback), so its target may change."""
     return len(versions(address)) > 1 and address.rpartition(":")[0] not in LOOPBACK_NAMES
 
 

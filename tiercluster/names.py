@@ -1,8 +1,8 @@
-"""Looks up host names in threads of their own.
+"""Resolves host names in background threads.
 
-ZeroMQ would look them up in the thread that carries all its connections. There a name server that
-does not answer holds up every healthy connection, for ten seconds each time (measured). So ZeroMQ
-is given IP addresses only, and whoever has lost a connection asks here where the name leads now.
+ZeroMQ would resolve them in its I/O thread, where an unresponsive name server stalls every healthy
+connection for ten seconds per lookup (measured). So ZeroMQ gets IP addresses only, and the name is
+resolved here again when a connection is lost.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ import time
 
 from .addresses import join, split, versions
 
-AGAIN_S = 0.5  # the age at which an answer is looked up anew
-MOST_KNOWN = 4096  # names; beyond it, all are forgotten
-MOST_ASKED = 32  # lookups at one time; beyond it, names keep their last answer
+AGAIN_S = 0.5  # older results are refreshed
+MOST_KNOWN = 4096  # names; above this the cache is cleared
+MOST_ASKED = 32  # concurrent lookups; above this, names keep their last result
 MOST_FOUND = 8  # addresses of one name
 
 
 class Names:
-    """Where names lead, as far as it is known. Any thread may ask, and none ever waits."""
+    """A cache of resolved names. Thread-safe and never blocks."""
 
     def __init__(self) -> None:
         self._found: dict[str, tuple[str, ...]] = {}
@@ -29,8 +29,8 @@ class Names:
         self._asking: set[str] = set()
 
     def endpoints(self, address: str) -> tuple[str, ...]:
-        """The IP addresses, with the port, that ``address`` leads to. For a name this is the last
-        answer, which may be old; empty if there was none. Ask again to get the next one."""
+        """The IP addresses of ``address``, with the port. For a name this is the latest result,
+        which may be stale or empty; a later call returns the refreshed one."""
         if len(versions(address)) == 1:
             return (address,)
         if time.monotonic() >= self._asked_at.get(address, 0.0) + AGAIN_S:
@@ -53,14 +53,14 @@ class Names:
         try:
             found = _endpoints(address)
         except (OSError, UnicodeError):
-            found = ()  # the last answer may still be right: the name server may be away
+            found = ()  # keep the last result: the name server may just be down
         if found:
             self._found[address] = found
         self._asked_at[address] = time.monotonic()
         self._asking.discard(address)
 
     def forget_threads(self) -> None:
-        """In the child of a fork, which has none of them."""
+        """Call in a forked child, which does not inherit the lookup threads."""
         self._asking.clear()
 
 

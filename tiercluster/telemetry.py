@@ -3,8 +3,8 @@
     from tiercluster.telemetry import Client    # pip install 'tiercluster[opentelemetry]'
 
 Each request to the cluster is a span, and counts in the histogram ``db.client.operation.duration``.
-What the near cache answers is no request. Names follow OpenTelemetry's conventions for databases.
-No span contains a key or a value.
+Near cache hits are not recorded. Names follow OpenTelemetry's conventions for databases. No span
+contains a key or a value.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ __all__ = ["AsyncClient", "Client"]
 
 BUCKETS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 5)
 
-# Both follow the providers that the program sets, also if it does so later.
+# Both use the providers that the program sets, even if it sets them later.
 _tracer = trace.get_tracer("tiercluster", __version__)
 _duration = metrics.get_meter("tiercluster", __version__).create_histogram(
     "db.client.operation.duration",
@@ -69,7 +69,7 @@ def _reported(operation: Operation, namespace: str) -> Iterator[None]:
         "db.namespace": namespace,
     }
     if type(operation) is GetOp and len(operation.keys) == 1:
-        operation.meta = True  # so that the node tells the tier
+        operation.meta = True  # makes the node report the tier
     with _tracer.start_as_current_span(name, kind=trace.SpanKind.CLIENT) as span:
         try:
             yield
@@ -85,8 +85,8 @@ def _reported(operation: Operation, namespace: str) -> Iterator[None]:
 
 
 def _answer_of(operation: Operation) -> dict[str, str | bool]:
-    """Who answered: the node if it was one, the tier of a value that was found, and whether a
-    substitute stood in for a node or tier that is out of service."""
+    """Span attributes of the answer: the node (if only one was asked), the tier of a hit, and
+    whether a substitute stood in for a node or tier that is out of service."""
     told: dict[str, str | bool] = {}
     router = operation.router
     if not operation.answered_by or router is None:
@@ -102,9 +102,9 @@ def _answer_of(operation: Operation) -> dict[str, str | bool]:
 
 
 def _has_substitute(router: Router, operation: Operation) -> bool:
-    """Whether a key is owned by another node than the one that it prefers."""
+    """Whether any key is owned by a node other than its preferred one."""
     if operation.node or isinstance(operation, LookOp):
-        return False  # a question to a member, whatever it owns
+        return False  # addressed to a member, not routed by key
     if len(router.tier_map.serving) == len(router.members):
         return False
     slots = set(slots_of(operation.keys))

@@ -161,7 +161,7 @@ def test_keys_that_cannot_be_read_change_nothing(cluster: ClusterUnderTest, keys
     cluster.processes["n1"].send(signal.SIGHUP)
     wait_until(lambda: "keys_not_renewed" in cluster.log("n1"), "n1 says so")
     (line,) = [line for line in cluster.log("n1").splitlines() if "keys_not_renewed" in line]
-    assert "n2.key is no key file" in line
+    assert "n2.key is not a key file" in line
     file.write_bytes(good)
     with cluster.client(keys=keys) as client:
         client.set("k", 1)

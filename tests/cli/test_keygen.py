@@ -151,7 +151,7 @@ def test_new_secrets_are_for_their_owner_only(run: Run, keys: Path) -> None:
 )
 def test_a_file_that_is_no_key_is_named_and_not_quoted(keys: Path, text: str) -> None:
     (keys / "nodes" / "n2.key").write_text(text)
-    with pytest.raises(ValueError, match=r"n2\.key is no key file"):
+    with pytest.raises(ValueError, match=r"n2\.key is not a key file"):
         load_node_keys(keys, "n1")
 
 
@@ -159,6 +159,6 @@ def test_a_pair_that_does_not_belong_together_is_refused(keys: Path) -> None:
     file, other = keys / "nodes" / "n1.key_secret", keys / "nodes" / "n2.key_secret"
     secret = other.read_text().partition("secret-key = ")[2]
     file.write_text(file.read_text().partition("secret-key = ")[0] + "secret-key = " + secret)
-    with pytest.raises(ValueError, match="not that of its secret key") as error:
+    with pytest.raises(ValueError, match="does not match its secret key") as error:
         load_node_keys(keys, "n1")
     assert secret.strip().strip('"') not in str(error.value)

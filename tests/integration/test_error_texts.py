@@ -37,7 +37,7 @@ def with_keys() -> Iterator[str]:
 def test_a_member_that_wants_keys_is_not_taken_for_one_that_is_down(with_keys: str) -> None:
     """Who reads only "no member reachable" restarts nodes that are well."""
     text = what_get_raises(with_keys, timeout=10)
-    assert text == f"no member reachable at {with_keys}: it answers, but not without keys"
+    assert text == f"no member reachable at {with_keys}: it answers, but requires keys"
 
 
 def test_a_member_without_keys_is_not_taken_for_one_that_is_down(
@@ -47,7 +47,7 @@ def test_a_member_without_keys_is_not_taken_for_one_that_is_down(
         make_keys(tmp_path, name)
     with (
         Client(single.address, keys=tmp_path) as client,
-        pytest.raises(errors.Unavailable, match="it answers, but not to these keys"),
+        pytest.raises(errors.Unavailable, match="it answers, but rejects these keys"),
     ):
         client.get("k")
 

@@ -30,10 +30,12 @@ def test_a_port_that_is_left_out_is_the_default() -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("::1", "stands in brackets"), ("fe80::1:7701", "stands in brackets"),
-        ("[::1]", "is no address"), ("[h]:1", "brackets are for IPv6"), ("[::1:80", "no address"),
-        ("[1.2.3.4]:1", "brackets are for IPv6"), ("u:p@h:1", "no user or password"),
-        ("h:0", "1 to 65535"), ("h:70000", "1 to 65535"), ("", "no address"), (":1", "no address"),
+        ("::1", "needs brackets"), ("fe80::1:7701", "needs brackets"),
+        ("[::1]", "is not an address"), ("[h]:1", "brackets are for IPv6"),
+        ("[::1:80", "not an address"),
+        ("[1.2.3.4]:1", "brackets are for IPv6"), ("u:p@h:1", "a user or password"),
+        ("h:0", "1 to 65535"), ("h:70000", "1 to 65535"), ("", "not an address"),
+        (":1", "not an address"),
     ],
 )  # fmt: skip
 def test_what_is_wrong_with_an_address_is_said(text: str, why: str) -> None:

@@ -185,7 +185,7 @@ def _unlike(ops: Sequence[Op], open_: Iterable[int]) -> Iterable[int]:
 
 def prune(ops: Sequence[Op]) -> list[Op]:
     """Drop the operations that can prove nothing: reads without an answer and writes of unknown
-    outcome whose value nobody read. (Values are unique; with a compare-and-set the writes stay.)
+    outcome whose value was never read. (Values are unique; with a compare-and-set the writes stay.)
     Otherwise a few dozen time-outs on one key would blow up the search."""
     ops = [o for o in ops if not (o.f == "r" and o.ret == INF)]
     if any(o.f == "c" for o in ops):
@@ -196,7 +196,7 @@ def prune(ops: Sequence[Op]) -> list[Op]:
 
 def prune_cache(ops: Sequence[Op]) -> list[Op]:
     """Like `prune`, for the model `cache`, where deletes and misses prove nothing. An operation of
-    unknown outcome stays only if somebody saw a value that it may have left. An increment of
+    unknown outcome stays only if a client saw a value that it may have left. An increment of
     unknown outcome may also have started the counter, so a write is added beside it. Both may then
     take effect, which is slightly too lenient but never too strict."""
     answered = [o for o in ops if o.ret != INF and not _says_nothing(o)]

@@ -1,4 +1,4 @@
-"""The promise on stale reads, checked on histories in which each key has one writer.
+"""Checks the guarantee against stale reads on histories with one writer per key.
 
 The writer of a key writes 1, 2, 3, ...; a delete takes a number too. A read must not return
 

@@ -61,9 +61,9 @@ def code_of(error: Exception) -> Code | None:
 def advice_on(error: Exception) -> str:
     """Advice that the error itself cannot give; empty if there is none."""
     text = str(error)
-    if isinstance(error, errors.Unavailable) and "not without keys" in text:
+    if isinstance(error, errors.Unavailable) and "requires keys" in text:
         return "; give the cluster's keys with --keys DIR"
-    if isinstance(error, errors.Unavailable) and "not to these keys" in text:
+    if isinstance(error, errors.Unavailable) and "rejects these keys" in text:
         return "; they are of another cluster, or it has none: leave --keys out"
     if isinstance(error, errors.Unavailable) and "no member reachable" in text:
         return f"; {START_OR_NAME}"

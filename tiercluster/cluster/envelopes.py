@@ -1,9 +1,9 @@
-"""A stored value together with what its readers need to know first: its tags, and what it cost.
+"""A stored value wrapped with its metadata: its tags and the time it took to compute.
 
     flags of the value | number of tags | seconds to make it | tag, token | ... | value
 
-The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; everybody else, such as
-the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
+The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code, such as the
+near cache, cannot read them and so cannot serve a value whose tags were invalidated.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ class Envelope(NamedTuple):
 
 
 def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
-    """ValueError for too many tags, InvalidKey for one that could be no key, TypeError for a text
-    in place of a list."""
+    """ValueError for too many tags, InvalidKey for a tag that is not a valid key, TypeError for a
+    string instead of a list."""
     if isinstance(tags, str | bytes):
-        raise TypeError(f"tags is a list of tags, not {tags!r}")
+        raise TypeError(f"tags must be a list of tags, not {tags!r}")
     known = tuple(tags)
     if len(known) > MAX_TAGS:
         raise ValueError(f"an entry has at most {MAX_TAGS} tags, not {len(known)}")
@@ -57,7 +57,7 @@ def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
 
 
 def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
-    """The ids of tags, without repetitions; the errors of `checked_tags`."""
+    """The distinct ids of the tags. Raises like `checked_tags`."""
     return tuple(dict.fromkeys(xxh3_128_digest(encode_key(tag)) for tag in checked_tags(tags)))
 
 
@@ -73,14 +73,14 @@ def seal(data: bytes, flags: int, notes: Notes) -> tuple[bytes, int]:
 
 
 def unseal(sealed: bytes) -> Envelope:
-    """SerializationError for bytes that are no envelope."""
+    """SerializationError if the bytes are not a valid envelope."""
     try:
         flags, count, cost_s = _HEAD.unpack_from(sealed)
         start = _HEAD.size
         end = start + count * _TAG.size
         tokens = tuple(_TAG.iter_unpack(sealed[start:end]))
     except struct.error:
-        raise SerializationError("stored bytes are marked as an envelope and are none") from None
+        raise SerializationError("stored bytes are not a valid envelope") from None
     if len(tokens) != count or count > MAX_TAGS or flags == ENVELOPE or not cost_s >= 0:
-        raise SerializationError("stored bytes are marked as an envelope and are none")
+        raise SerializationError("stored bytes are not a valid envelope")
     return Envelope(Notes(tokens, cost_s), sealed[end:], flags)

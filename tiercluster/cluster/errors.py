@@ -41,7 +41,7 @@ class SerializationError(TierclusterError, TypeError):
 
 
 class CannotWrite(SerializationError):
-    """The serializer cannot write the given value. Raised whatever ``on_error`` says."""
+    """The serializer cannot write the given value. Raised regardless of ``on_error``."""
 
 
 class Unauthorized(TierclusterError):
@@ -49,7 +49,7 @@ class Unauthorized(TierclusterError):
 
 
 class LockLost(TierclusterError):
-    """A lock ended inside its ``with`` block: another client may have held it meanwhile."""
+    """A lock expired inside its ``with`` block: another client may have held it meanwhile."""
 
 
 class ProtocolError(TierclusterError):

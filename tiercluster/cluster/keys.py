@@ -9,8 +9,8 @@ from .wire import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, wire_key
 
 Key = str | bytes
 
-# Each user namespace has others for its locks, tags and rate limits, so that scans and clears of
-# data do not touch them. No user namespace starts with a NUL byte.
+# Each user namespace has companion namespaces for its locks, tags and rate limits, so that scans
+# and clears of data do not touch them. No user namespace starts with a NUL byte.
 LOCKS_MARK = b"\0lock:"
 TAGS_MARK = b"\0tags:"
 RATES_MARK = b"\0rate:"
@@ -24,9 +24,9 @@ def encode_key(key: Key) -> bytes:
     elif isinstance(key, bytes):
         encoded = bytes(key)
     else:
-        raise InvalidKey(f"a key is str or bytes, not {type(key).__name__}")
+        raise InvalidKey(f"a key must be str or bytes, not {type(key).__name__}")
     if not 0 < len(encoded) <= MAX_KEY_BYTES:
-        raise InvalidKey(f"a key is 1 to {MAX_KEY_BYTES} bytes long, this one is {len(encoded)}")
+        raise InvalidKey(f"a key must be 1 to {MAX_KEY_BYTES} bytes long, not {len(encoded)}")
     return encoded
 
 
@@ -51,11 +51,11 @@ def encode_prefix(prefix: Key) -> bytes:
 def encode_namespace(namespace: str) -> bytes:
     """Encode a namespace; ValueError if it is too long or starts with a NUL byte."""
     if not isinstance(namespace, str):
-        raise TypeError(f"a namespace is str, not {type(namespace).__name__}")
+        raise TypeError(f"a namespace must be str, not {type(namespace).__name__}")
     encoded = namespace.encode()
     if len(encoded) > MAX_USER_NAMESPACE_BYTES or encoded.startswith(b"\0"):
         raise ValueError(
-            f"a namespace is at most {MAX_USER_NAMESPACE_BYTES} bytes and starts with no NUL"
+            f"a namespace is at most {MAX_USER_NAMESPACE_BYTES} bytes and cannot start with NUL"
         )
     return encoded
 
@@ -78,7 +78,7 @@ class Space:
         return self.prefix + encode_key(key)
 
     def wires(self, keys: Sequence[Key]) -> list[bytes]:
-        """`wire` for each key; texts are encoded and checked together."""
+        """`wire` for each key; strings are encoded and checked together."""
         found = self._wires_of_texts(keys)
         if (
             len(found) == len(keys) > 0
@@ -89,8 +89,8 @@ class Space:
         return [self.wire(key) for key in keys]
 
     def _wires_of_texts(self, keys: Sequence[Key]) -> list[bytes]:
-        """Encode all keys at once. If some are not texts or contain `_BETWEEN`, the result does not
-        have the length of ``keys``."""
+        """Encode all keys at once. If some are not strings or contain `_BETWEEN`, the result does
+        not have the length of ``keys``."""
         prefix = self._prefix_text
         if prefix is None:
             return []
@@ -108,15 +108,15 @@ class Space:
         return decode_text(wire[len(self.prefix) :])
 
     def locks(self) -> Space:
-        """The namespace of this one's locks and leases."""
+        """The companion namespace for locks and leases."""
         return Space(LOCKS_MARK + self.name)
 
     def tags(self) -> Space:
-        """The namespace of the tokens of this one's tags."""
+        """The companion namespace for tag tokens."""
         return Space(TAGS_MARK + self.name)
 
     def rates(self) -> Space:
-        """The namespace of this one's rate limits."""
+        """The companion namespace for rate limits."""
         return Space(RATES_MARK + self.name)
 
 

@@ -55,7 +55,7 @@ def make_options(
 ) -> Options:
     """Check the arguments; ValueError or TypeError says which one is wrong, and why."""
     if on_error not in ("raise", "miss"):
-        raise ValueError(f"on_error is 'raise' or 'miss', not {on_error!r}")
+        raise ValueError(f"on_error must be 'raise' or 'miss', not {on_error!r}")
     return Options(
         seeds=parse_nodes(nodes),
         namespace=encode_namespace(namespace),
@@ -70,7 +70,9 @@ def make_options(
 def check_timeout(timeout: float) -> float:
     """Check that a timeout is above 0 and at most an hour."""
     if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_TIMEOUT_S:
-        raise ValueError(f"timeout is above 0 and at most {MAX_TIMEOUT_S:g} s, not {timeout!r}")
+        raise ValueError(
+            f"timeout must be above 0 and at most {MAX_TIMEOUT_S:g} s, not {timeout!r}"
+        )
     return float(timeout)
 
 
@@ -79,13 +81,13 @@ def parse_nodes(nodes: str | Iterable[str]) -> tuple[str, ...]:
     texts = nodes.split(",") if isinstance(nodes, str) else list(nodes)
     found = tuple(dict.fromkeys(_address(text) for text in texts))
     if not 0 < len(found) <= MAX_SEEDS:
-        raise ValueError(f"name 1 to {MAX_SEEDS} nodes, as HOST:PORT[,HOST:PORT...]")
+        raise ValueError(f"specify 1 to {MAX_SEEDS} nodes, as HOST:PORT[,HOST:PORT...]")
     return found
 
 
 def _address(text: str) -> str:
     if not isinstance(text, str):
-        raise ValueError(f"{text!r} is no address: write HOST:PORT")
+        raise ValueError(f"{text!r} is not an address: write HOST:PORT")
     return join(*split(text.strip(), DEFAULT_PORT))
 
 
@@ -112,7 +114,7 @@ def arguments_of_url(url: str) -> dict[str, Any]:
     scheme, _, rest = url.partition("://")
     if scheme != SCHEME:
         # The URL is not quoted: if it is another service's, it may contain a password.
-        raise ValueError(f"no cluster URL: write {SCHEME}://HOST:PORT/NAMESPACE")
+        raise ValueError(f"not a cluster URL: write {SCHEME}://HOST:PORT/NAMESPACE")
     # urlsplit accepts one IPv6 address, but not a list of them.
     place, _, query = rest.partition("?")
     nodes, _, namespace = place.partition("/")

@@ -1,7 +1,7 @@
 """Glob patterns for keys, with the rules of Redis.
 
-``*`` matches any text, ``?`` one character, ``[a-c]`` one of these, ``[^a-c]`` one of the others;
-a backslash takes away the special meaning of the next character.
+``*`` matches any text, ``?`` one character, ``[a-c]`` one of these, ``[^a-c]`` one of the others; a
+backslash escapes the next character.
 """
 
 from __future__ import annotations
@@ -18,17 +18,15 @@ _TOKEN = re.compile(
 
 
 class Pattern:
-    """``prefix``: the text with which every match begins. ``is_prefix``: nothing else matters."""
+    """``prefix``: the literal start of every match. ``is_prefix``: the pattern is ``prefix*``."""
 
     def __init__(self, pattern: Key) -> None:
-        """InvalidKey for a pattern that could be no key, or has a ``[`` that is not closed."""
+        """InvalidKey if the pattern is not a valid key, or has an unclosed ``[``."""
         text = decode_text(encode_key(pattern))
         segments, self.prefix, is_literal = [""], "", True
         for token in _TOKEN.finditer(text):
             if token["char"] == "[":
-                raise InvalidKey(
-                    f"a [ that is not closed in the pattern {text!r}; write \\[ for one"
-                )
+                raise InvalidKey(f"unclosed [ in the pattern {text!r}; escape it as \\[")
             literal = token["plain"] or token["char"] or ""
             is_literal = is_literal and bool(literal)
             self.prefix += literal if is_literal else ""
@@ -57,8 +55,8 @@ def _range(first: str, last: str) -> str:
 
 
 def _joined(segments: list[str]) -> str:
-    """Each star but the last takes as little as it can and never more again: that finds every
-    match, in time that does not grow with a power of the key's length."""
+    """Every star but the last matches lazily and never backtracks. This still finds every match,
+    and avoids a polynomial blow-up on long keys."""
     first, *others = segments
     if not others:
         return first

@@ -53,7 +53,7 @@ class Encoding(IntEnum):
     JSON = 3
     PICKLE = 4
     CUSTOM = 5
-    ENVELOPE = 6  # another encoding, and what its readers must check first: see `envelopes`
+    ENVELOPE = 6  # another encoding, wrapped with metadata: see `envelopes`
 
 
 # As plain integers, for the fast path.
@@ -96,7 +96,7 @@ MAX_PATTERN: Final = 64 * 1024
 
 
 def _no_references(item: Any, immutable: bool) -> Any:
-    raise ValueError("references have no place in a value")
+    raise ValueError("references are not allowed in a value")
 
 
 def _big_int(item: Any, immutable: bool) -> int:
@@ -171,7 +171,7 @@ class ValueCodec:
             if not callable(getattr(serializer, "dumps", None)) or not callable(
                 getattr(serializer, "loads", None)
             ):
-                raise TypeError("a serializer is a name or an object with dumps and loads")
+                raise TypeError("a serializer must be a name or an object with dumps and loads")
             self.name = type(serializer).__name__
             self._encoding, chosen = Encoding.CUSTOM, serializer
         self._dumps: Callable[[Any], bytes] = chosen.dumps
@@ -208,7 +208,7 @@ class ValueCodec:
                 f"{self.name} cannot write {type(value).__name__}: {error}"
             ) from error
         if not isinstance(data, bytes):
-            raise CannotWrite(f"{self.name} made {type(data).__name__} instead of bytes")
+            raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
         return data
 
     def decode(self, data: bytes, flags: int) -> Any:
@@ -218,7 +218,7 @@ class ValueCodec:
             return data
         if flags == INT:
             if not _DECIMAL.fullmatch(data):
-                raise SerializationError("stored bytes are marked as an integer and are none")
+                raise SerializationError("stored bytes are not a valid integer")
             return int(data)
         reader = self._readers.get(flags)
         if reader is None:
@@ -265,7 +265,7 @@ def seconds(ttl: TTL) -> float | None:
     if isinstance(ttl, timedelta):
         return ttl.total_seconds()
     if not isinstance(ttl, int | float) or isinstance(ttl, bool):
-        raise TypeError(f"a TTL is a number of seconds, a timedelta or None, not {ttl!r}")
+        raise TypeError(f"a TTL must be a number of seconds, a timedelta or None, not {ttl!r}")
     if ttl != ttl:
         raise ValueError("a TTL cannot be NaN")
     return None if ttl == math.inf else float(max(min(ttl, MAX_TTL_S), -1))

@@ -74,7 +74,7 @@ def kinds_in(value: Any) -> Set[type]:
             return kinds
         level = list(found.values())
         kinds.update(map(type, level))
-    raise ValueError(f"it is nested more than {MAX_DEPTH} deep")
+    raise ValueError(f"it is nested more than {MAX_DEPTH} levels deep")
 
 
 def _parts(item: Any) -> tuple[Iterable[Any], ...]:
@@ -123,15 +123,15 @@ def _writer(kind: type) -> Writer | None:
     if issubclass(kind, _IN_CBOR):
         return None
     raise TypeError(
-        f"{kind.__qualname__} would come back as something else; give plain values or a dataclass, "
-        "or make the client with serializer='pickle'"
+        f"{kind.__qualname__} would come back as something else; use plain values or a dataclass, "
+        "or create the client with serializer='pickle'"
     )
 
 
 def _writer_of_fields(kind: type) -> Writer:
     name = _name_of(kind)
     if not all(base is object or base.__flags__ & _HEAP_TYPE for base in kind.__mro__):
-        raise TypeError(f"{name} is more than its fields")
+        raise TypeError(f"{name} has state besides its fields")
     names = [field.name for field in fields(kind)]
 
     def write(encoder: Any, item: Any) -> None:
@@ -144,7 +144,7 @@ def _writer_of_fields(kind: type) -> Writer:
 def _name_of(kind: type) -> str:
     name = f"{kind.__module__}:{kind.__qualname__}"
     if _class_named(name) is not kind:
-        raise TypeError(f"{name} is not to be found by its name, so nobody could read it")
+        raise TypeError(f"{name} cannot be looked up by name, so it could not be read back")
     return name
 
 
@@ -157,7 +157,7 @@ def _write_datetime(encoder: Any, item: datetime) -> None:
 
 def _write_pattern(encoder: Any, item: re.Pattern[Any]) -> None:
     if item.flags & ~re.UNICODE or not isinstance(item.pattern, str):
-        raise TypeError("a regular expression with flags, or of bytes, would come back as another")
+        raise TypeError("a regular expression with flags or a bytes pattern cannot be stored")
     encoder.encode_regexp(item)
 
 

@@ -1,6 +1,6 @@
 """A cache for aiocache: ``TierclusterCache("127.0.0.1:7701")``, or by this path in its settings.
 
-A TTL of 0 is "never expires" here, and a counter that is absent begins at 0.
+A TTL of 0 means "never expires", and a missing counter starts at 0.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tiercluster.errors import SerializationError
 from .keys import fit
 from .settings import client_arguments
 
-_DECIMAL = re.compile(r"0|-?[1-9][0-9]{0,17}")  # what incr can count from
+_DECIMAL = re.compile(r"0|-?[1-9][0-9]{0,17}")  # strings that incr accepts as integers
 
 
 class TierclusterCache(BaseCache):
@@ -110,13 +110,13 @@ class TierclusterCache(BaseCache):
         return await self._client.delete(key, version=item.version)
 
     async def _close(self, *args: Any, _conn: Any = None, **kwargs: Any) -> None:
-        """Close the connections. aiocache's users may go on, which opens new ones."""
+        """Close the connections. aiocache allows further calls, which open new ones."""
         closing, self._client = self._client, AsyncClient(**self._arguments)
         await closing.aclose()
 
 
 def _written(value: Any) -> Any:
-    """What a serializer made, as bytes, or as the integer that it spells."""
+    """The serializer's output as bytes, or as an int if it is a decimal string."""
     if isinstance(value, str):
         return int(value) if _DECIMAL.fullmatch(value) else value.encode()
     return value

@@ -1,6 +1,6 @@
 """A cache for cachelib: ``TierclusterCache("127.0.0.1:7701")``, also for Flask-Session.
 
-A timeout of 0 is "never expires" here, and a counter that is absent begins at 0.
+A timeout of 0 means "never expires", and a missing counter starts at 0.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from .settings import client_arguments
 
 
 class TierclusterCache(BaseCache):
-    """``default_timeout``: seconds, 0 for ever. ``key_prefix`` stands before each key. ``options``
-    are arguments of `Client`, and ``hmac_key``."""
+    """``default_timeout``: seconds, 0 means no expiry. ``key_prefix`` is prepended to each key.
+    ``options`` are arguments of `Client`, and ``hmac_key``."""
 
     # Flask-Caching puts the serializer of its settings here.
     serializer: Any = SimpleSerializer()
@@ -79,7 +79,7 @@ class TierclusterCache(BaseCache):
         return self._client.delete(self._key(key))
 
     def delete_many(self, *keys: str) -> list[str]:
-        """Return the keys, which are absent now, whether or not they existed."""
+        """Return all the keys, whether or not they existed."""
         self._client.delete_many(map(self._key, keys))
         return list(keys)
 

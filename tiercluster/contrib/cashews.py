@@ -1,6 +1,6 @@
 """A backend for cashews: import this module, then ``cache.setup("tier://127.0.0.1:7701")``.
 
-A set, a window or a bit field is one value, which each change writes anew.
+A set, a window or a bit field is stored as one value and rewritten on each change.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _BITS = "bits"
 class TierclusterBackend(Backend):
     """``address`` is the URL of a client, ``options`` are arguments of `AsyncClient`.
 
-    With ``suppress``, as with Redis, a cluster that fails is an empty cache; else
+    With ``suppress`` a failing cluster acts as an empty cache, as in the Redis backend; otherwise
     CacheBackendInteractionError is raised."""
 
     def __init__(
@@ -55,7 +55,7 @@ class TierclusterBackend(Backend):
         self._is_init = True
 
     async def close(self) -> None:
-        """Close the connections; whoever goes on opens new ones."""
+        """Close the connections; later calls open new ones."""
         closing, self._client = self._client, AsyncClient(**self._arguments)
         self._is_init = False
         await closing.aclose()
@@ -135,7 +135,7 @@ class TierclusterBackend(Backend):
             self._failed(error)
 
     async def incr(self, key: str, value: int = 1, expire: float | None = None) -> int:
-        """Count. ``expire`` belongs to the beginning of a counter."""
+        """Increment a counter. ``expire`` applies only when the counter is created."""
         call = self._client.incr(fit(key), value, initial=0, ttl=expire or None)
         return await self._try(call, 0)
 
@@ -204,7 +204,7 @@ class TierclusterBackend(Backend):
         return is_locked
 
     async def unlock(self, key: str, value: str) -> bool:
-        """Give a lock back, if it is still held with this ``value``."""
+        """Release a lock if it is still held with this ``value``."""
         item = await self._try(self._client.gets(fit(key)), None)
         if item is None or item.value != [value]:
             return False
@@ -232,7 +232,7 @@ class TierclusterBackend(Backend):
     async def slice_incr(
         self, key: str, start: float, end: float, maxvalue: int, expire: float | None = None
     ) -> int:
-        """Count ``end`` among the marks from ``start`` on, if there are fewer than ``maxvalue``."""
+        """Add a hit at ``end`` unless there are ``maxvalue`` since ``start``; return the count."""
 
         def hit(old: Any) -> tuple[Any, int]:
             marks = [mark for mark in old or () if start <= mark <= end]

@@ -1,7 +1,7 @@
 """A cache backend for Django: ``"BACKEND": "tiercluster.contrib.django.TierclusterCache"``.
 
-It has the whole interface of Django's cache, also for sessions, with asynchronous methods that do
-not occupy a thread. What it adds has the names of django-redis.
+It implements Django's whole cache interface, including for sessions. The asynchronous methods do
+not occupy a thread. Extra methods are named as in django-redis.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def _nodes(location: str | Iterable[str]) -> dict[str, Any]:
 
 class TierclusterCache(BaseCache):
     """``LOCATION`` names one or more nodes, or is the URL of a client. ``OPTIONS`` are arguments of
-    `Client`, and ``hmac_key``. TypeError or ValueError say what is wrong with them."""
+    `Client`, and ``hmac_key``. Invalid ones raise TypeError or ValueError."""
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -59,11 +59,11 @@ class TierclusterCache(BaseCache):
         return fit(self.make_and_validate_key(key, version=version))
 
     def _keys(self, keys: Iterable[Any], version: int | None) -> dict[str, Any]:
-        """The user's keys by those in the cluster."""
+        """Map cluster keys to the user's keys."""
         return {self._key(key, version): key for key in keys}
 
     def _ttl(self, timeout: Any) -> float | None:
-        """Seconds as the client wants them: for both sides None is for ever and 0 is over now."""
+        """The TTL in seconds. In Django as in the client, None never expires and 0 does at once."""
         ttl: float | None = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return ttl
 
@@ -118,7 +118,7 @@ class TierclusterCache(BaseCache):
             raise _missing(key) from None
 
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """Move a value, with the time it has left; ValueError if there is none."""
+        """Move a value to another version, keeping its TTL; ValueError if it is absent."""
         old = self.version if version is None else version
         item = self._client.gets(self._key(key, old))
         if item is None:
@@ -128,7 +128,7 @@ class TierclusterCache(BaseCache):
         return int(old + delta)
 
     def clear(self) -> None:
-        """Delete all of the namespace, as Django wants it: whatever the prefix and version."""
+        """Delete the whole namespace regardless of prefix and version, as Django requires."""
         self._client.clear()
 
     # --- the same, asynchronously ---------------------------------------------------------------
@@ -194,7 +194,7 @@ class TierclusterCache(BaseCache):
     async def aclear(self) -> None:
         await self._async.clear()
 
-    # --- what django-redis has besides ----------------------------------------------------------
+    # --- django-redis extensions ------ ----------------------------------------------------------
 
     def ttl(self, key: Any, version: int | None = None) -> float | None:
         """Return the seconds left: None if the key never expires, 0 if it is absent."""
@@ -202,7 +202,7 @@ class TierclusterCache(BaseCache):
         return 0 if left is None else None if left == inf else left
 
     def persist(self, key: Any, version: int | None = None) -> bool:
-        """Let the key never expire; return whether it exists."""
+        """Remove the key's expiry; return whether it exists."""
         return self.touch(key, None, version)
 
     def expire(self, key: Any, timeout: float, version: int | None = None) -> bool:
@@ -216,7 +216,7 @@ class TierclusterCache(BaseCache):
         timeout: float = LOCK_S,
         blocking_timeout: float | None = None,
     ) -> Lock:
-        """Return a lock for a ``with`` block. It ends by itself after ``timeout`` seconds.
+        """Return a lock for a ``with`` block. It expires after ``timeout`` seconds.
 
         ``blocking_timeout``: seconds to wait for it, None: no limit."""
         return self._client.lock(self._key(key, version), timeout, wait=blocking_timeout)
@@ -232,7 +232,7 @@ class TierclusterCache(BaseCache):
         return self._async.lock(self._key(key, version), timeout, wait=blocking_timeout)
 
     def iter_keys(self, pattern: str, version: int | None = None) -> Iterator[str]:
-        """Iterate over the keys that match a glob pattern, as ``"user:*"``, in any order."""
+        """Iterate over the keys that match a glob pattern such as ``"user:*"``, in any order."""
         start, glob = self._start(version), KeyGlob(pattern)
         for name in self._client.scan(start + glob.prefix):
             if glob.matches(key := name.removeprefix(start)):
@@ -268,7 +268,7 @@ class TierclusterCache(BaseCache):
         return deleted + await self._async.delete_many(names)
 
     def _start(self, version: int | None) -> str:
-        """What the key function puts before each key."""
+        """The prefix that the key function adds to each key."""
         start = str(self.make_key("", version=version))
         if self.make_key("key", version=version) != f"{start}key":
             raise ValueError("patterns need a KEY_FUNCTION that puts the key last")

@@ -21,9 +21,8 @@ class TierclusterBackend(BytesBackend):
     """The arguments are those of `Client`, and
 
     - ``hmac_key``: a secret that signs all values
-    - ``distributed_lock``: whether one process of the whole cluster makes a value, not one thread
-      of each process
-    - ``lock_timeout``: the seconds after which another may make it
+    - ``distributed_lock``: compute a value once per cluster rather than once per process
+    - ``lock_timeout``: seconds after which that lock expires
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
@@ -62,8 +61,8 @@ class TierclusterBackend(BytesBackend):
 class Mutex:
     """A lock of the cluster, held by one thread of one process.
 
-    dogpile gives one mutex to many threads, and may release it in another than acquired it. So they
-    first take turns here: whoever has ``_turn`` is the only user of ``_lock``."""
+    dogpile shares one mutex between threads, and may release it from a different thread. So a
+    thread must hold ``_turn`` before it uses ``_lock``."""
 
     def __init__(self, client: Client, key: str, lock_s: float) -> None:
         self._turn = threading.Lock()

@@ -4,7 +4,7 @@
                                     |
                                     no --> endpoint --> stored, if others may see it --> 304 or 200
 
-Dependencies run for each request, so whoever may not see a response is still turned away.
+Dependencies run for every request, so access checks also apply to cached responses.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _stored: ContextVar[Response | None] = ContextVar("stored_response", default=Non
 
 
 def public_url(request: Request) -> str | None:
-    """The key of what all may see: the URL. None, and thus not cached, if the request has a cookie
-    or an Authorization header."""
+    """The key for public responses: the URL. None (do not cache) if the request has a cookie or an
+    Authorization header."""
     if any(name in request.headers for name in PRIVATE_REQUEST):
         return None
     return str(request.url)
@@ -52,7 +52,7 @@ class TierclusterCache:
         given = options if "url" in options else {"nodes": nodes, **options}
         arguments = client_arguments(given, "fastapi", "cbor")
         self.client = AsyncClient(**arguments)
-        # Responses are made again when the cluster fails, whatever the application wants to know.
+        # If the cluster fails, responses are recomputed, regardless of the given on_error.
         arguments |= {"on_error": "miss", "namespace": f"{arguments['namespace']}-responses"}
         self._responses = AsyncClient(**arguments)
 
@@ -71,8 +71,8 @@ class TierclusterCache:
     def route(self, ttl: TTL, key: Key = public_url) -> type[APIRoute]:
         """Return a route class that caches the responses of GET requests for ``ttl`` seconds.
 
-        ``key`` tells requests apart whose responses differ; where it returns None nothing is
-        cached. Responses other than 200, with Set-Cookie, or with ``Cache-Control: private`` or
+        ``key`` distinguishes requests whose responses differ; if it returns None nothing is cached.
+        Responses other than 200, with Set-Cookie, or with ``Cache-Control: private`` or
         ``no-store`` are never cached."""
         responses = self._responses
 
@@ -86,8 +86,8 @@ class TierclusterCache:
         return CachedRoute
 
     async def invalidate(self, url: object) -> bool:
-        """Delete the response for a URL, as ``request.url_for("report")``, made by `public_url`, or
-        for another key; return whether there was one."""
+        """Delete the response cached for a URL, such as ``request.url_for("report")``, or for a
+        custom key; return whether there was one."""
         return await self._responses.delete(fit(str(url)))
 
 
@@ -134,12 +134,12 @@ def _response(body: bytes, headers: list[tuple[bytes, bytes]]) -> Response:
 
 
 def _is_public(response: Response, key: Key) -> bool:
-    """Whether all who ask with this key may get this response."""
+    """Whether this response may be served to every request with the same key."""
     headers = response.headers
     control = headers.get("cache-control", "").lower()
     return (
         response.status_code == 200
-        and hasattr(response, "body")  # none that is streamed
+        and hasattr(response, "body")  # not streamed
         and "set-cookie" not in headers
         and not any(word in control for word in PRIVATE_RESPONSE)
         and (key is not public_url or "vary" not in headers)

@@ -24,8 +24,8 @@ def fit(key: str) -> str:
 
 
 class KeyGlob:
-    """A glob pattern: ``*``, ``?``, ``[abc]``, ``[!abc]``. All that match start with ``prefix``;
-    with ``is_prefix``, all that start with it match."""
+    """A glob pattern: ``*``, ``?``, ``[abc]``, ``[!abc]``. Every match starts with ``prefix``; if
+    ``is_prefix``, every key that starts with it matches."""
 
     def __init__(self, pattern: str) -> None:
         wild = _WILD.search(pattern)

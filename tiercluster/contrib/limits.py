@@ -20,7 +20,7 @@ from .keys import fit
 from .scripts import Script, call, run, run_async, update
 from .settings import client_arguments
 
-Windows = tuple[int, float, int, float]  # the previous window's count and seconds left; the current
+Windows = tuple[int, float, int, float]  # count and seconds left of the previous and current window
 Hits = list[tuple[float, int]]
 _window_keys = base.TimestampedSlidingWindow.sliding_window_keys
 
@@ -31,7 +31,7 @@ class TierclusterStorage(
     base.SlidingWindowCounterSupport,
     base.TimestampedSlidingWindow,
 ):
-    """``uri`` is the URL of a client; ``options`` are arguments of `Client`, which replace it."""
+    """``uri`` is the URL of a client; ``options`` are arguments of `Client`, which override it."""
 
     STORAGE_SCHEME = ["tier"]
 
@@ -150,7 +150,7 @@ def _get(key: str) -> Script[int]:
 
 
 def _get_expiry(key: str) -> Script[float]:
-    """The wall clock's time at which the counter ends; now, if there is none."""
+    """The wall-clock time at which the counter expires; now, if it is absent."""
     left = yield from call("ttl", fit(key))
     return time.time() + (left or 0.0)
 

@@ -1,4 +1,4 @@
-"""A backend for requests-cache: ``CachedSession(backend=TierclusterCache("127.0.0.1:7701"))``."""
+"""A backend for requests-cache: ``CachedSession(backend=TierclusterCache(nodes="HOST:PORT"))``."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ _ABSENT = object()
 
 
 class TierclusterCache(BaseCache):
-    """``cache_name`` is a namespace. ``ttl_offset``: seconds for which an expired response is kept,
-    None: for ever. ``options`` are arguments of `Client` and of requests-cache."""
+    """``cache_name`` is the namespace. ``ttl_offset``: seconds to keep an expired response, None:
+    forever. ``client``: arguments of `Client`; ``options``: those of requests-cache."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class TierclusterCache(BaseCache):
 
 
 class TierclusterDict(BaseStorage[str, Any]):
-    """One namespace as requests-cache wants it."""
+    """One namespace as a requests-cache storage."""
 
     def __init__(
         self, client: Client, *, serializer: Any, ttl_offset: int | None, **options: Any

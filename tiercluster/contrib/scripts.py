@@ -1,4 +1,4 @@
-"""Calls of a client as scripts, which threads and asyncio run alike.
+"""Client calls as scripts that run in both threads and asyncio.
 
 A script yields `MethodCall`s, and numbers of seconds to wait; it gets what they return or raise.
 """
@@ -31,7 +31,7 @@ class MethodCall:
 
 
 Script = Generator[MethodCall | float, Any, T]
-# From the old value (None: absent) to the new one (None: no change) and what `update` returns.
+# Maps the old value (None: absent) to the new one (None: no change) and the result of `update`.
 Change = Callable[[Any], tuple[Any, T]]
 
 
@@ -40,10 +40,9 @@ def call(method: str, *arguments: Any, **named: Any) -> Script[Any]:
 
 
 def update(key: str, change: Change[T], ttl: float | None) -> Script[T]:
-    """Change a value without losing what others change meanwhile.
+    """Update a value atomically, by compare-and-set.
 
-    ``ttl`` counts from now; 0 keeps the time that the value has left. Unavailable if others were
-    faster `MAX_TRIES` times."""
+    ``ttl`` counts from now; 0 keeps the remaining TTL. Unavailable after `MAX_TRIES` conflicts."""
     for attempt in range(MAX_TRIES):
         item = yield from call("gets", key)
         new, result = change(None if item is None else item.value)
@@ -57,7 +56,7 @@ def update(key: str, change: Change[T], ttl: float | None) -> Script[T]:
         if is_stored:
             return result
         yield random.random() * min(0.001 * 2**attempt, LONGEST_PAUSE_S)
-    raise Unavailable(f"{key!r} was changed by others at each of {MAX_TRIES} tries")
+    raise Unavailable(f"{key!r} was changed by others in each of {MAX_TRIES} attempts")
 
 
 def run(client: Client, script: Script[T]) -> T:

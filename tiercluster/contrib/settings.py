@@ -17,7 +17,7 @@ def client_arguments(
     """Read the arguments of `Client`, ``url`` (their text form) and ``hmac_key``.
 
     ``namespace`` and ``serializer`` are defaults. With ``hmac_key``, one secret or several, values
-    are pickled and signed. ValueError says what does not fit together."""
+    are pickled and signed. ValueError for conflicting options."""
     given = dict(options)
     from_url = arguments_of_url(given.pop("url")) if "url" in given else {}
     keys = given.pop("hmac_key", None)

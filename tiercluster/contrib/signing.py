@@ -1,7 +1,7 @@
 """Pickle with a signature, for clusters that others can write to.
 
-Whoever can write to a cache that is read with pickle can run code in its readers. With a key that
-only the application knows, a value is checked before it is unpickled.
+Anyone who can write to a cache that is read with pickle can run code in its readers. With a key
+that only the application knows, a value is checked before it is unpickled.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ ALGORITHM = "sha256"
 
 
 class SignedPickle:
-    """A ``serializer`` that unpickles only what was signed with one of its keys.
+    """A ``serializer`` that unpickles only values signed with one of its keys.
 
-    The first key signs, all are accepted: a new key goes to the front, and the old one is removed
-    when what it signed has expired."""
+    The first key signs and all are accepted. To rotate, put the new key first and remove the old
+    one once its values have expired."""
 
     def __init__(self, keys: str | bytes | Iterable[str | bytes]) -> None:
         given = (keys,) if isinstance(keys, str | bytes) else tuple(keys)
         self._keys = tuple(key.encode() if isinstance(key, str) else key for key in given)
         if not self._keys or min(map(len, self._keys)) < MIN_KEY_BYTES:
-            raise ValueError(f"an HMAC key is a secret of at least {MIN_KEY_BYTES} bytes")
+            raise ValueError(f"an HMAC key must have at least {MIN_KEY_BYTES} bytes")
 
     def dumps(self, value: Any) -> bytes:
         data = pickle.dumps(value, protocol=5)

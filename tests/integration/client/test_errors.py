@@ -169,9 +169,9 @@ def test_wrong_arguments_are_raised_even_where_errors_are_swallowed(single: Fake
 def test_a_version_that_is_none_is_wrong_usage(single: FakeCluster) -> None:
     with Client(single.address) as client:
         for wrong in (2**63, -(2**63) - 1):
-            with pytest.raises(ValueError, match="64 bit"):
+            with pytest.raises(ValueError, match="64-bit"):
                 client.cas("k", 1, wrong)
-            with pytest.raises(ValueError, match="64 bit"):
+            with pytest.raises(ValueError, match="64-bit"):
                 client.delete("k", version=wrong)
         with pytest.raises(TypeError, match="integer"):
             client.cas("k", 1, "7")  # type: ignore[arg-type]

@@ -28,7 +28,7 @@ def client(fake: FakeCluster) -> Iterator[Client]:
 def test_load_that_is_shed_three_times_is_given_up(single: FakeCluster) -> None:
     single["n1"].script(Kind.GET, lambda _: (Status.SHED, Refusal("full"), b""))
     with Client(single.address, timeout=5) as client:
-        with pytest.raises(errors.Unavailable, match="sheds load"):
+        with pytest.raises(errors.Unavailable, match="is shedding load"):
             client.get("k")
         assert len(single["n1"].asked(Kind.GET)) == 3
 

@@ -119,7 +119,7 @@ def local_class() -> Any:
         (row_of_sqlite, "something else"), (lambda: deque([1]), "something else"),
         (lambda: range(3), "pickle"), (lambda: SimpleNamespace(a=1), "pickle"),
         (lambda: Access.READ, "something else"), (lambda: re.compile("a", re.IGNORECASE), "flags"),
-        (lambda: Failure("x"), "more than its fields"), (local_class, "found by its name"),
+        (lambda: Failure("x"), "besides its fields"), (local_class, "looked up by name"),
     ],
 )  # fmt: skip
 def test_what_would_come_back_as_something_else_is_refused_when_written(

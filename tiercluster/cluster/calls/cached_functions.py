@@ -1,9 +1,9 @@
 """Functions whose results are cached: the scripts of their calls, for both clients.
 
 found, fresh --> return it
-found, due ----> ask for the lease --granted--> make it anew, cache it
+found, due ----> ask for the lease --granted--> recompute, cache it
      |                  |
-     |                  +--another renews it--> return what is there
+     |                  +--another caller has it--> return the cached result
 missing -------> `making`
 """
 
@@ -49,7 +49,7 @@ class Caching:
 
 
 class Aged(NamedTuple):
-    """A cached result. ``left_s``: until it is gone; ``cost_s``: how long it took to make."""
+    """A cached result. ``left_s``: time until it expires; ``cost_s``: time to compute it."""
 
     value: Any
     left_s: float
@@ -86,7 +86,7 @@ class CachedCalls:
         return (yield from made(self._making(key, args, kwargs), self._lock_s, late))
 
     def _aged(self, wire: bytes) -> Script[Aged | None]:
-        """From the owner: a near cache does not know how old a value is."""
+        """Read from the owner, because a near cache does not know a value's age."""
         read = GetOp((wire,), meta=True)
         notes = yield from self._api.fetch(read)
         found = read.found(0)
@@ -97,18 +97,18 @@ class CachedCalls:
         return Aged(value, left_s, notes.get(0, NO_NOTES).cost_s)
 
     def _renewed(self, aged: Aged, making: Making) -> Script[Any]:
-        """Make the result anew if no other client does so; else return the one that is there. If
-        the function fails, the lease stays: others try again only after its end."""
+        """Recompute the result, or return the cached one if another client is already doing so. If
+        the function fails the lease is kept, so others retry only after it expires."""
         name = lock_name(self._api, making.wire)
         version = yield from self._api.spared(
-            try_lock(name, self._lock_s or MAKER_LOCK_S), 0, "returned as it is cached"
+            try_lock(name, self._lock_s or MAKER_LOCK_S), 0, "the cached value was returned"
         )
         if not version:
             return aged.value
         now = yield from self._api.usable(self._aged(making.wire))
         is_renewed = now is not None and now.left_s > aged.left_s
         value = now.value if now is not None and is_renewed else (yield from making.value())
-        with suppress(TierclusterError):  # the lease ends by itself
+        with suppress(TierclusterError):  # the lease will expire
             yield DeleteOp((name,), version)
         return value
 

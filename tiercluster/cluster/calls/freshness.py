@@ -18,9 +18,9 @@ MAX_EARLY = 100.0
 
 @dataclass(frozen=True, slots=True)
 class Freshness:
-    """``jitter``: the largest part of a TTL by which it is shortened, so that results made together
-    do not expire together. ``stale_s``: for how long an outdated result is still returned while one
-    reader renews it. ``early``: see `is_due`; 0 turns it off."""
+    """``jitter``: the largest fraction taken off a TTL, so that results computed together do not
+    expire together. ``stale_s``: how long an outdated result is still returned while one reader
+    renews it. ``early``: see `is_due`; 0 turns it off."""
 
     jitter: float = 0.0
     stale_s: float = 0.0
@@ -33,7 +33,7 @@ class Freshness:
 
     @property
     def renews(self) -> bool:
-        """Whether results are ever renewed before they are gone."""
+        """Whether results are ever renewed before they expire."""
         return self.stale_s > 0 or self.early > 0
 
     def lifetime_s(self, ttl_s: float | None, chance: float) -> float | None:
@@ -44,11 +44,11 @@ class Freshness:
         return ttl_s * (1 - self.jitter * chance) + self.stale_s
 
     def is_due(self, left_s: float, cost_s: float, chance: float) -> bool:
-        """Whether this reader should renew a result that is gone in ``left_s`` and took ``cost_s``
-        to make; ``chance`` is random, above 0 and at most 1.
+        """Whether this reader should renew a result that expires in ``left_s`` and took ``cost_s``
+        to compute; ``chance`` is random, above 0 and at most 1.
 
-        This is XFetch: the closer the end and the dearer the result, the likelier. So one of many
-        readers renews it shortly before it is outdated, without asking the others. With
-        ``early`` = 1 that is optimal; more renews earlier. A. Vattani, F. Chierichetti, K.
+        This is XFetch: renewal gets more likely as expiry nears, and for costlier results. So one
+        of many readers renews it shortly before it is outdated, without asking the others.
+        ``early`` = 1 is optimal; higher values renew earlier. A. Vattani, F. Chierichetti, K.
         Lowenstein: Optimal Probabilistic Cache Stampede Prevention. PVLDB 8(8), 2015."""
         return left_s - self.stale_s <= -cost_s * self.early * math.log(chance)

@@ -26,7 +26,7 @@ class FunctionKeys:
     arguments. ``tags``: templates, too."""
 
     def __init__(self, function: Callable[..., Any], key: KeyMaker, tags: Sequence[str]) -> None:
-        """ValueError for a template with the name of no argument."""
+        """ValueError if a template names an unknown argument."""
         self.name = f"{function.__module__}.{function.__qualname__}"
         self._signature = inspect.signature(function)
         self._key, self._tags = key, tags
@@ -38,7 +38,7 @@ class FunctionKeys:
             name = _ATTRIBUTE_OR_ITEM.split(field or "", maxsplit=1)[0]
             if name and not name.isdigit() and name not in self._signature.parameters:
                 raise ValueError(
-                    f"{template!r} names {name!r}, which is no argument of {self.name}"
+                    f"{template!r} names {name!r}, which is not an argument of {self.name}"
                 )
 
     def key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
@@ -53,7 +53,7 @@ class FunctionKeys:
             packed = dumps_key([bound.args, sorted(bound.kwargs.items())])
         except (cbor2.CBORError, ValueError, TypeError, OverflowError) as error:
             raise SerializationError(
-                f'the arguments of {self.name} make no key ({error}); give cached() a key such as "'
+                f'cannot hash the arguments of {self.name} ({error}); give cached() a key such as "'
                 f'{self.name.rpartition(".")[2]}:{{{next(iter(bound.arguments), "")}.id}}"'
             ) from error
         return f"{self.name}:{xxh3_128_hexdigest(packed)}"

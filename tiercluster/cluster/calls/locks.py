@@ -1,8 +1,8 @@
 """A lock as a lease: scripts for both clients.
 
 The lock is an entry that can be deleted or extended only with the version that its holder has. It
-ends by itself after its TTL, so a holder that dies blocks nobody for longer. A holder that stalls
-may have lost the lock: what it guards should check `fence`, which grows with each acquisition and
+expires after its TTL, so a holder that dies blocks nobody for longer. A holder that stalls may have
+lost the lock: the guarded resource should check `fence`, which grows with each acquisition and
 extension.
 """
 
@@ -23,29 +23,28 @@ from tiercluster.cluster.wire import Mode
 from .scripts import Api, ends_at
 from .steps import Pause, Script
 
-NAME_MARK = b"l"  # before the names of locks
+NAME_MARK = b"l"  # prefix of lock names
 FIRST_PAUSE_S = 0.01
 LONGEST_PAUSE_S = 0.25
 MAX_NAME_BYTES = 1023
-MAX_LATE = 5  # grants in a row that had expired when they came
+MAX_LATE = 5  # consecutive grants that arrived already expired
 MIN_LOCK_S = 0.01
 
 
 def lock_s(ttl: TTL) -> float:
-    """The seconds to hold a lock. ValueError for no TTL, and for one that would end before its
-    answer comes."""
+    """The lock's TTL in seconds. ValueError if it is missing or too short for a round trip."""
     if ttl is None or ttl == math.inf:
-        raise ValueError("a lock ends by itself: give it a TTL in seconds")
+        raise ValueError("a lock must expire: give it a TTL in seconds")
     return number("a lock's TTL", seconds(ttl) or 0.0, MIN_LOCK_S, MAX_TTL_S)
 
 
 def wait_s(blocking: bool, timeout: float, usual_s: float | None) -> float | None:
-    """The seconds to wait, from the arguments of `threading.Lock.acquire`; ``usual_s``: if they say
-    nothing."""
+    """The seconds to wait, from the arguments of `threading.Lock.acquire`; ``usual_s`` is the
+    default."""
     if timeout == -1:
         return usual_s if blocking else 0.0
     if not blocking:
-        raise ValueError("an acquire that does not block takes no timeout")
+        raise ValueError("a non-blocking acquire takes no timeout")
     return number("timeout", timeout, 0.0)
 
 
@@ -57,7 +56,9 @@ class LockState:
         """InvalidKey for an invalid name; ValueError for a TTL that `lock_s` rejects."""
         encoded = encode_key(name)
         if len(encoded) > MAX_NAME_BYTES:
-            raise InvalidKey(f"a lock's name is 1 to {MAX_NAME_BYTES} bytes, not {len(encoded)}")
+            raise InvalidKey(
+                f"a lock's name must be 1 to {MAX_NAME_BYTES} bytes, not {len(encoded)}"
+            )
         self.wire = api.space.locks().prefix + NAME_MARK + encoded
         self.ttl = lock_s(ttl)
         self.version = 0
@@ -77,7 +78,7 @@ class LockState:
         yield from self.release()
         self._late += 1
         if self._late >= MAX_LATE:
-            raise DeadlineExceeded(f"a lock for {self.ttl:g} s ends before its answer comes")
+            raise DeadlineExceeded(f"a lock for {self.ttl:g} s expires before it is confirmed")
         return False
 
     def acquire(self, wait_s: float | None) -> Script[bool]:
@@ -98,7 +99,7 @@ class LockState:
 
     def enter(self, wait_s: float | None, name: Key) -> Script[None]:
         if not (yield from self.acquire(wait_s)):
-            raise DeadlineExceeded(f"lock {name!r} was held by another for {wait_s:g} s")
+            raise DeadlineExceeded(f"lock {name!r} was held by another client for {wait_s:g} s")
 
     def leave(self, error: BaseException | None, name: Key) -> Script[None]:
         """End a ``with`` block. LockLost if the lease ended inside it. An ``error`` that the block
@@ -106,10 +107,10 @@ class LockState:
         if error is None:
             yield from self.release()
             if self.is_lost:
-                raise LockLost(f"lock {name!r} ended before its block did; it was held with "
-                               f"ttl={self.ttl:g}: take a longer one, or extend() it")  # fmt: skip
+                raise LockLost(f"lock {name!r} expired inside its block; it was held with "
+                               f"ttl={self.ttl:g}: use a longer one, or extend() it")  # fmt: skip
             return
-        with suppress(TierclusterError):  # the lease ends by itself
+        with suppress(TierclusterError):  # the lease will expire
             yield from self.release()
 
     def release(self) -> Script[bool]:
@@ -123,7 +124,7 @@ class LockState:
         return delete.found[0]
 
     def extend(self, ttl: TTL) -> Script[bool]:
-        """Hold the lock for ``ttl`` seconds from now (None: the first TTL); False: it was lost."""
+        """Hold the lock for ``ttl`` seconds from now (None: the original TTL); False if lost."""
         left = self.ttl if ttl is None else lock_s(ttl)
         if not self.version:
             return False

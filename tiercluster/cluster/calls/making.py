@@ -1,4 +1,4 @@
-"""`get_or_set`: who makes a missing value, and how long the others wait.
+"""`get_or_set`: one caller computes a missing value while the others wait.
 
     not found --> ask for the lease --granted--> make it, cache it, give the lease back
                     ^     |
@@ -33,11 +33,11 @@ from .scripts import Api, ends_at
 from .steps import Just, Make, Pause, Script, by
 
 T = TypeVar("T")
-MAKER_MARK = b"m"  # before the names of leases
-FAILED_MARK = b"f"  # before the names of leases whose holder left no value
-FAILED_S = 5.0  # how long a failure is known; waiting callers look every MAX_PAUSE_S
-MAKER_LOCK_S = 10.0  # of one maker, by default
-MIN_MAKER_LOCK_S = 0.05  # a lease that ends before its answer comes would be asked for endlessly
+MAKER_MARK = b"m"  # prefix of lease names
+FAILED_MARK = b"f"  # prefix of the marker that a holder left no value
+FAILED_S = 5.0  # lifetime of that marker; waiting callers poll every MAX_PAUSE_S
+MAKER_LOCK_S = 10.0  # default time allowed for computing a value
+MIN_MAKER_LOCK_S = 0.05  # a lease shorter than a round trip would be requested forever
 MAX_MAKER_LOCK_S = 86_400.0
 PAUSE_S = 0.02  # between checks for a value that another client is making
 MAX_PAUSE_S = 0.2
@@ -62,7 +62,7 @@ def get_or_set(
 
 
 def last_wait(api: Api) -> float:
-    """When a call that begins now waits for no other client any more (monotonic seconds)."""
+    """The monotonic time at which a call that starts now stops waiting for other clients."""
     return api.end_of_call() if api.options.swallows else FOREVER
 
 
@@ -85,7 +85,7 @@ class Making:
         self._allows, self._notes_cost = allows, notes_cost
 
     def value(self) -> Script[Any]:
-        # First the tags: if one is invalidated while the value is made, the value is outdated.
+        # Read the tags first, so that an invalidation during the computation affects the value.
         notes = (yield from self._notes()) if self._tags else NO_NOTES
         began = monotonic()
         value = (yield Make(self._make)) if callable(self._make) else self._make
@@ -101,7 +101,7 @@ class Making:
     def _notes(self) -> Script[Notes | None]:
         """None: the value cannot be cached, because its tags cannot be read."""
         notes = self.api.tags.notes(self._tags, self.api.end_of_call())
-        return (yield from self.api.spared(notes, None, "returned, and not cached"))
+        return (yield from self.api.spared(notes, None, "the value was returned but not cached"))
 
 
 def made(making: Making, lock_s: float, late: float) -> Script[Any]:
@@ -113,13 +113,13 @@ def made(making: Making, lock_s: float, late: float) -> Script[Any]:
 
 
 def lock_name(api: Api, wire: bytes) -> bytes:
-    """Of the lease to make the value of this key."""
+    """The name of the lease for computing this key's value."""
     return api.space.locks().prefix + MAKER_MARK + xxh3_128_digest(wire)
 
 
 class _OneOfMany:
-    """One of many callers, of which only one should make the value. ``late`` (monotonic seconds):
-    from then on it does not wait for another."""
+    """One of many callers, only one of which should compute the value. It stops waiting for the
+    others at ``late`` (monotonic seconds)."""
 
     def __init__(self, making: Making, lock_s: float, late: float) -> None:
         self._making, self._api, self._wire = making, making.api, making.wire
@@ -171,12 +171,12 @@ class _OneOfMany:
         """Make the value under our lease. From ``until`` (monotonic seconds) on, the lease may have
         ended and another caller makes the value."""
         try:
-            found = yield from self._api.cached(self._wire)  # made since we looked
+            found = yield from self._api.cached(self._wire)  # may have been set meanwhile
             if found is not None or monotonic() >= until:
                 yield from self._give_back(version)
                 return found
             value = yield from self._making.value()
-        except GeneratorExit:  # nobody is left to carry out further steps
+        except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
             yield from self._give_back(version, has_failed=isinstance(error, Exception))
@@ -186,7 +186,7 @@ class _OneOfMany:
 
     def _give_back(self, version: int, *, has_failed: bool = False) -> Script[None]:
         end = monotonic() + self._api.options.timeout
-        with suppress(TierclusterError):  # the lease ends by itself
+        with suppress(TierclusterError):  # the lease will expire
             if has_failed:
                 yield from by(end, try_lock(self._failure_of(version), FAILED_S))
             delete = DeleteOp((self._lock,), version)

@@ -35,7 +35,7 @@ class Scanning:
         self._api = api
         self._pattern = None if match is None else Pattern(match)
         wire = api.space.starting_with(prefix)
-        if self._pattern is not None:  # ask for the longer one of both prefixes
+        if self._pattern is not None:  # use the longer of the two prefixes
             wire = max(wire, api.space.starting_with(self._pattern.prefix), key=len)
         self._wire, self._needed = wire, api.space.starting_with(prefix)
 
@@ -89,7 +89,7 @@ def delete_prefix(api: Api, prefix: Key) -> Script[int]:
 
 
 def delete_pattern(api: Api, glob: Key) -> Script[int]:
-    """Delete the keys that match, as far as a scan finds them."""
+    """Delete the matching keys that a scan finds."""
     pattern = Pattern(glob)
     if pattern.is_prefix:
         return (yield from delete_prefix(api, pattern.prefix))
@@ -110,8 +110,8 @@ def delete_pattern(api: Api, glob: Key) -> Script[int]:
 
 
 def _delete_all(api: Api, delete_page: DeletePage) -> Script[int]:
-    """Delete page by page from every owner. ``delete_page``: from a node and a cursor to the number
-    of deleted keys, the next cursor and the ring version of the map it used."""
+    """Delete page by page from every owner. ``delete_page`` takes a node, a cursor and a deadline;
+    it returns the number of deleted keys, the next cursor and the ring version it used."""
     deleted, is_done, until = 0, False, api.end_of_call()
     while not is_done:
         router = yield from look(api, until)
@@ -127,8 +127,8 @@ def _ring_version(operation: Operation) -> int:
 def _delete_everywhere(
     api: Api, tier_map: TierMap, delete_page: DeletePage, until: float
 ) -> Script[tuple[int, bool]]:
-    """Delete from every owner. False: the owners changed meanwhile. Then a member that was done
-    may now own keys of one that was not, or of one that went down and whose copies it had."""
+    """Delete from every owner. Returns the count, and False if the owners changed meanwhile: a
+    member that was already cleared may then have taken over keys from one that was not."""
     deleted, is_same = 0, True
     for node in [m.id for m in tier_map.serving]:
         cursor = 0
@@ -139,7 +139,7 @@ def _delete_everywhere(
                 yield from went_down(api, node, error, until)
                 return deleted, False
             deleted += count
-            # The member was asked by this map, or by an earlier one with the same owners.
+            # The request was routed with this map, or an earlier one with the same owners.
             is_same = ring_version == tier_map.ring_version
     return deleted, is_same
 
@@ -215,7 +215,7 @@ def report_of(result: object) -> dict[str, Any]:
     try:
         report = decode_plain(result.data) if isinstance(result, Report) else None
     except WireError as error:
-        raise ProtocolError(f"a report that cannot be read: {error}") from None
+        raise ProtocolError(f"cannot decode a report: {error}") from None
     if not isinstance(report, dict):
-        raise ProtocolError("a report that is no map")
+        raise ProtocolError("a report is not a map")
     return report

@@ -1,5 +1,4 @@
-"""Errors that the caller does not see: all are counted, the first of its kind in a burst is
-logged."""
+"""Counts the errors hidden from the caller, and logs the first of each kind in a burst."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ class Swallowed:
         self._last: dict[str, float] = {}  # by the error's name
 
     def note(self, error: TierclusterError, came_to: str = "returned as a miss") -> None:
-        """``came_to``: what was done instead of raising the error, for the log."""
+        """``came_to``: the fallback used instead of raising, for the log."""
         now, name = time.monotonic(), type(error).__name__
         with fork_lock():
             self._counts[name] += 1
@@ -31,8 +30,8 @@ class Swallowed:
             self._last[name] = now
         if is_first:
             _log.warning(
-                "%s: %s (%s; further errors are only counted, see client.stats(), until there was "
-                "none for %g s)", name, error, came_to, QUIET_S,
+                "%s: %s (%s; further errors are only counted, see client.stats(), until none "
+                "occurs for %g s)", name, error, came_to, QUIET_S,
             )  # fmt: skip
 
     def counts(self) -> dict[str, int]:

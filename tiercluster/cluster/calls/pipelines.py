@@ -38,8 +38,8 @@ class Verb(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call of a pipeline. ``default``: the result of a read that finds nothing; ``script``: of
-    a call that needs a message of its own."""
+    """One call of a pipeline. ``default``: the result of a read that finds nothing; ``script``: set
+    for a call that needs a message of its own."""
 
     verb: Verb
     wire: bytes
@@ -51,7 +51,7 @@ class Call:
 
 
 class Calls:
-    """Collects calls. Wrong arguments raise at once, failures of the cluster later."""
+    """Collects calls. Invalid arguments raise immediately, cluster failures on execution."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -113,7 +113,7 @@ class Calls:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """In place of a result: a value that was read may be an exception itself."""
+    """Marks a failed call. Needed because a cached value may itself be an exception."""
 
     error: Exception
 
@@ -151,7 +151,7 @@ def messages(calls: Sequence[Call]) -> list[list[int]]:
 
 
 def _results(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
-    """Of calls that are sent together."""
+    """Send a batch of calls and return their results."""
     script = calls[0].script
     if script is not None:
         return [(yield from _alone(script()))]
@@ -212,8 +212,8 @@ def _carried_out(operation: Operation) -> Script[None]:
 
 
 def _missed(api: Api, script: Script[Any], always: bool = False) -> Script[Failed | None]:
-    """Run a script. Returns the result of the calls that it leaves without an answer, None: they
-    have one, or the failure counts as a miss. ``always``: it never does."""
+    """Run a script. Returns the failure to report for its unanswered calls, or None if it succeeded
+    or the failure counts as a miss. With ``always`` it never counts as a miss."""
     try:
         yield from script
     except TierclusterError as error:

@@ -1,11 +1,11 @@
-"""Rate limits: a sliding window, counted by two counters that their owner ends.
+"""Rate limits: a sliding window built from two expiring counters.
 
     |---- earlier window ----|---- this window ----|
                    |------ the last ``per`` s -----|now
 
-A counter lives for twice ``per``. While it has more than ``per`` left it is that of this window,
-then that of the earlier one, so no client's clock matters. Of the earlier window's calls, as many
-count as its share of the last ``per`` seconds: as if they had come evenly. Cloudflare counts so:
+A counter lives for twice ``per``. It belongs to the current window while it has more than ``per``
+left, and to the earlier one after that, so client clocks do not matter. The earlier window is
+weighted by its overlap with the last ``per`` seconds, as at Cloudflare:
 https://blog.cloudflare.com/counting-things-a-lot-of-different-things/
 """
 
@@ -30,7 +30,7 @@ MIN_WINDOW_S = 0.01
 
 
 class WindowCount(NamedTuple):
-    """``left_s``: until it is gone."""
+    """``left_s``: time until it expires."""
 
     wire: bytes
     calls: int
@@ -38,11 +38,11 @@ class WindowCount(NamedTuple):
 
 
 def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Script[Allowance]:
-    """Count a call and say whether it is within the limit. If the cluster fails, with
-    ``on_error="miss"``, it is: an empty cache has counted nothing."""
+    """Count a call and return whether it is within the limit. With ``on_error="miss"`` a cluster
+    failure allows the call, as an empty cache would."""
     limit, cost = integer("limit", limit, 1), integer("cost", cost, 1)
     per_s = number("per", seconds(per) or 0.0, MIN_WINDOW_S, MAX_TTL_S)
-    # One tag in braces, so that one node has both counters.
+    # A shared hash tag puts both counters on one node.
     tagged = api.space.rates().prefix + b"{%s}" % xxh3_128_hexdigest(encode_key(name)).encode()
     asking = _asked(api, (tagged + b"0", tagged + b"1"), limit, per_s, cost)
     return (yield from api.soft(asking, Allowance(True, limit, 0)))
@@ -82,8 +82,8 @@ def _still_counting(earlier: WindowCount, limit: int, per_s: float) -> int:
 
 
 def _wait_s(earlier: WindowCount, this: WindowCount, limit: int, cost: int, per_s: float) -> float:
-    """Seconds until a call of this cost is allowed, if nobody else calls: until few enough of the
-    earlier window's calls count, or, if this window alone has too many, of this one's."""
+    """Seconds until enough calls have slid out of the window to allow one of this cost, assuming no
+    other calls."""
     free = limit - cost - this.calls
     full, free = (earlier, free) if free >= 0 else (this, limit - cost)
     share = (free + 1) / max(1, min(full.calls, limit))

@@ -1,4 +1,4 @@
-"""The calls on keys as scripts: the operations that each needs, and how they make its result."""
+"""The calls on keys as scripts, which yield operations and build the result."""
 
 from __future__ import annotations
 
@@ -93,18 +93,18 @@ class Api:
         return GetOp(wires) if self.near is None else self.near.reading(wires)
 
     def fetch(self, operation: GetOp) -> Script[dict[int, Notes]]:
-        """Carry out a read. Values with an invalidated tag are absent. Returns the notes of those
-        that have some, by index."""
+        """Perform a read, treating values with an invalidated tag as absent. Returns the notes of
+        the values that have any, by index."""
         sealed: dict[int, bytes] = {}
         try:
             yield operation
-        finally:  # also of a read that is answered in part
+        finally:  # even if the read was only partly answered
             if ENVELOPE in operation.flags:
                 sealed = take_out(operation)
         return (yield from self.tags.put_back(operation, sealed)) if sealed else {}
 
     def end_of_call(self) -> float:
-        """The deadline of a call of several operations that begins now."""
+        """The deadline for a multi-operation call that starts now."""
         return monotonic() + self.options.timeout
 
     def get(self, key: Key, default: Any) -> Script[Any]:
@@ -128,7 +128,7 @@ class Api:
     def _item(self, found: Fetched, wire: bytes, router: Router | None) -> Item[Any]:
         place = PLACES.get(found.place)
         if place is None:
-            raise ProtocolError(f"a value was found in place {found.place}, which is none")
+            raise ProtocolError(f"a value was found in an unknown place: {found.place}")
         degraded = found.place == Place.REMOTE
         if router is not None:
             degraded = degraded or router.ring.preference(slot_of(wire))[:1] != (found.node,)
@@ -171,7 +171,7 @@ class Api:
         return (yield from self.ttl(key)) is not None
 
     def ttl(self, key: Key) -> Script[float | None]:
-        """Reads the value only if it has tags: then it tells whether they are valid."""
+        """Fetches the value only if it has tags, to check that they are still valid."""
         until, wires = self.end_of_call(), (self.space.wire(key),)
         peek = PeekOp(wires)
         yield peek
@@ -263,7 +263,7 @@ class Api:
         counter = operation.counter
         assert counter is not None
         if not counter.integer and (counter.found or initial is not None):
-            raise SerializationError(f"the value of {key!r} is no integer, or would not stay one")
+            raise SerializationError(f"the value of {key!r} is not an integer, or would overflow")
         if not counter.found and initial is None:
             raise KeyError(key)
         return counter.value
@@ -271,7 +271,7 @@ class Api:
     # --- built from the others ------------------------------------------------------------------
 
     def found(self, wire: bytes) -> Script[Just | None]:
-        """The value, wrapped because it may be None; None if there is none."""
+        """The value, wrapped because it may be None; None on a miss."""
         near = ABSENT if self.near is None else self.near.find_wire(wire)
         if near is not ABSENT:
             return Just(near)
@@ -285,17 +285,17 @@ class Api:
 
     def usable(self, script: Script[T | None]) -> Script[T | None]:
         """The cached value that the script finds, or None. Also None if this client cannot decode
-        it, for example because it has the fields of an older class: then it is made again."""
+        it, for example because it has the fields of an older class: then it is recomputed."""
         try:
             return (yield from self.soft(script, None))
         except SerializationError as error:
-            self.swallowed.note(error, "made anew")
+            self.swallowed.note(error, "recomputed")
             return None
 
     def keep(self, key: Key, value: Any, ttl: TTL | Default, notes: Notes) -> Script[bool]:
         """Cache a value that was made; True if it is cached."""
         put = self.put(key, value, ttl, notes)
-        return (yield from self.spared(put, False, "returned, and not cached"))
+        return (yield from self.spared(put, False, "the value was returned but not cached"))
 
     def spared(self, script: Script[T], fallback: T, came_to: str) -> Script[T]:
         """Errors of the cluster are only counted, because the caller gets a value anyway."""

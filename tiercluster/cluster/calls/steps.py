@@ -24,8 +24,7 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Make:
-    """Call the function and send its result to the script. AsyncClient awaits the result if it
-    must."""
+    """Call the function and send its result to the script. AsyncClient awaits it if necessary."""
 
     function: Callable[[], Any]
 
@@ -64,8 +63,8 @@ def run(
     carry_out: Callable[[S], Any],
     interruption: BaseException | None = None,
 ) -> T:
-    """Run a script in this thread. ``interruption``: what a signal handler raised between two of
-    its steps."""
+    """Run a script in this thread. ``interruption``: an exception that a signal handler raised
+    between two of its steps."""
     try:
         step = next(script) if interruption is None else script.throw(interruption)
         while True:

@@ -19,7 +19,7 @@ from tiercluster.cluster.wire import Mode
 
 from .steps import Script
 
-ATTEMPTS = 4  # to find or make the tokens of an entry while others invalidate them
+ATTEMPTS = 4  # to read or create an entry's tokens while others invalidate them
 
 
 class Tags:
@@ -29,9 +29,8 @@ class Tags:
         self._prefix = space.tags().prefix
 
     def notes(self, tags: Iterable[Key], until: float) -> Script[Notes | None]:
-        """What to store with an entry that will have these tags. Whoever makes the value asks for
-        them first. None: there are no tokens, because no tier takes them, or others invalidate the
-        tags again and again."""
+        """The notes to store with an entry that has these tags; call this before computing the
+        value. None if no tier can store the tokens, or the tags keep being invalidated."""
         ids = tag_ids(tags)
         known = yield from self._tokens(ids, until)
         for _ in range(ATTEMPTS):
@@ -52,7 +51,7 @@ class Tags:
         return tuple(self._prefix + one for one in ids)
 
     def _tokens(self, ids: Collection[bytes], until: float) -> Script[dict[bytes, bytes]]:
-        """The tokens that there are, always from their owners: a near cache may be behind."""
+        """The existing tokens, always read from their owners: a near cache may lag."""
         if not ids:
             return {}
         get = GetOp(self._wires(ids))
@@ -68,8 +67,8 @@ class Tags:
     # --- reads ----------------------------------------------------------------------------------
 
     def put_back(self, read: GetOp, sealed: Mapping[int, bytes]) -> Script[dict[int, Notes]]:
-        """Put the valid ones of the values from `take_out` back, opened; the others stay absent.
-        Has the deadline of the read. Returns the notes of the valid ones."""
+        """Unwrap the values from `take_out` and restore those whose tags are valid, within the
+        read's deadline. Returns their notes."""
         opened = {index: _opened(data) for index, data in sealed.items()}
         ids = {one for envelope in opened.values() for one, _ in envelope.notes.tokens}
         known = yield from self._tokens(ids, read.until)
@@ -93,7 +92,7 @@ def take_out(read: GetOp) -> dict[int, bytes]:
 
 
 def _opened(sealed: bytes) -> Envelope:
-    """An envelope that cannot be read is put back as it is, so that decoding it is the error."""
+    """An invalid envelope is restored unchanged, so that the error is raised on decoding."""
     try:
         return unseal(sealed)
     except SerializationError:

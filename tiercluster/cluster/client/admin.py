@@ -111,8 +111,7 @@ class Admin:
             return None
 
     def events(self, since: int) -> list[Event]:
-        """Changes committed after version ``since``, oldest first, as far as a member still has
-        them."""
+        """Changes committed after version ``since`` that a member still retains, oldest first."""
         _, node = self._look()
         result = self._ask(node, Kind.EVENTS, EventsQuery(since))
         return events_of(result, since)

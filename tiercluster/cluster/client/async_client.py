@@ -76,8 +76,8 @@ class AsyncClient(AsyncValueCalls):
     def lock(self, name: Key, ttl: TTL = 30, *, wait: float | None = None) -> AsyncLock:
         """Return a lock on this name, to be used in an ``async with`` block.
 
-        It ends after ``ttl`` seconds. ``wait``: seconds to wait for the lock; 0: try once, None: no
-        limit. If another client still holds it then, ``async with`` raises DeadlineExceeded."""
+        It expires after ``ttl`` seconds. ``wait``: seconds to wait for the lock; 0: try once, None:
+        no limit. If another client still holds it then, ``async with`` raises DeadlineExceeded."""
         return AsyncLock(self._run, LockState(self._api, name, ttl), name, wait)
 
     def cached(
@@ -110,7 +110,7 @@ class AsyncClient(AsyncValueCalls):
         return AsyncPipeline(self._run, self._api)
 
     async def rate_limit(self, name: Key, limit: int, per: TTL, *, cost: int = 1) -> Allowance:
-        """Count a call under this name; the answer is true if it is within the limit.
+        """Count a call under this name; the result is true if it is within the limit.
 
         Within any ``per`` seconds about ``limit`` calls are allowed, each of which counts ``cost``;
         refused calls do not count. With ``on_error="miss"`` a call is allowed if the cluster

@@ -52,12 +52,11 @@ class AsyncLock:
         return await self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
 
     async def release(self) -> bool:
-        """Release the lock; return False if it had already ended."""
+        """Release the lock; return False if it had already expired."""
         return await self._run(self._state.release())
 
     async def extend(self, ttl: TTL = None) -> bool:
-        """Hold the lock for ``ttl`` seconds from now (None: its first TTL); return False if it was
-        lost."""
+        """Hold the lock for ``ttl`` seconds from now (None: the original TTL); False if lost."""
         return await self._run(self._state.extend(ttl))
 
     async def locked(self) -> bool:
@@ -78,11 +77,10 @@ class AsyncLock:
 
 
 class AsyncPipeline(Calls):
-    """Calls that are collected and then sent together, each owner getting as few messages as
-    possible.
+    """Collects calls and sends them together, in as few messages per owner as possible.
 
-    Calls on the same key take effect in their order; others may not. `execute` sends them; a
-    ``with`` block only forgets, at its end, those that were not sent. Not for several tasks."""
+    Only calls on the same key are sure to take effect in order. `execute` sends them; leaving a
+    ``with`` block discards unsent calls. Do not share a pipeline between tasks."""
 
     def __init__(self, run: AsyncRunScript, api: Api) -> None:
         super().__init__(api)
@@ -91,9 +89,8 @@ class AsyncPipeline(Calls):
     async def execute(self, raise_on_error: bool = True) -> list[Any]:
         """Send the calls and return their results, in order.
 
-        If some fail, the others are carried out all the same. Then the first error is raised; with
-        ``raise_on_error=False`` each error is returned in its place. ``timeout`` is for each
-        message."""
+        If some calls fail, the rest still run and the first error is then raised. With
+        ``raise_on_error=False`` errors are returned as results. ``timeout`` applies per message."""
         return await self._run(self._execution(raise_on_error))
 
     async def __aenter__(self) -> Self:
@@ -123,7 +120,7 @@ class AsyncCachedFunction(Generic[P, T]):
         owner: type | None = None,
     ) -> AsyncCachedFunction[Q, T]: ...
     def __get__(self, instance: object, owner: type | None = None) -> Any:
-        """A method: the instance is the first argument of all calls."""
+        """Bind as a method: the instance becomes the first argument of every call."""
         if instance is None:
             return self
         method = object.__new__(type(self))

@@ -60,7 +60,7 @@ class AsyncValueCalls(Handle[Loops]):
     ) -> bool:
         """Store a value; return whether it was stored.
 
-        ``tags``: up to 32 names, by each of which `invalidate_tag` can invalidate the value."""
+        ``tags``: up to 32 names; `invalidate_tag` on any of them invalidates the value."""
         return await self._read(self._api.set(key, value, ttl, tags), False)
 
     async def set_many(self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT) -> list[Any]:
@@ -132,9 +132,9 @@ class AsyncValueCalls(Handle[Loops]):
         """Return the value; if there is none, store and return ``default``.
 
         If ``default`` is callable, its result is used, awaited if necessary. With ``lock``, only
-        one client in the cluster makes the value while the others wait. That client has ``lock``
+        one client in the cluster computes the value while the others wait. That client has ``lock``
         seconds (True: 10), then another one tries. With ``on_error="miss"`` no client waits longer
-        than ``timeout``: it then makes the value itself. ``tags``: see `set`."""
+        than ``timeout``: it then computes the value itself. ``tags``: see `set`."""
         return await self._run(get_or_set(self._api, key, default, ttl, lock, tags))
 
     # --- the whole namespace --------------------------------------------------------------------
@@ -162,16 +162,16 @@ class AsyncValueCalls(Handle[Loops]):
     async def delete_prefix(self, prefix: Key) -> int:
         """Delete all keys with this prefix; return how many there were.
 
-        This looks at every entry in the cluster, some millions a second. If there are very many,
+        This visits every entry in the cluster, at a few million per second. For a very large cache,
         use a client with a longer ``timeout``."""
         return await self._read(members.delete_prefix(self._api, prefix), 0)
 
     async def delete_pattern(self, pattern: Key) -> int:
         """Delete all keys that match a glob pattern such as ``"user:*:name"``; return how many.
 
-        It finds what `scan` finds: an entry in a tier that is out of service stays, and may come
-        back with its tier. `delete_prefix` (and a pattern with one ``*`` at its end) has no such
-        gap, and is faster."""
+        Only keys visible to `scan` are deleted: an entry in a tier that is out of service stays,
+        and may come back with its tier. `delete_prefix` (and a pattern with one ``*`` at its end)
+        has no such gap, and is faster."""
         return await self._read(members.delete_pattern(self._api, pattern), 0)
 
     async def clear(self) -> int:

@@ -1,4 +1,4 @@
-"""The blocking client: runs the scripts of `scripts` on pooled sessions."""
+"""The blocking client: runs the scripts of `calls` on pooled sessions."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Client(ValueCalls):
     - ``near_cache``: how many values to keep in this process; nodes report when they change
     - ``keys``: a directory created by ``tiercluster keygen``
 
-    Wrong arguments raise ValueError or TypeError. Calls raise `TierclusterError`, ``incr`` also
+    Invalid arguments raise ValueError or TypeError. Calls raise `TierclusterError`, ``incr`` also
     KeyError."""
 
     _watcher: EventWatcher | None = None
@@ -82,8 +82,8 @@ class Client(ValueCalls):
     def lock(self, name: Key, ttl: TTL = 30, *, wait: float | None = None) -> Lock:
         """Return a lock on this name, to be used in a ``with`` block.
 
-        It ends after ``ttl`` seconds. ``wait``: seconds to wait for the lock; 0: try once, None: no
-        limit. If another client still holds it then, ``with`` raises DeadlineExceeded."""
+        It expires after ``ttl`` seconds. ``wait``: seconds to wait for the lock; 0: try once, None:
+        no limit. If another client still holds it then, ``with`` raises DeadlineExceeded."""
         return Lock(self._run, LockState(self._api, name, ttl), name, wait)
 
     def cached(
@@ -101,17 +101,17 @@ class Client(ValueCalls):
     ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
         """Decorate a function so that its results are cached.
 
-        - ``key``: a function that makes the key from the arguments, or a text such as
+        - ``key``: a function that makes the key from the arguments, or a template such as
           ``"user:{id}"`` or ``"cart:{self.id}"``; None: the function's name and a hash of the
           arguments
         - ``cache_none``: whether to cache the result None
         - ``unless``: a function of the result; if it returns true, the result is not cached
-        - ``tags``: texts such as ``"user:{id}"``; `invalidate_tag` takes them filled in
+        - ``tags``: templates such as ``"user:{id}"``; `invalidate_tag` takes them filled in
         - ``lock``: as for `get_or_set`
-        - ``jitter``: a random part of the TTL, at most this one (0 to 1), is taken off it
-        - ``stale``: seconds after the TTL in which one caller makes the result anew, while the
+        - ``jitter``: shorten the TTL by a random fraction of at most this much (0 to 1)
+        - ``stale``: seconds after the TTL in which one caller recomputes the result, while the
           others get the old one
-        - ``early``: 1 makes it anew shortly before its end, at a random time that depends on how
+        - ``early``: 1 recomputes it shortly before expiry, at a random time that depends on how
           long it takes (XFetch); 0: never"""
 
         fresh = Freshness(jitter, stale, early)
@@ -132,7 +132,7 @@ class Client(ValueCalls):
         return Pipeline(self._run, self._api)
 
     def rate_limit(self, name: Key, limit: int, per: TTL, *, cost: int = 1) -> Allowance:
-        """Count a call under this name; the answer is true if it is within the limit.
+        """Count a call under this name; the result is true if it is within the limit.
 
         Within any ``per`` seconds about ``limit`` calls are allowed, each of which counts ``cost``;
         refused calls do not count. With ``on_error="miss"`` a call is allowed if the cluster

@@ -31,7 +31,7 @@ class RunScript(Protocol):
 class Lock:
     """A lock that one client in the cluster holds at a time. Create one for each thread.
 
-    It ends ``ttl`` seconds after it was acquired or last extended, even if its holder is still
+    It expires ``ttl`` seconds after it was acquired or last extended, even if its holder is still
     working. If that happens inside a ``with`` block, the end of the block raises LockLost.
     ``fence`` grows with each acquisition and extension: a resource that checks it can reject an
     earlier holder."""
@@ -56,12 +56,11 @@ class Lock:
         return self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
 
     def release(self) -> bool:
-        """Release the lock; return False if it had already ended."""
+        """Release the lock; return False if it had already expired."""
         return self._run(self._state.release())
 
     def extend(self, ttl: TTL = None) -> bool:
-        """Hold the lock for ``ttl`` seconds from now (None: its first TTL); return False if it was
-        lost."""
+        """Hold the lock for ``ttl`` seconds from now (None: the original TTL); False if lost."""
         return self._run(self._state.extend(ttl))
 
     def locked(self) -> bool:
@@ -82,11 +81,10 @@ class Lock:
 
 
 class Pipeline(Calls):
-    """Calls that are collected and then sent together, each owner getting as few messages as
-    possible.
+    """Collects calls and sends them together, in as few messages per owner as possible.
 
-    Calls on the same key take effect in their order; others may not. `execute` sends them; a
-    ``with`` block only forgets, at its end, those that were not sent. Not for several threads."""
+    Only calls on the same key are sure to take effect in order. `execute` sends them; leaving a
+    ``with`` block discards unsent calls. Not thread-safe."""
 
     def __init__(self, run: RunScript, api: Api) -> None:
         super().__init__(api)
@@ -95,9 +93,8 @@ class Pipeline(Calls):
     def execute(self, raise_on_error: bool = True) -> list[Any]:
         """Send the calls and return their results, in order.
 
-        If some fail, the others are carried out all the same. Then the first error is raised; with
-        ``raise_on_error=False`` each error is returned in its place. ``timeout`` is for each
-        message."""
+        If some calls fail, the rest still run and the first error is then raised. With
+        ``raise_on_error=False`` errors are returned as results. ``timeout`` applies per message."""
         return self._run(self._execution(raise_on_error))
 
     def __enter__(self) -> Self:
@@ -123,7 +120,7 @@ class CachedFunction(Generic[P, T]):
         self: CachedFunction[Concatenate[Any, Q], T], instance: object, owner: type | None = None
     ) -> CachedFunction[Q, T]: ...
     def __get__(self, instance: object, owner: type | None = None) -> Any:
-        """A method: the instance is the first argument of all calls."""
+        """Bind as a method: the instance becomes the first argument of every call."""
         if instance is None:
             return self
         method = object.__new__(type(self))
@@ -155,7 +152,7 @@ class CacheMapping(MutableMapping[str, Any]):
     def __init__(
         self, run: RunScript, api: Api, scan: Callable[[], Iterator[str]], ttl: TTL | Default
     ) -> None:
-        api.ttl_of(ttl)  # a wrong TTL is reported here, not by the first write
+        api.ttl_of(ttl)  # report an invalid TTL now, not on the first write
         self._run, self._api, self._scan, self._ttl = run, api, scan, ttl
 
     def __getitem__(self, key: Key) -> Any:

@@ -1,6 +1,6 @@
 """Copies of values that this client has read, and how long they may be served. A pure core.
 
-    read --watched by its node--> copy --told of a change, or written here--> dropped
+    read --watched by its node--> copy --invalidated, or written here--> dropped
                                     |
                                     +--- served only while its node's lease runs
 
@@ -25,8 +25,8 @@ from tiercluster.cluster.serialization import ENVELOPE, RAW
 MAX_ENTRIES = 10_000_000
 MAX_COPY_BYTES = 256 * 1024  # a larger value is not kept
 MAX_DECODED_BYTES = 4096  # a larger one is decoded each time
-MAX_SPARED = 8  # used copies that are passed over to evict one
-RECENT_KEYS = 4096  # remembered individually, of those invalidated or written here
+MAX_SPARED = 8  # recently used copies skipped per eviction
+RECENT_KEYS = 4096  # invalidated or locally written keys that are tracked individually
 FOREVER = float("inf")
 _IMMUTABLE = frozenset((bytes, str, int, float, bool, type(None)))
 
@@ -60,8 +60,8 @@ class Read(NamedTuple):
 
 
 class NodeLease:
-    """What one node has promised under one subscription. ``seq``: the last message received;
-    ``until``: the end of the lease, in monotonic seconds."""
+    """One node's lease under one subscription. ``seq``: the last message received; ``until``: the
+    end of the lease, in monotonic seconds."""
 
     __slots__ = ("_forgotten", "_recent", "node", "seq", "subscription", "until")
 
@@ -78,8 +78,7 @@ class NodeLease:
             self._forgotten = self._recent.popitem(last=False)[1]
 
     def vouches_for(self, key: bytes, seq: int) -> bool:
-        """True if no message after ``seq`` has invalidated the key; False if that is not known any
-        more."""
+        """True if no message after ``seq`` has invalidated the key; False if no longer known."""
         if seq >= self.seq:
             return True
         return seq >= self._forgotten and self._recent.get(key, 0) <= seq
@@ -206,7 +205,8 @@ class NearCache:
             self._copies.pop(key, None)
 
     def wrote(self, keys: Iterable[bytes]) -> None:
-        """Our own write was answered or given up: answers to reads sent before now are not kept."""
+        """Our own write was answered or abandoned: answers to reads sent before now are not
+        kept."""
         self._clock += 1
         for key in keys:
             self._copies.pop(key, None)

@@ -47,7 +47,7 @@ from .copies import NearCache
 RENEW_S = 0.1
 OVERDUE_S = 1.0  # without an answer: the node is asked again
 IDLE_S = 5.0  # without a read: no more leases are requested; the copies stay
-SHY_S = 30.0  # until a node that refuses a lease is asked again
+SHY_S = 30.0  # before retrying a node that refused a lease
 AGAIN_S = 1.0  # after a failure
 AUDIT_S = 1.0
 AUDIT_KEYS = 16
@@ -288,7 +288,7 @@ class NearFeed:
             try:
                 reply = link.receive(now)
             except WireError as error:
-                raise ProtocolError(f"{link.address} says what cannot be read: {error}") from None
+                raise ProtocolError(f"invalid message from {link.address}: {error}") from None
             if reply is None:
                 return
             self._take(members, link, reply, now)

@@ -153,8 +153,7 @@ class Near:
     # --- around calls ---------------------------------------------------------------------------
 
     def around(self, operation: Operation) -> _Around:
-        """A context to enter before the operation is sent, and to leave when it is answered or
-        given up."""
+        """A context manager that spans the operation, from sending to answer or failure."""
         return _Around(self, operation)
 
     def begin(self, operation: Operation) -> None:

@@ -61,7 +61,7 @@ def _holders(
         rows = list(zip(ring.leaders(serving, copies), soon, later, strict=True))
         merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
         return tuple(map(merged.__getitem__, rows))
-    # Each owner calls a member apart in a map of its own: compute only the slots that differ.
+    # Each owner reports an unreachable member in a separate map: recompute only affected slots.
     found = list(_holders(ring, upcoming, serving, filling, (), copies))
     unreached = _by_owner(apart)
     for slot, nodes in enumerate(found):

@@ -33,7 +33,7 @@ LEVELLED = 3  # choices per slot with bounded loads: the maximum number of copie
 SPARE = 1.05  # maximum load of a node, as a multiple of its fair share
 CACHED = 64  # tables: if members keep leaving and returning, the same few are needed again
 CACHED_RINGS = 4  # each with the order of all slots; 8 MiB with 1,000 nodes
-_BRACE = ord("{")  # bytes are searched for a number five times as fast as for a byte
+_BRACE = ord("{")  # searching bytes for an int is five times as fast as for a bytes object
 
 Nodes = tuple[tuple[str, float], ...]  # (id, weight), in the order of ids
 Choices = tuple[tuple[str, ...], ...]  # for every slot some nodes, best first
@@ -74,7 +74,7 @@ class Ring:
         """``nodes``: (id, weight) in any order; ValueError for a duplicate id or a weight <= 0."""
         self.nodes = tuple(sorted(nodes))
         if len({node for node, _ in self.nodes}) < len(self.nodes):
-            raise ValueError("a node stands twice in the ring")
+            raise ValueError("a node appears twice in the ring")
         if not all(weight > 0 for _, weight in self.nodes):
             raise ValueError("a weight in the ring is not above 0")
 

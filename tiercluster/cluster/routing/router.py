@@ -1,9 +1,9 @@
 """Routing: where a key lives now and where a failed tier's work goes, from ring and map alone.
 
 The owner of a slot is the first serving node on its preference list. If a tier is not usable, its
-work goes to the next lower usable tier of the owner; if there is none, nowhere: what such a tier
-had is at the replicas. While all remaining tiers of an owner are draining, they keep their work: it
-stays the owner until they are drained.
+work goes to the next lower usable tier of the owner; if there is no such tier, only the replicas
+have its entries. While all remaining tiers of an owner are draining, they keep their work: it stays
+the owner until they are drained.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tiercluster.tiermap import TIERS, Member, NodeState, Tier, TierMap, TierRec
 
 from .ring import Ring, ring_of, slot_of, slots_of
 
-_FIRST_KEYS = 4  # mostly enough to see that many keys have several owners
+_FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,9 +110,9 @@ def _why_not_owner(tier_map: TierMap, node: str) -> str:
     if member is None:
         return "not in the map"
     if member.fills:
-        return "it takes what it will own, and owns it then"
+        return "still copying the entries it will own"
     if member.state is NodeState.UP:
-        return "no tier of it can be read"
+        return "none of its tiers is readable"
     return _worded(member.state, member.reason)
 
 
@@ -145,8 +145,8 @@ class Router:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The members that calls may go to: those that have not left. If there are none, all: the
-        last one can only be taken back through itself."""
+        """The members that have not left. If all have, all of them: the last one to leave must be
+        reachable in order to be restored."""
         return self.tier_map.present or self.tier_map.members
 
     def owner_of(self, key: bytes) -> str | None:

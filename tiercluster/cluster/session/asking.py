@@ -1,4 +1,4 @@
-"""One part of a call, and the state of its request. `attempt` decides what becomes of it."""
+"""The state of the request for one part of a call. `attempt` drives it."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ class Asking:
         self.part = part
         self.node: str | None = None  # the node asked; None: waiting
         self.incarnation = ""
-        self.was_up = True  # by the map, when the node was asked
+        self.was_up = True  # according to the map, when the node was asked
         self.cold = 0  # generation of the node's cold tier when it was asked
         # Node, incarnation and cold generation that may have applied an earlier request of this
         # part.
         self.doubt: tuple[str, str, int] | None = None
         # Id of an earlier request that a node may have applied before it went down or lost the key.
         self.prior = 0
-        self.began = 0.0  # when the first request was sent that may have been applied
+        self.began = 0.0  # send time of the first request that may have been applied
         self.epoch = 0
         self.hopped = False  # the request ``rid`` was sent on more than one connection
         self.rid = 0
@@ -51,8 +51,8 @@ class Asking:
         self.tries += 1
 
     def is_gone(self, member: Member | None) -> bool:
-        """Whether the process asked has ended; ``member``: what the map says of its node. One
-        that was not UP when it was asked, as by an operator who restores it, can still answer."""
+        """Whether the process that was asked has ended; ``member``: its node's record in the map. A
+        node that was not UP when asked (by an operator restoring it, say) can still answer."""
         if not self.was_up:
             return False
         if member is None or member.state is not NodeState.UP:
@@ -65,8 +65,7 @@ class Asking:
         self.cold = member.tier(Tier.COLD).generation if member else 0
 
     def doubt_node(self) -> None:
-        """Remember that the node asked may have applied the request, whatever is answered from now
-        on."""
+        """Record that the node may have applied the request, regardless of later answers."""
         self.doubt = (self.node or "", self.incarnation, self.cold)
 
     def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
@@ -78,9 +77,9 @@ class Asking:
         return not operation.is_set or router.tier_map.copies > 1 or has_left
 
     def name_prior(self, operation: Operation) -> bool:
-        """Name the old request in the new one: the new owner may have a copy of its write, under
-        that request's id. All attempts of a SET go by the first id. Of other writes only one can be
-        named, so after a second one the outcome may be unknown: False."""
+        """Make the next request refer to this one, because the new owner may have replicated the
+        write under this id. All attempts of a SET use the first id. Other writes can refer to only
+        one earlier request; returns False if a second one leaves the outcome unknown."""
         if operation.is_set:
             self.prior = self.prior or self.rid
         elif operation.is_write and len(self.part) == 1:

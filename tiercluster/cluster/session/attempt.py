@@ -48,7 +48,9 @@ MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
 MAX_SILENCE_S = 1.0
 
-_REFUSALS = frozenset({Status.STALE_MAP, Status.RETRY, Status.SHED})  # by the node asked last
+_REFUSALS = frozenset(
+    {Status.STALE_MAP, Status.RETRY, Status.SHED}
+)  # not applied by the node asked last
 
 Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
 
@@ -155,7 +157,7 @@ class Attempt:
         if ask.is_gone(router.tier_map.member(ask.node or "")):
             return True
         if self.operation.is_write or self.operation.node is not None:
-            return False  # it may have been applied: wait for the node's answer, or its end
+            return False  # may have been applied: wait until the node answers or dies
         return router.owner_of(self.operation.keys[ask.part[0]]) != ask.node
 
     def _reroute(self, ask: Asking, now: float, router: Router) -> None:
@@ -207,8 +209,7 @@ class Attempt:
         return True
 
     def _may_repeat(self, ask: Asking, epoch: int, now: float) -> bool:
-        """The first repeat on a new connection costs no budget: what was sent on the old one is
-        lost."""
+        """The first retry on a new connection is free, because the original request was lost."""
         if epoch != ask.epoch and not ask.repeats:
             return True
         if now < (ask.repeat_at if epoch == ask.epoch else ask.not_before):
@@ -221,10 +222,10 @@ class Attempt:
     def _may_ask(self, ask: Asking, node: str, member: Member | None, now: float) -> bool:
         is_late = now - self.began > PRIOR_S
         if ask.prior and is_late and not self.operation.is_repeatable:
-            self._unknown(ask, now, "its node went down too long ago to ask another about it")
+            self._unknown(ask, now, "its node went down too long ago to check with a replica")
             return False
         if not self.operation.is_repeatable and ask.is_in_doubt(node, member):
-            self._unknown(ask, 0.0, f"{node} restarted, with what it held")
+            self._unknown(ask, 0.0, f"{node} restarted with its data")
             return False
         ask.note_incarnation(member)
         return True
@@ -253,7 +254,7 @@ class Attempt:
                 self._take(ask, reply)
             case Status.STALE_MAP:
                 delay = BACKOFF_S if ask.tries < 2 else self._backoff(ask)
-                self._forget(ask, now, "the map was old", 0.0 if ask.tries < 2 else delay)
+                self._forget(ask, now, "the map was stale", 0.0 if ask.tries < 2 else delay)
             case Status.RETRY:
                 self._forget(ask, now, text or "not ready", self._backoff(ask))
                 ask.polls = True
@@ -261,13 +262,13 @@ class Attempt:
                 self._shed(ask, now, text)
             case Status.DEADLINE if ask.repeats and self.operation.is_write:
                 # The node forgets a write at its deadline: the first request may have been in time.
-                self._unknown(ask, now, "the retry came too late by the node's clock")
+                self._unknown(ask, now, "the retry reached the node after its deadline")
             case Status.DEADLINE if ask.tries < 2:  # its clock is known now
                 self._forget(ask, now, ask.why_late(), BACKOFF_S)
             case Status.DEADLINE:
                 self._again(ask, now, ask.why_late(), BACKOFF_S)
             case Status.UNKNOWN_OUTCOME:
-                # A SET asks once more, now that the node's clock is known better.
+                # A SET tries once more, with the improved estimate of the node's clock.
                 self._unknown(ask, now, text, is_final=text == ask.said)
             case Status.MOVED:
                 self._moved(ask, now, text)
@@ -278,7 +279,7 @@ class Attempt:
             case Status.NO_QUORUM:
                 self.fail(NoQuorum(text or "too few voters reach each other"))
             case Status.READ_ONLY:
-                self.fail(NoQuorum(text or "quorum is lost; this cluster then only reads"))
+                self.fail(NoQuorum(text or "quorum is lost, so the cluster is read-only"))
             case Status.UNKNOWN_REF:
                 self.fail(UnknownRef(text))
             case Status.FORBIDDEN:
@@ -301,7 +302,7 @@ class Attempt:
 
     def _shed(self, ask: Asking, now: float, text: str) -> None:
         ask.shed += 1
-        why = f"{ask.node} sheds load: {text}" if text else f"{ask.node} sheds load"
+        why = f"{ask.node} is shedding load: {text}" if text else f"{ask.node} is shedding load"
         if ask.shed >= MAX_SHED:
             self.fail(Unavailable(why))
         self._again(ask, now, why, self._backoff(ask))
@@ -309,11 +310,11 @@ class Attempt:
     def _again(self, ask: Asking, now: float, why: str, delay: float) -> None:
         """Plan a retry; fail if the budget is spent."""
         if self.error is None and not self._retries.spend(self._calls, now):
-            self.fail(Unavailable(f"{why}; no retry left, they are at most a tenth of all calls"))
+            self.fail(Unavailable(f"{why}; no retry left (the budget is a tenth of all calls)"))
         self._forget(ask, now, why, delay)
 
     def _moved(self, ask: Asking, now: float, text: str) -> None:
-        """The key moved to another owner before that one had confirmed this write."""
+        """The key moved before its new owner had confirmed this write."""
         ask.doubt_node()
         self._name_prior(ask)
         self._forget(ask, now, text, self._backoff(ask))

@@ -31,7 +31,7 @@ def call(pool: Pool, operation: Operation, timeout: float) -> None:
 
 
 def call_on(session: QuickSession, operation: Operation, timeout: float) -> None:
-    """The same on a session that the caller holds."""
+    """Like `call`, on a session that the caller holds."""
     error = outcome(session, operation, timeout)
     if error is not None:
         raise error

@@ -47,7 +47,7 @@ class CurveKeys:
 
 class Link:
     """``epoch`` counts the connections; ``failed_at``: when the last attempt to connect failed, 0
-    after a success; ``refusal``: why the member cannot be used, as far as its answers tell."""
+    after a success; ``refusal``: why the member cannot be used, judging by its answers."""
 
     __slots__ = (
         "_has_said_why", "_is_doubted", "_keys", "_looked_at", "_retry_at", "_shown", "_tried",
@@ -62,7 +62,7 @@ class Link:
         self._shown = 0  # index of the server key that we expect
         self._is_doubted = False
         self._tried = 0  # wrong server keys since the last success
-        self.endpoint = ""  # the IP address and port in use; empty while the name leads nowhere
+        self.endpoint = ""  # the IP address and port in use; empty while unresolved
         self._turns_at = 0.0  # when another IP address may be tried
         self._has_said_why = False  # the monitor gave a reason for the last failure
         self._looked_at = math.inf  # when the monitor was read last
@@ -72,7 +72,7 @@ class Link:
         self.epoch = 0
         self.is_up = False
         self.is_closed = False
-        self.is_key_refused = False  # as the events read last say, or it presented another one
+        self.is_key_refused = False  # the latest events show a key mismatch
         self.failed_at = 0.0
         self.refusal: TierclusterError | None = None
         self.greeted_at = 0.0  # 0: not since it came up
@@ -81,7 +81,7 @@ class Link:
         self.offer = "", 0  # the member's process, and its port for a direct connection; 0: none
         self.direct: Direct | None = None  # see `direct_links`
         self.direct_at = 0.0  # when one may be opened
-        self.has_sent = False  # over ZeroMQ, since `is_readable` was asked
+        self.has_sent = False  # over ZeroMQ, since `is_readable` was last checked
         self.socket: Socket = context.socket(zmq.DEALER)
         self.monitor: Socket = context.socket(zmq.PAIR)
         try:
@@ -102,7 +102,7 @@ class Link:
         self.monitor.connect(name)
 
     def _connect(self) -> None:
-        """Connect to where we were, if the name still leads there."""
+        """Connect, to the previous endpoint if the name still resolves to it."""
         known = NAMES.endpoints(self.address)
         if known and self.endpoint not in known:
             self.endpoint = known[0]
@@ -118,7 +118,7 @@ class Link:
 
     @property
     def is_searching(self) -> bool:
-        """Whether the name is being looked up, and was never found before."""
+        """Whether the name is being looked up and has never resolved before."""
         return not self.endpoint and NAMES.is_asking(self.address)
 
     @property
@@ -127,10 +127,10 @@ class Link:
 
     @property
     def objection(self) -> str:
-        """Why a peer that is there does not talk to us; empty if no peer is known to be there."""
+        """Why a reachable peer rejects us; empty if no peer is known to be listening."""
         if self.is_up or not self._is_doubted:
             return ""
-        return "not without keys" if self._keys is None else "not to these keys"
+        return "requires keys" if self._keys is None else "rejects these keys"
 
     # --- keys -----------------------------------------------------------------------------------
 
@@ -151,8 +151,8 @@ class Link:
         return self._tried <= 2 * len(self._keys.others)
 
     def _try_other_address(self, now: float) -> bool:
-        """Switch to another IP address, if the name has several, or leads elsewhere now. False if
-        that was tried less than TURN_S ago."""
+        """Switch to another IP address, if the name has several, or has moved. False if that was
+        tried less than TURN_S ago."""
         known = NAMES.endpoints(self.address)
         if self.endpoint in known:
             if len(known) < 2 or now < self._turns_at:
@@ -164,7 +164,7 @@ class Link:
         return True
 
     def leave(self, now: float) -> None:
-        """Another node answers here: connect anew after RETRY_S, to where the name leads then."""
+        """The wrong node answers here: resolve the name again and reconnect after RETRY_S."""
         self._disconnect()
         self.failed_at, self._retry_at = now, now + RETRY_S
 
@@ -201,15 +201,15 @@ class Link:
         return bool(seen)
 
     def _find(self, now: float) -> None:
-        """Connect once the name has been found; it has failed if there is none."""
+        """Connect once the name resolves; record a failure if it does not."""
         self._connect()
         if not self.endpoint and not NAMES.is_asking(self.address):
             self.failed_at = now
 
     def _retry(self, now: float) -> None:
         """Reconnect every RETRY_S while the connection is down. ZeroMQ itself retries less and less
-        often, because its monitor queues the events of every attempt until somebody reads them,
-        perhaps after days. Failures from such a time are outdated and ignored."""
+        often, because its monitor queues the events of every attempt until they are read, perhaps
+        days later. Failures that old are ignored."""
         is_old, self._looked_at = now - self._looked_at > RETRY_S, now
         if self.is_up or not self.failed_at:
             return
@@ -226,7 +226,7 @@ class Link:
             self.refusal, self._tried, self._retry_at, self.direct_at = None, 0, 0.0, 0.0
             self.epoch += 1
         elif event == zmq.EVENT_CONNECT_RETRIED:
-            # Follows every failure. Without a reason before it nobody listens there.
+            # Follows every failure. If no reason preceded it, nothing is listening there.
             if not self._has_said_why:
                 self.failed_at, self._is_doubted = now, False
             self._has_said_why = False
@@ -236,14 +236,14 @@ class Link:
             return
         elif event == zmq.EVENT_DISCONNECTED:
             self._lost()
-            NAMES.endpoints(self.address)  # if it has moved, we know when the old place refuses us
+            NAMES.endpoints(self.address)  # refresh the name now, in case the member has moved
         elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             self.refusal = Unauthorized(f"{self.address} does not accept this client's key")
             self.failed_at = now
         elif event in OTHER_KEY:
             self.failed_at = now
             self._lost()
-        if event != zmq.EVENT_DISCONNECTED:  # that follows what explains it
+        if event != zmq.EVENT_DISCONNECTED:  # always preceded by the event with its cause
             self._is_doubted = event in DOUBTFUL
         self._has_said_why = event != zmq.EVENT_HANDSHAKE_SUCCEEDED
 
@@ -269,8 +269,8 @@ class Link:
         return self.direct is not None and not self.direct.is_ready
 
     def ask(self, frames: list[bytes]) -> Direct | Link | None:
-        """Send a request, directly if possible. Returns where the answer comes, whose `frames`
-        waits for it; None if it could not be sent."""
+        """Send a request, directly if possible. Returns the connection whose `frames` will deliver
+        the answer; None if it could not be sent."""
         direct = self.direct
         if direct is not None and direct.is_ready and direct.send(frames):
             return direct
@@ -287,8 +287,8 @@ class Link:
             return None
 
     def receive(self, now: float, *, only_directly: bool = False) -> Reply | None:
-        """The next answer, None if there is none; WireError for bytes that are no answer. Updates
-        the clock offset: the newest answer gives the best estimate."""
+        """The next answer, or None; WireError if it is invalid. Updates the clock offset: the
+        newest answer gives the best estimate."""
         if self.is_closed:
             return None
         direct = self.direct
@@ -314,7 +314,7 @@ class Link:
         return max(int(self.offset_ms + deadline * 1000), 1)
 
     def descriptors(self) -> list[int]:
-        """What to wait on. Those of ZeroMQ signal only what arrives after the last look."""
+        """The file descriptors to wait on. ZeroMQ's are edge-triggered."""
         direct = [self.direct.socket.fileno()] if self.direct is not None else []
         return [int(self.socket.get(zmq.FD)), int(self.monitor.get(zmq.FD)), *direct]
 

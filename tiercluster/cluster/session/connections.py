@@ -1,4 +1,4 @@
-"""The members that a session is connected to, and the tier map that it follows at one of them."""
+"""A session's connections to the members, and its subscription to the tier map."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from .unreachable import no_map, nobody
 RENEW_S = 2.0  # between renewals of the subscription to map changes
 HURRIED_RENEW_S = 0.1  # while an answer is overdue
 GREETING_S = 0.3  # until a greeting is repeated
-SEARCH_S = 0.005  # until we look again whether a name has been found
+SEARCH_S = 0.005  # between checks whether a name has resolved
 KEYS_S = 5.0  # between checks of the key directory for new keys
 KEYS_HURRIED_S = 0.1  # the same, when a member has rejected our key
 NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
@@ -136,13 +136,12 @@ class Members:
             self.happened = True
 
     def _welcomed(self, link: Link, welcome: Welcome) -> None:
-        """Take a member's own map. That of another cluster is taken only if no member of ours is
-        left: the whole cluster may have been set up again at the old addresses, or just this
-        member."""
+        """Take a member's map. Another cluster's map is accepted only if none of our members is
+        left, which means that the whole cluster, not just this member, was recreated."""
         try:
             tier_map = decode_map(welcome.map)
         except ValueError as error:
-            raise ProtocolError(f"a tier map that cannot be read: {error}") from None
+            raise ProtocolError(f"cannot decode the tier map: {error}") from None
         link.node, link.cluster = welcome.node, tier_map.identity
         link.offer = process_of(welcome.incarnation), welcome.direct_port
         self.happened = True
@@ -290,8 +289,7 @@ class Members:
     # --- members that a call cannot reach -------------------------------------------------------
 
     def refusal(self, attempt: Attempt) -> TierclusterError | None:
-        """The refusal of a member that the call needs, if there is one. Without a map, the reason
-        why there is none."""
+        """The refusal from a member that the call needs, or the reason why there is no map yet."""
         if self.feed.router is None:
             return self._no_map()
         refusals = (link.refusal for link in self._wanted(attempt).values() if link is not None)

@@ -53,7 +53,7 @@ def check_directory(directory: str | os.PathLike[str]) -> None:
     it."""
     text = os.fspath(directory)
     if _is_key(text.encode(errors="replace")) and not os.path.exists(text):
-        raise ValueError("a directory of keys is needed; what was given looks like a key itself")
+        raise ValueError("expected a directory of keys, but this looks like a key itself")
 
 
 def load_client_keys(directory: str | os.PathLike[str], name: str = CLIENT) -> CurveKeys:
@@ -66,8 +66,8 @@ def load_client_keys(directory: str | os.PathLike[str], name: str = CLIENT) -> C
 
 
 def renewed(keys: CurveKeys) -> CurveKeys:
-    """The keys that their directory holds now; the same object if they are unchanged, unreadable (a
-    rotation may be under way), or from no directory."""
+    """Reload the keys from their directory. Returns the same object if they are unchanged,
+    unreadable (a rotation may be under way), or did not come from a directory."""
     if not keys.directory:
         return keys
     try:
@@ -89,7 +89,7 @@ def read_pair(path: Path) -> tuple[bytes, bytes]:
     if secret is None:
         raise ValueError(f"{path} holds no secret key")
     if zmq.curve_public(secret) != public:
-        raise ValueError(f"{path}: its public key is not that of its secret key")
+        raise ValueError(f"{path}: its public key does not match its secret key")
     return public, secret
 
 
@@ -102,15 +102,15 @@ def _read(path: Path) -> tuple[bytes, bytes | None]:
     """Read a certificate. Error texts of other libraries are not passed on: they may quote the
     file."""
     try:
-        is_small = path.stat().st_size <= MAX_FILE_BYTES and path.is_file()  # a device has no end
+        is_small = path.stat().st_size <= MAX_FILE_BYTES and path.is_file()  # devices never end
         public, secret = zmq.auth.load_certificate(path) if is_small else (b"", None)
     except OSError as error:
         why = error.strerror or "no such file"  # zmq calls a missing file invalid
         raise ValueError(f"cannot read {path}: {why}; run tiercluster keygen") from None
     except (ValueError, IndexError):
-        raise ValueError(f"{path} is no key file; run tiercluster keygen") from None
+        raise ValueError(f"{path} is not a key file; run tiercluster keygen") from None
     if not all(_is_key(key) for key in (public, secret) if key is not None):
-        raise ValueError(f"{path} is no key file: a key has {KEY_CHARACTERS} characters of Z85")
+        raise ValueError(f"{path} is not a key file: a key has {KEY_CHARACTERS} characters of Z85")
     return public, secret
 
 

@@ -1,10 +1,10 @@
-"""A direct connection: plain TCP to a member, beside the one over ZeroMQ, for the same messages.
+"""A direct connection: plain TCP to a member, alongside the ZeroMQ one, for the same messages.
 
-    greeting --the process that was meant answers--> ready --an error, or the end--> broken
+    greeting --the expected process answers--> ready --error or EOF--> broken
 
-No other thread takes part in a call on it, which halves what the call costs. It lives no longer
-than the ZeroMQ connection, which notices a silent peer, carries what members push, and takes every
-request that does not get through here: with the same id, so that it is applied once.
+No other thread is involved in a direct call, which halves its cost. The ZeroMQ connection is still
+required: it detects a silent peer, carries pushed messages, and takes any request that fails here
+(with the same id, so that it is applied once).
 """
 
 from __future__ import annotations
@@ -22,28 +22,25 @@ from tiercluster.cluster.wire.framing import FrameReader, joined
 from tiercluster.tiermap import process_of
 
 READ_BYTES = 256 * 1024
-MAX_SEND_BYTES = 256 * 1024  # a larger message would have to wait for the member
+MAX_SEND_BYTES = 256 * 1024  # a larger message could block the sender
 WAIT_MS = 5  # the longest wait in one call
 GREETING_S = 3.0  # for the member to be reached and to answer
 AGAIN_S = 10.0  # between two attempts to connect
 
 _WAIT = struct.pack("@ll", 0, WAIT_MS * 1000)  # struct timeval
 _QUIET = int(getattr(socket, "MSG_NOSIGNAL", 0))
-_AT_ONCE = int(
-    socket.MSG_DONTWAIT
-)  # as a plain integer: to combine enums takes longer than to send
+_AT_ONCE = int(socket.MSG_DONTWAIT)  # a plain int: combining enums is slower than a send
 _LATER = {errno.EAGAIN, errno.ENOTCONN}
 
 
 def connect(endpoint: str, port: int) -> _socket.socket:
-    """Begin to connect to another port of the IP address in ``endpoint``. OSError if no descriptor
-    is left."""
+    """Start connecting to another port of ``endpoint``'s host. OSError if out of descriptors."""
     host = endpoint.rpartition(":")[0].strip("[]")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     made = _socket.socket(family, socket.SOCK_STREAM)
     made.setblocking(False)
     made.connect_ex((host, port))
-    made.setblocking(True)  # it waits where it is not told otherwise, but not for long
+    made.setblocking(True)  # blocks unless MSG_DONTWAIT is given, for at most WAIT_MS
     made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
         made.setsockopt(socket.SOL_SOCKET, option, _WAIT)
@@ -51,7 +48,7 @@ def connect(endpoint: str, port: int) -> _socket.socket:
 
 
 class Direct:
-    """``process``: which one must answer at the other end; ``client``: our id."""
+    """``process``: the process expected at the other end; ``client``: our id."""
 
     __slots__ = ("__weakref__", "_arrived", "_greeting", "_process", "_reader", "began",
                  "is_broken", "is_ready", "socket")  # fmt: skip
@@ -68,7 +65,7 @@ class Direct:
         self._greeting = encode_request(hello)
 
     def greet(self, now: float) -> None:
-        """Go on with the greeting."""
+        """Advance the handshake."""
         if self._greeting:
             if self.send(self._greeting):
                 self._greeting = []
@@ -79,8 +76,7 @@ class Direct:
             self.is_broken = True
 
     def _is_meant(self, frames: list[bytes]) -> bool:
-        """Whether the process answers that offered this port. Behind another address there may be
-        anybody."""
+        """Whether the reply comes from the process that offered this port, not some other one."""
         try:
             said = decode_reply(frames).fields
         except WireError:
@@ -88,7 +84,7 @@ class Direct:
         return isinstance(said, Welcome) and process_of(said.incarnation) == self._process
 
     def send(self, frames: list[bytes]) -> bool:
-        """False if the message has to go another way."""
+        """False if the message must be sent over ZeroMQ instead."""
         data = joined(frames)
         if len(data) > MAX_SEND_BYTES:
             return False
@@ -101,7 +97,7 @@ class Direct:
         return sent == len(data) or self._send_rest(memoryview(data)[sent:])
 
     def _send_rest(self, rest: memoryview) -> bool:
-        """Wait until the member has taken it. Half a message cannot be taken back."""
+        """Block until the rest is sent: a partial message cannot be withdrawn."""
         try:
             while rest:
                 rest = rest[self.socket.send(rest, _QUIET) :]

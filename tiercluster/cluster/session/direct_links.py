@@ -36,14 +36,14 @@ class DirectLinks:
         link.direct_at = now + AGAIN_S
         try:
             link.direct = Direct(self._connect(link.endpoint, port), process, self._client, now)
-        except OSError:  # no descriptor is left
+        except OSError:  # out of file descriptors
             return
         link.direct.greet(now)
         if self._opened is not None:
             self._opened(link)
 
     def _close(self, link: Link, direct: Direct) -> None:
-        """What was asked there is asked again, as after any loss of a connection."""
+        """Pending requests are resent, as after any lost connection."""
         if self._closing is not None:
             self._closing(link)
         link.direct = None

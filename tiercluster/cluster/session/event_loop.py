@@ -29,7 +29,7 @@ from .operations import GetOp
 from .session import Session
 from .sockets import end_with, new_context
 
-LEAST_S = 0.002  # with less time left, a read that was merged is not begun again
+LEAST_S = 0.002  # with less time left, a merged read is not retried alone
 _TOO_LATE = DeadlineExceeded("the value was not in memory, and no time was left to fetch it")
 
 
@@ -63,7 +63,7 @@ class LoopSession:
         self._fresh: list[_Call] = []  # not begun yet
         self._waiting: dict[Attempt, list[_Call]] = {}
         self._is_pump_due = False
-        self._is_all_due = False  # not only what direct connections bring
+        self._is_all_due = False  # check the ZeroMQ sockets too, not only direct connections
         self._timer: asyncio.TimerHandle | None = None
 
     async def call(self, operation: Operation, timeout: float) -> None:
@@ -83,7 +83,7 @@ class LoopSession:
             raise error
 
     def _leave(self, call: _Call) -> None:
-        """Nobody waits for this call any more. Reads that were merged with it go on."""
+        """Abandon a cancelled call. Reads that were merged with it continue."""
         attempt = call.attempt
         if attempt is not None and attempt.operation is call.operation:
             self._end(attempt)
@@ -150,8 +150,7 @@ class LoopSession:
         self._set_timer()
 
     def _set_timer(self) -> None:
-        """Pump again when the session needs it. A timer that rings too early stays: to renew it for
-        each call costs more."""
+        """Schedule the next pump. An earlier timer is kept: resetting it per call costs more."""
         if not self._waiting:
             return
         at = self.loop.time() + max(self.session.wake_at() - time.monotonic(), 0.001)
@@ -208,7 +207,7 @@ class LoopSession:
     def _finish_reads(
         self, calls: list[_Call], operation: MergedRead, error: TierclusterError | None
     ) -> None:
-        """Who has no answer asks alone, if there is time."""
+        """Retry unanswered reads individually, if time allows."""
         now = time.monotonic()
         for call, is_answered in zip(calls, operation.answered, strict=True):
             if is_answered or now >= call.operation.until - LEAST_S:
@@ -270,7 +269,7 @@ class Loops:
 
     def _leave(self, of_loop: LoopSession) -> None:
         if of_loop.pid != os.getpid():
-            self._inherited.append(of_loop)  # not ours to touch, nor to collect
+            self._inherited.append(of_loop)  # the parent's: must not be used or collected
             return
         self.retired = self.retired + of_loop.session.counts
         if of_loop.loop.is_running() and of_loop.loop is not _running_loop():

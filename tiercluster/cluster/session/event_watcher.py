@@ -31,7 +31,7 @@ def events_of(result: Result | None, since: int) -> list[Event]:
     try:
         events = [decode_event(event) for event in result.events]
     except ValueError as error:
-        raise ProtocolError(f"an event that cannot be read: {error}") from None
+        raise ProtocolError(f"cannot decode an event: {error}") from None
     return [event for event in events if event.version > since]
 
 
@@ -55,7 +55,7 @@ class EventWatcher:
             self._thread.start()
 
     def stop(self) -> None:
-        """Stop the thread and wait for its end, unless called from it."""
+        """Stop the thread and join it, unless called from it."""
         self._is_stopped = True
         if self._thread.ident and threading.current_thread() is not self._thread:
             self._thread.join()

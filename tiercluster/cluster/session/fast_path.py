@@ -28,8 +28,8 @@ _ONE: Part = (0,)
 
 
 class Question(NamedTuple):
-    """A part that was sent. ``way``: where the answer comes; ``epoch``: that of the connection
-    used; ``stamp``: the deadline on the member's clock."""
+    """A part that was sent. ``way``: the connection that will deliver the answer; ``epoch``: that
+    connection's epoch; ``stamp``: the deadline on the member's clock."""
 
     way: Direct | Link
     link: Link
@@ -40,8 +40,7 @@ class Question(NamedTuple):
 
 
 class Received(NamedTuple):
-    """What came. ``bad``: why it cannot be read; ``left``: the keys that must be asked for
-    again."""
+    """An unusual outcome. ``bad``: why the reply is invalid; ``left``: keys to request again."""
 
     reply: Reply | None = None
     bad: str = ""
@@ -93,9 +92,9 @@ class QuickSession(Session):
     def _answer_to(
         self, question: Question, operation: Operation, clock: Callable[[], float]
     ) -> Received | None:
-        """None: the answer was OK and has been taken; otherwise what came instead."""
+        """None if the answer was OK and has been consumed; otherwise the unusual outcome."""
         frames, link = question.way.frames(), question.link
-        if frames is None:  # none came soon
+        if frames is None:  # timed out
             return NOTHING
         try:
             reply = decode_reply(frames)
@@ -122,8 +121,8 @@ class QuickSession(Session):
     def _leave_fast_path(
         self, attempt: Attempt, waiting: list[Question], answer: Received, now: float
     ) -> Attempt:
-        """Continue with an attempt for the unanswered parts. ``answer``: what came for the first of
-        ``waiting``."""
+        """Continue with an attempt for the unanswered parts. ``answer``: the outcome of the first
+        of ``waiting``."""
         for _, link, part, rid, epoch, stamp in waiting:
             member = self._member_of(link)
             asking = attempt.resume(part, link.node, member, rid, epoch, stamp, now)

@@ -27,7 +27,7 @@ class MapFeed:
 
     def take(self, update: MapUpdate, version: int) -> bool:
         """Apply an update. True if the map is now at ``version`` or newer; False: ask for a
-        snapshot. ProtocolError for bytes that are no map."""
+        snapshot. ProtocolError for an invalid map."""
         if self.router is not None and version <= self.router.version:
             return True
         try:
@@ -40,7 +40,7 @@ class MapFeed:
                 return False
             return self.use(patch(self.router.tier_map, delta))
         except ValueError as error:
-            raise ProtocolError(f"a tier map that cannot be read: {error}") from None
+            raise ProtocolError(f"cannot decode the tier map: {error}") from None
 
     def use(self, tier_map: TierMap, *, another_cluster: bool = False) -> bool:
         """Replace the map if this one is newer and of the same cluster. A map without members is

@@ -1,7 +1,7 @@
-"""Reads of one key each that were begun together, merged into one request for each owner.
+"""Merges concurrent single-key reads into one request per owner.
 
-The node answers a merged read at once with what it has in memory. What it leaves out (the value is
-on disk, or only a replica has it) is asked for by itself, so no read waits for another one's tier.
+The node answers a merged read immediately, from memory. Keys that it leaves out (on disk, or only
+at a replica) are requested separately, so no read waits for another read's slow tier.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ C = TypeVar("C", bound=PendingCall)
 
 
 class MergedRead(Operation):
-    """``answered``: for each of the reads whether it has its answer."""
+    """``answered``: whether each read has been answered."""
 
     kind = Kind.GET
 

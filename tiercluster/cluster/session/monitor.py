@@ -1,4 +1,4 @@
-"""What ZeroMQ's monitor of a connection says."""
+"""Events from a connection's ZeroMQ monitor."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ _CLOSED = {errno.EPIPE, errno.ECONNRESET}  # by the other side
 
 
 def events(monitor: Socket) -> Iterator[int]:
-    """The events that wait. A handshake that takes too long is SLOW, not a rejected key: the host
-    may be busy."""
+    """The pending events. A handshake that takes too long is SLOW, not a rejected key: the host may
+    be busy."""
     while is_readable(monitor):
         event, value = event_and_value(monitor.recv_multipart(zmq.NOBLOCK))
         is_slow = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value not in _CLOSED

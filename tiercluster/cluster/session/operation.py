@@ -22,9 +22,9 @@ Part = tuple[int, ...]  # indices of keys
 
 class Operation:
     """One call. ``node``: the member to ask, None: the owner of each key. ``until`` (monotonic
-    seconds): the latest deadline, whatever the call's timeout; the call's own once it is sent.
-    ``is_write``: may have been applied even if no answer came. ``is_repeatable``: applying it again
-    has the same effect. ``bad_request``: the error raised for a node's BAD_REQUEST."""
+    seconds): an upper bound on the deadline; once sent, the deadline itself. ``is_write``: may have
+    been applied even if no answer came. ``is_repeatable``: applying it again has the same effect.
+    ``bad_request``: the error raised for a node's BAD_REQUEST."""
 
     kind: ClassVar[Kind]
     is_write: ClassVar[bool] = False
@@ -35,7 +35,7 @@ class Operation:
     keys: Sequence[bytes] = ()
     answered_by: str = ""  # the node whose answer is being taken
     router: Router | None = None  # in use when the last answer came
-    calls: int = 1  # how many calls of the user it carries out
+    calls: int = 1  # the number of user calls that it serves
 
     @property
     def is_set(self) -> bool:

@@ -1,4 +1,4 @@
-"""The operations: for each kind of request, what it asks and how its answers are taken."""
+"""The operations: how each kind of request is built and its answers are read."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ T = TypeVar("T")
 
 
 def check(good: bool, what: str) -> None:
-    """ProtocolError unless it is so."""
+    """Raise ProtocolError unless ``good``."""
     if not good:
-        raise ProtocolError(f"an answer that does not fit its question: {what}")
+        raise ProtocolError(f"the reply does not match the request: {what}")
 
 
 def _picked(items: Sequence[T], part: Part) -> tuple[T, ...]:
@@ -126,7 +126,7 @@ class GetOp(Operation):
 
 
 class Kept(NamedTuple):
-    """What a node reported about a key that it watches for us."""
+    """A node's metadata for a key that it watches for us."""
 
     at: int  # index of the key
     node: str
@@ -306,7 +306,7 @@ class PeekOp(Operation):
 
 
 class NodeOp(Operation):
-    """A request to one member, whatever it owns; ``result``: the fields of its answer."""
+    """A request to a specific member; ``result``: the fields of its answer."""
 
     def __init__(self, kind: Kind, node: str, fields: Fields) -> None:
         self.kind = kind  # type: ignore[misc]

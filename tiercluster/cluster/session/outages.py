@@ -2,7 +2,7 @@
 
     answers --a call waited for it in vain--> suspected --still so after PATIENCE_S--> away
        ^                                                                                |
-       +------------------- it answers a call, or a connection stands ------------------+
+       +------------------- it answers a call, or it has reconnected -------------------+
 
 A call that needs a member that is away fails at once. Reconnecting continues meanwhile, and every
 LOOK_EVERY_S one call waits for the member, up to LOOK_S. So clients that call rarely also notice

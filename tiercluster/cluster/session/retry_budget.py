@@ -3,7 +3,7 @@
 A retry repeats the same work after silence, a lost connection, or an answer that the node is
 overloaded. Retries are at most RETRY_SHARE of all calls, beyond a small reserve, so a failing
 cluster is not hit with a multiple of its load. Corrections of the route (a newer map, a node that
-went down) are no retries. Nor is waiting for a node that is not ready yet: one call per node asks
+went down) are not retries. Nor is waiting for a node that is not ready yet: one call per node asks
 again every POLL_S, and the others wait for its answer.
 
 Pure; times are monotonic seconds. Belongs to one session, and so to one thread.
@@ -46,8 +46,7 @@ class Retries:
         self._calls, self._at = calls, now
 
     def may_poll(self, node: str, now: float) -> bool:
-        """Whether a call may ask a node again that was not ready. If so, no other call may for
-        POLL_S."""
+        """Whether a call may poll a node that was not ready; at most one does per POLL_S."""
         if now < self._poll_at.get(node, now):
             return False
         self._poll_at[node] = now + POLL_S

@@ -1,9 +1,9 @@
 """The connections of one thread (or event loop) to the cluster, and the calls on them.
 
-The shell around `attempt` and `map_feed`: it opens links, greets members, follows the tier map at
-one of them, sends the requests of attempts and hands them the answers. `pump` does all of that
-without waiting; its caller waits on the sockets in its own way (`blocking`: poll; `event_loop`: the
-event loop).
+The shell around `attempt` and `map_feed`: it opens links, greets members, follows the tier map
+through one of them, sends the requests of attempts and hands them the answers. `pump` does all of
+that without waiting; its caller waits on the sockets in its own way (`blocking`: poll;
+`event_loop`: the event loop).
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class Session:
 
     def pump(self, now: float, *, only_directly: bool = False) -> None:
         """Process all that has arrived and send all that is due. Never waits. ``only_directly``:
-        nothing has arrived over ZeroMQ, so it is looked at only every CHORES_S."""
+        nothing has arrived over ZeroMQ, so it is checked only every CHORES_S."""
         members = self._members
         if only_directly and now < self._chores_at and not any(k.needs_care for k in members):
             for link in members:
@@ -164,7 +164,9 @@ class Session:
         """Fail all calls that wait for this member: an unreadable answer may belong to any of
         them."""
         self.counts.bad_answers += 1
-        link.refusal = ProtocolError(f"{link.address} says what this client cannot read: {text}")
+        link.refusal = ProtocolError(
+            f"this client cannot read a message from {link.address}: {text}"
+        )
         for attempt in self._attempts.values():
             if any(ask.node == link.node for ask in attempt.asks):
                 attempt.fail(link.refusal)
@@ -173,7 +175,7 @@ class Session:
     def _dispatch(self, link: Link, reply: Reply, now: float) -> None:
         asked = self._asked.get(reply.rid)
         if asked is not None and reply.kind is not asked[0].operation.kind:
-            self._bad_answer(link, f"{reply.kind.name} is no answer to what was asked")
+            self._bad_answer(link, f"a {reply.kind.name} reply does not match the request")
             return
         self._asked.pop(reply.rid, None)
         if asked is not None and asked[1].rid == reply.rid:
@@ -234,7 +236,7 @@ class Session:
     # --- attempts -------------------------------------------------------------------------------
 
     def _step(self, now: float) -> None:
-        """Advance the calls that something happened to, or all calls if it may concern them all."""
+        """Advance the calls with new events, or all calls after a change that may affect any."""
         self._members.route()
         if self._members.happened or now >= self._step_at:
             self._members.happened = False
@@ -320,7 +322,7 @@ class Session:
         return True
 
     def use_keys(self, keys: CurveKeys) -> None:
-        """Reconnect with these keys; what is under way is asked again."""
+        """Reconnect with these keys; pending requests are resent."""
         self._members.use_keys(keys)
 
     def close(self) -> None:

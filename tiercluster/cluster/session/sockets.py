@@ -1,4 +1,4 @@
-"""ZeroMQ contexts, and the end of their sockets."""
+"""Creates ZeroMQ contexts and closes their sockets."""
 
 from __future__ import annotations
 

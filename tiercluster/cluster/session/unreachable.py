@@ -1,4 +1,4 @@
-"""The errors of a call that finds no member which answers."""
+"""The errors raised when no member answers."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from .connection import Link
 def no_map(links: list[Link]) -> TierclusterError:
     answering = [link.address for link in links if link.is_ready]
     if answering:
-        return DeadlineExceeded(f"{', '.join(answering)} answers, but the cluster has not formed "
-                                "yet: too few voters are up, or etcd is away")  # fmt: skip
+        return DeadlineExceeded(
+            f"{', '.join(answering)} answers, but the cluster has not formed yet: "
+            "too few voters are up, or etcd is unreachable"
+        )
     return DeadlineExceeded(f"no answer in time from {', '.join(link.address for link in links)}")
 
 

@@ -13,8 +13,9 @@ and a reply's (kind + REPLY)
 In every version of the protocol the header begins with the version number, so that each side can
 say which one must be upgraded.
 
-Fields with a default are left out if all of them hold it; `field_codes` says how each travels. All
-decoders treat bytes as hostile: they check sizes and counts first, and raise nothing but WireError.
+Fields with a default are left out if all of them hold it; `field_codes` says how each is encoded.
+All decoders treat bytes as hostile: they check sizes and counts first, and raise nothing but
+WireError.
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ def encode_reply(r: Reply) -> list[bytes]:
 
 
 def _refuse(*_: object) -> Any:
-    raise WireError("a header is made of arrays, numbers, texts and bytes only")
+    raise WireError("a header may contain only arrays, numbers, strings and bytes")
 
 
 # Decoding these tags can cost seconds per kilobyte (regular expressions), unbounded memory (shared
@@ -111,16 +112,16 @@ def _header(frames: Sequence[bytes], length: int, them: str, us: str) -> tuple[A
     if not 0 < len(frames) <= 2:
         raise WireError(f"{len(frames)} frames instead of 1 or 2")
     if len(frames[0]) > MAX_HEADER_BYTES or len(frames[-1]) > MAX_BODY_BYTES:
-        raise WireError("a frame above the limit")
+        raise WireError("a frame exceeds the size limit")
     try:
         header = cbor2.loads(
             frames[0], tag_hook=_refuse, object_hook=_refuse, semantic_decoders=_DECODERS,
             max_depth=_DEPTH, allow_indefinite=False, immutable=True,
         )  # fmt: skip
     except (cbor2.CBORError, ValueError, TypeError, OverflowError, MemoryError) as error:
-        raise WireError(f"no header: {error}") from None
+        raise WireError(f"invalid header: {error}") from None
     if type(header) is not tuple or not header or type(header[0]) is not int or header[0] < 1:
-        raise WireError("no header of this protocol")
+        raise WireError("not a header of this protocol")
     if header[0] != PROTOCOL:
         raise OtherProtocol(them, header[0], us)
     if len(header) != length:
@@ -136,13 +137,13 @@ def decode_plain(data: bytes) -> Any:
             allow_indefinite=False, strict_hashable_types=True,
         )  # fmt: skip
     except (cbor2.CBORError, ValueError, TypeError, OverflowError, MemoryError) as error:
-        raise WireError(f"no plain values: {error}") from None
+        raise WireError(f"invalid plain data: {error}") from None
 
 
 def _integers(*values: Any) -> None:
     for value in values:
         if type(value) is not int or not 0 <= value < _NO_INTEGER:
-            raise WireError("a header field is no integer in range")
+            raise WireError("a header field is not an integer in range")
 
 
 def decode_request(frames: Sequence[bytes]) -> Request:
@@ -152,11 +153,11 @@ def decode_request(frames: Sequence[bytes]) -> Request:
     )
     _integers(code, rid, version, deadline)
     if type(client) is not bytes or len(client) != CLIENT_ID_BYTES:
-        raise WireError("no client id")
+        raise WireError("invalid client id")
     prior = began = 0
     if type(retry) is not bool:
         if type(retry) is not tuple or len(retry) != 2 or not retry[0]:
-            raise WireError("neither a retry nor another request")
+            raise WireError("invalid retry field")
         prior, began = retry
         _integers(prior, began)
     kind, cls = _REQUEST_KINDS.get(code) or _no_message(code)
@@ -170,7 +171,7 @@ def decode_request(frames: Sequence[bytes]) -> Request:
 
 
 def _no_message(code: int) -> Any:
-    raise WireError(f"no message of kind {code}")
+    raise WireError(f"unknown message kind {code}")
 
 
 def _check_store(s: Store, body: int) -> None:
@@ -180,7 +181,7 @@ def _check_store(s: Store, body: int) -> None:
     if sum(sizes) != body or (sizes and not 0 <= min(sizes) <= max(sizes) <= MAX_VALUE_BYTES):
         raise WireError("a store whose sizes do not match its body")
     if s.mode not in (0, 1, 2, 3) or len(s.versions) != (n if s.mode == Mode.CAS else 0):
-        raise WireError("a store of no known mode, or without its versions")
+        raise WireError("a store with an unknown mode or missing versions")
 
 
 def _check_replicate(r: Replicate, body: int) -> None:
@@ -190,7 +191,7 @@ def _check_replicate(r: Replicate, body: int) -> None:
     if sum(r.sizes) != body or (n and not 0 <= min(r.sizes) <= max(r.sizes) <= MAX_VALUE_BYTES):
         raise WireError("a replicate whose sizes do not match its body")
     if n and (max(r.kinds) > _LAST_OP_KIND or min(r.versions) < 0):
-        raise WireError("a replicate of no known kind, or of no version")
+        raise WireError("a replicate with an unknown kind or invalid version")
     if len(r.names) not in (0, n * NAME_BYTES):
         raise WireError("a replicate whose names do not match")
 
@@ -204,7 +205,7 @@ def decode_reply(frames: Sequence[bytes]) -> Reply:
     kind, cls = _REPLY_KINDS.get(code) or _no_message(code)
     status = _STATUSES.get(status_code)
     if status is None:
-        raise WireError(f"no status {status_code}")
+        raise WireError(f"unknown status {status_code}")
     if status is Status.STALE_MAP:
         cls = MapUpdate
     elif status is not Status.OK:

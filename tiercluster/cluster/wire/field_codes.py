@@ -1,4 +1,4 @@
-"""How the fields of a message travel: what each may hold, and how long lists are packed.
+"""The encoding of message fields: their valid values, and the packing of long lists.
 
 The ``shape`` of a message names a code for each field (`messages`). Here a code becomes a function
 that packs the field, and another that checks what arrived.
@@ -40,7 +40,7 @@ def _is_key(value: Any) -> bool:
 
 
 def _is_number(value: Any) -> bool:
-    return value is None or value == value  # NaN is not
+    return value is None or value == value  # false for NaN
 
 
 def _is_stored(value: int) -> bool:
@@ -50,7 +50,7 @@ def _is_stored(value: int) -> bool:
 def _one(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | None) -> Check:
     def check(value: Any) -> Any:
         if type(value) not in types or (is_good is not None and not is_good(value)):
-            raise WireError(f"a field of code {code[0]} holds something else")
+            raise WireError(f"invalid value in a field of code {code[0]}")
         return value
 
     return check
@@ -59,11 +59,11 @@ def _one(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | Non
 def _many(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | None) -> Check:
     def check(values: Any) -> Any:
         if type(values) is not tuple or len(values) > MAX_KEYS:
-            raise WireError("a field is no list, or too long")
+            raise WireError("a field is not a list, or is too long")
         if not types.issuperset(map(type, values)):
-            raise WireError(f"a list of code {code[0]} holds something else")
+            raise WireError(f"wrong type in a list of code {code[0]}")
         if is_good is not None and not all(map(is_good, set(values))):
-            raise WireError(f"a list of code {code[0]} holds a value that is none")
+            raise WireError(f"invalid value in a list of code {code[0]}")
         return values
 
     return check
@@ -95,7 +95,7 @@ def _unpack_keys(value: Any) -> tuple[bytes, ...]:
     elif type(value) is tuple and len(value) <= MAX_KEYS and _BYTES.issuperset(map(type, value)):
         keys = value
     else:
-        raise WireError("a field of keys holds something else")
+        raise WireError("invalid field of keys")
     if keys and (min(map(len, keys)) < 2 or max(map(len, keys)) > MAX_WIRE_KEY_BYTES):
         raise WireError("a key is empty or too long")
     return keys
@@ -118,7 +118,7 @@ def _unpacker(code: str) -> Check:
 
     def unpack(value: Any) -> tuple[int, ...]:
         if type(value) is not bytes or len(value) % width or len(value) > MAX_KEYS * width:
-            raise WireError("a field of packed numbers holds something else")
+            raise WireError("invalid field of packed numbers")
         if len(value) == width:
             return one.unpack(value)
         return struct.unpack(f"<{len(value) // width}{code}", value) if value else ()
@@ -151,7 +151,7 @@ def flattener(cls: type[Any]) -> Callable[[Any], tuple[Any, ...]]:
 
 
 def _flattener_of(cls: type[Any], names: tuple[str, ...]) -> Callable[[Any], tuple[Any, ...]]:
-    """The same for the first fields."""
+    """Like `flattener`, for the leading fields ``names``."""
     codes = cls.shape.split()[: len(names)]
     packs = [(at, _PACK[code]) for at, code in enumerate(codes) if code in _PACK]
     get = _plain_getter(names)

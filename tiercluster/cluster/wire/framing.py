@@ -22,7 +22,7 @@ def joined(frames: list[bytes]) -> bytes:
 
 
 class FrameReader:
-    """Cuts what arrives into messages; keeps at most one incomplete message."""
+    """Splits a byte stream into messages; keeps at most one incomplete message."""
 
     __slots__ = ("_kept", "_needed")
 
@@ -36,7 +36,7 @@ class FrameReader:
 
     def feed(self, data: bytes) -> list[list[bytes]]:
         """The messages that are complete now, as frames. WireError if a size is above its limit:
-        the connection is of no use any more."""
+        the connection is then unusable."""
         if self._kept:
             self._kept += data
             if len(self._kept) < self._needed:
@@ -48,7 +48,7 @@ class FrameReader:
         while size - at >= _PREFIX:
             header, body = _SIZES.unpack_from(data, at)
             if not 0 < header <= MAX_HEADER_BYTES or body > MAX_BODY_BYTES:
-                raise WireError("a frame above the limit")
+                raise WireError("a frame exceeds the size limit")
             needed = _PREFIX + header + body
             if size - at < needed:
                 break

@@ -12,7 +12,7 @@ from .requests import Fields
 
 
 class Role(IntEnum):
-    """Whose key a request needs. Each role may also send what the ones before it may."""
+    """The key that a request requires. Each role includes the permissions of earlier ones."""
 
     CLIENT = auto()
     ADMIN = auto()
@@ -36,7 +36,7 @@ class Route(Enum):
 
 
 class Spec(NamedTuple):
-    """``role``: the least that may send the request."""
+    """``role``: the lowest role that may send the request."""
 
     request: type[Fields]
     reply: type[Result]

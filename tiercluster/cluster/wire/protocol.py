@@ -26,7 +26,7 @@ CLEAR_EVER = 2**62
 
 
 class WireError(ValueError):
-    """Bytes that are no message of this protocol."""
+    """Bytes that are not a valid message."""
 
 
 class OtherProtocol(WireError):
@@ -46,7 +46,7 @@ class Kind(IntEnum):
     PEEK = 6
     SCAN = 7
     DELETE_PREFIX = 8
-    WATCH_GET = 9  # a GET for the near cache (`copies`): the sender keeps the values until told
+    WATCH_GET = 9  # a GET for the near cache: the sender keeps the values until invalidated
     HELLO = 20
     SUBSCRIBE = 21
     MAP_PUSH = 22  # a reply without a request: rid 0
@@ -89,7 +89,7 @@ class Status(IntEnum):
     UNKNOWN_OUTCOME = 9  # may have been applied
     FORBIDDEN = 10
     READ_ONLY = 11  # not applied: quorum lost and on_quorum_loss = read_only
-    MOVED = 12  # applied, but the key moved to another owner before that one confirmed it
+    MOVED = 12  # applied, but the key moved before its new owner confirmed the write
 
 
 class Mode(IntEnum):

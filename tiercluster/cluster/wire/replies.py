@@ -11,8 +11,8 @@ _T = TypeVar("_T")
 
 @dataclass_transform(frozen_default=True)
 def message(cls: type[_T]) -> type[_T]:
-    """A frozen dataclass, for the type checker. Each call makes several messages, and one that is
-    frozen while the program runs takes three times as long to make."""
+    """A dataclass that is frozen only for the type checker. Each call creates several messages, and
+    a truly frozen one takes three times as long to create."""
     return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
@@ -39,9 +39,9 @@ class Values(Result):
 
 @message
 class Watched(Result):
-    """Like Values, with what a near cache needs: later changes of the keys are told under
-    ``subscription``, after the message numbered ``seq``. ``subscription`` 0: they are not told,
-    keep nothing."""
+    """Like Values, for a near cache: later changes to the keys are reported under ``subscription``,
+    after message ``seq``. If ``subscription`` is 0 they are not, and the values must not be
+    kept."""
 
     sizes: tuple[int, ...]
     flags: bytes
@@ -66,8 +66,7 @@ class NearGrant(Result):
 
 @message
 class Invalidated(Result):
-    """The keys have changed, or may have. ``everything``: so may all keys read under the
-    subscription."""
+    """The keys may have changed. ``everything``: so may all keys read under the subscription."""
 
     subscription: int
     seq: int
@@ -95,7 +94,7 @@ class Flags(Result):
 
 @message
 class Counter(Result):
-    """``found`` False: absent and no initial given; ``integer`` False: the value is no integer."""
+    """``found`` False: absent and no initial given; ``integer`` False: not an integer."""
 
     found: bool
     integer: bool
@@ -133,8 +132,8 @@ class Count(Result):
 
 @message
 class Welcome(Result):
-    """``map`` is a snapshot (tiermap.codec); ``direct_port`` takes the same messages over plain TCP
-    (`framing`), 0: there is none."""
+    """``map`` is a snapshot (tiermap.encoding); ``direct_port`` takes the same messages over plain
+    TCP (`framing`), 0: there is none."""
 
     node: str
     incarnation: str

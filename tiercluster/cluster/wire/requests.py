@@ -21,7 +21,7 @@ class Fields:
 
 @message
 class Get(Fields):
-    """``at_once``: answer with what is in memory, and leave out what must be waited for."""
+    """``at_once``: answer from memory only, leaving out values that would need a wait."""
 
     keys: tuple[bytes, ...]
     meta: bool = False
@@ -94,7 +94,7 @@ class DeletePrefix(Fields):
 
 @message
 class WatchGet(Fields):
-    """``watcher``: the client id of the connection to tell when one of the keys changes. That
+    """``watcher``: the client id of the connection to notify when one of the keys changes. That
     connection has asked for a NearLease."""
 
     keys: tuple[bytes, ...]
@@ -104,8 +104,7 @@ class WatchGet(Fields):
 
 @message
 class NearLease(Fields):
-    """Keep telling this connection of changes for a while longer. ``subscription``: its number so
-    far; 0: start a new one."""
+    """Renew this connection's invalidations. ``subscription``: its number; 0 starts a new one."""
 
     subscription: int
     shape: ClassVar[str] = "u"
@@ -128,7 +127,7 @@ class Subscribe(Fields):
 
 @message
 class Propose(Fields):
-    """A tier-map command (tiermap.codec); answered once it is applied here."""
+    """A tier-map command (tiermap.encoding); answered once it is applied here."""
 
     command: bytes
     shape: ClassVar[str] = "y"
@@ -185,7 +184,7 @@ class Probe(Fields):
 class Ping(Fields):
     """``sent_ms``: on the sender's clock, returned in the Pong; ``map_version``: of the map that
     the sender's shard has applied; ``whole``: the sender has all entries that this map assigns to
-    it; ``long_ms``: for how long there may still be leases longer than usual, as far as the sender
+    it; ``long_ms``: how long unusually long leases may still be in force, as far as the sender
     knows."""
 
     node: str
@@ -202,8 +201,7 @@ class Ping(Fields):
 @message
 class Paced(Fields):
     """The recent speed of the sender's tier: the 95th percentiles of reads and writes in
-    microseconds, and how many there were. It needs no answer: a member that does not know this kind
-    refuses it, and nothing is lost."""
+    microseconds, and how many there were. It needs no answer."""
 
     node: str
     incarnation: str
@@ -251,7 +249,7 @@ class Replicate(Fields):
     ``keys``, ``versions``, ``sizes`` (of the values in the body), ``flags`` and ``ttls`` have one
     element per op; ``names`` has 20 bytes per op (client, request id, ms left) or is empty. After
     these ops, entries with ``prefix`` in the ``cleared`` buckets are gone, and the ``filled`` slots
-    have been sent completely. ``anew``: all that the receiver has of this owner is invalid.
+    have been sent completely. ``anew``: the receiver must discard its entries from this owner.
     ``sent_ms``: the time of sending on the receiver's clock, from which ``ttls`` count; 0 if
     unknown."""
 

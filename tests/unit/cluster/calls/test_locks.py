@@ -32,7 +32,7 @@ def test_a_lock_that_ended_before_its_answer_came_is_not_held(owner: Owner) -> N
 
 def test_a_lock_too_short_to_be_held_is_an_error_and_no_wait_without_end(owner: Owner) -> None:
     owner.late_s = 2 * MIN_LOCK_S
-    with pytest.raises(DeadlineExceeded, match="ends before its answer comes"):
+    with pytest.raises(DeadlineExceeded, match="expires before it is confirmed"):
         owner.run(LockState(calls(), "x", MIN_LOCK_S).acquire(None))
 
 

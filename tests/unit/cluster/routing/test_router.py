@@ -107,7 +107,7 @@ def test_what_was_passed_over_is_named_with_the_reason() -> None:
 def test_a_node_without_a_readable_tier_owns_nothing(first: str) -> None:
     found = routed(node("n1", first), node("n2"), node("n3"))
     assert found.owner == "n2"
-    assert found.skipped["n1"] == "no tier of it can be read"
+    assert found.skipped["n1"] == "none of its tiers is readable"
 
 
 def test_where_nobody_serves_there_is_no_owner_and_every_node_says_why() -> None:

@@ -270,7 +270,7 @@ def test_an_answer_that_does_not_fit_its_question_is_a_protocol_error() -> None:
     world.links["n1"].answers = lambda r: [
         encode_reply(Reply(r.kind, r.rid, 5, 0, Status.OK, short, b"x"))
     ]
-    with pytest.raises(ProtocolError, match="does not fit"):
+    with pytest.raises(ProtocolError, match="does not match"):
         world.quick(get_all())
     assert (world.session.counts.calls, world.session.counts.bad_answers) == (1, 1)
 
