@@ -69,7 +69,7 @@ def _spelled(value: Any) -> str:
         ('[hot]\nsiez = "1MiB"', "unknown setting hot.siez: did you mean hot.size?"),
         ("[detector]\nlease = 1", "unknown setting detector.lease: did you mean detector.lease_s?"),
         ('[hto]\nsize = "1MiB"', "did you mean"),
-        ('[hot]\nsize = "64 parsecs"', "hot.size (FILE): '64 parsecs' is no size"),
+        ('[hot]\nsize = "64 parsecs"', "hot.size (FILE): '64 parsecs' is not a size"),
         ('[hot]\nsize = "1KiB"', "hot: a tier's size must be at least 1MiB"),
         ('listen = "nowhere"', "listen (FILE): 'nowhere' is not an address: write HOST:PORT"),
         ('listen = ""', "listen (FILE): '' is not an address: write HOST:PORT"),
@@ -80,17 +80,17 @@ def _spelled(value: Any) -> str:
         ("[cold]\ndeadline_s = 0", "cold: window_s and deadline_s must be above 0"),
         ("[hot]\nwindow_s = 0", "hot: window_s and deadline_s must be above 0"),
         ("[detector]\nstall_s = 0", "detector: heartbeat_s and stall_s must be above 0"),
-        ("id = 3", "id (FILE): a text is needed, not 3"),
+        ("id = 3", "id (FILE): a string is needed, not 3"),
         ("replicas = 4", "replicas must be from 1 to 3"),
-        ("replicas = 1.5", "replicas (FILE): 1.5 is no whole number"),
-        ('weight = "heavy"', "weight (FILE): 'heavy' is no number"),
+        ("replicas = 1.5", "replicas (FILE): 1.5 is not a whole number"),
+        ('weight = "heavy"', "weight (FILE): 'heavy' is not a number"),
         ("weight = -1", "weight (FILE): -1 is out of range"),
         (f"weight = {10**400}", "0 is out of range"),
         ("insecure = 1", "insecure (FILE): true or false is needed, not 1"),
-        ("[hot]\ntrip_failures = 2.5", "hot.trip_failures (FILE): 2.5 is no whole number"),
+        ("[hot]\ntrip_failures = 2.5", "hot.trip_failures (FILE): 2.5 is not a whole number"),
         ("[detector]\nlease_s = 9", "detector: needs 2 * heartbeat_s <= lease_s < down_after_s"),
         ('on_quorum_loss = "panic"', "on_quorum_loss must be serve, read_only or fence"),
-        ('peers = ["n2"]', "peers (FILE): 'n2' is no peer: write ID=HOST:RAFTPORT"),
+        ('peers = ["n2"]', "peers (FILE): 'n2' is not a peer: write ID=HOST:RAFTPORT"),
         ('map = "http://h:2379/x"', "is not a map location: write etcd://HOST:2379/NAME"),
         ('map = "etcd://h:2379"', "is not a map location: write etcd://HOST:2379/NAME"),
         ('map = "etcd://h/x"\nraft = "h:1"', "raft (FILE): with --map there is no Raft"),
@@ -98,7 +98,7 @@ def _spelled(value: Any) -> str:
         ('map = "etcd://h/x"\njoin = "h:1"', "give --map (the map is on etcd), --peer"),
         ('map_secrets = "/x"', "--map-secrets is for a map on etcd"),
         ('http = "127.0.0.1:7701"', "http and listen are both 127.0.0.1:7701"),
-        ("id = ", "FILE is no TOML"),
+        ("id = ", "FILE is not valid TOML"),
     ],
 )
 def test_what_cannot_be_is_said_with_its_name(tmp_path: Path, text: str, expected: str) -> None:
@@ -122,7 +122,7 @@ def test_a_follower_needs_no_raft_address() -> None:
     "text", ["a = " + "[" * 3000, "weight = " + "9" * 5000], ids=["deep", "long"]
 )
 def test_what_is_too_deep_or_too_long_to_be_read_is_no_toml(text: str) -> None:
-    with pytest.raises(ConfigError, match="f is no TOML"):
+    with pytest.raises(ConfigError, match="f is not valid TOML"):
         from_toml(text, "f")
 
 

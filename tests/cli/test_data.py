@@ -33,7 +33,7 @@ def test_dashes_carry_bytes_exactly(run: Run, client: FakeClient) -> None:
 def test_what_is_larger_than_a_value_is_not_read_to_its_end(run: Run) -> None:
     ran = run("set", "blob", "-", stdin=bytes(MAX_VALUE_BYTES + 1))
     assert ran.code == 2
-    assert f"more than the {MAX_VALUE_BYTES} bytes of a value" in ran.err
+    assert f"the limit of {MAX_VALUE_BYTES} bytes per value" in ran.err
 
 
 def test_an_argument_that_is_no_text_is_stored_as_bytes(run: Run, client: FakeClient) -> None:

@@ -135,7 +135,7 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
     redis = "127.0.0.1:8001,127.0.0.1:8002"
     cluster = "127.0.0.1:7701,127.0.0.1:7702"
     assert out == f"ready nodes=n1,n2 cluster={cluster} redis={redis} data={tmp_path}\n"
-    assert any(t.startswith("n1 was killed by signal 9; the others go on") for t in told)
+    assert any(t.startswith("n1 was killed by signal 9; the others keep running") for t in told)
     assert told[-1] == "stopping"
 
 

@@ -101,7 +101,7 @@ def test_without_a_quorum_the_silent_voters_are_named(cluster: FakeCluster) -> N
     assert advice["quorum"].startswith("start n2, n3, ")
     cluster.silent, cluster.said = set(), {node: {"quorum": False} for node in ("n1", "n2", "n3")}
     advice = {f.check: f.advice for f in diagnosis.cluster(view(cluster), [], 0.0)}
-    assert advice["quorum"].startswith("all voters run")
+    assert advice["quorum"].startswith("all voters are running")
 
 
 def test_the_worst_is_said_first_and_where_to_read_on(run: Run, cluster: FakeCluster) -> None:

@@ -109,7 +109,7 @@ def test_steps_that_do_not_follow_are_refused_in_one_line(run: Run, keys: Path) 
         return done.code, done.err
 
     assert rotate("switch") == (6, "error: there are no next keys: begin with `--rotate start`\n")
-    assert rotate("finish") == (6, "error: there are no old keys to be removed\n")
+    assert rotate("finish") == (6, "error: there are no old keys to remove\n")
     assert rotate("start", "--node", "n9")[0] == 6
     rotate("start")
     rotate("switch")
@@ -127,8 +127,8 @@ def test_where_there_are_no_keys_no_step_says_that_it_was_done(
 
 def test_a_second_start_says_that_it_made_nothing(run: Run, keys: Path) -> None:
     start = ("keygen", "--out", str(keys), "--rotate", "start")
-    assert run(*start).err.startswith("now bring")
-    assert run(*start).err.startswith("the next keys were there already")
+    assert run(*start).err.startswith("now distribute")
+    assert run(*start).err.startswith("the next keys already exist")
 
 
 def test_new_secrets_are_for_their_owner_only(run: Run, keys: Path) -> None:

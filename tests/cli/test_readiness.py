@@ -36,7 +36,7 @@ def test_the_next_node_may_go_where_all_serve_and_have_their_copies(run: Run) ->
     [
         ({"serving": False, "serving_reason": "lease waiting"}, "serves no keys: lease waiting"),
         ({"counters": {"slots_to_fill": 3}}, "is copying replicas"),
-        ({"version": 1}, "has another version of the map"),
+        ({"version": 1}, "has a different version of the map"),
         ({"voting": False, "note": "it catches up"}, "does not vote: it catches up"),
     ],
 )

@@ -55,7 +55,7 @@ def test_a_map_on_etcd_takes_the_place_of_raft(
     assert started[0].raft_address == "etcd"
     far = run("start", "--map", "etcd://10.0.0.1:2379/app")
     assert far.code == 6
-    assert "the way to etcd at 10.0.0.1:2379 is not encrypted" in far.err
+    assert "the connection to etcd at 10.0.0.1:2379 is not encrypted" in far.err
     assert run("start", "--map", "etcd://10.0.0.1:2379/app", "--insecure").code == 0
     empty = run("start", "--map", "etcd://10.0.0.1:2379/app", "--map-secrets", str(tmp_path))
     assert (empty.code, "has neither ca.crt" in empty.err) == (2, True)

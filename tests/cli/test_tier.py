@@ -48,7 +48,7 @@ def test_without_a_quorum_status_is_3_and_counts_only_who_answers(
 @pytest.mark.parametrize(
     ("setting", "text"),
     [
-        ("serve", "it answers all the same, and what it reads may be old"),
+        ("serve", "it still answers, but reads may be stale"),
         ("read_only", "refuses writes"),
         ("fence", "it answers nothing"),
     ],
@@ -82,7 +82,7 @@ def test_status_tells_how_much_a_node_still_takes(run: Run, cluster: FakeCluster
     assert "n2 is syncing (33% done) and serves no keys yet; wait before you stop another" in out
     assert "n2 serves no keys: " not in out
     assert "n3 is not replicating the keys of n1 yet; it retries by itself within a minute" in out
-    assert "n3 has found 2 copies older than what their owners have; this is a bug" in out
+    assert "n3 has found 2 copies older than the owner's entry; this is a bug" in out
 
 
 def test_status_json_is_what_the_contract_says(run: Run, cluster: FakeCluster) -> None:

@@ -1,4 +1,4 @@
-"""`tiercluster check`: one line and an exit code for Nagios, Icinga, Checkmk and their kind."""
+"""`tiercluster check`: one line and an exit code for Nagios, Icinga, Checkmk and the like."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class CheckResult(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """How many tiers may be out before it is worse."""
+    """The most tiers that may be out without a WARNING, and without a CRITICAL."""
 
     warning: int
     critical: int
@@ -56,7 +56,7 @@ class Limits(NamedTuple):
 
 
 class _Plugin(click.Command):
-    """Wrong usage is UNKNOWN, and told where a monitor reads it."""
+    """Reports usage errors as UNKNOWN on stdout, where monitors read them."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
@@ -73,15 +73,15 @@ class _Plugin(click.Command):
               metavar="N", help="CRITICAL if more than N tiers are out.")  # fmt: skip
 @click.option("--timeout", "-t", type=Seconds(min=0, min_open=True), default=5.0,
               show_default=True, metavar="S",
-              help="Seconds for all of it; then CRITICAL.")  # fmt: skip
+              help="Overall timeout in seconds; then CRITICAL.")  # fmt: skip
 @reach_cluster
 @click.pass_context
 def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> None:
     """One line for monitors such as Nagios. Exit 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
 
-    A tier is out if it is down or recovering; a node that is down counts with all three. What an
-    operator has drained is named and does not count. Without a quorum, or if no member answers, it
-    is CRITICAL; missing replicas are a WARNING; keys that cannot be used are UNKNOWN.
+    A tier is out if it is down or recovering; a node that is down counts as three. Drained tiers
+    are listed but not counted. No quorum or no answer is CRITICAL, missing replicas are a WARNING,
+    and unusable keys are UNKNOWN.
 
     \b
     Example:
@@ -98,7 +98,7 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
     except queue.Empty:
         click.echo(line(CheckResult(Level.CRITICAL, f"no answer within {timeout:g} s")))
         sys.stdout.flush()
-        os._exit(Level.CRITICAL)  # a thread that hangs would hold up a normal end
+        os._exit(Level.CRITICAL)  # a hung thread would block a normal exit
     click.echo(line(found, figures))
     ctx.exit(found.level)
 
@@ -116,13 +116,13 @@ def _ask(session: Invocation, limits: Limits) -> tuple[CheckResult, str]:
 
 
 def line(found: CheckResult, figures: str = "") -> str:
-    """What a monitor shows, and behind the bar what it draws."""
+    """The plugin's output: status text, then performance data after a "|"."""
     text = one_line(found.text.replace("|", "/"))
     return f"TIERCLUSTER {found.level.name} - {text}" + (f" | {figures}" if figures else "")
 
 
 def judged(view: View, limits: Limits) -> CheckResult:
-    """The worst level, and what led to it, the worst first."""
+    """The worst level, with the findings in order of severity."""
     found = sorted(_all(view, limits), key=lambda one: -one.level)
     if not found:
         return CheckResult(Level.OK, f"{len(view.map.members)} nodes, {_tiers(view)} tiers up")
@@ -152,7 +152,7 @@ def _all(view: View, limits: Limits) -> Iterator[CheckResult]:
                 yield CheckResult(Level.OK, f"{ref} is {state}")
             elif record.suspect:
                 yield CheckResult(
-                    Level.WARNING, f"{ref} fails, and too little would be left without it"
+                    Level.WARNING, f"{ref} fails, but too little capacity would be left without it"
                 )
     for text in awaited_copies(view):
         yield CheckResult(Level.WARNING, text)
@@ -168,7 +168,7 @@ def _tiers(view: View) -> int:
 
 
 def performance(view: View, limits: Limits) -> str:
-    """Figures as monitors read them: ``name=value[unit];warning;critical;least;most``."""
+    """Performance data in the Nagios format: ``name=value[unit];warning;critical;min;max``."""
     tiers: list[dict[str, Any]] = [t for said in view.said.values() for t in said.get("tiers", ())]
     sums = {name: sum(int(tier[name]) for tier in tiers) for name in ("entries", "bytes", "hits")}
     misses = sum(int(said["counters"].get("misses", 0)) for said in view.said.values())

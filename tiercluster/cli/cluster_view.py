@@ -37,7 +37,7 @@ class View:
 
     @property
     def absent(self) -> list[str]:
-        """The first voters that have never joined, as the voters with the newest map say."""
+        """The initial voters that never joined, according to the nodes with the newest map."""
         newest = [s for s in self.said.values() if s.get("version") == self.newest.get("version")]
         return sorted({node for said in newest for node in said.get("absent", ())})
 
@@ -98,7 +98,7 @@ def tier_document(view: View, member: Member, record: TierRecord) -> dict[str, A
 
 
 def told_of(said: Said, record: TierRecord) -> Said:
-    """What a node said of one of its tiers."""
+    """The part of a node's status that describes this tier."""
     tiers: Iterable[Said] = said.get("tiers", ())
     return next((tier for tier in tiers if tier.get("tier") == str(record.tier)), {})
 

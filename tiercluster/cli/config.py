@@ -30,7 +30,7 @@ def config() -> None:
 def check(file: Path, as_json: bool) -> None:
     """Print the effective settings of FILE and the environment, with the origin of each.
 
-    Exit 2 if a name is not known or a value cannot be used.
+    Exit 2 if a name is unknown or a value is invalid.
 
     \b
     Example:
@@ -46,9 +46,9 @@ def check(file: Path, as_json: bool) -> None:
         print_table(("setting", "value", "origin"), [(n, _shown(v), o) for n, v, o in rows])
     why = open_to_redis_clients(effective.settings)
     if why:
-        tell(f"note: redis {effective.settings.redis} {why}: start will want --redis-secrets")
+        tell(f"note: redis {effective.settings.redis} {why}: start will require --redis-secrets")
     for where in exposed(effective.settings):
-        tell(f"note: {where} is open to the network: start will want keys")
+        tell(f"note: {where} is open to the network: start will require keys")
 
 
 def load_or_stop(file: Path | None, flags: dict[str, object]) -> Effective:

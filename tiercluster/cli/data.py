@@ -35,10 +35,9 @@ def get(
 ) -> None:
     """Print the value of KEY; exit 1 if it is not there.
 
-    Text and bytes are printed as they are, other values as JSON, each with a line end. With a
-    final `-` the value's bytes are written exactly, with nothing added. --json tells the value
-    with its version, the seconds it has left and where it was found; bytes that are no text come
-    as {"base64": ...}.
+    Text and bytes are printed as they are and other values as JSON, followed by a newline. With a
+    final `-` the exact bytes are written, with nothing added. --json also shows the version, the
+    remaining TTL and the location; binary values appear as {"base64": ...}.
 
     \b
     Example:
@@ -46,7 +45,7 @@ def get(
       tiercluster get picture - > picture.png
     """
     if to not in (None, "-"):
-        raise click.UsageError(f"after the key only - can stand, not {to!r}")
+        raise click.UsageError(f"only - may follow the key, not {to!r}")
     with open_client(session_of(ctx), namespace, timeout) as client:
         item = client.gets(key)
     if item is None:
@@ -96,7 +95,7 @@ def _document(key: str, item: ItemLike) -> dict[str, Any]:
     "--ttl",
     type=lifetime,
     metavar="S",
-    help="Seconds until it is gone, or 10m, 2h, 7d. [default: never]",
+    help="Seconds until it expires, or 10m, 2h, 7d. [default: never]",
 )
 @namespace_flag
 @deadline_flag
@@ -107,9 +106,9 @@ def set_(
 ) -> None:
     """Store VALUE under KEY; `-` reads the value from stdin.
 
-    A value is always stored as text, also one that looks like a number; what is no UTF-8 text is
-    stored as bytes. From stdin every byte counts, a final line end too. Before a value that begins
-    with `-` stands `--`.
+    A value is stored as text even if it looks like a number; invalid UTF-8 is stored as bytes.
+    Stdin is stored exactly, including a final newline. Put `--` before a value that starts with
+    `-`.
 
     \b
     Example:
@@ -120,13 +119,13 @@ def set_(
     stored = _from_stdin() if value == "-" else _text_or_bytes(os.fsencode(value))
     with open_client(session_of(ctx), namespace, timeout) as client:
         if not client.set(key, stored, ttl=ttl):
-            raise Stop(Code.FAILED, f"{key} was not stored: no tier of its owner takes it now")
+            raise Stop(Code.FAILED, f"{key} was not stored: no tier of its owner can take it now")
 
 
 def _from_stdin() -> str | bytes:
     content: bytes = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
     if len(content) > MAX_VALUE_BYTES:  # do not read on: the input may be endless
-        raise Stop(Code.USAGE, f"stdin has more than the {MAX_VALUE_BYTES} bytes of a value")
+        raise Stop(Code.USAGE, f"stdin exceeds the limit of {MAX_VALUE_BYTES} bytes per value")
     return _text_or_bytes(content)
 
 
@@ -186,7 +185,7 @@ def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: b
     "--by", type=integer, default=1, show_default=True, metavar="N", help="May be negative."
 )
 @click.option("--ttl", type=lifetime, metavar="S",
-              help="Of a counter that is begun by this. [default: never expires]")  # fmt: skip
+              help="TTL, if this creates the counter. [default: never expires]")  # fmt: skip
 @namespace_flag
 @deadline_flag
 @reach_cluster
@@ -194,9 +193,9 @@ def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: b
 def incr(
     ctx: click.Context, key: str, by: int, ttl: float | None, namespace: str, timeout: float
 ) -> None:
-    """Add to the counter KEY and print what it is now; one that is not there begins at 0.
+    """Add to the counter KEY and print its new value; a missing counter starts at 0.
 
-    What `set` has stored is text, and no counter.
+    Values stored by `set` are text and cannot be incremented.
 
     \b
     Example:
@@ -210,7 +209,7 @@ def incr(
 @click.command()
 @click.argument("prefix", default="")
 @click.option(
-    "--limit", type=click.IntRange(1, MAX_KEYS), metavar="N", help="No more than so many."
+    "--limit", type=click.IntRange(1, MAX_KEYS), metavar="N", help="Print at most N keys."
 )
 @namespace_flag
 @deadline_flag
@@ -221,9 +220,9 @@ def scan(
     ctx: click.Context, prefix: str, limit: int | None, namespace: str, timeout: float,
     as_json: bool,
 ) -> None:  # fmt: skip
-    """Print the keys that begin with PREFIX, one a line and in no order; with --json as texts.
+    """Print the keys that start with PREFIX, one per line, unordered; --json quotes them.
 
-    What is written meanwhile may be missing, or come twice.
+    Keys written during the scan may be missing or appear twice.
 
     \b
     Example:

@@ -62,20 +62,20 @@ def _plan(
 
 @click.command()
 @click.option(
-    "--nodes", type=click.IntRange(1, MAX_NODES), default=3, show_default=True, help="How many."
+    "--nodes", type=click.IntRange(1, MAX_NODES), default=3, show_default=True, help="Node count."
 )
 @click.option(
     "--port",
     type=click.IntRange(1, 65535 - REDIS_OFFSET - MAX_NODES),
     default=7701,
     show_default=True,
-    help="Of the first node; Raft is at +100, HTTP at +200, Redis at +300.",
+    help="Port of the first node; Raft is at +100, HTTP at +200, Redis at +300.",
 )
 @click.option(
     "--data",
     type=Location(file_okay=False),
     metavar="DIR",
-    help="Kept at the end. [default: a temporary directory, removed]",
+    help="Data directory, kept at the end. [default: a temporary directory, removed]",
 )
 @click.option("--hot", metavar="SIZE", help="Memory of each hot tier.")
 @click.option("--warm", metavar="SIZE", help="Memory of each warm tier.")
@@ -94,12 +94,11 @@ def dev(
     replicas: str | None,
     allow_faults: bool,
 ) -> None:
-    """Run a whole local cluster, each node a process of its own; ctrl-c stops all.
+    """Run a whole local cluster, with one process per node; ctrl-c stops all.
 
     Node i is called ni and listens on PORT+i-1 (clients), PORT+99+i (Raft), PORT+199+i (HTTP) and
-    PORT+299+i (Redis clients); its files and its log are in DIR/ni. Of more than five nodes, five
-    vote and the rest follow. A node that dies is reported and the others go on, so that you can try
-    it: kill -9 its process.
+    PORT+299+i (Redis clients); its files and its log are in DIR/ni. The first five nodes vote and
+    the rest follow. A node that dies is reported and the others keep running: try kill -9 on one.
 
     \b
     Example:
@@ -201,7 +200,7 @@ def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
         match nodes.news.take():
             case Ended(node, code):
                 plan = alive.pop(node)
-                _words(f"{node} {how_it_ended(code)}; the others go on. Its log: {plan.log}")
+                _words(f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}")
                 _words(f"to start it again: {plan.command}")
             case StopAsked():
                 return

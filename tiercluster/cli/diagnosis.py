@@ -56,13 +56,13 @@ def _quorum(view: View) -> Finding:
         return Finding(OK, "quorum", f"yes, leader {newest.get('leader') or 'not known here'}")
     note = f": {newest['note']}" if newest.get("note") else ""
     silent = [m.id for m in view.map.members if m.raft and m.id not in view.said]
-    advice = f"start {', '.join(silent)}, or mend the network to them"
+    advice = f"start {', '.join(silent)}, or fix the network to them"
     if not silent:
         advice = (
-            "all voters run: mend the network between them; have most of them lost their --data?"
+            "all voters are running: fix the network between them, or did most lose their --data?"
         )
     if view.map.is_on_etcd:
-        advice = "bring etcd back, or mend the network to it"
+        advice = "bring etcd back, or fix the network to it"
     return Finding(FAIL, "quorum", f"none{note}", advice, Runbook.NO_QUORUM)
 
 
@@ -72,7 +72,7 @@ def _members(view: View) -> Iterator[Finding]:
         check = f"node {member.id}"
         if member.state is NodeState.DOWN:
             text = f"DOWN{': ' + member.reason if member.reason else ''}"
-            advice = "see in its log why it ended, and start it again with the same --id"
+            advice = "check its log, and start it again with the same --id"
             if member.votes:
                 advice += f"; if it will not come back: {new_voter_for(member.id)}"
             yield Finding(FAIL, check, text, advice, Runbook.NODE_SILENT)
@@ -89,17 +89,17 @@ def _members(view: View) -> Iterator[Finding]:
 
 def _vote(member: Member, note: str) -> Finding:
     if member.raft == ON_ETCD:
-        advice = "mend that: until then it hears of decisions from other members only"
+        advice = "fix that: until then it learns decisions only from other members"
         return Finding(FAIL, f"etcd of {member.id}", note, advice, Runbook.NO_QUORUM)
-    advice = "mend that: the cluster has one vote less until then"
+    advice = "fix that: until then the cluster is one vote short"
     return Finding(FAIL, f"vote of {member.id}", f"does not vote: {note}", advice, Runbook.VOTER)
 
 
 def removed_voters(tier_map: TierMap) -> Iterator[Finding]:
-    """``tier_map``: also with the members that have left for good."""
+    """``tier_map`` must include the removed members."""
     for member in tier_map.voters:
         if member.state is NodeState.LEFT:
-            text = "was removed and is still counted: the cluster has one vote less"
+            text = "was removed and is still counted: the cluster is one vote short"
             yield Finding(
                 FAIL, f"vote of {member.id}", text, new_voter_for(member.id), Runbook.VOTER
             )
@@ -109,7 +109,7 @@ def _serving(member: Member, said: Said) -> Finding:
     check, reason = f"node {member.id}", said.get("serving_reason") or "no reason given"
     if said.get("serving"):
         return Finding(OK, check, "UP and serving")
-    advice = "wait a moment; if it stays so, look at its log"
+    advice = "wait a moment; if it persists, look at its log"
     if not member.has_tier:
         advice = f"`tiercluster node restore {member.id}` puts it back"
     return Finding(WARN, check, f"serves no keys: {reason}", advice, Runbook.NOT_SERVING)
@@ -117,7 +117,7 @@ def _serving(member: Member, said: Said) -> Finding:
 
 def _losses(node: str, counters: Said) -> Iterator[Finding]:
     if dropped := counters.get("dropped_disk_too_slow", 0):
-        text = f"did not take {dropped:,} entries in time since {node} started"
+        text = f"was too slow for {dropped:,} entries since {node} started"
         advice = "if the number grows: `df` and `iostat -x 1` there"
         yield Finding(WARN, f"disk of {node}", text, advice, Runbook.SLOW_DISK)
     if excess := counters.get("index_excess_bytes", 0):
@@ -126,7 +126,7 @@ def _losses(node: str, counters: Said) -> Iterator[Finding]:
             WARN, f"memory of {node}", text, "raise --warm, or lower --cold", Runbook.SIZES
         )
     if stale := counters.get("copies_stale", 0):
-        text = f"{node} has found {stale} that are older than what their owners have"
+        text = f"{node} has found {stale} that are older than the owner's entry"
         yield Finding(FAIL, "copies", text, NEVER, Runbook.DIGESTS)
 
 
@@ -136,7 +136,7 @@ def _versions(view: View) -> Finding:
     behind = [f"{node} at {v}" for node, v in sorted(versions.items()) if v < newest]
     if not behind:
         return Finding(OK, "map version", f"{newest} everywhere")
-    advice = "normal for a moment after a change; if it stays so, a member is cut off"
+    advice = "normal for a moment after a change; if it persists, a member is cut off"
     return Finding(WARN, "map version", f"{newest}, but {', '.join(behind)}", advice)
 
 
@@ -158,9 +158,9 @@ def _digests(view: View) -> Finding:
             )
     for node, said in sorted(view.said.items()):
         if said.get("digest_mismatches"):
-            text = f"{node} has found {said['digest_mismatches']} that differ since it started"
+            text = f"{node} has found {said['digest_mismatches']} mismatches since it started"
             return Finding(FAIL, "map digest", text, NEVER, Runbook.DIGESTS)
-    return Finding(OK, "map digest", "the same wherever the version is")
+    return Finding(OK, "map digest", "identical for equal versions")
 
 
 def _tiers(view: View) -> Iterator[Finding]:

@@ -12,20 +12,20 @@ WIDTH = 100
 
 _HEAD = """# The command line
 
-Made from the commands' own `--help` by `python -m tiercluster.cli.docs_reference > docs/cli.md`; a
-test holds the two together.
+Generated from the commands' `--help` by `python -m tiercluster.cli.docs_reference > docs/cli.md`; a
+test keeps the two in sync.
 
-Data goes to stdout, words to stderr. `--json` prints one JSON document, streams print one object a
-line. An error is one line on stderr.
+Data goes to stdout, messages to stderr. `--json` prints one JSON document, streams print one object
+per line. An error is one line on stderr.
 
 | exit code | meaning |
 | --- | --- |
-| 0 | done, or found; draining what is drained is done |
+| 0 | done, or found; also when draining an already drained tier |
 | 1 | failed, or `get` found nothing |
-| 2 | wrong usage, or settings that cannot be used |
+| 2 | wrong usage, or invalid settings |
 | 3 | no member reachable, or no quorum |
 | 4 | key, node or tier not found |
-| 5 | `--wait` timed out; the state is said |
+| 5 | `--wait` timed out; the state is reported |
 | 6 | refused for safety |
 
 Only `check` has the codes of Nagios: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
@@ -35,7 +35,7 @@ before or after the command's name; default `127.0.0.1:7701`. A tier is written 
 `n2/cold`, and `NODE/*` means all tiers of a node.
 
 Values given to `set` are stored as text, whatever they look like; `-` reads the value from stdin,
-where text is stored as text and anything else as bytes. `get KEY` ends the value with a line end,
+where text is stored as text and anything else as bytes. `get KEY` ends the value with a newline,
 `get KEY -` writes its bytes exactly.
 """
 

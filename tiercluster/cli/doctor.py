@@ -32,7 +32,7 @@ from .session import AdminLike, Invocation, session_of
 
 @click.command()
 @click.option("--config", "file", type=Location(), envvar="TIERCLUSTER_CONFIG",
-              metavar="FILE", help="Of the node on this machine.")  # fmt: skip
+              metavar="FILE", help="Configuration of the local node.")  # fmt: skip
 @reach_cluster
 @json_flag
 @click.pass_context
@@ -107,12 +107,12 @@ def _data(directory: Path) -> Finding:
     try:
         existing = next(p for p in (directory, *directory.absolute().parents) if p.exists())
         if not existing.is_dir():
-            return Finding(FAIL, "data", f"{existing} is no directory", "give --data DIR")
+            return Finding(FAIL, "data", f"{existing} is not a directory", "give --data DIR")
         with tempfile.TemporaryFile(dir=existing):
             pass
     except OSError as error:
         text = f"cannot write to {existing}: {error.strerror}"
-        return Finding(FAIL, "data", text, "give the node's user the right to, or another --data")
+        return Finding(FAIL, "data", text, "give the node's user write access, or change --data")
     word = "can be written" if existing == directory else "can be made"
     return Finding(OK, "data", f"{directory} {word}")
 
@@ -132,7 +132,7 @@ def _port(name: str, where: str, running: str) -> Finding:
         return Finding(OK, f"port {name}", f"{where} is free")
     if running:
         return Finding(OK, f"port {name}", f"{where} is in use; node {running} runs here")
-    advice = "stop what uses it, or choose another one"
+    advice = "stop the process that uses it, or choose another port"
     return Finding(FAIL, f"port {name}", f"{where}: {problem.partition(';')[0]}", advice)
 
 

@@ -81,22 +81,21 @@ def _clock_time(seconds: float) -> str:
 
 
 @click.command()
-@click.option("--follow", "-f", is_flag=True, help="Go on with what happens; ctrl-c ends it.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until ctrl-c.")
 @click.option(
     "--since",
     type=click.IntRange(0, MAX_VERSION),
     default=0,
     metavar="VERSION",
-    help="Only what came after this map version.",
+    help="Only events after this map version.",
 )
 @reach_cluster
 @json_flag
 @click.pass_context
 def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
-    """Committed changes of the tier map, oldest first; with --json one object a line.
+    """Committed changes of the tier map, oldest first; with --json one object per line.
 
-    The cluster remembers the last 1000. To go on where a script stopped, give --since the last
-    version it saw.
+    The cluster keeps the last 1000. To resume a script, pass the last version it saw to --since.
 
     \b
     Example:

@@ -64,7 +64,7 @@ def advice_on(error: Exception) -> str:
     if isinstance(error, errors.Unavailable) and "requires keys" in text:
         return "; give the cluster's keys with --keys DIR"
     if isinstance(error, errors.Unavailable) and "rejects these keys" in text:
-        return "; they are of another cluster, or it has none: leave --keys out"
+        return "; they belong to another cluster, or this one uses no keys: omit --keys"
     if isinstance(error, errors.Unavailable) and "no member reachable" in text:
         return f"; {START_OR_NAME}"
     if isinstance(error, errors.DeadlineExceeded) and "no answer in time" in text:

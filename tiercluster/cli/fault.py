@@ -32,7 +32,7 @@ def fault() -> None:
 
 @fault.command()
 @click.argument("ref")
-@click.option("--kind", type=click.Choice(KINDS), required=True, help="What goes wrong.")
+@click.option("--kind", type=click.Choice(KINDS), required=True, help="The kind of fault.")
 @click.option(
     "--ms",
     type=Number(min=0),
@@ -47,7 +47,7 @@ def fault() -> None:
     default=1.0,
     show_default=True,
     metavar="P",
-    help="The share of operations that it hits.",
+    help="The fraction of operations affected.",
 )
 @click.option(
     "--for",
@@ -55,7 +55,7 @@ def fault() -> None:
     type=Seconds(min=0, max=MAX_FOR_S),
     default=0.0,
     metavar="S",
-    help=f"Over by itself after so many seconds, at most {MAX_FOR_S:g}. [default: when cleared]",
+    help=f"End the fault after S seconds, at most {MAX_FOR_S:g}. [default: when cleared]",
 )
 @reach_cluster
 @json_flag
@@ -63,7 +63,7 @@ def fault() -> None:
 def inject(
     ctx: click.Context, ref: str, kind: str, ms: float, rate: float, for_s: float, as_json: bool
 ) -> None:
-    """Have operations of a tier fail from now on, until it is cleared or the node restarts.
+    """Make a tier's operations fail until the fault is cleared or the node restarts.
 
     \b
     Example:

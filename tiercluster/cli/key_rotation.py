@@ -43,10 +43,10 @@ def start(out: Path, wanted: Iterable[Path]) -> list[Path]:
     wanted = list(wanted)
     _refuse_unfinished(out)
     if not wanted:
-        raise NotNow(f"there are no keys in {out} to be replaced: make them without --rotate")
+        raise NotNow(f"there are no keys in {out} to replace: create them without --rotate")
     for stem in wanted:
         if not _public(stem).exists():
-            raise NotNow(f"there is no {_public(stem)} to be replaced: make it without --rotate")
+            raise NotNow(f"there is no {_public(stem)} to replace: create it without --rotate")
     made = [stem for stem in wanted if _make_next(stem)]
     server = _public(out / NEXT / SERVER)
     if server.exists():
@@ -81,7 +81,7 @@ def finish(out: Path) -> list[Path]:
         gone += [folder / file.stem for file in _keys(folder / OLD)]
         _remove(folder / OLD)
     if not gone:
-        raise NotNow("there are no old keys to be removed")
+        raise NotNow("there are no old keys to remove")
     return gone
 
 

@@ -44,7 +44,7 @@ _DONE = {
     "--rotate",
     "step",
     type=click.Choice(key_rotation.STEPS),
-    help="Replace keys while all goes on.",
+    help="Replace keys without downtime.",
 )
 @json_flag
 def keygen(
@@ -52,14 +52,13 @@ def keygen(
 ) -> None:
     """Make CURVE keys for nodes, the operator and clients.
 
-    A key that is there already is kept, so more can be added to the same directory. DIR itself is
-    for nodes and the operator: who has it may do everything. DIR/clients/NAME is complete in
-    itself and for one application: it may read and write.
+    Existing keys are kept, so more can be added to the same directory. DIR itself is for nodes and
+    the operator, and grants full access. DIR/clients/NAME is self-contained and lets one
+    application read and write.
 
-    Keys are replaced in three steps, after each of which DIR is brought to where it is used and
-    every node is sent SIGHUP: --rotate start makes the next ones, of everybody or of those named;
-    --rotate switch puts them in place; --rotate finish takes the old ones away
-    (docs/security.md).
+    Rotation takes three steps: --rotate start creates the next keys (all, or only those named),
+    --rotate switch puts them in place, and --rotate finish removes the old ones. After each step,
+    distribute DIR and send SIGHUP to every node (docs/security.md).
 
     \b
     Example:
@@ -111,14 +110,14 @@ def _rotate(
         print_json({"directory": str(out), "step": step, "keys": names})
         return
     if not names:
-        tell("the next keys were there already")
+        tell("the next keys already exist")
     for name in names:
         click.echo(f"{_DONE[step]} {out / name}{PUBLIC}")
-    tell(f"now bring {out} to where it is used and send SIGHUP to every node")
+    tell(f"now distribute {out} and send SIGHUP to every node")
 
 
 def _make(stem: Path) -> bool:
-    """Make a key pair and return True; False if it exists, for it is never replaced."""
+    """Create a key pair and return True; False if it already exists."""
     stem.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
         make_keys(stem.parent, stem.name)

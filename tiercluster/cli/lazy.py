@@ -63,5 +63,5 @@ def load(place: LazyCommand) -> click.Command:
     module, _, attribute = place.path.partition(":")
     command = getattr(importlib.import_module(module), attribute)
     if not isinstance(command, click.Command):
-        raise TypeError(f"{place.path} is no command")
+        raise TypeError(f"{place.path} is not a command")
     return command

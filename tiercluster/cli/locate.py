@@ -22,10 +22,10 @@ from .session import ItemLike, session_of
 @json_flag
 @click.pass_context
 def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: bool) -> None:
-    """Whether KEY exists, where it lives now, and what was passed over on the way there.
+    """Whether KEY exists, where it lives now, and which nodes and tiers were skipped.
 
-    Where it would live is computed from the ring and the tier map, so that this answers for keys
-    that do not exist too; of one that exists the value is read. --json tells the first only.
+    The placement is computed from the ring and the tier map, so this also works for keys that do
+    not exist. If the key exists, its value is read. --json prints only the placement.
 
     \b
     Example:

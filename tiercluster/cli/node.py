@@ -100,7 +100,7 @@ def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: b
 def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
     """Take a node out of the cluster for good (LEFT); refused while it is UP or has a vote.
 
-    Its process may not join again, unless `node restore` allows it; no command shows it any more.
+    Its process cannot rejoin unless `node restore` allows it, and commands no longer list it.
 
     \b
     Example:
@@ -109,7 +109,7 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
     with open_admin(session_of(ctx)) as admin:
         member = proposals.find_member(admin.hello(), id_)
         if member.votes and member.state is NodeState.DOWN and not force:
-            text = f"{id_} has a vote, which would still be counted: {new_voter_for(id_)}, first"
+            text = f"{id_} has a vote, which would still be counted: first run {new_voter_for(id_)}"
             raise Stop(Code.REFUSED, text)
         command = RemoveNode(node=id_, force=force, **proposals.envelope())  # type: ignore[arg-type]
         decided = proposals.propose(admin, command, id_)
@@ -132,7 +132,7 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
 def join(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
     """Let a running node join the voters; the same as `voter add`.
 
-    To serve keys a node needs no vote: `start --join` is enough.
+    A node does not need a vote to serve keys: `start --join` is enough.
 
     \b
     Example:
@@ -151,7 +151,7 @@ def join(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: bool) -> None:
     """Replace a dead voter for good: NEW gets its vote, then OLD is removed.
 
-    NEW runs already, started with --join.
+    NEW must already be running, started with --join.
 
     \b
     Example:
@@ -166,7 +166,9 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
         if leaves.votes and comes.votes:
             raise Stop(Code.REFUSED, f"{new} has a vote already: name a node that has none")
         if not leaves.votes and not comes.votes:
-            text = f"{old} has no vote: `node remove {old}`, and `node join {new}` if it is to vote"
+            text = (
+                f"{old} has no vote: `node remove {old}`, and `node join {new}` if it should vote"
+            )
             raise Stop(Code.REFUSED, text)
         voter.pass_vote(admin, old, new, timeout)
     click.echo(f"{new} votes in place of {old}", err=True)

@@ -144,7 +144,7 @@ def from_toml(text: str, origin: str) -> dict[str, Given]:
     try:
         document = tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # also numbers and nesting beyond Python's limits
-        raise ConfigError([f"{origin} is no TOML: {error}"]) from error
+        raise ConfigError([f"{origin} is not valid TOML: {error}"]) from error
     given: dict[str, Given] = {}
     problems: list[str] = []
     for name, value in _flat(document):
@@ -212,12 +212,12 @@ def _contents(file: Path) -> str:
         with file.open("rb") as stream:
             content = stream.read(MAX_FILE_BYTES + 1)
         if len(content) > MAX_FILE_BYTES:
-            raise ConfigError([f"{file} has more than the {MAX_FILE_BYTES} bytes that are read"])
+            raise ConfigError([f"{file} exceeds the limit of {MAX_FILE_BYTES} bytes"])
         return content.decode()
     except OSError as error:
         raise ConfigError([f"cannot read {file}: {error.strerror}"]) from error
     except UnicodeDecodeError as error:
-        raise ConfigError([f"{file} is no UTF-8 text"]) from error
+        raise ConfigError([f"{file} is not UTF-8 text"]) from error
 
 
 def _flag_name(name: str) -> str:
@@ -251,7 +251,7 @@ def combine(given: Mapping[str, Given]) -> Effective:
     problems = list(_conflicts(settings))
     if problems:
         raise ConfigError(problems)
-    # All voters may be given one list, which then names each of them, too.
+    # All voters may share one list of peers, so it may include this node.
     others = tuple(peer for peer in settings.peers if peer[0] != settings.id)
     return Effective(replace(settings, peers=others), origins)
 
@@ -292,8 +292,8 @@ def _conflicts(settings: NodeSettings) -> Iterable[str]:
         used[where] = name
     if address.is_wildcard(address.split(settings.address)[0]):
         yield (
-            f"{settings.address} is every address of this machine, and others have to connect to "
-            "one: add --advertise HOST:PORT, the name or address at which they reach this node"
+            f"{settings.address} is a wildcard address, which others cannot connect to: add "
+            "--advertise HOST:PORT, the name or address at which they reach this node"
         )
     if not settings.raft and settings.has_vote:
         yield "raft: an address is needed: HOST:PORT"
@@ -324,12 +324,11 @@ def open_to_etcd(settings: NodeSettings) -> list[str]:
 
 
 def open_to_redis_clients(settings: NodeSettings) -> str:
-    """Why anybody could use the Redis port, though the other ports are guarded or others reach it;
-    empty if that is not so."""
+    """The reason why the Redis port is unsafe without a password; empty if it is safe."""
     if not settings.redis or settings.insecure or settings.redis_secrets is not None:
         return ""
     if settings.keys is not None:
-        return "would let everybody in, past the keys"
+        return "would let anyone bypass the keys"
     is_local = address.is_loopback(address.split(settings.redis)[0])
     return "" if is_local else "can be reached from other machines"
 

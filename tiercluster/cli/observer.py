@@ -1,4 +1,4 @@
-"""Watches the tier map while something else goes on, and remembers when each state was seen."""
+"""Watches the tier map in the background, and records when each state was seen."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .session import Invocation
 
 WATCH_S = 0.25  # longest wait for a newer map in one request
 AGAIN_S = 0.05
-MAX_SIGHTS = 10_000  # maps; then the oldest but the first are forgotten
+MAX_SIGHTS = 10_000  # maps; above this the oldest are dropped, except the first
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class Observer(threading.Thread):
 
     @property
     def states(self) -> dict[str, list[tuple[float, str]]]:
-        """The states that each tier has had, oldest first, each with when it was first seen."""
+        """Each tier's states, oldest first, with the time at which each was first seen."""
         found: dict[str, list[tuple[float, str]]] = {}
         for sight in list(self.sights):
             for ref, state in _states(sight.map).items():

@@ -23,7 +23,7 @@ class Number(click.FloatRange):
     ) -> float:
         number = float(super().convert(value, param, ctx))
         if math.isnan(number):
-            self.fail(f"{value!r} is no number.", param, ctx)
+            self.fail(f"{value!r} is not a number.", param, ctx)
         return number
 
 
@@ -75,7 +75,7 @@ def lifetime(text: str) -> float:
     except ValueError as error:
         raise click.BadParameter(f"{error}.") from error
     if math.isnan(seconds):
-        raise click.BadParameter(f"{text!r} is no number.")
+        raise click.BadParameter(f"{text!r} is not a number.")
     return seconds
 
 
@@ -84,7 +84,7 @@ def integer(text: str) -> int:
     try:
         found = int(text)
     except ValueError:
-        raise click.BadParameter(f"{text!r} is no whole number.") from None
+        raise click.BadParameter(f"{text!r} is not a whole number.") from None
     if not -(2**63) <= found < 2**63:
         raise click.BadParameter(f"{text} has more than 64 bits.")
     return found
@@ -93,7 +93,9 @@ def integer(text: str) -> int:
 def file_name(text: str) -> str:
     """The name of a node or an application, which is also the name of its key files."""
     if not text or text.startswith(".") or not all(c.isalnum() or c in "-_." for c in text):
-        raise click.BadParameter(f"{text!r} is no name: letters, digits, '-', '_' or '.'.")
+        raise click.BadParameter(
+            f"{text!r} is not a valid name: use letters, digits, '-', '_' or '.'."
+        )
     if len(text.encode()) > MAX_NAME_BYTES:
         raise click.BadParameter(f"a name has at most {MAX_NAME_BYTES} bytes.")
     return text

@@ -9,7 +9,7 @@ from tiercluster.addresses import resolve
 
 
 def port_problem(where: str) -> str:
-    """The reason why nobody can listen on this address now; empty if it is free."""
+    """Why this address cannot be bound now; empty if it is free."""
     try:
         family, name = resolve(where)
         with socket.socket(family, socket.SOCK_STREAM) as probe:

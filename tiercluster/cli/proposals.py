@@ -179,7 +179,7 @@ def drain(
 
 
 def drain_of(admin: AdminLike, target: Target, *, force: bool = False) -> Drain:
-    """The command to drain these tiers; for a single one with what can be foreseen of it."""
+    """The command to drain these tiers, with a forecast as evidence if there is only one."""
     tier_map = admin.hello()
     member = find_target(tier_map, target)
     is_single = len(target.tiers) == 1 and member.tier(target.tiers[0]).is_usable

@@ -40,7 +40,7 @@ def _out(view: View) -> Iterator[str]:
 
 
 def _not_voting(view: View) -> Iterator[str]:
-    """A voter that is back without its disk has a vote once it has caught up with all others."""
+    """A voter that returns without its disk votes only after catching up with all others."""
     for member in view.map.members:
         said = view.said.get(member.id, {})
         if member.votes and not said.get("voting", True):
@@ -53,7 +53,7 @@ def _lack(member: Member, view: View) -> str:
     if said is None:
         return f"{member.id} does not answer"
     if said["version"] != view.map.version:
-        return f"{member.id} has another version of the map"
+        return f"{member.id} has a different version of the map"
     if member.filling:
         return f"{member.id} is syncing"
     if not said["serving"]:

@@ -15,7 +15,7 @@ from .units import parse_size
 
 def read_text(value: Any) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"a text is needed, not {value!r}")
+        raise ValueError(f"a string is needed, not {value!r}")
     return value
 
 
@@ -24,18 +24,18 @@ def read_number(value: Any) -> float:
         try:
             value = float(value)
         except ValueError:
-            raise ValueError(f"{value!r} is no number") from None
+            raise ValueError(f"{value!r} is not a number") from None
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise ValueError(f"a number is needed, not {value!r}")
     if not 0 <= value <= sys.float_info.max:  # some integers exceed every float
-        raise ValueError(f"{value} is out of range: a number from 0 is needed")
+        raise ValueError(f"{value} is out of range: it must be 0 or more")
     return float(value)
 
 
 def read_count(value: Any) -> int:
     number = read_number(value)
     if not number.is_integer():
-        raise ValueError(f"{value} is no whole number")
+        raise ValueError(f"{value} is not a whole number")
     return int(number)
 
 
@@ -58,12 +58,12 @@ def read_path(value: Any) -> Path:
     if isinstance(value, Path):
         return value
     if not read_text(value):
-        raise ValueError("a path is needed, not an empty text")
+        raise ValueError("a path is needed, not an empty string")
     return Path(value).expanduser()
 
 
 def read_keys(value: Any) -> Path:
-    """Read the path of a directory of keys and check its contents."""
+    """Read the path of a key directory; reject a key given in its place."""
     path = read_path(value)
     check_directory(path)
     return path
@@ -102,5 +102,5 @@ def read_peers(value: Any) -> tuple[tuple[str, str], ...]:
 def _peer(text: str) -> tuple[str, str]:
     node, equals, where = text.partition("=")
     if not node or not equals or not where:
-        raise ValueError(f"{text!r} is no peer: write ID=HOST:RAFTPORT")
+        raise ValueError(f"{text!r} is not a peer: write ID=HOST:RAFTPORT")
     return node, read_address(where)

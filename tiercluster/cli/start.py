@@ -50,12 +50,12 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--listen",
     metavar="HOST:PORT",
-    help="Where clients and members connect to. [default: 127.0.0.1:7701]",
+    help="Address for clients and members. [default: 127.0.0.1:7701]",
 )
 @click.option(
     "--advertise",
     metavar="HOST:PORT",
-    help="What others are told to connect to. [default: as --listen]",
+    help="Address that others should connect to. [default: as --listen]",
 )
 @click.option("--raft", metavar="HOST:PORT", help="Consensus. [default: the --listen port + 100]")
 @click.option(
@@ -63,7 +63,7 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     "peers",
     multiple=True,
     metavar="ID=HOST:RAFTPORT",
-    help="Every other voter; once for each.",
+    help="Another voter; repeat for each.",
 )
 @click.option("--join", metavar="HOST:PORT", help="Follow a running cluster; any member will do.")
 @click.option(
@@ -76,7 +76,7 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     metavar="DIR",
     help="For --map: the files ca.crt, tls.crt, tls.key, username, password.",
 )
-@click.option("--data", metavar="DIR", help="All files. [default: tiercluster-data]")
+@click.option("--data", metavar="DIR", help="Data directory. [default: tiercluster-data]")
 @click.option("--hot", metavar="SIZE", help="Memory of the hot tier. [default: 64MiB]")
 @click.option("--warm", metavar="SIZE", help="Memory of the warm tier. [default: 64MiB]")
 @click.option("--cold", metavar="SIZE", help="Disk of the cold tier. [default: 256MiB]")
@@ -85,7 +85,7 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--redis-secrets", metavar="DIR", help="For --redis: the files password, tls.crt, tls.key."
 )
-@click.option("--weight", metavar="W", help="Share of the keys, against other nodes. [default: 1]")
+@click.option("--weight", metavar="W", help="Relative share of the keys. [default: 1]")
 @click.option("--replicas", metavar="N", help="Nodes that hold each entry, 1 to 3. [default: 2]")
 @click.option("--cluster-name", metavar="NAME", help="Other clusters' nodes are refused.")
 @click.option(
@@ -94,7 +94,7 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     help="What to do without a majority. [default: serve]",
 )
 @click.option("--keys", metavar="DIR", help="Directory of keys made by keygen.")
-@click.option("--insecure", is_flag=True, default=None, help="Off loopback without keys.")
+@click.option("--insecure", is_flag=True, default=None, help="Allow remote access without keys.")
 @click.option(
     "--allow-faults", is_flag=True, default=None, help="Allow `fault inject` and `gameday`."
 )
@@ -156,7 +156,7 @@ def _refuse_exposed(settings: NodeSettings) -> None:
             Code.REFUSED,
             f"{' and '.join(open_to_all)} can be reached from other machines and there are no "
             "keys: make them with `tiercluster keygen --out DIR` and add `--keys DIR` (or "
-            "--insecure, where the network itself is closed)",
+            "--insecure, if the network is trusted)",
         )
 
 
@@ -168,8 +168,8 @@ def _refuse_open_etcd(settings: NodeSettings) -> None:
     if found:
         raise Stop(
             Code.REFUSED,
-            f"the way to etcd at {', '.join(found)} is not encrypted: add `--map-secrets DIR`, "
-            "with the file ca.crt (or --insecure, where the network itself is closed)",
+            f"the connection to etcd at {', '.join(found)} is not encrypted: add `--map-secrets "
+            "DIR`, with the file ca.crt (or --insecure, if the network is trusted)",
         )
 
 
@@ -179,7 +179,7 @@ def _refuse_open_redis(settings: NodeSettings) -> None:
         raise Stop(
             Code.REFUSED,
             f"redis {settings.redis} {why}: add `--redis-secrets DIR`, with the files password, "
-            "tls.crt and tls.key (or --insecure, where the network itself is closed)",
+            "tls.crt and tls.key (or --insecure, if the network is trusted)",
         )
 
 

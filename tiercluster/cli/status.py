@@ -26,12 +26,12 @@ from .units import short_size, short_time
 def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> None:
     """Nodes, tiers, states, sizes, hit ratios, leader, map version and quorum.
 
-    The map comes from any member that answers, the numbers from each node that is UP. Nodes that
-    do not answer show zeros; they are never an error. Without a quorum it is the last map that was
-    agreed on, and the exit code is 3.
+    The map comes from any member that answers, the numbers from each node that is UP. Nodes that do
+    not answer show zeros; they are never an error. Without a quorum the last agreed map is shown,
+    and the exit code is 3.
 
     With --wait it returns once the next node may be stopped or drained without loss: all members
-    serve, and every replica is there. Meanwhile it says what it waits for.
+    serve, and every replica is complete. Meanwhile it prints what it is waiting for.
 
     \b
     Example:
@@ -61,9 +61,9 @@ def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> Non
 
 
 WITHOUT_QUORUM = {
-    "serve": "; it answers all the same, and what it reads may be old (on_quorum_loss is serve)",
-    "read_only": "; it reads all the same, which may be old, and refuses writes (read_only)",
-    "fence": "; it answers nothing without (fence)",
+    "serve": "; it still answers, but reads may be stale (on_quorum_loss is serve)",
+    "read_only": "; it refuses writes, and reads may be stale (read_only)",
+    "fence": "; it answers nothing until the quorum is back (fence)",
 }
 # With one more column they still fit into 80 characters.
 TIER_COLUMNS = ("ref", "state", "#gen", "#entries", "#size", "#of", "#hit ratio")
@@ -111,7 +111,7 @@ def notes(view: View) -> list[str]:
             does = str(said.get("on_quorum_loss")) if said.get("serving", True) else ""
             meaning = WITHOUT_QUORUM.get(does, "")
             if str(said.get("serving_reason")).startswith("lease held"):
-                meaning = "; it answers as before, as enough others grant it that"
+                meaning = "; it answers as before, because it still holds its serving lease"
             found.append(f"{member.id} sees no quorum; its map is {age} old{meaning}")
     tiers = [f"{one.ref} is {one.text}" for one in of_tiers(view) if one.see != Runbook.DRAIN]
     absent = [f"{node} has not joined yet: start it" for node in view.absent]
@@ -123,7 +123,7 @@ def _write_ack_note(view: View) -> list[str]:
     weak = [m.id for m in view.map.members if view.said.get(m.id, {}).get("write_ack") == "owner"]
     if not weak or view.map.copies == 1:
         return []
-    return [f"write_ack is owner at {', '.join(weak)}: what was just written may be lost, and "
+    return [f"write_ack is owner at {', '.join(weak)}: recent writes may be lost, and "
             "older values read, when another node takes over"]  # fmt: skip
 
 
@@ -144,12 +144,12 @@ def copy_notes(member: Member, said: Said) -> list[str]:
                      "it retries by itself within a minute")  # fmt: skip
     if dropped := counters.get("dropped_disk_too_slow", 0):
         found.append(f"{member.id} has dropped {dropped:,} entries since it started, because its "
-                     "disk did not take them in time")  # fmt: skip
+                     "disk was too slow")  # fmt: skip
     if excess := counters.get("index_excess_bytes", 0):
         found.append(f"{member.id} needs {short_size(excess)} more than hot and warm for the index "
                      "of its disk; raise --warm, or lower --cold")  # fmt: skip
     if stale := counters.get("copies_stale", 0):
-        found.append(f"{member.id} has found {stale} copies older than what their owners have; "
+        found.append(f"{member.id} has found {stale} copies older than the owner's entry; "
                      "this is a bug")  # fmt: skip
     return found
 

@@ -25,7 +25,7 @@ from .units import short_size
 
 @click.group()
 def tier() -> None:
-    """Single tiers: out of service and back, and why they are what they are.
+    """Single tiers: take them out of service, put them back, explain their state.
 
     REF is NODE/TIER, such as n2/cold, or NODE/* for all tiers of a node (quote the star).
 
@@ -41,7 +41,7 @@ def tier() -> None:
 @json_flag
 @click.pass_context
 def list_(ctx: click.Context, as_json: bool) -> None:
-    """All tiers with state, reason and the map version that made them so.
+    """All tiers with state, reason and the map version of their last change.
 
     \b
     Example:
@@ -71,7 +71,7 @@ def _row(tier: dict[str, Any]) -> tuple[object, ...]:
 
 @tier.command()
 @click.argument("ref")
-@click.option("--dry-run", is_flag=True, help="Say what would become of it; do nothing.")
+@click.option("--dry-run", is_flag=True, help="Only show the expected effects.")
 @click.option("--force", is_flag=True, help="Even if the guard finds it unsafe.")
 @wait_flags
 @reach_cluster
@@ -88,12 +88,12 @@ def drain(
 ) -> None:
     """Take tiers out of service by hand: DRAINING, then DRAINED.
 
-    Nothing new is placed there, what it holds is moved while it can still be read. The cluster
-    refuses (exit 6) if too little would be left; --force overrules that. What is drained already
-    stays so (exit 0). With --wait it returns once DRAINED; a disk may then be pulled.
+    The tier takes no new entries, and stays readable while its entries are moved. The cluster
+    refuses (exit 6) if too little would be left; --force overrides that. Draining a drained tier
+    does nothing (exit 0). With --wait it returns once DRAINED; a disk may then be pulled.
 
-    With --dry-run it says what would move and where to, and foresees the hit ratio and the load of
-    the other tiers from a sample of the node's reads. `tier why` compares that with what came.
+    With --dry-run it shows what would move where, and predicts the hit ratio and the load on the
+    other tiers from a sample of the node's reads. `tier why` compares that with the outcome.
 
     \b
     Example:
@@ -110,7 +110,7 @@ def drain(
 
 def _foresee(ctx: click.Context, target: Target, force: bool, as_json: bool) -> None:
     if len(target.tiers) > 1:
-        raise click.UsageError("--dry-run foresees one tier at a time, such as n2/cold")
+        raise click.UsageError("--dry-run takes one tier at a time, such as n2/cold")
     with open_admin(session_of(ctx)) as admin:
         member = proposals.find_target(admin.hello(), target)
         wish = Drain(node=target.node, tiers=target.tiers, force=force, **proposals.envelope())  # type: ignore[arg-type]
@@ -128,7 +128,7 @@ def _foresee(ctx: click.Context, target: Target, force: bool, as_json: bool) -> 
 def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: bool) -> None:
     """Put tiers back: RECOVERING, and UP once probes through the real path succeeded.
 
-    Ends a drain, and has a tier that is DOWN, or latched after too many relapses, probed anew.
+    Ends a drain, and restarts probing of a tier that is DOWN or latched after too many relapses.
 
     \b
     Example:
@@ -146,8 +146,9 @@ def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: b
 def probe(ctx: click.Context, ref: str, as_json: bool) -> None:
     """Write, read back, verify and delete a probe entry now, on the owning node.
 
-    Exit 1 if a probe failed. The tier's state does not change by it. A tier whose breaker has just
-    opened is probed as soon as that is half-open; if that takes too long, the failure is not_now.
+    Exit 1 if a probe failed. Probing does not change the tier's state. A tier whose breaker has
+    just opened is probed as soon as the breaker is half-open; if that takes too long, the failure
+    is not_now.
 
     \b
     Example:
@@ -183,7 +184,7 @@ def _probe_row(probed: dict[str, Any]) -> tuple[object, ...]:
 def why(ctx: click.Context, ref: str, as_json: bool) -> None:
     """The committed decisions about a tier, with their evidence, newest last.
 
-    Decisions about its whole node are among them, for they decide about the tier too.
+    Decisions about its whole node are included, because they affect the tier too.
 
     \b
     Example:
@@ -222,7 +223,7 @@ def explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str
 
 
 def _compare(admin: AdminLike, tier_map: TierMap, found: list[dict[str, Any]]) -> None:
-    """Add what became of the hit ratio to the tiers that are drained."""
+    """Add the predicted and actual hit ratios to each drained tier."""
     for one in found:
         member = tier_map.member(one["ref"].partition("/")[0])
         is_drained = one["state"] == TierState.DRAINED and member is not None
@@ -235,7 +236,7 @@ def _why_document(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def summary(found: dict[str, Any]) -> list[str]:
-    """What a tier is, and why, in a line or two."""
+    """A tier's state and its reason, in a few lines."""
     suspect = "   SUSPECT: its failover was refused by the guard" if found["suspect"] else ""
     state = f"{found['ref']}   {found['state']}   generation {found['generation']}{suspect}"
     reason = f"since version {found['since_version']}: {found['reason']}"
@@ -246,7 +247,7 @@ def summary(found: dict[str, Any]) -> list[str]:
 def _print_why(found: dict[str, Any]) -> None:
     click.echo("\n".join(summary(found)))
     if not found["history"]:
-        click.echo("no decision about it is remembered")
+        click.echo("no decision about it is on record")
         return
     click.echo()
     print_events(found["history"])

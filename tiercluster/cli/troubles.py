@@ -1,4 +1,4 @@
-"""What is the matter with a tier, and what an operator can do about it. Pure.
+"""Describes a tier's problems and their remedies for the operator. Pure.
 
 Each `Runbook` is a heading of docs/operations.md; alert rules lead there, too.
 """
@@ -45,16 +45,16 @@ class Trouble:
     is_grave: bool = False
 
 
-# By the word that a node reports: what it means, and what to look at.
+# The meaning of each failure kind that a node reports, and the advice for it.
 _CAUSES = {
     "io_error": ("I/O errors", "look at `dmesg` and replace the disk if it is broken"),
     "no_space": ("its disk is full", "free space below DATA/cold, or give it a smaller size"),
-    "read_only": ("its disk is read-only", "see in `dmesg` why, and who owns DATA/cold"),
+    "read_only": ("its disk is read-only", "check `dmesg` and the owner of DATA/cold"),
     "gone": ("DATA/cold is not there", "mount its disk again, or make the directory"),
     "corrupt": ("it returns wrong data", "replace the disk or memory: it cannot be trusted"),
-    "timeout": ("it answers too late", "see who else uses the disk (`iostat -x 1`)"),
+    "timeout": ("it answers too late", "see what else uses the disk (`iostat -x 1`)"),
     "dead": ("its process died", "see why in the node's log: cold_process_died"),
-    "slow": ("it is much slower than its peers", "see who else uses the disk (`iostat -x 1`)"),
+    "slow": ("it is much slower than its peers", "see what else uses the disk (`iostat -x 1`)"),
 }
 _PAGES = {"no_space": Runbook.DISK_FULL, "timeout": Runbook.SLOW_DISK, "slow": Runbook.SLOW_DISK}
 
@@ -83,7 +83,7 @@ def _trouble(member: Member, record: TierRecord, said: Said) -> Trouble | None:
             text = f"DOWN: {cause}; it comes back by itself once it works"
             return Trouble(ref, text, advice, see, True)
         case TierState.RECOVERING:
-            return Trouble(ref, "RECOVERING: probes succeed", "wait some seconds", see)
+            return Trouble(ref, "RECOVERING: probes succeed", "wait a few seconds", see)
         case TierState.DRAINING:
             return Trouble(ref, "DRAINING", "wait half a minute", Runbook.DRAIN)
         case TierState.DRAINED:

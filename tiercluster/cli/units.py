@@ -27,7 +27,7 @@ def parse_size(text: str) -> int:
     match = _SIZE.fullmatch(text.strip())
     unit = _BY_LOWER.get((match[2] or "B").lower()) if match else None
     if match is None or unit is None:
-        raise ValueError(f"{text!r} is no size: write a number and KB, MB, GB, KiB, MiB or GiB")
+        raise ValueError(f"{text!r} is not a size: write a number and KB, MB, GB, KiB, MiB or GiB")
     return int(Decimal(match[1]) * unit)
 
 
@@ -39,7 +39,9 @@ def parse_seconds(text: str) -> float:
         return float(number) * SECONDS[unit]
     except ValueError:
         units = ", ".join(SECONDS)
-        raise ValueError(f"{text!r} is no time: write a number of seconds, or {units}") from None
+        raise ValueError(
+            f"{text!r} is not a duration: write a number of seconds, or use {units}"
+        ) from None
 
 
 def exact_size(size: int) -> str:

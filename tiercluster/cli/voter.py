@@ -1,4 +1,4 @@
-"""`tiercluster voter`: who decides, changed while all goes on."""
+"""`tiercluster voter`: change the voters of a running cluster."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ AGAIN_S = 0.2
 ANSWER_S = 5.0
 timeout_flag = click.option(
     "--timeout", type=Seconds(min=0), default=DEFAULT_WAIT_S, show_default=True, metavar="S",
-    help="Seconds until the new voters must have agreed; then exit 5.",
+    help="Seconds to wait for the new voters to agree; then exit 5.",
 )  # fmt: skip
 
 
 @click.group()
 def voter() -> None:
-    """The nodes that decide: add, remove and replace them, one at a time, while all goes on.
+    """Add, remove and replace voting nodes, one at a time, without downtime.
 
-    Three voters survive the loss of one, five that of two. Any running node can get a vote;
-    `tiercluster node list` shows who has one.
+    Three voters survive the loss of one, five the loss of two. Any running node can get a vote;
+    `tiercluster node list` shows the voters.
 
     \b
     Example:
@@ -47,7 +47,7 @@ def voter() -> None:
 @json_flag
 @click.pass_context
 def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
-    """Give a node a vote. It runs already, started with --join.
+    """Give a node a vote. It must already be running, started with --join.
 
     \b
     Example:
@@ -66,7 +66,7 @@ def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 @json_flag
 @click.pass_context
 def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
-    """Take a node's vote, whether it runs or not. It goes on as a cache.
+    """Remove a node's vote, whether or not it is running. It remains a cache node.
 
     \b
     Example:
@@ -98,7 +98,7 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
 
 
 def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
-    """Nothing changes unless ``new`` answers. May be repeated after it was interrupted."""
+    """Move a vote. Changes nothing unless ``new`` answers; safe to repeat if interrupted."""
     tier_map = admin.hello()
     proposals.find_member(tier_map, old)
     raft = _raft_of(admin, tier_map, new, timeout)
@@ -107,7 +107,7 @@ def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
 
 
 def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> str:
-    """Where it would vote; a busy node is asked again."""
+    """The node's Raft address; retries if the node is busy."""
     member = proposals.find_member(tier_map, node)
     until = time.monotonic() + min(timeout, ANSWER_S)
     while member.state is NodeState.UP:
@@ -131,7 +131,7 @@ def _change(admin: AdminLike, node: str, raft: str, timeout: float) -> None:
 
 
 def _wait_for_agreement(admin: AdminLike, timeout: float) -> None:
-    """Until the new voters have decided something."""
+    """Wait until the new voters have committed a command."""
     until = time.monotonic() + timeout
     while True:
         try:
@@ -146,7 +146,7 @@ def _wait_for_agreement(admin: AdminLike, timeout: float) -> None:
 
 
 def _missing(admin: AdminLike) -> str:
-    """Who votes, who of them does not answer, and what to do."""
+    """A message that names the voters and those that do not answer."""
     voters = admin.hello().voters
     silent = [m.id for m in voters if admin.status_of(m.address) is None]
     told = f"the voters are {', '.join(m.id for m in voters)}"
@@ -157,7 +157,7 @@ def _missing(admin: AdminLike) -> str:
 
 
 def _tell(tier_map: TierMap, as_json: bool, old: str = "") -> None:
-    """Print who votes now. ``old``: who has just lost its vote."""
+    """Print the current voters. ``old``: the node that has just lost its vote."""
     voters = [m.id for m in tier_map.voters]
     if as_json:
         print_json({"version": tier_map.version, "voters": voters})
@@ -169,7 +169,7 @@ def _tell(tier_map: TierMap, as_json: bool, old: str = "") -> None:
 
 def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
     if len(tier_map.voters) == 2:
-        yield "without either of the two nothing can be decided: `tiercluster voter add NODE`"
+        yield "with two voters, losing either one loses the quorum: `tiercluster voter add NODE`"
     member = tier_map.member(old)
     if member is not None and member.state is NodeState.DOWN:
         yield f"if {old} does not come back: `tiercluster node remove {old}`"

@@ -78,7 +78,7 @@ def test_what_the_guard_would_refuse_is_refused(run: Run) -> None:
 def test_a_loss_of_the_quorum_is_refused(cluster: FakeCluster) -> None:
     alone = replace(cluster.map, members=cluster.map.members[:2], max_unavailable=1.0)
     view = View(alone, {node: cluster.status_dict(node) for node in ("n1", "n2")})
-    with pytest.raises(Exception, match="1 of 2 voters would be left, which is no quorum"):
+    with pytest.raises(Exception, match="1 of 2 voters would be left, which is not a quorum"):
         make_plan(view, wish("freeze", "n2"))
 
 

@@ -52,7 +52,7 @@ def classes(drawn: str) -> list[str]:
 
 def test_it_shows_reads_errors_latency_states_and_moments() -> None:
     drawn = draw([scene(reads=played(failures=3))])
-    assert {"reads a second", "failed reads a second (3 in all)", "latency of reads"} < set(
+    assert {"reads per second", "failed reads per second (3 in all)", "latency of reads"} < set(
         texts(drawn)
     )
     assert {"first error", "committed +100 ms", "in service +3 s"} < set(texts(drawn))
@@ -121,7 +121,7 @@ def test_bench_draws_what_it_measured(run: Run, tmp_path: Path) -> None:
     ran = run("bench", "--requests", "50", "--picture", str(file), "--json")
     assert ran.json["operations"] >= 50
     assert str(file) in ran.err
-    assert "reads a second" in texts(file.read_text())
+    assert "reads per second" in texts(file.read_text())
 
 
 @pytest.mark.parametrize("command", [("bench",), ("gameday", "--dry-run"), ("demo",)])

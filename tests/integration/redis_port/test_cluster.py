@@ -192,7 +192,7 @@ def test_a_port_that_everybody_could_use_is_refused(
     start = ["start", "--data", str(tmp_path), "--redis", "127.0.0.1:1"]
     past_keys = cluster.program(*start)
     assert past_keys.code == 6
-    assert "past the keys" in past_keys.err
+    assert "bypass the keys" in past_keys.err
     assert "--redis-secrets" in past_keys.err
     (tmp_path / "password").write_text("x")
     far = cluster.program(*start[:-1], "0.0.0.0:1", "--redis-secrets", str(tmp_path))

@@ -80,34 +80,34 @@ def _first(source: Iterator[list[str]], count: int) -> Iterator[list[str]]:
     "--seconds",
     type=Seconds(min=0, min_open=True),
     metavar="S",
-    help="How long. [default: 10, or to the end of the trace]",
+    help="Duration of the run. [default: 10, or to the end of the trace]",
 )
-@click.option("--requests", type=click.IntRange(min=1), metavar="N", help="Stop after so many.")
+@click.option("--requests", type=click.IntRange(min=1), metavar="N", help="Stop after N.")
 @click.option("--threads", type=click.IntRange(1, MAX_THREADS), default=4, show_default=True)
 @click.option(
     "--batch",
     type=click.IntRange(1, MAX_BATCH),
     default=1,
     show_default=True,
-    help="Keys a request.",
+    help="Keys per request.",
 )
 @click.option("--trace", type=Location(), metavar="FILE",
-              help="Play these keys: one a line, gzip accepted.")  # fmt: skip
+              help="Replay these keys: one per line, gzip accepted.")  # fmt: skip
 @click.option("--keys-count", type=click.IntRange(min=1, max=10_000_000), default=10_000,
               show_default=True, metavar="N", help="Without a trace: how many keys.")  # fmt: skip
 @click.option("--skew", type=Number(0, 5), default=0.99, show_default=True,
-              help="Without a trace: Zipf's exponent; 0 is uniform.")  # fmt: skip
+              help="Without a trace: the Zipf exponent; 0 is uniform.")  # fmt: skip
 @click.option("--value-size", default="1KiB", show_default=True, type=size(MAX_VALUE_BYTES),
-              metavar="SIZE", help="Of each value; made from its key.")  # fmt: skip
+              metavar="SIZE", help="Size of each value.")  # fmt: skip
 @click.option("--ttl", type=Seconds(min=0, min_open=True), metavar="S",
-              help="Of each value. [default: never expires]")  # fmt: skip
+              help="TTL of each value. [default: never expires]")  # fmt: skip
 @click.option("--writes", type=Number(0, 1), default=0.0, show_default=True,
               metavar="P", help="Share of requests that write without reading first.")  # fmt: skip
 @click.option("--timeout", type=Seconds(min=0, min_open=True), default=1.0,
               show_default=True, metavar="S", help="Deadline of one request.")  # fmt: skip
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the random draws.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
 @click.option("--namespace", metavar="NAME",
-              help="Use and keep this one. [default: a new one, cleared at the end]")  # fmt: skip
+              help="Namespace to use and keep. [default: a new one, then cleared]")  # fmt: skip
 @picture_flag
 @reach_cluster
 @json_flag
@@ -116,10 +116,10 @@ def bench(
     ctx: click.Context, /, timeout: float, namespace: str | None, picture: Path | None,
     as_json: bool, **params: Any,
 ) -> None:  # fmt: skip
-    """Generate load and measure operations a second, latencies and the hit ratio.
+    """Generate load and measure operations per second, latencies and the hit ratio.
 
-    Each request reads keys; what misses is written, as an application fills its cache. Values
-    follow from their key and are checked: "wrong" must be 0. Exit 1 if it is not, or if nothing
+    Each request reads keys and writes the ones that miss, as an application fills its cache. Values
+    are derived from their key and checked: "wrong" must be 0. Exit 1 if it is not, or if nothing
     was answered.
 
     \b
@@ -161,7 +161,7 @@ def _scene(
         f"{document['operations']:,} operations, hit ratio "
         f"{'-' if ratio is None else format(ratio, '.1%')}, {document['errors']} errors"
     )
-    title = f"{document['operations_per_s']:,.0f} operations a second"
+    title = f"{document['operations_per_s']:,.0f} operations per second"
     return Scene(title, summary, tally.reads, tally.reads.began + document["seconds"], states)
 
 
@@ -169,7 +169,7 @@ def _clear(client: ClientLike, space: str) -> None:
     try:
         client.clear()
     except TierclusterError as error:
-        tell(f"what was written to namespace {space} is still there: {error}")
+        tell(f"the keys of namespace {space} are still there: {error}")
 
 
 def _plan(params: dict[str, Any]) -> BenchPlan:

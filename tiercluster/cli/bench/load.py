@@ -46,7 +46,7 @@ class Tally:
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """The settings of a worker; ``began`` is when all of them did. Before each batch it calls
+    """The settings of a worker; ``began`` is when the run started. Before each batch it calls
     ``is_over`` to see if it should stop, and ``write`` to see if it should write the batch without
     reading it first."""
 

@@ -28,7 +28,7 @@ def value_of(key: str, size: int) -> bytes:
 
 
 def trace_keys(file: Path) -> Iterator[str]:
-    """The keys of a trace, one a line, gzip or not; OSError if it cannot be read."""
+    """The keys of a trace, one per line, optionally gzipped; OSError if it cannot be read."""
     with file.open("rb") as raw:
         is_gzip = raw.read(2) == GZIP_MAGIC
     with gzip.open(file, "rb") if is_gzip else file.open("rb") as lines:
@@ -36,7 +36,7 @@ def trace_keys(file: Path) -> Iterator[str]:
             while line := lines.readline(_LINE_BYTES + 1):
                 if len(line) > _LINE_BYTES:  # a device may be endless
                     raise OSError(
-                        f"{file} is damaged, or no trace: a key has {MAX_KEY_BYTES} bytes at most"
+                        f"{file} is damaged or not a trace: a key exceeds {MAX_KEY_BYTES} bytes"
                     )
                 key = line.strip().decode(errors="surrogateescape")
                 if key:

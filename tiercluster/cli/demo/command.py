@@ -38,7 +38,7 @@ PICTURE = Path("tiercluster-demo.svg")
 @click.option(
     "--inject", is_flag=True, help="Use the fault hook even where a disk can be broken for real."
 )
-@click.option("--play", "is_played", is_flag=True, help="Break tiers and nodes yourself, by keys.")
+@click.option("--play", "is_played", is_flag=True, help="Break tiers and nodes interactively.")
 @picture_flag
 @json_flag
 @click.pass_context
@@ -47,11 +47,12 @@ def demo(
 ) -> None:
     """Start three nodes, play a real key trace, break a disk, watch it fail over and recover.
 
-    Everything is below a temporary directory, on free ports of this machine, and is cleaned up.
+    Everything runs in a temporary directory, on free ports of this machine, and is cleaned up.
     Exits 0 if no read failed, none was stale, and the tier failed over and came back. On a terminal
-    it leaves a picture of the failover, tiercluster-demo.svg, unless --picture names another.
+    it leaves a picture of the failover, tiercluster-demo.svg, unless --picture names another file.
 
-    With --play you see the cluster live, as in `top`, and break what you like: b a tier, x a node.
+    With --play you see the cluster live, as in `top`, and cause the faults: b breaks a tier, x
+    kills a node.
 
     \b
     Example:
@@ -64,10 +65,10 @@ def demo(
     teller = Teller(to_stderr=as_json)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiercluster-")))
-        teller.say(f"all files are below {directory}, and removed at the end")
+        teller.say(f"all files are in {directory} and will be removed at the end")
         if not inject:
-            teller.say(f"below {REF} a disk of its own is mounted where this machine allows it, "
-                       "seen by this demo only, to be broken for real")  # fmt: skip
+            teller.say(f"if this machine allows it, {REF} gets a private disk, "
+                       "so that it can be broken for real")  # fmt: skip
         # This must come first: the kernel gives user namespaces only to single-threaded processes.
         disk = None if inject else real_disk(directory / REF.node / REF.tier, directory)
         if disk is not None:
@@ -108,7 +109,7 @@ def _say_if_busy(teller: Teller) -> None:
     load, processors = os.getloadavg()[0], os.cpu_count() or 1
     if load > processors:
         teller.say(f"this machine is busy (load {load:.0f} on {processors} processors): "
-                   "all will take longer than it does on a quiet one")  # fmt: skip
+                   "the demo will take longer than usual")  # fmt: skip
 
 
 def _start(cluster: Sequence[NodePlan], stack: ExitStack, teller: Teller) -> Nodes:
@@ -126,5 +127,5 @@ def _start(cluster: Sequence[NodePlan], stack: ExitStack, teller: Teller) -> Nod
                 raise Stop(Code.FAILED, f"{node} {how_it_ended(code)}: {why}")
             case None:
                 raise Stop(Code.FAILED, f"not ready in {READY_S:g} s: {', '.join(waiting)}")
-    teller.say("all three serve")
+    teller.say("all three nodes are serving")
     return nodes

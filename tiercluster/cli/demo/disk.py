@@ -41,7 +41,7 @@ class Disk(Protocol):
 class FileSystem:
     """An ext4 file system on a loop device; healing replaces the disk with a new one."""
 
-    how = "its ext4 file system was shut down, as by a disk that fails (healed by a new one)"
+    how = "its ext4 file system was shut down, as on a disk failure (healed by a new one)"
 
     def __init__(self, where: Path, images: Path) -> None:
         self._where, self._images = where, images

@@ -34,8 +34,8 @@ KEYS = (
 
 @dataclass(slots=True)
 class Play:
-    """The cluster, its traffic, and what the user has broken so far. ``marks`` has what was done
-    and when."""
+    """The cluster, its traffic, and what the user has broken so far. ``marks`` records the user's
+    actions."""
 
     cluster: Sequence[NodePlan]
     nodes: Nodes
@@ -48,7 +48,7 @@ class Play:
     _told: tuple[float, int] = (0.0, 0)
 
     def run(self) -> Scene:
-        """Play until the user leaves; return what the picture shows."""
+        """Play until the user quits; return the scene to draw."""
         addresses = ",".join(plan.listen for plan in self.cluster)
         deeds = {**DEEDS, "break": self._break, "kill": self._kill}
         with Admin(addresses) as admin, observed(Invocation(addresses)) as observer:
@@ -90,10 +90,10 @@ class Play:
         self.marks.append(Mark(time.monotonic(), what))
         return Done(what + more)
 
-    # --- what is told ---------------------------------------------------------------------------
+    # --- output ------ ---------------------------------------------------------------------------
 
     def _facts(self) -> list[str]:
-        """The traffic since the last time, and what is broken now."""
+        """Status lines: the traffic since the last call, and the broken tiers."""
         seen, now = self.seen, time.monotonic()
         (before, reads), self._told = self._told, (now, seen.reads)
         rate = (seen.reads - reads) / (now - before) if before else 0.0
@@ -114,7 +114,7 @@ class Play:
 
 
 def story(scene: Scene) -> list[str]:
-    """What was done and what the cluster made of it, in the order of time."""
+    """The user's actions and the tiers' state changes, in chronological order."""
     changes = [
         (at, f"{ref} is {state}")
         for ref, states in scene.tiers.items()

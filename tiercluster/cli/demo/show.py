@@ -65,13 +65,13 @@ class Show:
         self.states, self.reads = observer.states, merged(workers, self.stage)
         phases = {name: total(w.tallies[name] for w in workers) for name in PHASES}
         for error in [e for w in workers for e in w.errors]:
-            self.teller.say(f"a client met: {error}")
+            self.teller.say(f"client error: {error}")
         return Findings(
             how, str(REF), len(requests), len(workers), phases, self.phase_seconds, moments
         )
 
     def scene(self, findings: Findings) -> Scene:
-        """What the picture shows."""
+        """The scene to draw."""
         seen, moments = findings.total, findings.moments
         told = max(moments.routed) if len(moments.routed) == findings.clients else None
         named = (
@@ -99,7 +99,7 @@ class Show:
         self.teller.say(f"{len(workers)} clients play the trace, the cold tiers fill up")
         self._warm_up(workers)
         self._enter("before")
-        self.teller.say(f"measured for {STEADY_S:g} s while all is well")
+        self.teller.say(f"measuring the healthy cluster for {STEADY_S:g} s")
         time.sleep(STEADY_S)
         disk = self.disk or self._hook(admin)
         self._enter("during")

@@ -34,7 +34,7 @@ TIMEOUT_S = 10.0  # per call with its retries: a busy machine is not a cluster f
 class Stage:
     """State that the demo's main thread shares with its clients; only that thread writes it.
     ``watched`` is a key that the tier ``ref`` serves until it fails; ``began`` is when the clients
-    did, in monotonic seconds."""
+    started, in monotonic seconds."""
 
     phase: str = PHASES[0]
     watched: str = ""
@@ -181,7 +181,7 @@ def crowd(
 
 @contextmanager
 def playing(stage: Stage, workers: Sequence[DemoClient]) -> Iterator[None]:
-    """Have them play until the end of the block."""
+    """Run the workers until the end of the block."""
     for worker in workers:
         worker.start()
     try:
@@ -193,7 +193,7 @@ def playing(stage: Stage, workers: Sequence[DemoClient]) -> Iterator[None]:
 
 
 def merged(workers: Sequence[DemoClient], stage: Stage) -> Timeline:
-    """The reads of all of them, over time."""
+    """The combined timeline of all workers' reads."""
     total = Timeline(stage.began)
     for worker in workers:
         total.merge(worker.timeline)

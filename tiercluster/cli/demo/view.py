@@ -44,7 +44,7 @@ def account(findings: Findings) -> None:
     click.echo()
     for problem in findings.problems():
         click.echo(f"NOT GOOD: {problem}")
-    pace = f"at most {1 / REQUEST_S:.0f} times a second, to leave the machine to the nodes"
+    pace = f"at most {1 / REQUEST_S:.0f} times per second, to leave CPU time for the nodes"
     click.echo(f"Each client asked {pace};\n`tiercluster bench` measures speed.")
     if findings.is_good:
         click.echo("No read failed, none was stale; the tier failed over and came back.")
@@ -62,7 +62,7 @@ def _rows(findings: Findings, document: dict[str, Any]) -> list[tuple[object, ..
         ("failed reads", document["failed_reads"]),
         ("stale reads", document["stale_reads"]),
         ("reads, writes", f"{document['reads']}, {document['writes']}"),
-        ("writes that had to be tried again", document["failed_writes"]),
+        ("writes retried", document["failed_writes"]),
     ]
     times = [
         (_LABELS[name], "never" if seconds is None else f"{seconds:.3f} s")

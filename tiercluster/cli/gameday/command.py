@@ -35,14 +35,14 @@ SHORTEST_S, LONGEST_S = 1.0, 60.0  # of a fault: long enough to be noticed, with
     multiple=True,
     default=("eio",),
     show_default=True,
-    help="What goes wrong; may be given several times.",
+    help="The fault to inject; may be repeated.",
 )
 @click.option(
     "--target",
     "targets",
     multiple=True,
     metavar="NODE or NODE/TIER",
-    help="Where. [default: a node that allows faults, and its cold tier]",
+    help="Where to inject it. [default: a node that allows faults, and its cold tier]",
 )
 @click.option(
     "--duration",
@@ -74,10 +74,10 @@ SHORTEST_S, LONGEST_S = 1.0, 60.0  # of a fault: long enough to be noticed, with
     show_default=True,
     type=size(),
     metavar="SIZE",
-    help="The most that may be written for a lower tier to have work.",
+    help="The most data to write in order to reach a lower tier.",
 )
-@click.option("--dry-run", is_flag=True, help="Print the plan, or why there is none; do nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--dry-run", is_flag=True, help="Only print the plan, or why it is refused.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @picture_flag
 @reach_cluster
 @json_flag
@@ -97,11 +97,10 @@ def gameday(
 ) -> None:
     """Break something on purpose and check that the cluster keeps its promises.
 
-    Prints what will be touched and for how long, plays traffic in a namespace of its own, injects
-    the fault, watches failover and recovery, and judges what every read returned. Refused (exit 6)
-    if a node was started without --allow-faults, if the cluster is not well, or if the guard would
-    not allow the loss. Faults end by themselves; ctrl-c ends them at once. Exit 1 if a promise was
-    not kept.
+    Prints the plan, runs traffic in its own namespace, injects the fault, watches failover and
+    recovery, and checks every read. Refused (exit 6) if a node was started without --allow-faults,
+    if the cluster is not healthy, or if the guard would not allow the loss. Faults end by
+    themselves; ctrl-c ends them at once. Exit 1 if a promise was broken.
 
     \b
     Example:
@@ -151,7 +150,7 @@ def _ask(is_sure: bool) -> None:
     except click.Abort:  # nobody is there to answer
         tell()
     if not is_sure:
-        raise Stop(Code.REFUSED, "not confirmed, nothing was touched; --yes does not ask")
+        raise Stop(Code.REFUSED, "not confirmed, nothing was touched; --yes skips the prompt")
 
 
 def _play(session: Invocation, plan: Plan, timeout_s: float, as_json: bool) -> DayReport:

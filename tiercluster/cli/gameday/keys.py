@@ -18,7 +18,7 @@ from .traffic import TTL_S
 
 VALUE_BYTES = 16 * 2**10
 BATCH = 32  # most values in one call: half a MiB
-BATCHES = 128  # at least, in total: a tier that gets much of its size at once drops entries
+BATCHES = 128  # minimum number of batches: a tier drops entries if it gets too much at once
 SAMPLE, ENOUGH = 4000, 300  # keys to look at, and to find, to keep a tier busy
 FILLER = -1  # the client number of filling writes
 CONTENDED = "contended"  # prefix of the keys that have several writers
@@ -78,5 +78,5 @@ class Filling:
         return list(islice(there, ENOUGH))
 
     def went_on(self, ops: list[Op]) -> None:
-        """Add what later traffic wrote to these keys."""
+        """Record later writes to these keys."""
         self.ops += [op for op in ops if op.f != "r" and op.key in self.numbers]

@@ -46,7 +46,7 @@ SCENARIOS: dict[str, Scenario] = {
         Scenario("slow", "every operation takes a second", ms=SLOW_MS),
         Scenario("corrupt", "every read returns a wrong byte"),
         Scenario("hang", "every operation hangs", ms=HANG_MS),
-        Scenario("freeze", "its process is stopped, then goes on", of_node=True),
+        Scenario("freeze", "its process is stopped, then resumed", of_node=True),
         Scenario("partition", "cut off from the other members, not from clients", of_node=True),
         Scenario(
             "kill", "its process is killed; something must restart it", of_node=True, ends=False
@@ -200,7 +200,7 @@ def check_health(view: View) -> None:
     if problems:
         more = f" (and {len(problems) - 3} more)" if problems[3:] else ""
         told = "; ".join(problems[:3]) + more
-        raise Stop(Code.REFUSED, f"the cluster is not well: {told}. See `tiercluster status`")
+        raise Stop(Code.REFUSED, f"the cluster is not healthy: {told}. See `tiercluster status`")
 
 
 def is_all_up(tier_map: TierMap) -> bool:
@@ -218,7 +218,7 @@ def _not_up(tier_map: TierMap) -> list[str]:
         for record in m.tiers
         if record.suspect or state_of(m, record) is not TierState.UP
     ]
-    filling = [f"{m.id} is taking what it will own" for m in present if m.fills]
+    filling = [f"{m.id} is syncing" for m in present if m.fills]
     return down + tiers + filling
 
 
@@ -292,7 +292,7 @@ def _no_quorum(after: TierMap) -> str:
     left = sum(m.state is NodeState.UP for m in voters)
     if 2 * left > len(voters):
         return ""
-    return f"{left} of {len(voters)} voters would be left, which is no quorum"
+    return f"{left} of {len(voters)} voters would be left, which is not a quorum"
 
 
 def _fill(view: View, steps: Iterable[Step], limit: int) -> tuple[tuple[str, int], ...]:

@@ -30,10 +30,9 @@ class Moments:
 
 @dataclass(frozen=True)
 class Round:
-    """The course of one scenario. ``committed``: when the failover was first seen by anyone, and by
-    each client that learned of it. ``states``: those that each tier had, and since when.
-    ``earlier``: previous calls on keys that are still in use.
-    ``ended_early``: the errors that ended clients too soon."""
+    """The record of one scenario. ``committed``: when the failover was first seen by anyone, and by
+    each client that learned of it. ``states``: each tier's state history. ``earlier``: previous
+    calls on keys that are still in use. ``ended_early``: the errors that ended clients too soon."""
 
     step: Step
     timeout_s: float
@@ -75,7 +74,7 @@ class Round:
             return ""
         key, ops = found
         calls = "; ".join(_told(op) for op in ops[:MAX_TOLD])
-        return f"{key}: no order of its calls explains what they answered ({calls} ...)"
+        return f"{key}: no order of its calls explains their results ({calls} ...)"
 
     @property
     def errors(self) -> Counter[str]:

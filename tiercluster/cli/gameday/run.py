@@ -49,7 +49,7 @@ class GameDay:
                 played = self._round(admin, step)
                 yield played
                 if played.moments.recovered is None:
-                    self.teller.say("the cluster is not well again: no more faults")
+                    self.teller.say("the cluster has not recovered: no more faults")
                     return
 
     @contextmanager
@@ -198,8 +198,8 @@ class GameDay:
         return [*writers, *contenders, reader, *lower, *self._filler(next(seeds))]
 
     def _filler(self, seed: int) -> list[TrafficClient]:
-        """A writer that keeps the lower tiers busy and rewrites what they have lost. It mostly
-        reads: a tier that corrupts what it returns still accepts every write."""
+        """A writer that keeps the lower tiers busy and rewrites the keys they have lost. It mostly
+        reads: a tier that corrupts reads still accepts every write."""
         numbers = self.filling.numbers
         if not numbers:
             return []

@@ -1,4 +1,4 @@
-"""What the picture of a game day shows of one scenario. Pure."""
+"""Builds the picture of one game day scenario. Pure."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Draws scenes as one SVG file: self-contained, for light and dark pages. Pure.
 
 flags      each moment with its name, and how long after the first one it was
-panels     reads a second, failed reads a second, latency
+panels     reads per second, failed reads per second, latency
 tiers      a band for each tier that was not UP all the time
 seconds    since the beginning
 """
@@ -99,7 +99,7 @@ class _Canvas:
     def _reads(self) -> None:
         rates = self._rates(lambda slot: slot.took.count)
         top = _round_up(max(rates, default=0.0))
-        self._panel("reads a second", READS, (0, top / 2, top), lambda v: v / top)
+        self._panel("reads per second", READS, (0, top / 2, top), lambda v: v / top)
         self._steps(rates, READS, top, "reads")
         self.y += READS + GAP
 
@@ -111,7 +111,7 @@ class _Canvas:
             self._text(LEFT, self.y - 7, "failed reads: none", "label")
             self.y += GAP - 4
             return
-        named = f"failed reads a second ({total:,} in all)"
+        named = f"failed reads per second ({total:,} in all)"
         self._panel(named, ERRORS, (0, top), lambda v: v / top)
         self._steps(rates, ERRORS, top, "errors")
         self.y += ERRORS + GAP
@@ -188,7 +188,7 @@ class _Canvas:
         return self._x(self._scene.began + number * self._scene.reads.slot_s)
 
     def _rates(self, count: Callable[[Slot], int]) -> list[float]:
-        """What a slot has a second, for all slots but a last one that is not whole."""
+        """The per-second rate of each slot, omitting an incomplete last one."""
         reads = self._scene.reads
         whole = max(1, int(self._span / reads.slot_s + 1e-6))
         empty = Slot()
@@ -242,7 +242,7 @@ class _Canvas:
 
 
 def _round_up(value: float) -> float:
-    """The next 1, 2 or 5 with zeros; 1 for nothing."""
+    """Round up to 1, 2 or 5 times a power of ten; 1 for zero."""
     if value <= 0:
         return 1.0
     unit: float = 10.0 ** math.floor(math.log10(value))

@@ -19,7 +19,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _checked(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> Path | None:
-    """Refuse now what could not be written after an hour of load."""
+    """Reject an unwritable path now, rather than after an hour of load."""
     if path is not None and not (path.parent.is_dir() and os.access(path.parent, os.W_OK)):
         raise click.BadParameter(f"no file can be written in {path.parent}.")
     return path
@@ -35,7 +35,7 @@ picture_flag = click.option(
 
 
 def save(path: Path, scenes: Sequence[Scene]) -> bool:
-    """Write the picture; say where it is, or why it is not there."""
+    """Write the picture and print its path, or the error."""
     try:
         path.write_text(draw(scenes), encoding="utf-8")
     except OSError as error:

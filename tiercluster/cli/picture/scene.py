@@ -1,4 +1,4 @@
-"""What a picture shows: reads, the states of tiers, and the moments that matter. Pure."""
+"""The contents of a picture: reads, the states of tiers, and the moments that matter. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ UP = "UP"
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A moment with its name; ``at`` is in seconds of the timeline's clock, as all times here."""
+    """A labelled moment. Like all times here, ``at`` is in seconds on the timeline's clock."""
 
     at: float
     text: str

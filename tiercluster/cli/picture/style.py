@@ -1,4 +1,4 @@
-"""The colours and letters of a picture; without CSS variables, which not every viewer knows."""
+"""A picture's colours and fonts. Avoids CSS variables, which some viewers do not support."""
 
 _LIGHT = """
 .paper{fill:#fff}.title,.flag{fill:#1c2330}.summary,.label{fill:#4b5565}.tick{fill:#707a8a}

@@ -7,13 +7,12 @@ from dataclasses import dataclass, field
 from tiercluster.cli.latencies import Latencies
 
 SLOT_S = 0.1
-MAX_SLOTS = 512  # then each two become one
+MAX_SLOTS = 512  # above this, slots are merged in pairs
 
 
 @dataclass(slots=True)
 class Slot:
-    """The reads that ended within one slot: how long those took that were answered, and how many
-    failed."""
+    """The reads that ended within one slot: their latencies, and the number that failed."""
 
     took: Latencies = field(default_factory=Latencies)
     failed: int = 0

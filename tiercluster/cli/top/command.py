@@ -29,16 +29,16 @@ MAX_INTERVAL_S = 86_400
 
 @click.command()
 @click.option("--interval", type=Seconds(0.1, MAX_INTERVAL_S), default=1.0, show_default=True,
-              metavar="S", help="Seconds between two looks.")  # fmt: skip
-@click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N looks.")
+              metavar="S", help="Seconds between refreshes.")  # fmt: skip
+@click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N refreshes.")
 @reach_cluster
 @json_flag
 @click.pass_context
 def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -> None:
-    """The cluster live, renewed every second, with keys to drain, restore, probe and explain tiers.
+    """A live view of the cluster, with keys to drain, restore, probe and explain tiers.
 
-    Arrows or j and k choose a tier, ? lists all keys, q leaves. What takes a tier out of service
-    asks first. Without a terminal it prints the last frame; with --json one status document a line.
+    Arrows or j and k select a tier, ? lists all keys, q quits. Draining asks for confirmation.
+    Without a terminal it prints the last frame; with --json, one status document per line.
 
     \b
     Example:
@@ -68,7 +68,7 @@ def _stream(admin: AdminLike, interval: float, count: int | None) -> None:
 
 
 def _looks(admin: AdminLike, interval: float, count: int | None) -> Iterator[tuple[View, str]]:
-    """The view at each look; the one before, and the trouble, if no member answers."""
+    """Yield the view at each refresh, or the previous one and the error if no member answers."""
     view = look_through(admin)  # an unreachable cluster is reported at once
     yield view, ""
     looks = 1
@@ -83,7 +83,7 @@ def _looks(admin: AdminLike, interval: float, count: int | None) -> Iterator[tup
 
 
 def _print_frames(admin: AdminLike, interval: float, count: int | None) -> None:
-    """Every frame on a terminal that cannot be painted on, elsewhere only the last one."""
+    """Print every frame on a dumb terminal; without a terminal, only the last one."""
     out = console()
     last: Group | None = None
     before, before_at = None, 0.0

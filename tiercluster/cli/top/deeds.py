@@ -1,4 +1,4 @@
-"""What the keys of `top` have the cluster do, and what is told of it."""
+"""The cluster actions behind the keys of `top`, and their result messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .model import Order
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """What became of an order: one line, or a page to read."""
+    """The result of an order: one line, or a page of text."""
 
     said: str
     page: tuple[str, ...] = ()
@@ -54,14 +54,14 @@ def probe(admin: AdminLike, ref: TierRef) -> Done:
 def why(admin: AdminLike, ref: TierRef) -> Done:
     found = explained(admin.hello(), ref, admin.events(0))
     history = [line for event in reversed(found["history"]) for line in lines_about(event)]
-    return Done("", (*summary(found), "", *(history or ["no decision about it is remembered"])))
+    return Done("", (*summary(found), "", *(history or ["no decision about it is on record"])))
 
 
 DEEDS: Mapping[str, Deed] = {"drain": drain, "restore": restore, "probe": probe, "why": why}
 
 
 def carry_out(admin: AdminLike, order: Order, deeds: Mapping[str, Deed]) -> Done:
-    """Do it; an error is what is told of it."""
+    """Run the order; an error becomes its result message."""
     try:
         return deeds[order.kind](admin, TierRef.parse(order.ref))
     except Stop as refused:

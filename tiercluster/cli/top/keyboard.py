@@ -1,4 +1,4 @@
-"""What a terminal sends, as names of keys. Pure."""
+"""Decodes terminal input into key names. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `top` shows, and what each key does with it. Pure.
+"""The state of `top`, and how each key changes it. Pure.
 
     LIST ── / ──> FILTER ── enter, esc ──> LIST        typed letters narrow the list
     LIST ── d ──> ASK ── y: the order is given ──> LIST    any other key: it is not
@@ -41,8 +41,8 @@ QUIT = Order("quit", "")
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """``chosen``: the ref under the cursor. ``notes``: lines above the table. ``said``: what became
-    of the last order. ``asked``: the order that waits for a yes. ``page``: a text in front of the
+    """``chosen``: the ref under the cursor. ``notes``: lines above the table. ``said``: the result
+    of the last order. ``asked``: the order awaiting confirmation. ``page``: a text in front of the
     list, from line ``top`` on."""
 
     bindings: Sequence[Binding]
@@ -76,7 +76,7 @@ Stepped = tuple[Model, Order | None]
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """``label`` stands in the last line of the screen, ``help`` on the help page."""
+    """``label`` appears in the last line of the screen, ``help`` on the help page."""
 
     keys: tuple[str, ...]
     label: str
@@ -85,7 +85,7 @@ class Binding:
 
 
 def press(model: Model, key: str) -> Stepped:
-    """What this key does now."""
+    """Apply a key press in the current mode."""
     match model.mode:
         case InputMode.LIST:
             binding = next((b for b in model.bindings if key in b.keys), None)
@@ -143,7 +143,7 @@ def sorts(step: int) -> Callable[[Model], Stepped]:
 
 
 def orders(kind: str) -> Callable[[Model], Stepped]:
-    """Do this with the chosen tier at once."""
+    """An action that applies to the chosen tier immediately."""
 
     def order(model: Model) -> Stepped:
         if model.row is None:
@@ -155,7 +155,7 @@ def orders(kind: str) -> Callable[[Model], Stepped]:
 
 
 def asks(kind: str, what: Callable[[Row], str]) -> Callable[[Model], Stepped]:
-    """Say what will happen to the chosen tier, and do it only after a yes."""
+    """An action that asks for confirmation first."""
 
     def ask(model: Model) -> Stepped:
         if model.row is None:
@@ -170,7 +170,7 @@ def _drain_means(row: Row) -> str:
     held = (
         f"Its {row.entries:,} entries ({short_size(row.bytes)}) are" if row.is_known else "All is"
     )
-    return f"Drain {row.ref}? {held} moved, nothing new is placed there until it is restored."
+    return f"Drain {row.ref}? {held} moved, and nothing new is placed there until it is restored."
 
 
 def _help(model: Model) -> Stepped:
@@ -193,19 +193,19 @@ BINDINGS = (
     Binding(("p",), "probe", "write, read and delete an entry there now", orders("probe")),
     Binding(("w", "enter"), "why", "the decisions about it, with their evidence", orders("why")),
     Binding(("s", "right"), "sort", "sort by the next column", sorts(1)),
-    Binding(("left",), "", "sort by the column before", sorts(-1)),
+    Binding(("left",), "", "sort by the previous column", sorts(-1)),
     Binding(
         ("i",),
         "",
-        "turn the order round",
+        "reverse the sort order",
         lambda m: (replace(m, is_reversed=not m.is_reversed), None),
     ),
     Binding(
         ("/",),
         "filter",
-        "only tiers or states with these letters",
+        "filter by tier or state",
         lambda m: (replace(m, mode=InputMode.FILTER, wanted=""), None),
     ),
     Binding(("?", "h"), "help", "this page", _help),
-    Binding(("q",), "quit", "leave; ctrl-c does, too", lambda m: (m, QUIT)),
+    Binding(("q",), "quit", "quit (or ctrl-c)", lambda m: (m, QUIT)),
 )

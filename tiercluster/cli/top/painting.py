@@ -3,7 +3,7 @@
 headline, notes
 the table, or a page in front of it
 the reason of the chosen tier's state
-what is asked, typed or was said
+the prompt, the filter or the last result
 the keys
 """
 
@@ -17,7 +17,7 @@ from .model import InputMode, Model
 from .rows import COLUMNS, Column, Row
 
 Line = list["Span"]
-REASON_FROM = 100  # columns of a terminal that has room for the reason of each row
+REASON_FROM = 100  # terminal width from which each row shows its reason
 GAP = 1
 
 
@@ -116,13 +116,13 @@ def _foot(model: Model, width: int) -> list[Line]:
         case InputMode.PAGE:
             return [[], _line("up, down: move   q: back to the list")]
         case InputMode.FILTER:
-            return [_line(f"filter: {model.wanted}_", "bold"), _line("enter: keep it   esc: all")]
+            return [_line(f"filter: {model.wanted}_", "bold"), _line("enter: keep   esc: clear")]
         case InputMode.LIST:
             return [*_about(model, width), _line(model.said or _order(model)), *_keys(model, width)]
 
 
 def _about(model: Model, width: int) -> list[Line]:
-    """Why the chosen tier is what it is; two lines at most."""
+    """The reason for the chosen tier's state; two lines at most."""
     row = model.row
     if row is None or not row.reason:
         return [[]]
@@ -131,7 +131,7 @@ def _about(model: Model, width: int) -> list[Line]:
 
 def _order(model: Model) -> str:
     count, column = len(model.shown), COLUMNS[model.sort].name
-    turned = ", turned round" if model.is_reversed else ""
+    turned = ", reversed" if model.is_reversed else ""
     matching = f" with '{model.wanted}'" if model.wanted else ""
     return f"{count} of {len(model.rows)} tiers{matching}, by {column}{turned}"
 
@@ -153,7 +153,7 @@ def _keys(model: Model, width: int) -> list[Line]:
 
 
 def _cut(line: Line, width: int) -> Line:
-    """What of the line fits; nothing in it moves the cursor."""
+    """Truncate the line to ``width`` and replace control characters."""
     cut: Line = []
     for span in line:
         text = "".join(c if c.isprintable() else "?" for c in span.text)[:width]

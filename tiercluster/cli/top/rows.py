@@ -35,8 +35,8 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """``text`` is what is shown of a known row, ``rank`` what it is sorted by. Numbers are wider to
-    the left, and sorted from the highest."""
+    """``text`` formats a row's cell, ``rank`` is its sort key. Numbers are right-aligned and sorted
+    in descending order."""
 
     name: str
     width: int

@@ -1,4 +1,4 @@
-"""The shell of `top`: keys, looks at the cluster and outcomes arrive in one inbox."""
+"""The shell of `top`: key presses, refreshes and results arrive in one inbox."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .terminal import Terminal
 
 MAX_NEWS = 1000
 MAX_DEEDS = 8  # at the same time
-LEAVE_S = 2.0  # for a look or an order that is still waiting for an answer
+LEAVE_S = 2.0  # grace period on exit for a pending refresh or order
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,12 +32,12 @@ class Pressed:
 
 @dataclass(frozen=True, slots=True)
 class Resized:
-    """The terminal has another size."""
+    """The terminal was resized."""
 
 
 @dataclass(frozen=True, slots=True)
 class Looked:
-    """What a look at the cluster has found; ``trouble`` if nobody answered."""
+    """The result of one refresh; ``trouble`` is set if no member answered."""
 
     at: float
     view: View | None = None
@@ -49,8 +49,8 @@ News = Pressed | Resized | Looked | Done
 
 @dataclass(slots=True)
 class Screen:
-    """Shows the cluster until a key ends it. Threads of their own look and carry out orders, so
-    that a node that hangs never holds up a key. ``facts``: more lines above the table."""
+    """Shows the cluster until the user quits. Refreshes and orders run in background threads, so a
+    hung node never blocks the keyboard. ``facts``: extra lines above the table."""
 
     admin: AdminLike
     terminal: Terminal
@@ -65,7 +65,7 @@ class Screen:
     _last: Looked | None = None
 
     def run(self, looks: int | None = None) -> None:
-        """Return when the user leaves, or after so many looks."""
+        """Return when the user quits, or after ``looks`` refreshes."""
         tell = self._news.tell
         try:
             with (
@@ -123,7 +123,7 @@ class Screen:
         if order is None:
             return model
         if sum(thread.is_alive() for thread in self._threads) > MAX_DEEDS:
-            return replace(model, said="too much at once: wait for what was asked before")
+            return replace(model, said="too much at once: wait for the earlier commands")
         self._start(lambda: self._carry_out(order))
         return model
 

@@ -1,4 +1,4 @@
-"""A terminal taken over for a while: keys come at once, and it is given back as it was."""
+"""Puts the terminal into full-screen, unbuffered mode, and restores it afterwards."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from .painting import Line
 
 TAKE_OVER, GIVE_BACK = "\x1b[?1049h\x1b[?25l", "\x1b[0m\x1b[?25h\x1b[?1049l"
 HOME, REST_OF_LINE, REST_OF_SCREEN = "\x1b[H", "\x1b[K", "\x1b[J"
-SPLIT_S = 0.05  # between the parts of one key that arrive apart
-LOOK_S = 0.2  # how soon the reader notices that it is to stop
+SPLIT_S = 0.05  # longest gap within one escape sequence
+LOOK_S = 0.2  # between the reader's checks whether to stop
 FORMS = {"bold": "1", "sorted": "1;4", "dim": "2", "chosen": "7", "key": "1"}
 COLOURS = {
     "UP": "32", "DOWN": "1;31", "no answer": "1;31", "DRAINING": "33", "DRAINED": "33",
@@ -28,7 +28,7 @@ COLOURS = {
 
 
 def is_able() -> bool:
-    """Whether there is a terminal that a screen can be painted on."""
+    """Whether the terminal supports a full-screen view."""
     is_there = sys.stdin.isatty() and sys.stdout.isatty()
     return is_there and os.environ.get("TERM", "dumb") not in ("dumb", "unknown", "")
 
@@ -39,7 +39,7 @@ def styles(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def encoded(lines: Sequence[Line], codes: Mapping[str, str]) -> str:
-    """The lines as what the terminal is sent."""
+    """The lines as terminal output, with escape codes."""
     painted = [
         "".join(
             f"\x1b[{codes[s.style]}m{s.text}\x1b[0m" if s.style in codes else s.text for s in line
@@ -50,7 +50,7 @@ def encoded(lines: Sequence[Line], codes: Mapping[str, str]) -> str:
 
 
 class Terminal:
-    """The terminal while it is ours."""
+    """The terminal in full-screen mode."""
 
     def __init__(self) -> None:
         self._codes = styles(os.environ)
@@ -72,8 +72,7 @@ class Terminal:
     def taken_over(
         self, on_key: Callable[[str], object], on_resize: Callable[[], object]
     ) -> Iterator[None]:
-        """Give each key to ``on_key``. Whatever ends the block, ctrl-c and SIGTERM among them, the
-        terminal is restored."""
+        """Pass each key to ``on_key``. Restores the terminal even on ctrl-c or SIGTERM."""
         before, descriptor = termios.tcgetattr(sys.stdin), sys.stdin.fileno()
         handlers = {number: signal.getsignal(number) for number in (*ENDING, signal.SIGWINCH)}
         stopped = threading.Event()
@@ -88,7 +87,7 @@ class Terminal:
             yield
         finally:
             stopped.set()
-            with suppress(OSError, termios.error):  # it may be gone, which is why we leave
+            with suppress(OSError, termios.error):  # the terminal may be gone already
                 termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, before)
                 self._write(GIVE_BACK)
             for number, handler in handlers.items():
@@ -107,7 +106,7 @@ def _leave(number: int, _frame: FrameType | None) -> None:
 
 
 def _set_up(descriptor: int) -> None:
-    """Keys one by one and unseen. Ctrl-c still ends us; ctrl-z would leave the screen behind."""
+    """Unbuffered input without echo. Disables ctrl-z, which would not restore the screen."""
     tty.setcbreak(descriptor)
     settings = termios.tcgetattr(descriptor)
     settings[6][termios.VSUSP] = b"\0"
