@@ -35,7 +35,7 @@ def test_a_new_key_is_asked_for_on_both_sides_and_then_lets_the_node_in(tmp_path
                              environment(TIERCLUSTER_KEYS=str(keys)))  # fmt: skip
         cluster.processes["second"] = second
         assert second.wait() == 1
-        assert "n4 runs already, at 127.0.0.1:" in second.tail()
+        assert "n4 is already running at 127.0.0.1:" in second.tail()
 
 
 def _answering(http: int) -> list[str]:

@@ -1,7 +1,7 @@
 """The messages between the shard and its cold process. All are frozen.
 
-The cold process stores *blocks* under numbers that the node hands out, and unpacks the entries that
-are asked for. Which of them are still valid, only the node knows.
+The cold process stores *blocks* under numbers assigned by the node, and unpacks requested entries.
+Only the node knows which entries are still valid.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ from .failures import Failure
 
 @dataclass(frozen=True, slots=True)
 class ColdWrite:
-    """Append blocks, as (number, bytes) in the order of their numbers; answered by ColdWritten. One
-    that is there already stays as it is. The oldest blocks are removed until the store is within
-    ``capacity_bytes``."""
+    """Append blocks, given as (number, bytes) in ascending order; answered by ColdWritten. Blocks
+    already stored are skipped. The oldest blocks are evicted to stay within ``capacity_bytes``."""
 
     token: int
     blocks: tuple[tuple[int, bytes], ...]
@@ -26,8 +25,8 @@ class ColdWrite:
 
 @dataclass(frozen=True, slots=True)
 class ColdRead:
-    """Read blocks, or of each the entry with that ordinal (`Packer.cut`); answered by ColdBlocks.
-    Without numbers it only tests that the disk can be read."""
+    """Read blocks or, with ``ordinals``, one entry from each (`Packer.cut`); answered by
+    ColdBlocks. Without numbers it only tests that the disk can be read."""
 
     token: int
     numbers: tuple[int, ...]
@@ -91,8 +90,8 @@ class ColdDone:
 
 @dataclass(frozen=True, slots=True)
 class ColdWritten:
-    """The blocks are stored. ``oldest`` is the lowest number that is still there, ``size_bytes``
-    what the store takes on the disk."""
+    """The blocks are stored. ``oldest``: the lowest block number left; ``size_bytes``: the store's
+    size on disk."""
 
     token: int
     oldest: int
@@ -102,8 +101,8 @@ class ColdWritten:
 
 @dataclass(frozen=True, slots=True)
 class ColdBlocks:
-    """The blocks or entries that were asked for, in that order; None for one that is gone, or
-    that is not what was written. ``damaged`` says so of the first of the latter."""
+    """The requested blocks or entries, in order; None for a missing or corrupt one. ``damaged``
+    describes the first corrupt one."""
 
     token: int
     blocks: tuple[bytes | None, ...]
@@ -113,7 +112,7 @@ class ColdBlocks:
 
 @dataclass(frozen=True, slots=True)
 class ColdOpened:
-    """``marker`` and ``index`` are what the last clean close left; opening removes them. Without a
+    """``marker`` and ``index`` come from the last clean close; opening removes them. Without a
     marker the store is empty."""
 
     token: int
@@ -138,8 +137,8 @@ class ColdFailed:
 
 @dataclass(frozen=True, slots=True)
 class ColdDied:
-    """The process has ended; all commands under way are lost. The next ColdOpen or ColdProbe starts
-    another."""
+    """The process has exited; all commands in flight are lost. The next ColdOpen or ColdProbe
+    restarts it."""
 
     reason: str
 

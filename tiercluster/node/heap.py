@@ -23,8 +23,8 @@ def share_one_heap() -> None:
 
 
 def keep_free_pages(size_bytes: int) -> None:
-    """Keep this much free memory, for a process that allocates and frees large buffers in turns:
-    it would otherwise take a page fault for each of their pages."""
+    """Retain this much free memory. A process that repeatedly allocates and frees large buffers
+    would otherwise take a page fault for each of their pages."""
     _set(M_TRIM_THRESHOLD, size_bytes)
     _set(M_MMAP_THRESHOLD, size_bytes // 2)
 

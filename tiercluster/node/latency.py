@@ -1,7 +1,7 @@
-"""The latency of a tier's operations: the 95th percentile of the last seconds, cheap to count.
+"""A tier's latency: a cheap estimate of the 95th percentile over the last few seconds.
 
-Durations are counted in steps of a quarter of an octave (up to a quarter of their length), and in
-two half windows, so that old ones are forgotten. Pure; times are monotonic seconds.
+Durations go into a histogram with four buckets per power of two (at most 25 % wide), kept in two
+half windows so that old samples expire. Pure; times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class LatencyMeter:
         self.forget()
 
     def forget(self) -> None:
-        """Start again: earlier durations say nothing about later ones."""
+        """Discard all samples."""
         self._last = [0] * _SLOTS
         self._here = [0] * _SLOTS
         self._edge = float("-inf")
@@ -46,7 +46,7 @@ class LatencyMeter:
         self._here[_slot(min(int(took_s * 1e6), _LONGEST_US))] += 1
 
     def pace(self, now: float) -> Pace:
-        """The pace over the window; zero operations if there were none."""
+        """The latency over the window; zero operations if there were none."""
         self._turn(now)
         counts = [a + b for a, b in zip(self._last, self._here, strict=True)]
         total = sum(counts)
@@ -67,7 +67,7 @@ class LatencyMeter:
 
 
 def _slot(us: int) -> int:
-    """The slot of a duration: its octave and its next two bits."""
+    """The bucket of a duration: its bit length and its next two bits."""
     octave = us.bit_length()
     if octave < 3:
         return us
@@ -75,6 +75,6 @@ def _slot(us: int) -> int:
 
 
 def _upper_us(slot: int) -> int:
-    """The shortest duration that is too long for a slot."""
+    """The exclusive upper bound of a bucket."""
     octave, step = divmod(slot, _STEPS)
     return slot + 1 if octave == 0 else (5 + step) << (octave - 3)

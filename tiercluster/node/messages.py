@@ -38,7 +38,7 @@ class RecoveryAttempted:
 
     tier: Tier
     strategy: str
-    kind: str  # of failure; "map": no failure on this node
+    kind: str  # the failure kind; "map": no failure on this node
     ok: bool
     evidence: Evidence
 
@@ -86,10 +86,9 @@ class PeerPaced:
 @dataclass(frozen=True, slots=True)
 class ShardTurn:
     """A turn of the shard's loop at ``at`` (monotonic seconds), reported with every heartbeat and
-    after each Withhold. ``withheld``: members that get no grant from now on. By the map of
-    ``version``, ``whole``: this node has all entries that it should keep; ``unreachable``: members
-    that have not answered our pings or confirmed our writes for long. ``is_news``: this report
-    differs from the last."""
+    after each Withhold. ``withheld``: members that get no grant from now on. ``whole``: this node
+    has all entries that map ``version`` assigns to it. ``unreachable``: members that have stopped
+    answering our pings or confirming our writes. ``is_news``: this report differs from the last."""
 
     at: float
     withheld: frozenset[str]
@@ -109,8 +108,8 @@ class AdminAsked:
 
 @dataclass(frozen=True, slots=True)
 class DrainDone:
-    """These tiers are no longer read or written; the cold store is closed. ``reads`` of this node
-    until then, and how many were ``hits``."""
+    """These tiers are no longer read or written; the cold store is closed. ``reads`` and ``hits``
+    are this node's totals so far."""
 
     tiers: tuple[Tier, ...]
     moved: int
@@ -187,7 +186,7 @@ ShardReport = (
 
 @dataclass(frozen=True, slots=True)
 class CutOff:
-    """A game day's partition, for the consensus: from all members, until a monotonic time."""
+    """Game day: cut the consensus off from all members until this monotonic time."""
 
     until: float
 
@@ -252,7 +251,7 @@ class StopServing:
 
 @dataclass(frozen=True, slots=True)
 class UseKeys:
-    """The keys were read again; for shard and control."""
+    """The keys were reloaded; sent to both shard and control."""
 
     keys: NodeKeys
 

@@ -60,8 +60,8 @@ class DetectorSettings:
     lease_s: float = 0.4
     down_after_s: float = 0.5
     quorum_grace_s: float = 0.4
-    stall_s: float = 0.3  # after a gap this long, we were paused, not the others
-    rejoin_max_s: float = 20.0  # the longest wait of a node that is lost again and again
+    stall_s: float = 0.3  # a gap this long means that we were paused, not the others
+    rejoin_max_s: float = 20.0  # the longest rejoin delay of a flapping node
 
     def __post_init__(self) -> None:
         if self.heartbeat_s <= 0 or self.stall_s <= 0:
@@ -104,12 +104,12 @@ class NodeSettings:
     data: Path = Path("tiercluster-data")
     cluster: str = "default"  # name; nodes of other clusters are refused
     peers: tuple[tuple[str, str], ...] = ()  # every other voter: (id, raft host:port)
-    join: str = ""  # client address of any member of a cluster that runs already
-    map: str = ""  # etcd://HOST:2379/NAME, to keep the map there and not by Raft
-    map_secrets: Path | None = None  # directory with what etcd asks for
+    join: str = ""  # client address of any member of a running cluster
+    map: str = ""  # etcd://HOST:2379/NAME, to keep the map in etcd instead of Raft
+    map_secrets: Path | None = None  # directory with the etcd credentials
     weight: float = 1.0
     allow_faults: bool = False
-    insecure: bool = False  # allow other addresses than loopback without keys
+    insecure: bool = False  # allow non-loopback addresses without keys
     keys: Path | None = None  # directory made by `tiercluster keygen`
     on_quorum_loss: str = "serve"
     max_unavailable: float = 1 / 3
@@ -125,23 +125,23 @@ class NodeSettings:
 
     @property
     def address(self) -> str:
-        """Where clients and members connect to, as the tier map tells them."""
+        """The address that the tier map advertises to clients and members."""
         return self.advertise or self.listen
 
     @property
     def follows(self) -> str:
         """The member through which this node joins; empty for a voter. With ``peers``, ``join`` is
-        for one whose disk is empty: others may vote by now."""
+        only a fallback for an empty disk, as the voters may have changed."""
         return "" if self.peers else self.join
 
     @property
     def has_vote(self) -> bool:
-        """Whether Raft counts this node."""
+        """Whether this node is a Raft voter."""
         return not self.follows and not self.map
 
     @property
     def raft_address(self) -> str:
-        """Where the other voters connect to, should this node vote."""
+        """The address that other voters connect to if this node votes."""
         if self.map:
             return ON_ETCD
         host, _, port = self.raft.rpartition(":")

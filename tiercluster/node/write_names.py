@@ -42,7 +42,7 @@ def read_name(name: bytes) -> tuple[bytes, int, float, bool]:
 
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
-    """What a message says of the SETs that are named BY_KEY."""
+    """The SETs in this message whose names have the BY_KEY flag."""
     if BY_KEY not in message.names[CLIENT_ID_BYTES::NAME_BYTES]:
         return
     end = 0

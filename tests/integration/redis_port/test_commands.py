@@ -159,7 +159,7 @@ def test_a_client_may_say_what_it_will_keep(wire: Wire, mode: str, word: str, ot
     assert wire.ask(f"CLIENT CACHING {word}") == b"OK"
     assert "is only valid" in str(wire.ask(f"CLIENT CACHING {other}"))
     assert "can't specify both" in str(wire.ask("CLIENT TRACKING ON OPTIN OPTOUT"))
-    assert "no other options" in str(wire.ask("CLIENT TRACKING ON BCAST"))
+    assert "supports only the options" in str(wire.ask("CLIENT TRACKING ON BCAST"))
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
-"""The entry of the cold process: ``python -m tiercluster.node.cold COMMANDS FAULTS MOUNTED DIR``.
+"""The cold process: ``python -m tiercluster.node.cold COMMANDS FAULTS MOUNTED DIR``.
 
-The first two are descriptors of sockets; `node/workers/cold.py` starts it, nobody else.
+The first two arguments are socket descriptors. Only `node/workers/cold.py` starts it.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from tiercluster.node.heap import keep_free_pages
 
 from .process import ColdWorker
 
-BUFFER_BYTES = 8 * 2**20  # what the blocks of one command take, in all their forms
+BUFFER_BYTES = 8 * 2**20  # enough for all copies of one command's blocks
 
 
 def main() -> None:
-    # The node decides when this process ends, also when a terminal signals all of its processes.
+    # The node decides when this process exits, even if a terminal signals the whole group.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     keep_free_pages(BUFFER_BYTES)
@@ -33,7 +33,7 @@ def main() -> None:
         if code:
             sys.excepthook(*sys.exc_info())
             sys.stderr.flush()
-        os._exit(code)  # without waiting for a thread that a disk holds up
+        os._exit(code)  # do not wait for a thread that is stuck on the disk
 
 
 if __name__ == "__main__":

@@ -20,17 +20,17 @@ NOWHERE = 2**64  # above every number
 
 
 class Damaged(Exception):
-    """Something on the disk is not what was written there."""
+    """Data on the disk is corrupt."""
 
 
 def stored_bytes(blocks: Sequence[Block]) -> int:
-    """What these blocks take on the disk."""
+    """The size of these blocks on disk."""
     return sum(HEADER.size + len(content) for _, content in blocks)
 
 
 def seal(blocks: Sequence[Block], seed: int) -> bytes:
-    """The blocks as they are stored. The ``seed`` is another one for each store, so that no block
-    of an earlier store can be taken for one of this."""
+    """The blocks in their on-disk format. Each store has its own ``seed``, so blocks left by an
+    earlier store fail their checksum."""
     parts = []
     for number, content in blocks:
         total = _checksum(number, content, seed)
@@ -39,15 +39,15 @@ def seal(blocks: Sequence[Block], seed: int) -> bytes:
 
 
 def unseal(stored: Buffer, number: int, seed: int) -> Buffer:
-    """The content of the block ``number``; Damaged if this is not what was written."""
+    """The content of block ``number``; Damaged if it is corrupt."""
     if len(stored) < HEADER.size:
-        raise Damaged("cut off")
+        raise Damaged("truncated")
     magic, length, found, total = HEADER.unpack_from(stored)
     if magic != MAGIC or found != number or length != len(stored) - HEADER.size:
-        raise Damaged("not where it was written")
+        raise Damaged("its header does not match")
     content = stored[HEADER.size :]
     if _checksum(number, content, seed) != total:
-        raise Damaged("not what was written: its checksum does not match")
+        raise Damaged("its checksum does not match")
     return content
 
 
@@ -56,7 +56,7 @@ def _checksum(number: int, content: Buffer, seed: int) -> int:
 
 
 class Segment:
-    """Which blocks are in one file, and where: eight bytes of memory a block."""
+    """The numbers and offsets of the blocks in one file: eight bytes of memory per block."""
 
     __slots__ = ("_deltas", "_offsets", "end", "first", "serial")
 
@@ -65,7 +65,7 @@ class Segment:
         self.serial = serial  # of the file
         self.first = first  # number of the first block
         self.end = end  # where the next block goes
-        self._deltas = array("I", deltas)  # numbers, counted from the first
+        self._deltas = array("I", deltas)  # block numbers, relative to the first
         self._offsets = array("I", offsets)
         if len(self._deltas) != len(self._offsets):
             raise Damaged("a table whose columns differ in length")
@@ -80,15 +80,15 @@ class Segment:
 
     @property
     def columns(self) -> tuple[array[int], array[int]]:
-        """What a new Segment needs to be the same."""
+        """The deltas and offsets, from which the segment can be rebuilt."""
         return self._deltas, self._offsets
 
     def fits(self, number: int, size: int) -> bool:
-        """Whether four bytes are enough to tell where these would be."""
+        """Whether this block number and size fit the table's four-byte columns."""
         return self.end + size <= MAX_SEGMENT_BYTES and (not self or number - self.first < 2**32)
 
     def add(self, blocks: Sequence[Block]) -> None:
-        """The blocks are stored, one after the other from ``end`` on."""
+        """Record blocks that were written consecutively, starting at ``end``."""
         if not self:
             self.first = blocks[0][0]
         for number, content in blocks:

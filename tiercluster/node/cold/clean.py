@@ -13,8 +13,8 @@ from .blocks import Damaged, Segment
 from .disk import sync_directory, write_all
 
 NAME = "clean"
-MAGIC = 0x32_4E_41_45_4C_43  # "CLEAN2"; reads as another number where bytes are ordered otherwise
-HEAD = struct.Struct("=QQQQ")  # magic, checksum of all else, bytes of the table, bytes of the index
+MAGIC = 0x32_4E_41_45_4C_43  # "CLEAN2"; does not match with a different byte order
+HEAD = struct.Struct("=QQQQ")  # magic, checksum of the rest, table size, index size
 FACTS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
 SEGMENT = struct.Struct("=QQQI")  # serial, first number, end, blocks
 COLUMN_BYTES = 4
@@ -22,8 +22,8 @@ COLUMN_BYTES = 4
 
 @dataclass(frozen=True, slots=True)
 class CleanClose:
-    """What is known of a store that was closed cleanly. ``store`` and ``session`` tell which one
-    this is, and which opening of it."""
+    """The saved state of a cleanly closed store. ``store`` identifies the store; ``session``
+    changes each time it is opened."""
 
     store: int
     session: int
@@ -33,7 +33,7 @@ class CleanClose:
 
 
 def save(directory: str, clean: CleanClose) -> None:
-    """Write the file and make it durable, at once or not at all. OSError if the disk fails."""
+    """Write the file atomically and durably. OSError if the disk fails."""
     table = _pack(clean)
     head = HEAD.pack(MAGIC, checksum(table, clean.index), len(table), len(clean.index))
     path = os.path.join(directory, NAME)
@@ -46,7 +46,7 @@ def save(directory: str, clean: CleanClose) -> None:
 
 
 def load(directory: str) -> CleanClose | None:
-    """What the last close left; None if it was not a clean one, Damaged if it cannot be read."""
+    """The state saved by the last close; None if it was unclean, Damaged if it is corrupt."""
     try:
         file = open(os.path.join(directory, NAME), "rb", buffering=0)  # noqa: SIM115
     except FileNotFoundError:
@@ -55,17 +55,17 @@ def load(directory: str) -> CleanClose | None:
         size = os.fstat(file.fileno()).st_size
         head = file.read(HEAD.size)
         if len(head) < HEAD.size:
-            raise Damaged("the marker is cut off")
+            raise Damaged("the marker is truncated")
         magic, total, table_bytes, index_bytes = HEAD.unpack(head)
         if magic != MAGIC or HEAD.size + table_bytes + index_bytes != size:
-            raise Damaged("the marker has another form")
+            raise Damaged("the marker is malformed")
         table, index = _read(file.fileno(), table_bytes), _read(file.fileno(), index_bytes)
     if checksum(table, index) != total:
-        raise Damaged("the marker is not what was written: its checksum does not match")
+        raise Damaged("the marker is corrupt: its checksum does not match")
     try:
         return _unpack(table, index)
     except (struct.error, ValueError) as error:
-        raise Damaged(f"the marker has another form: {error}") from error
+        raise Damaged(f"the marker is malformed: {error}") from error
 
 
 def _read(fd: int, size: int) -> bytes:
@@ -77,7 +77,7 @@ def _read(fd: int, size: int) -> bytes:
 
 
 def checksum(table: bytes, index: bytes) -> int:
-    """Of all that follows the head."""
+    """The checksum of everything after the header."""
     total = xxhash.xxh3_64(table)
     total.update(index)
     return total.intdigest()

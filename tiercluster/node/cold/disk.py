@@ -1,4 +1,4 @@
-"""The few calls to the disk that the parts of the store share. All raise OSError."""
+"""Disk operations shared by the parts of the store. All raise OSError."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _WAIT_WRITE_WAIT = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER
 
 
 def write_all(fd: int, data: bytes, at: int) -> None:
-    """Write everything at this offset. After a short write, the next one tells why."""
+    """Write all data at this offset. After a short write, the next one raises the cause."""
     left = memoryview(data)
     while left:
         done = os.pwrite(fd, left, at)
@@ -28,8 +28,8 @@ def sync_directory(directory: str) -> None:
 
 
 def write_back(fd: int, start: int, size: int) -> None:
-    """Wait until this part of a file is on the disk, and only for this part. Its new size may not
-    be there yet: that takes an fsync."""
+    """Wait until just this range of a file is on disk. The file's new size is not durable until an
+    fsync."""
     sync = getattr(ctypes.CDLL(None, use_errno=True), "sync_file_range", None)  # Linux
     if sync is None:
         os.fsync(fd)
@@ -41,13 +41,13 @@ def write_back(fd: int, start: int, size: int) -> None:
 
 
 def forget(fd: int) -> None:
-    """Have the next read of this synced file come from the disk, not from memory."""
+    """Drop this synced file from the page cache, so that the next read hits the disk."""
     if sys.platform == "linux":
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def read_cached(fd: int, start: int, size: int) -> memoryview | None:
-    """This part of a file, if it is in memory. Otherwise the disk begins to fetch it."""
+    """This range of a file, if it is in the page cache. Otherwise None, and readahead starts."""
     if sys.platform != "linux":
         return None
     buffer = bytearray(size)

@@ -1,4 +1,4 @@
-"""Writes what was appended back to the disk, in a thread, so that a close has little left to do."""
+"""Flushes appended data to disk in a thread, so that closing the store is quick."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from dataclasses import dataclass
 
 from .disk import write_back
 
-# Written and not yet on the disk; beyond that, each write waits until as much has got there.
+# Writes block while more than this many bytes are waiting to be flushed.
 UNSYNCED_LIMIT = 32 * 2**20
 
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """New bytes of a file. The last part of a file takes its size and place to the disk, too."""
+    """A newly written range of a file. Flushing the last one also syncs the file's metadata."""
 
     fd: int
     start: int
@@ -24,7 +24,7 @@ class _Part:
 
 
 class Flusher:
-    """`check` and `finish` raise the OSError of an earlier write that the disk has lost."""
+    """`check` and `finish` raise the OSError of an earlier flush that failed."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -41,7 +41,7 @@ class Flusher:
             raise error
 
     def add(self, fd: int, start: int, size: int, *, is_last: bool) -> None:
-        """Have this part of a file written back; waits while too much is unsynced."""
+        """Queue this range of a file for flushing; blocks while too much is unsynced."""
         with self._changed:
             self._waiting.append(_Part(os.dup(fd), start, size, is_last))
             self._unsynced += size
@@ -51,13 +51,13 @@ class Flusher:
             self._changed.wait_for(lambda: self._unsynced <= UNSYNCED_LIMIT)
 
     def finish(self) -> None:
-        """Wait until all is on the disk."""
+        """Wait until everything is on disk."""
         with self._changed:
             self._changed.wait_for(lambda: not self._is_running)
         self.check()
 
     def _run(self) -> None:
-        """Works while there is something to write back."""
+        """Flush until the queue is empty."""
         while (part := self._next()) is not None:
             error = _written(part)
             with self._changed:

@@ -1,6 +1,6 @@
-"""How messages travel between a node and its cold process: marshalled, after their length.
+"""Framing between a node and its cold process: marshalled messages with a length prefix.
 
-Both ends are the same program of the same user, so nothing here guards against hostile bytes.
+Both ends are the same program, run by the same user, so the input is trusted.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _INDEX = {kind: index for index, kind in enumerate(_TYPES)}
 
 
 def encode(message: Message) -> bytes:
-    """The message without its length."""
+    """The encoded message, without its length prefix."""
     fields = [getattr(message, name) for name in message.__slots__]
     if isinstance(message, ColdFailed | ColdBlocks):
         fields = [_plain(field) for field in fields]
@@ -72,7 +72,7 @@ def _plain(field: object) -> object:
 
 
 def decode(frame: bytes | bytearray) -> Any:
-    """The message that `encode` was given."""
+    """The inverse of `encode`."""
     index, *fields = marshal.loads(frame)
     match _TYPES[index], fields:
         case kind, [token, (name, detail), took_s] if kind is ColdFailed:
@@ -84,7 +84,7 @@ def decode(frame: bytes | bytearray) -> Any:
 
 
 class ColdFrameReader:
-    """Reads whole frames from a socket, as far as they have arrived."""
+    """Reads complete frames from a socket without blocking."""
 
     def __init__(self, source: socket) -> None:
         self._socket = source

@@ -1,7 +1,7 @@
-"""The log: blocks appended to segment files; the oldest files go when there is no more room.
+"""The log: blocks appended to segment files; the oldest files are deleted to make room.
 
-What the table in memory does not know does not exist. So a write that fails, or is short, leaves
-nothing behind but bytes that the next one overwrites.
+A block exists only if it is in the in-memory table. So a failed or short write leaves nothing
+behind but bytes that the next one overwrites.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from .disk import read_cached, write_all
 from .flusher import Flusher
 
 SUFFIX = ".blocks"
-SEGMENTS = 64  # of a full store, about
+SEGMENTS = 64  # approximate number in a full store
 MIN_SEGMENT_BYTES = 64 * 2**10
 MAX_SEGMENT_BYTES = 64 * 2**20
 MAX_OPEN = 256  # files
-SYNC_BYTES = 2**20  # written before that is synced: a write waits for as much of a slow disk
+SYNC_BYTES = 2**20  # bytes per flush; on a slow disk, a write waits for about this much
 
 Located = tuple[Segment, int, int]  # segment, offset and size
 _first = attrgetter("first")
@@ -38,7 +38,7 @@ def check_files(directory: str, segments: Sequence[Segment]) -> None:
     for segment in segments:
         path = path_of(directory, segment)
         if not os.path.exists(path) or os.stat(path).st_size < segment.end:
-            raise Damaged(f"{path} is missing or cut off")
+            raise Damaged(f"{path} is missing or truncated")
 
 
 class BlockLog:
@@ -51,32 +51,32 @@ class BlockLog:
         self._seed = seed
         self._faults = faults
         self.segments = list(segments)  # oldest first
-        self._by_number = sorted(segments, key=_first)  # without one that is empty
+        self._by_number = sorted(segments, key=_first)  # excludes an empty segment
         self._firsts = list(map(_first, self._by_number))
         self._highest = max((segment.last for segment in segments), default=-1)
         self._size = sum(segment.end for segment in segments)
         self._serial = segments[-1].serial + 1 if segments else 1
-        self._open: dict[int, int] = {}  # descriptors by serial, in the order of their opening
+        self._open: dict[int, int] = {}  # descriptors by serial, oldest first
         self._flusher = Flusher()
         self._unsynced = 0  # bytes at the end of the newest segment
 
     @property
     def size_bytes(self) -> int:
-        """What all blocks take on the disk."""
+        """The size of all blocks on disk."""
         return self._size
 
     @property
     def oldest(self) -> int:
-        """The lowest number that is there; 0 if there is none."""
+        """The lowest stored block number; 0 if the log is empty."""
         return self._by_number[0].first if self._by_number else 0
 
     # --- writing --------------------------------------------------------------------------------
 
     def append(self, blocks: Sequence[Block], capacity_bytes: int) -> None:
-        """Store blocks in the order of their numbers, all or none, after removing the oldest
-        segments until all is within the capacity. Those that are there already are left out: their
-        first message was answered too late. Damaged if another block has the number, ValueError
-        for another order, or if the blocks alone are above the capacity."""
+        """Store all blocks or none, first evicting the oldest segments to stay within the capacity.
+        Blocks already stored (resent after a late answer) are skipped. Damaged if a number belongs
+        to a different block; ValueError if the numbers do not ascend, or if the blocks alone exceed
+        the capacity."""
         size = stored_bytes(blocks)
         if size > capacity_bytes:
             raise ValueError(f"{size} bytes at once, for a store of {capacity_bytes}")
@@ -103,7 +103,7 @@ class BlockLog:
     def _is_there(self, number: int, content: bytes) -> bool:
         place = self.find(number)
         if place is not None and self._read(number, place, None) != content:
-            raise Damaged(f"block {number} is there already, and is another one")
+            raise Damaged(f"block {number} already exists with different content")
         return place is not None
 
     def _evict(self, room_bytes: int) -> None:
@@ -113,7 +113,7 @@ class BlockLog:
             try:
                 os.unlink(self.path(oldest))
             except FileNotFoundError:
-                os.stat(self._directory)  # raises if it is not only this file that is gone
+                os.stat(self._directory)  # raises if the whole directory is gone
             self._size -= oldest.end
             del self.segments[0]
             self._by_number.remove(oldest)
@@ -152,8 +152,8 @@ class BlockLog:
     def read(
         self, numbers: Sequence[int], look: Callable[[], object] = lambda: None
     ) -> tuple[list[Buffer | None], str]:
-        """The blocks, None for each that is not there or damaged, and what is wrong with the first
-        damaged one. If one cannot be read, ``look`` is called: it raises if no other can either."""
+        """The blocks (None if missing or damaged), and the error of the first damaged one. After an
+        I/O error ``look`` is called, which raises if the whole disk is unreadable."""
         places = [self.find(number) for number in numbers]
         cached = (
             [self._read_cached(place) for place in places]
@@ -176,8 +176,8 @@ class BlockLog:
         """Where a block is; None if it is not there."""
         if number > self._highest:
             return None
-        # The first look finds nearly all. Numbers that came late lie in a segment of their own,
-        # among those of another.
+        # The first segment tried nearly always has it. But blocks that arrived late are in their
+        # own segment, whose range overlaps another's.
         for at in range(bisect_right(self._firsts, number) - 1, -1, -1):
             segment = self._by_number[at]
             if place := segment.find(number):
@@ -185,15 +185,15 @@ class BlockLog:
         return None
 
     def _read_cached(self, place: Located | None) -> Buffer | None:
-        """A block as stored, if that needs no waiting. Otherwise the disk begins to fetch it, so
-        that it fetches all blocks of one command at the same time."""
+        """A stored block, if it is in the page cache. Otherwise readahead starts, so that the disk
+        fetches all blocks of one command concurrently."""
         if place is None:
             return None
         segment, start, size = place
         try:
             return read_cached(self._fd(segment), start, size)
         except OSError:
-            return None  # told when it is read
+            return None  # the real read reports the error
 
     def _read(self, number: int, place: Located, stored: Buffer | None) -> Buffer:
         segment, start, size = place
@@ -227,7 +227,7 @@ class BlockLog:
             os.close(fd)
 
     def close(self) -> None:
-        """Close the files; what is on the disk stays usable."""
+        """Close the files; the data on disk stays usable."""
         for serial in tuple(self._open):
             self._close(serial)
 

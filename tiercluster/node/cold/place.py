@@ -1,4 +1,4 @@
-"""The directory of a store: whose it is, whether it is still there, and what lies in it."""
+"""A store's directory: its lock, its identity, its files, and whether it is still there."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from .disk import forget, sync_directory, write_all
 NAME = "store"
 MAGIC = 0x31_45_52_4F_54_53  # "STORE1"
 IDENTITY = struct.Struct("=QQQ")  # magic, store, session
-LOCK_PATIENCE_S = 2.0  # for the process of a node that was killed to end
+LOCK_PATIENCE_S = 2.0  # for a killed node's cold process to exit
 OURS = (".blocks", ".new", ".probe")
-OLD_STORE = "cold.db"  # the SQLite file in which entries were kept before
+OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
 
 Inode = tuple[int, int]  # device and inode
@@ -57,18 +57,18 @@ class ColdDirectory:
     # --- which store this is --------------------------------------------------------------------
 
     def identity(self) -> tuple[int, int]:
-        """Store and session as they are on the disk, not in memory; zeros for a new directory."""
+        """Store and session ids, read past the page cache; zeros for a new directory."""
         forget(self._fd)
         data = os.pread(self._fd, IDENTITY.size, 0)
         if not data:
             return 0, 0
         if len(data) < IDENTITY.size or IDENTITY.unpack(data)[0] != MAGIC:
-            raise Damaged(f"{NAME} is not what was written")
+            raise Damaged(f"{NAME} is corrupt")
         _, store, session = IDENTITY.unpack(data)
         return store, session
 
     def name(self, store: int, session: int) -> None:
-        """Make it this store and session, durably."""
+        """Write the store and session ids durably."""
         write_all(self._fd, IDENTITY.pack(MAGIC, store, session), 0)
         os.fsync(self._fd)
 
@@ -96,13 +96,13 @@ def gone(text: str) -> OSError:
 
 
 def remove_marker(directory: str) -> None:
-    """Durably: a crash later must find none."""
+    """Remove the marker durably, so that it cannot reappear after a crash."""
     _unlink(directory, lambda name: name == CLEAN)
     sync_directory(directory)
 
 
 def remove_files(directory: str) -> None:
-    """Remove what a store keeps beside its identity, the marker first."""
+    """Remove all of a store's files except its identity, the marker first."""
     remove_marker(directory)
     _unlink(directory, lambda name: name.endswith(OURS) or _is_old(name))
 

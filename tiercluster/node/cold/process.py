@@ -1,8 +1,8 @@
 """The cold process: the only one that touches the cold tier's disk.
 
-Commands are carried out one after the other, in the order in which they were sent. An I/O error
-becomes an answer and never ends the process. Faults come in by a socket of their own, so that
-injecting or clearing one takes effect at once, ahead of the waiting commands.
+Commands run one at a time, in order. An I/O error becomes an answer and never ends the process.
+Faults arrive on their own socket, so that injecting or clearing one takes effect at once, ahead of
+the queued commands.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from .frames import LENGTH, ColdFrameReader, ColdMounted, ColdNote, Message, dec
 from .store import ColdStore
 
 CHECK_S = 0.5  # between two checks of the directory
-NAP_S = 0.05  # of an injected delay, between two looks at whether its plan is over
+NAP_S = 0.05  # how often an injected delay checks whether its fault has ended
 
 
 class ColdWorker:
@@ -58,7 +58,7 @@ class ColdWorker:
         self._next_check = 0.0
 
     def run(self) -> None:
-        """Work until ColdStop, or until the node is gone: then what still waits is not carried out.
+        """Run until ColdStop, or until the node is gone, in which case queued commands are dropped.
         After an unexpected error the last answer is ColdDied."""
         try:
             while self._turn():
@@ -133,7 +133,7 @@ class ColdWorker:
             case ColdClose(token, marker, index):
                 self._finish(token, self._store.close(marker, index), started)
             case ColdFault() | ColdStop():
-                raise ValueError(f"{type(command).__name__} does not come this way")
+                raise ValueError(f"{type(command).__name__} is unexpected here")
             case _:
                 assert_never(command)
 
@@ -178,7 +178,7 @@ class ColdWorker:
     def _tell(self, message: Message) -> None:
         frame = encode(message)
         try:
-            # The length and what follows leave together, or a death between them loses an answer.
+            # Send length and frame in one call: dying between the two would lose the answer.
             sent = self._socket.sendmsg((LENGTH.pack(len(frame)), frame))
             self._socket.sendall(memoryview(frame)[sent - LENGTH.size :])
         except ConnectionError as error:

@@ -1,7 +1,7 @@
 """The cold store: a log of blocks in a directory, with every disk error returned as a Failure.
 
-A clean close leaves a marker, and the next open finds everything as it was. Without one it finds
-nothing: what a crash left is never trusted. A damaged marker is set aside as ``clean.corrupt-N``.
+A clean close leaves a marker, and the next open restores everything. Without one the store starts
+empty: data left by a crash is never trusted. A damaged marker is set aside as ``clean.corrupt-N``.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """``marker`` and ``index`` are what the last clean close left. ``note`` says that something
-    damaged was set aside."""
+    """``marker`` and ``index`` come from the last clean close. ``note`` describes a damaged file
+    that was set aside."""
 
     marker: tuple[str, int] | None = None
     index: bytes = b""
@@ -46,12 +46,12 @@ class ColdStore:
         self._faults = faults
         self._place: ColdDirectory | None = None
         self._identity = (0, 0)
-        self._log: BlockLog | None = None  # of a closed store, too: it may be opened again
+        self._log: BlockLog | None = None  # kept after a close, for reopening
         self.was_mounted = False
 
     @property
     def oldest(self) -> int:
-        """The lowest number that is there; 0 if there is none."""
+        """The lowest stored block number; 0 if the store is empty."""
         return self._log.oldest if self._log else 0
 
     @property
@@ -81,13 +81,13 @@ class ColdStore:
         return Opened(last.marker, last.index)
 
     def _last_close(self, there: ColdDirectory) -> tuple[CleanClose | None, str]:
-        """What the last clean close left, if all of it is there; or what is damaged."""
+        """The state saved by the last clean close if it is intact, and a note on any damage."""
         try:
             last = clean.load(self._directory)
             if last is None:
                 return None, ""
             if there.identity() != (last.store, last.session):
-                raise Damaged("the marker is of another store")
+                raise Damaged("the marker belongs to another store")
             check_files(self._directory, last.segments)
         except Damaged as damage:
             return None, f"{place.set_aside(self._directory, clean.NAME)}: {damage}"
@@ -104,7 +104,7 @@ class ColdStore:
         self._log = BlockLog(self._directory, store, self._faults, segments)
 
     def close(self, marker: tuple[str, int] | None = None, index: bytes = b"") -> Failure | None:
-        """Flush and close; with ``marker`` a restart may trust what is stored."""
+        """Flush and close; with ``marker``, a restart may trust the stored data."""
         if self._place is None:
             return None
         failure = self._caught(lambda: self._flush(marker, index))
@@ -140,10 +140,10 @@ class ColdStore:
     def read(
         self, numbers: Sequence[int]
     ) -> tuple[tuple[Buffer | None, ...], Failure | None] | Failure:
-        """The blocks, None for each that is not there or damaged, and what is wrong with the first
-        damaged one. Without numbers it reads the store's identity from the disk."""
+        """The blocks (None if missing or damaged), and the failure of the first damaged one.
+        Without numbers it reads the store's identity from the disk."""
         if numbers:
-            # One bad sector costs its block; a disk that reads nothing fails the command.
+            # A bad sector loses only its block; an unreadable disk fails the command.
             found = self._io(lambda: self._opened()[1].read(numbers, self._look), writes=False)
         else:
             found = self._io(self._look, writes=False)
@@ -155,7 +155,7 @@ class ColdStore:
     def _look(self) -> tuple[list[Buffer | None], str]:
         there, _ = self._opened()
         if there.identity() != self._identity:
-            raise Damaged("the store is another one")
+            raise Damaged("the store was replaced")
         return [], ""
 
     # --- health ---------------------------------------------------------------------------------
@@ -166,8 +166,7 @@ class ColdStore:
 
     def probe(self) -> Failure | None:
         """Write, sync, read back, verify and delete a block. A store that is closed, or whose
-        directory was replaced, is opened first, but never where its disk should be mounted and is
-        not."""
+        directory was replaced, is reopened first, but never on an empty mount point."""
         return self._io(self._probe, writes=True)
 
     def _probe(self) -> None:
@@ -179,7 +178,7 @@ class ColdStore:
             os.fsync(fd)
             forget(fd)
             if self._faults.after_read(os.pread(fd, len(PROBE_BYTES), 0)) != PROBE_BYTES:
-                raise Damaged("the probe is not what was written")
+                raise Damaged("the probe block is corrupt")
         finally:
             os.close(fd)
             os.unlink(path)
@@ -193,7 +192,7 @@ class ColdStore:
         self._open_again()
 
     def _open_again(self) -> None:
-        """Keep the blocks only if this is the store that was open here (mounted again)."""
+        """Reopen, keeping the blocks only if it is the same store (remounted)."""
         self._release()
         self._place = there = ColdDirectory(self._directory)
         try:

@@ -1,1 +1,1 @@
-"""What this node proposes for the tier map: failures, recoveries, membership. Pure."""
+"""This node's proposals for the tier map: failures, recoveries, membership. Pure."""

@@ -1,7 +1,7 @@
 """Requests of operators and followers: a command to commit, a tier to probe. Pure.
 
-A command is proposed unchanged, again and again under its own id, until its outcome is applied
-here. Without a quorum the answer is NO_QUORUM, at once if the quorum has been missing for a while.
+A command is proposed repeatedly, unchanged and under its own id, until its outcome is applied here.
+Without a quorum the answer is NO_QUORUM, at once if the quorum has been missing for a while.
 
 If the breaker does not allow a probe yet, the probe is ordered again once the breaker is half-open,
 provided that a request can wait that long.
@@ -44,7 +44,9 @@ class AdminRequests:
     def asked(self, asked: AdminAsked, state: MapState, now: float) -> AdminAnswer | Tier | None:
         """The answer or the tier to probe; None if the answer follows later."""
         if self._count() >= REQUESTS_LIMIT:
-            return _refused(asked.token, Status.SHED, "too many requests wait for a decision")
+            return _refused(
+                asked.token, Status.SHED, "too many requests are waiting for a decision"
+            )
         match asked.request.fields:
             case Propose(command=frame):
                 return self._propose(asked.token, frame, state, now)
@@ -56,7 +58,7 @@ class AdminRequests:
                 return _refused(asked.token, Status.UNKNOWN_REF, f"no tier {name!r} here")
             case _:
                 return _refused(
-                    asked.token, Status.BAD_REQUEST, "no request for the control worker"
+                    asked.token, Status.BAD_REQUEST, "not a request for the control worker"
                 )
 
     @property
@@ -70,7 +72,7 @@ class AdminRequests:
         try:
             command = decode_command(frame)
         except ValueError as error:
-            return _refused(token, Status.BAD_REQUEST, f"no command: {error}")
+            return _refused(token, Status.BAD_REQUEST, f"invalid command: {error}")
         waiting = _Waiting(token, command.id, frame, now + DECIDE_S, now)
         answer = _decided(waiting, state)
         if answer is None:
@@ -91,7 +93,7 @@ class AdminRequests:
     def denied(self, report: ProbeDenied, now: float) -> list[AdminAnswer]:
         """The answers to the requests that cannot wait until the tier's breaker is half-open."""
         tier, at = report.tier, now + report.wait_s
-        text = f"its breaker is open: the next probe may go in {report.wait_s:.1f} s"
+        text = f"its breaker is open: the next probe is allowed in {report.wait_s:.1f} s"
         answers = self._unprobed(tier, at, _report(tier, False, "not_now", text, 0.0))
         if self._probes[tier]:
             self._probe_at[tier] = at
@@ -108,15 +110,15 @@ class AdminRequests:
         self, quorum_lost_s: float, now: float, why: str = ""
     ) -> tuple[list[bytes], list[AdminAnswer]]:
         """Frames to propose now, and the answers to requests that have waited long enough.
-        ``quorum_lost_s``: how long there has been no quorum, 0 if there is one; ``why``: if this
-        node knows."""
+        ``quorum_lost_s``: how long there has been no quorum, 0 if there is one; ``why``: the cause,
+        if known."""
         answers = self._late_probes(now)
         if quorum_lost_s > QUORUM_PATIENCE_S:
             why = why or "too few voters reach each other"
             text = f"no quorum for {quorum_lost_s:.1f} s: {why}"
             late = [_refused(token, Status.NO_QUORUM, text) for token in self._commands]
         else:
-            text = f"no quorum: not decided within {DECIDE_S} s; it may still be"
+            text = f"no quorum: not decided within {DECIDE_S} s; it may still be applied"
             overdue = [w.token for w in self._commands.values() if now >= w.until]
             late = [_refused(token, Status.NO_QUORUM, text) for token in overdue]
         answers += self._answered(late)

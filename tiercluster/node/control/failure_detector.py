@@ -1,4 +1,4 @@
-"""Which members are silent: whom to report, and whom to grant nothing. Pure, one per node.
+"""Detects silent members, to withhold their grants and report them. Pure, one per node.
 
     HEARD --silent for almost as long as we wait--> WITHHELD --silent for longer--> REPORTED
     HEARD --it says that it leaves--> STOPPED
@@ -69,7 +69,7 @@ class _Peer:
     heard_at: float
     leased_until: float = 0.0  # by our grants
     is_leaving: bool = False
-    is_silent: bool = False  # found so, and not heard since
+    is_silent: bool = False  # found silent, and not heard from since
 
 
 class FailureDetector:
@@ -101,8 +101,8 @@ class FailureDetector:
         peer.is_silent = False
 
     def shard_turned(self, at: float, withheld: frozenset[str]) -> float:
-        """The shard's loop has turned, and grants nothing to ``withheld``. Returns how long it was
-        stopped, else 0. Pings arrive through this loop, so all timers restart after a stop."""
+        """The shard's loop has run, and grants nothing to ``withheld``. Returns how long it was
+        stalled, or 0. Pings arrive through this loop, so all timers restart after a stall."""
         before, self._shard_turned_at = self._shard_turned_at, at
         self._obeyed = withheld
         if before is None or at - before <= self._settings.stall_s:
@@ -134,7 +134,7 @@ class FailureDetector:
         return me.incarnation if me is not None and me.state is NodeState.UP else ""
 
     def _follow(self, others: list[Member], incarnation: str, now: float) -> None:
-        """A member that has just come UP starts with a fresh timer; all members do if we have."""
+        """Start a fresh timer for a member that has just come UP, or for all if this node has."""
         if incarnation != self._my_incarnation:
             self._my_incarnation, self._peers = incarnation, {}
         peers = {}
@@ -185,7 +185,7 @@ class FailureDetector:
         if is_overdue and is_news and self._may_be_reported(member):
             self._peers[member.id].is_silent = True
             return Silent(member.id, member.incarnation, silent_s, is_lost)
-        # Neither a stall of our own nor grown patience is a sign of life.
+        # Neither our own stall nor a longer timeout shows that the member is alive.
         if is_reported and not is_overdue and not self._peers[member.id].is_silent:
             return Back(member.id, member.incarnation)
         return None

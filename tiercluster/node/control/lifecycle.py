@@ -1,7 +1,7 @@
-"""One process's life, from its start to its end: when it joins, is ready, stops and finishes. Pure.
+"""The lifecycle of a node's process: joining, readiness, stopping and exit. Pure.
 
 starting --barrier applied--> caught up --joined--> ready to grant --serving--> ready
-any --Stop--> others have what it has, or HAND_OVER_S over --> shard stops
+any --Stop--> its keys are handed over, or HAND_OVER_S over --> shard stops
     --> NodeStopped applied, or STOPPED_S over --> Finish
 """
 
@@ -17,7 +17,7 @@ from .actions import Action, BecomeReady, Finish, TellShard, decided
 from .membership import JoinStage, Membership, hold_down_s
 from .proposals import Desire
 
-COLD_PATIENCE_S = 3.0  # a cold store that opens later than this after all else starts empty
+COLD_PATIENCE_S = 3.0  # wait for the cold store after catching up; then it starts empty
 READY_PATIENCE_S = 2.0  # for the shard to serve after joining
 HAND_OVER_S = 60.0  # for others to copy our keys at a clean stop; a second signal ends it at once
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
@@ -42,7 +42,7 @@ class Lifecycle:
         self._started_at = self._behind_at = now
         self._joined_at: float | None = None
         self.is_ready = self._is_held_down = False
-        self._hand_over_by: float | None = None  # asked to stop; serves until then at most
+        self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
         self._stop_by: float | None = None
         self._leave_by: float | None = None
         self._is_finished = False
@@ -77,7 +77,7 @@ class Lifecycle:
                 desire = self._membership.join_desire(state.map, self.cold, now)
             elif not was_held_down:
                 actions.append(decided("warning", "waits_to_join", seconds=round(wait_s, 1),
-                                       because="it was lost several times lately"))  # fmt: skip
+                                       because="it failed several times recently"))  # fmt: skip
         return [desire] if desire is not None else [], actions
 
     def _may_join(self, now: float) -> bool:
@@ -100,8 +100,8 @@ class Lifecycle:
                         map_version=tier_map.version, reason=why)]  # fmt: skip
 
     def _removed(self, tier_map: TierMap, now: float) -> list[Action]:
-        """A voter keeps running, because Raft counts it; any other node stops. Not before it has
-        caught up: it may have been taken back since."""
+        """A voter keeps running, because Raft counts it; any other node stops. Call this only after
+        catching up: the node may have been restored since."""
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
         self._refusal = REMOVED.format(node=self._settings.id, why=why or "removed")
@@ -126,7 +126,7 @@ class Lifecycle:
         return [decided("info", "asked_to_stop")]
 
     def hand_over(self, others_lack: bool, quorum_lost_s: float, now: float) -> list[Action]:
-        """Stop the shard, once the others have copies of what only this node has."""
+        """Stop the shard once the other members have copies of all its entries."""
         if self._hand_over_by is None or self._stop_by is not None:
             return []
         actions: list[Action] = []

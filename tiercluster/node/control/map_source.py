@@ -48,10 +48,10 @@ def _no_replica(state: MapState, had_vote: bool) -> None:
 
 
 class Consensus:
-    """For use by one thread. ``replica`` is None on a follower. ``make_feed`` makes a feed that
-    starts from a state and tries an address first; ``use_keys`` passes new keys to the replica and
-    to later feeds. ``next_replica`` makes that among other voters, None if this node has no vote;
-    ``group``: the map version that named the present ones; ``node``: this node's id."""
+    """For use by one thread. ``replica`` is None on a follower. ``make_feed`` makes a feed from a
+    state and the first address to try; ``use_keys`` passes new keys to the replica and to later
+    feeds. ``next_replica`` makes the replica for a new set of voters, None if this node has no
+    vote. ``group``: the map version that set the current voters; ``node``: this node's id."""
 
     def __init__(
         self,
@@ -121,8 +121,7 @@ class Consensus:
             self._feed = None
 
     def use_voters(self, state: MapState) -> None:
-        """The map names the voters. If they are not those that this node knows, take part with them
-        from now on, or follow them."""
+        """If the map has new voters, vote with them from now on, or follow them."""
         if state.map.voters_since <= self._group:
             return
         self._group = state.map.voters_since

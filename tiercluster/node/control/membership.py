@@ -1,7 +1,7 @@
 """Whether this process takes part: joining, rejoining after it was voted out, leaving. Pure.
 
 OUTSIDE --caught up: NodeJoined(token#n) applied--> JOINED
-JOINED --DOWN in the map, or another incarnation stands there--> OUTSIDE, n + 1
+JOINED --DOWN in the map, or replaced by another incarnation--> OUTSIDE, n + 1
 any --LEFT: an operator removed it--> REMOVED --taken back--> OUTSIDE, n + 1
 JOINED --stopping, the shard has stopped: NodeStopped applied--> GONE
 """
@@ -98,8 +98,8 @@ class Membership:
         self._stage = JoinStage.OUTSIDE
 
     def join_desire(self, tier_map: TierMap, cold: ColdReady | None, now: float) -> Desire | None:
-        """NodeJoined, if this process should be in the map and is not. ``cold``: what the store
-        reported when it was opened at start."""
+        """NodeJoined, if this process should be in the map and is not. ``cold``: the store's report
+        from startup."""
         if self._stage is not JoinStage.OUTSIDE or now < self._not_before:
             return None
         me, settings = tier_map.member(self._settings.id), self._settings

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from tiercluster.node.settings import DetectorSettings
 
-MANY = 8  # other members; among more, what each does for every other makes a host busy
+MANY = 8  # other members; with more, the work per peer alone keeps a host busy
 LONGEST = 8.0  # times the usual wait
 STEPS = (1.0, 1.5, 2.0, 3.0, 4.0, 6.0, LONGEST)  # few, so that the shard is rarely told
 WORSE = 2.2  # times the longest recent silence: how long a member may be silent
@@ -39,7 +39,7 @@ class Patience:
         self._longest_s, self._at = max(silence_s, lately_s), now
 
     def stalled(self, stalled_s: float, now: float) -> None:
-        """A worker of this node did nothing for so long. A stop of several workers counts once."""
+        """A worker of this node stalled for this long. Overlapping stalls count once."""
         if now - stalled_s / 2 > self._stalled_until:
             self._stalled_until = now
             self.ended(stalled_s, now)

@@ -89,7 +89,7 @@ class _Watch:
 
 
 class Prober:
-    """``tick`` returns what to do now. It repeats each wish until the map shows it."""
+    """``tick`` returns the actions due now, and repeats each proposal until the map shows it."""
 
     def __init__(self, settings: RecoverySettings) -> None:
         self._settings = settings
@@ -175,7 +175,7 @@ class Prober:
             watch.level = max(0, watch.level - 1)
 
     def tick(self, now: float, jitter: float) -> tuple[Wish, ...]:
-        """What to do now, in the order of the tiers."""
+        """The actions due now, in the order of the tiers."""
         wishes: list[Wish] = []
         for watch in self._watches.values():
             if watch.asked_at is not None and now - watch.asked_at > PROBE_TIMEOUT_S:

@@ -1,7 +1,7 @@
 """The commands this node wants committed, proposed until their outcome is known. Pure.
 
     WANTED --proposed--> IN FLIGHT --its outcome is applied--> SETTLED --pause, still wanted--> WANTED
-    IN FLIGHT --no longer wanted, or wanted otherwise--> dropped (its conditions make it harmless)
+    IN FLIGHT --no longer wanted, or superseded--> dropped (its conditions make it harmless)
 
 Each subject has at most one command in flight. It is proposed again under the same id, so a late
 duplicate changes nothing. A report that a member is unreachable is never dropped: the member gets
@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from tiercluster.tiermap import Command, MapState, Outcome, OutcomeCode, ReportUnreachable
 
 AGAIN_S = 0.3  # until a command without an outcome is proposed again
-PAUSE_S: dict[OutcomeCode, float] = {  # until the same wish is proposed under a new id
+PAUSE_S: dict[OutcomeCode, float] = {  # until the same command is proposed under a new id
     OutcomeCode.DONE: 0.3,
     OutcomeCode.NOOP: 0.3,
     OutcomeCode.STALE: 0.3,

@@ -9,7 +9,7 @@ from tiercluster.tiermap.raft import BarrierDone, Counted, Healed, LeaderStatus,
 from .actions import Action, ControlEvent, FollowFeed, FollowReplica, decided
 
 BARRIER_AGAIN_S = 5.0
-LEFT_BEHIND_S = 0.5  # an election takes less, and delivers what is missing
+LEFT_BEHIND_S = 0.5  # an election is faster, and delivers the missing entries
 ALONE_S = 5.0  # without a quorum; the voters may have changed while this one was away
 
 
@@ -65,8 +65,8 @@ class QuorumStatus:
         self._use(leader_status, now)
 
     def use_role(self, has_vote: bool) -> None:
-        """The voters have changed. Whoever has a vote takes part with them, by another replica, and
-        follows nobody until that one is out or left behind."""
+        """The voters have changed. A voter starts a new replica, and uses no feed unless that
+        replica is out or left behind."""
         self._join = "" if has_vote else self._join or "the voters"
         self.sick, self.is_left_behind, self._behind_since = "", False, None
 
@@ -102,9 +102,9 @@ class QuorumStatus:
 
     def is_news(self, version: int, now: float) -> bool:
         """Whether `is_left_behind` has changed. It becomes true when a member has a newer map than
-        ours (``version``), and our replica has had neither that map nor a quorum for LEFT_BEHIND_S.
-        Either its link to the leader is cut, while others still reach both, or it hangs. Or it has
-        been alone for long: others may vote by now."""
+        ours (``version``) and our replica has had no quorum for LEFT_BEHIND_S: it hangs, or its
+        link to the leader is cut. It also becomes true after ALONE_S without a quorum, as the
+        voters may have changed."""
         if self._join or self.sick or (self._own.quorum and not self._is_stalled):
             self._behind_since = None
             return self._turn(False, now)

@@ -1,7 +1,7 @@
 """When keys may move to their next owners, which need copies first. Pure.
 
-    old_ring in the map --all who serve, or will, have told that they miss nothing--> Rebalanced
-    a node that stops, or is drained --all others who serve have told that--> HandedOver
+    old_ring in the map --all serving and new members report complete copies--> Rebalanced
+    a node that stops, or is drained --all other serving members report the same--> HandedOver
 
 Members report this with their pings. The first serving member proposes `Rebalanced`.
 """
@@ -25,7 +25,7 @@ class RebalanceWatch:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._whole: dict[str, tuple[str, int]] = {}  # incarnation, version it is complete by
+        self._whole: dict[str, tuple[str, int]] = {}  # incarnation, version when complete
         self._leaving: dict[str, str] = {}  # incarnations
         self._moving: tuple[tuple[str, float], ...] = ()
         self._since = 0.0

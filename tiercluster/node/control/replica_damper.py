@@ -1,9 +1,9 @@
-"""Among many members, replicas are replaced and taken back only while the map is at rest. Pure.
+"""In a large cluster, replicas are replaced or reinstated only while the map is stable. Pure.
 
-Each pair of an owner and a replica takes a map of its own, and each map costs every member work. A
-replica that is behind with that work confirms nothing, and replacing it would make another map.
-Waiting ends this loop. It also lets the vote on a dead member finish, after which no owner has to
-replace it.
+Each change to an owner-replica pair needs its own map version, and each version costs every member
+work. A replica that falls behind on that work confirms nothing, and replacing it would add another
+version. Waiting breaks this loop. It also lets the vote on a dead member finish, after which no
+owner has to replace it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .patience import MANY
 from .proposals import Desire
 
 REST_S = 0.5  # without a new map, times the patience
-LONGEST_RESTS = 8  # after which a change is proposed although the map does not rest
+LONGEST_RESTS = 8  # then a change is proposed even if the map keeps changing
 
 
 class ReplicaDamper:
@@ -29,7 +29,7 @@ class ReplicaDamper:
     def due(
         self, desires: list[Desire], tier_map: TierMap, patience: float, now: float
     ) -> list[Desire]:
-        """Which of all changes of replicas that are wanted now may be proposed."""
+        """The wanted replica changes that may be proposed now."""
         if tier_map.version != self._version:
             self._version, self._version_at = tier_map.version, now
         wishes = [(desire.subject, desire.key) for desire in desires]

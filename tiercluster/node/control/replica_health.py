@@ -1,7 +1,7 @@
-"""What the map should say about replicas, as this node sees it. Pure and level-triggered.
+"""This node's proposals about replicas. Pure and level-triggered.
 
 A node serves once it has copies of all keys that it will own. A peer that does not confirm our
-writes keeps no copies of our keys until it has answered again for a while.
+writes is dropped as our replica until it has been responsive for a while.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class ReplicaHealth:
         self._unreachable: frozenset[str] = frozenset()
         self._seen_at: dict[str, float] = {}  # when a peer was last unreachable
         self._together_after_s: dict[str, float] = {}  # of peers that were apart
-        self._apart: frozenset[str] = frozenset()  # from this node, by the last map seen
+        self._apart: frozenset[str] = frozenset()  # from this node, in the last map seen
         self._damper = ReplicaDamper()
         self._is_whole = False
         self._told_version = 0  # of the map in the shard's last report
@@ -68,7 +68,7 @@ class ReplicaHealth:
         return found + self._damper.due(changes, tier_map, patience, now)
 
     def _changes(self, tier_map: TierMap, incarnation: str, now: float) -> list[Desire]:
-        """The replicas to replace, and those to take back."""
+        """The replicas to replace, and those to reinstate."""
         found, is_cut_off = [], self._is_cut_off(tier_map)
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
@@ -91,7 +91,7 @@ class ReplicaHealth:
         return found
 
     def _has_all(self, me: Member, tier_map: TierMap) -> bool:
-        """Whether this node has all its copies by this version of the map. Never while it is apart
+        """Whether this node has all copies that this map assigns to it. Never while it is apart
         from an owner, because copies from that owner are not counted as missing."""
         is_cut_off = any(m.serves and m.id in me.apart for m in tier_map.members)
         is_now = self._told_version >= tier_map.version
@@ -102,22 +102,21 @@ class ReplicaHealth:
             self._phase, self._phase_version, self._phase_at = phase, version, now
 
     def _is_cut_off(self, tier_map: TierMap) -> bool:
-        """Whether it is rather this node that is cut off. With Raft it could have nothing committed
-        then. With etcd it could call the others apart just before they vote it out, and nobody
-        would have its keys."""
+        """Whether this node, not its peers, is probably the one cut off. With Raft it could then
+        commit nothing. With etcd it could drop its replicas just before they vote it out, and its
+        keys would be lost."""
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         return tier_map.is_on_etcd and 2 * sum(map(self._is_out, others)) > len(others)
 
     def _is_out(self, member: Member) -> bool:
-        """Whether the shard reports the member unreachable, by a map that shows its current
-        incarnation."""
+        """Whether the shard reports the member's current incarnation unreachable."""
         return member.id in self._unreachable and self._told_version >= member.since_version
 
     def _is_back(self, node: str, now: float) -> bool:
         return now - self._seen_at.get(node, 0.0) > self._together_after_s[node]
 
     def _note_apart(self, tier_map: TierMap, now: float) -> None:
-        """A peer that comes and goes waits longer each time: each change costs every node work."""
+        """A flapping peer waits longer each time, as each change costs every node work."""
         apart = frozenset(m.id for m in tier_map.members if self._node in m.apart)
         for node in apart - self._apart:
             was = self._together_after_s.get(node)

@@ -1,8 +1,8 @@
 """What to do about a SLOW tier of this node (`slowness`): take it out, and judge its return.
 
     SLOW --two peers, none of the class out--> TierFailed proposed until the map shows it
-         --otherwise--> told once, and used as before
-    taken out --a probe within twice the bar--> comes back as after any outage
+         --otherwise--> logged once, and used as before
+    taken out --a probe within twice the threshold--> comes back as after any outage
               --a slower probe--> that probe has failed
 
 Pure and level-triggered. The shard uses the tier until the map says DOWN.
@@ -33,7 +33,7 @@ from tiercluster.tiermap import (
 from .proposals import Desire
 from .slowness import Slow, Slowness
 
-PROBE_SHARE = 2.0  # times the bar is allowed: a probe writes, syncs, reads and deletes
+PROBE_SHARE = 2.0  # times the threshold: a probe writes, syncs, reads and deletes
 
 
 @dataclass(frozen=True, slots=True)

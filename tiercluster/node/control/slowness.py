@@ -3,11 +3,10 @@
     IN STEP --above its bar--> LAGGING --for sustain_s, without a break--> SLOW
        ^-----not above it, or not to be judged------+----------------------+
 
-The bar is ``factor`` times the median of the peers, but at least ``floor_s``. Reads and writes are
-judged separately, each against peers that do the same work. A tier is judged only if it and its
-peers have enough operations, so neither idle nodes nor a slowdown of all nodes counts as SLOW. One
-peer is enough for a verdict, but two are needed to act on it: with only two members, nobody can
-tell which one is slow.
+The threshold (the bar) is ``factor`` times the peers' median, but at least ``floor_s``. Reads and
+writes are compared separately. A tier is judged only if it and its peers have enough operations,
+and a slowdown of all nodes does not count as SLOW. One peer is enough for a verdict, but two are
+needed to act on it: with only two members, nobody can tell which one is slow.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from tiercluster.node.messages import PeerPaced
 from tiercluster.node.settings import SlownessSettings
 from tiercluster.tiermap import TIERS, Evidence, NodeState, Tier, TierMap, evidence
 
-FRESH_S = 3.0  # paces arrive once a second; older ones are ignored
+FRESH_S = 3.0  # latency reports arrive once a second; older ones are ignored
 PEERS_TO_ACT = 2
 WORK = ("reads", "writes")
 
 
 @dataclass(frozen=True, slots=True)
 class Slow:
-    """One kind of work on a tier of ours has been above its bar for long enough."""
+    """The reads or writes of one of our tiers have been above the threshold for long enough."""
 
     tier: Tier
     work: str  # reads or writes
@@ -75,12 +74,12 @@ class Slowness:
         self._above_since: dict[tuple[Tier, str], float] = {}
 
     def mine(self, paces: Sequence[tuple[Pace, Pace]], incarnation: str, now: float) -> None:
-        """Record the paces of our own tiers, in the order of TIERS."""
+        """Record the latencies of our own tiers, in the order of TIERS."""
         for tier, pair in zip(TIERS, paces, strict=True):
             self._told[self._node, tier] = _Told(incarnation, pair, now)
 
     def peer(self, told: PeerPaced, now: float) -> None:
-        """Record the paces that a peer reports for its tier."""
+        """Record the latencies that a peer reports for its tier."""
         self._told[told.node, told.tier] = _Told(told.incarnation, told.paces, now)
 
     def judge(self, tier_map: TierMap, now: float) -> list[Slow]:
@@ -94,7 +93,7 @@ class Slowness:
         return found
 
     def bar_s(self, tier_map: TierMap, tier: Tier, now: float) -> float:
-        """The time allowed for an operation of this tier, by its peers' slower kind of work."""
+        """This tier's latency threshold, based on the slower of its peers' reads and writes."""
         paces = (self._peers(tier_map, tier, at, now) for at in range(len(WORK)))
         return self._bar(max((median(theirs) for theirs in paces if theirs), default=0.0))
 

@@ -146,8 +146,8 @@ class TierFailover:
         return self._member is not None and self._member.tier(tier).health is Health.UP
 
     def ejected(self, tier: Tier, facts: Evidence, now: float) -> None:
-        """Our own TierFailed about a slow tier was applied. The tier worked until then, so this
-        incarnation knows all that it holds."""
+        """Our TierFailed for a slow tier was applied. The tier worked until then, so its entries
+        are still valid."""
         self._trip(tier, TripReport("slow", facts, keeps_data=True), now)
 
     def probed(self, report: Probed, now: float, jitter: float, too_slow: str = "") -> None:
@@ -166,7 +166,7 @@ class TierFailover:
         self._drained.update(dict.fromkeys(report.tiers, facts))
 
     def settled(self, command: Command, outcome: Outcome) -> None:
-        """The outcome of a command of ours is known."""
+        """Record the outcome of one of our commands."""
         if isinstance(command, TierFailed):
             self._codes[command.ref.tier] = outcome.code
 
@@ -186,7 +186,7 @@ class TierFailover:
             desire = self._wished(record, wish)
             if desire is None:
                 continue
-            # The guard keeps a suspect tier UP, so the prober's wish replaces the reported failure.
+            # The guard keeps a suspect tier UP, so the prober's proposal replaces the failure.
             if record.suspect or desire.subject not in desires:
                 desires[desire.subject] = desire
         return probes, [*desires.values(), *self._drain_desires(member)]

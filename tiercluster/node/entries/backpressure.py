@@ -1,10 +1,10 @@
-"""Writers that outrun the disk: their answers wait, and memory is lent for what they wrote.
+"""Backpressure for writers that outrun the disk: delay their answers, and lend them memory.
 
     a write overfills warm --> lent --the disk catches up--> answered, nothing is lost
-                                 \\--half of its time is up--> answered, the loan ends: blocks go
+                                 \\--half of its time is up--> answered, excess blocks are dropped
 
-A writer that waits sends nothing more, so what is lent is at most the requests under way, which
-were in this process's buffers anyway. Times are monotonic seconds.
+A waiting writer sends nothing more, so the loans never exceed the requests in flight, which were in
+this process's buffers anyway. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 MOST_LENT_BYTES = 256 * 2**20
-LONGEST_WAIT_S = 1.0  # of a writer without a deadline
+LONGEST_WAIT_S = 1.0  # for a writer without a deadline
 
 Then = Callable[[float], None]
 
@@ -25,7 +25,7 @@ class _Waiting(NamedTuple):
 
 
 class Backpressure:
-    """``lent_bytes``: by how much the blocks that wait for the disk may exceed their limit."""
+    """``lent_bytes``: how far the blocks waiting for the disk may exceed their limit."""
 
     def __init__(self) -> None:
         self._waiting: list[_Waiting] = []
@@ -37,7 +37,7 @@ class Backpressure:
         return not (self._waiting or self._unclaimed)
 
     def lend(self, size_bytes: int) -> None:
-        """Allow this much more for the write at hand, as far as the limit goes."""
+        """Lend this much more to the current write, up to MOST_LENT_BYTES in total."""
         granted = max(0, min(size_bytes, MOST_LENT_BYTES - self.lent_bytes))
         self._unclaimed += granted
         self.lent_bytes += granted

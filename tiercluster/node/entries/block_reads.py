@@ -1,7 +1,7 @@
-"""Reads what `PackedEntries.find` could not: from the disk, or from a replica if that is out.
+"""Reads the entries that are not in memory: from disk, or from a replica if their tier is out.
 
-A request for many entries reads them from the disk a portion at a time, so that others get their
-turn. It goes on while the disk answers and its deadline is far; what is left then counts as shed.
+A large request reads one portion at a time, so that other requests get their turn. It continues
+while the disk answers and half its time remains; the remaining entries count as shed.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from tiercluster.node.tiers.entry import COLD, NEVER
 from .cold_queue import BATCH, PATIENCE_S, SHED, ColdQueue, Parts
 from .sight import UNREADABLE, Below, Unreadable
 
-MAX_WAITING = 100_000  # entries that are waited for
-MAX_HELD_BYTES = 64 * 2**20  # of values read for unfinished requests; above it no portion follows
+MAX_WAITING = 100_000  # entries with a pending read
+MAX_HELD_BYTES = 64 * 2**20  # buffered for unfinished requests; no further portions above it
 PORTION = 256  # entries
 
 Results = dict[int, Record | Unreadable | None]
@@ -30,8 +30,8 @@ Then = Callable[[Results, float], None]
 
 
 class _Asked:
-    """Entries that are waited for together. ``waiting``: how many are being read. ``unsent``: the
-    addresses of later portions, none of which begins after ``until``."""
+    """One request's pending entries. ``waiting``: how many are being read. ``unsent``: the
+    addresses of later portions, none of which starts after ``until``."""
 
     __slots__ = ("held_bytes", "results", "then", "unsent", "until", "waiting")
 
@@ -52,14 +52,15 @@ class BlockReads:
         self._queue = queue
         self._peers = peers
         self._replicas = replicas
-        # By address of each entry that is being read: who else waits for one of its batch.
+        # Address being read -> other requests that are waiting for an entry of the same batch.
         self._on_disk: dict[int, _Joined] = {}
         self._waiting = self._held_bytes = 0
         self.shed = 0
 
     def ask(self, wanted: Sequence[Below], then: Then, now: float, deadline: float = 0.0) -> bool:
-        """Read these; ``then`` gets what was found, by address. False, without a call of ``then``,
-        if too much is under way. ``deadline``: of the request, in monotonic seconds; 0: none."""
+        """Read these entries; ``then`` gets the results by address. False, without calling
+        ``then``, if too many are pending. ``deadline``: the request's, in monotonic seconds; 0:
+        none."""
         if self._waiting + len(wanted) > MAX_WAITING:
             self.shed += len(wanted)
             return False
@@ -137,7 +138,7 @@ class BlockReads:
             results = dict.fromkeys(batch)
         else:
             results = dict.fromkeys(batch, UNREADABLE)
-            asked.until = now  # a sick disk holds up a request once, not for each portion
+            asked.until = now  # a failing disk delays a request once, not once per portion
             for other, _ in joined:
                 other.until = now
         self._arrived(asked, results, now)
@@ -151,8 +152,8 @@ class BlockReads:
             for below, record in zip(known, _records(reply, known, now), strict=True):
                 self._arrived(asked, {below.address: record}, now)
 
-        # What a replica says before it has our last write must not take the place of that. Later
-        # it is too late to ask: it may have the write by then, and its answer be from before.
+        # A replica that lacks our last write would return a stale value. Check before asking: by
+        # the time the reply arrives, the replica may have caught up although its reply is stale.
         known: list[Below] = []
         for below in wanted:
             if self._replicas.is_behind(below.key):
@@ -167,7 +168,7 @@ class BlockReads:
 
 
 def _records(reply: Reply | None, wanted: list[Below], now: float) -> list[Record | None]:
-    """What the replica has of these; nothing if it did not answer."""
+    """The replica's record for each entry; None if it has none or did not answer."""
     values = reply.fields if reply is not None and reply.status is Status.OK else None
     if reply is None or not isinstance(values, Values) or len(values.sizes) != len(wanted):
         return [None] * len(wanted)

@@ -1,4 +1,4 @@
-"""Reads all blocks once, oldest first, some at a time: for scans, whose keys are not in memory."""
+"""Reads all blocks in steps, oldest first. Scans need this, as packed keys are not in the index."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from .cold_queue import PATIENCE_S, ColdQueue, Parts
 from .packed import PackedEntries
 
 BLOCKS = 32  # read in one step
-LOOKS = 10_000  # numbers that are tried in one step
+LOOKS = 10_000  # block numbers tried in one step
 
 
 class WalkStep(NamedTuple):
-    """Entries with their addresses, outdated ones among them. ``after``: the block to go on with; 0
-    if there is none."""
+    """Entries with their addresses, including outdated ones. ``after``: the next block to read; 0
+    at the end."""
 
     records: list[tuple[int, Record]]
     after: int

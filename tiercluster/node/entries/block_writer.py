@@ -1,7 +1,7 @@
 """Moves blocks from memory to the disk: one message at a time, the oldest blocks first.
 
-A block stays in memory, where it can be read, until the disk has it. If the disk fails, it just
-stays. Only values that no tier in memory takes have to wait for the disk, and are told if it fails.
+A block stays readable in memory until it is on disk, and remains there if the write fails. Only
+values that no memory tier accepts wait for the disk; their writers are notified of a failure.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .cold_queue import Answered, ColdQueue
 from .packed import PackedEntries
 
 MESSAGE_BYTES = 2**20  # one block may be larger
-MOST_LEAVING_BYTES = 8 * 2**20  # of entries that go to the disk past the warm tier
+MOST_LEAVING_BYTES = 8 * 2**20  # entries that bypass warm on their way to disk
 PAUSE_S = 0.02  # after a failure
 
 Written = Callable[[int, float], None]
@@ -35,7 +35,7 @@ class _Direct:
 
 
 class BlockWriter:
-    """``written`` counts entries, ``bytes_written`` what went to the disk."""
+    """``written`` counts the entries written to disk, ``bytes_written`` their size."""
 
     def __init__(self, packed: PackedEntries, queue: ColdQueue, tier_health: TierHealth) -> None:
         self._packed = packed
@@ -55,8 +55,8 @@ class BlockWriter:
         return not (self._under_way or self._packed.leaving.size_bytes)
 
     def put(self, record: Record, written: Written, deadline: float, now: float) -> bool:
-        """Write a value that is in no other tier; False, without a call of ``written``, if too many
-        wait. ``deadline`` is in monotonic seconds; 0: none."""
+        """Write a value that is in no other tier; False, without calling ``written``, if too many
+        are waiting. ``deadline`` is in monotonic seconds; 0: none."""
         leaving = self._packed.leaving
         if leaving.size_bytes > MOST_LEAVING_BYTES:
             return False
@@ -65,8 +65,8 @@ class BlockWriter:
         return True
 
     def write(self, excess_bytes: int, now: float) -> None:
-        """Begin to write what goes past warm, and the oldest blocks of warm, so that it gets
-        smaller by ``excess_bytes``. Nothing happens while another message is under way."""
+        """Start writing the blocks that bypass warm, plus ``excess_bytes`` of warm's oldest blocks.
+        Does nothing while another message is in flight."""
         if self._under_way or now < self._pause_until or COLD not in self._tier_health.writable:
             return
         self._packed.leaving.seal()
@@ -112,11 +112,11 @@ class BlockWriter:
         self._give_up(now, lambda direct: not is_full or 0 < direct.deadline <= now)
 
     def _settle(self, numbers: tuple[int, ...], answer: ColdWritten, now: float) -> None:
-        """The disk has these blocks."""
+        """Record that these blocks are on disk."""
         packed = self._packed
         disk = packed.disk
         if answer.oldest > disk.oldest and answer.size_bytes < disk.capacity // 2:
-            # There was room: so these did not go to make some, but with the disk, which is new.
+            # There was room, so the missing blocks were not evicted: the disk was replaced.
             packed.lost.add_range(max(disk.first, disk.oldest), answer.oldest - 1, now)
         disk.newest = max(disk.newest, numbers[-1])
         disk.oldest, disk.size_bytes = answer.oldest, answer.size_bytes
@@ -134,14 +134,14 @@ class BlockWriter:
         disk.note_written(count, self._bytes_under_way)
 
     def _drop(self, numbers: tuple[int, ...], now: float) -> None:
-        """The disk is smaller than these blocks."""
+        """Drop blocks that exceed the disk's whole capacity."""
         for number in numbers:
             self._packed.warm.blocks.remove(number)
             self._packed.leaving.remove(number)
         self._packed.lost.add(numbers, now)
 
     def _give_up(self, now: float, is_over: Callable[[_Direct], bool]) -> None:
-        """Tell those of the waiting values that are not written any more."""
+        """Fail the waiting values for which ``is_over`` holds."""
         waited, self._direct = self._direct, []
         for direct in waited:
             if is_over(direct):
@@ -151,7 +151,7 @@ class BlockWriter:
                 self._direct.append(direct)
 
     def tick(self, now: float) -> None:
-        """Write what goes past warm; give up what waits too long, or for a disk that is out."""
+        """Write the blocks that bypass warm; fail waiting values if overdue or if cold is out."""
         is_out = COLD not in self._tier_health.writable
         self._give_up(now, lambda direct: is_out or 0 < direct.deadline <= now)
         if is_out and not self._under_way and self._packed.leaving.size_bytes:

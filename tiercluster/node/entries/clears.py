@@ -1,8 +1,8 @@
-"""Prefixes that were deleted, for packed entries, whose keys are not in memory.
+"""Prefix tombstones (marks) for packed entries, whose keys are not in memory.
 
-A mark says: what was packed before this address, in this slot, with this prefix, is gone. It holds
-from the moment of the call, whatever the entry is read for later. It is dropped when everything
-that was packed before it has left the node.
+A mark hides every entry with its prefix that was packed in a given slot before a given address. It
+takes effect at once, for every kind of read, and is dropped once all older blocks have left the
+node.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Clears:
     __slots__ = ("_before",)
 
     def __init__(self) -> None:
-        self._before: dict[bytes, array[int]] = {}  # by prefix: for each slot an address
+        self._before: dict[bytes, array[int]] = {}  # prefix -> an address per slot
 
     def __len__(self) -> int:
         return len(self._before)
@@ -38,14 +38,14 @@ class Clears:
         return True
 
     def covers(self, key: bytes, slot: int, address: int) -> bool:
-        """Whether the entry of this key that is packed at this address was deleted."""
+        """Whether a mark hides this key's entry at this address."""
         return any(
             address < before[slot] and key.startswith(prefix)
             for prefix, before in self._before.items()
         )
 
     def forget(self, oldest: int) -> None:
-        """Drop the marks that concern nothing from this address on."""
+        """Drop the marks that only cover addresses below ``oldest``."""
         for prefix in [p for p, before in self._before.items() if max(before) <= oldest]:
             del self._before[prefix]
 

@@ -1,11 +1,11 @@
-"""The shard's side of the cold process: what is under way there, with deadlines and limits.
+"""The shard's queue of requests to the cold process, with deadlines and limits.
 
-    block asked for --a place in the window is free--> in flight --answered, or too late--> finished
+    block requested --the window has room--> in flight --answered, or too late--> finished
                     \\--waited too long, or the tier is out--> shed (never counts against the tier)
 
-Blocks that are asked for within one turn of the shard are read by one message. The deadline of a
-message runs from the moment it is sent. The window keeps that close to the moment at which the
-process begins it, so a long queue does not look like a slow disk.
+Reads requested within one turn of the shard are batched. A message's deadline runs from when it is
+sent. The window keeps that close to when the process starts on it, so a long queue does not look
+like a slow disk.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.latency import LatencyMeter, Pace
 from tiercluster.node.tiers.entry import COLD, NEVER
 
-WINDOW = 8  # messages that read, in flight
-BATCH = 64  # blocks or entries read by one of them
+WINDOW = 8  # read messages in flight
+BATCH = 64  # blocks or entries per read message
 MAX_WAITING = 2**17  # blocks or entries that wait to be read
-PATIENCE_S = 2.0  # for a place in the window, of a reader without a deadline
-SHED_EACH_S = 0.05  # between two looks for what has waited too long
+PATIENCE_S = 2.0  # how long a reader without a deadline waits for room in the window
+SHED_EACH_S = 0.05  # between checks for overdue reads
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
 
 SHED = Failure(FailureKind.SHED, "too much cold work is waiting")
@@ -73,7 +73,7 @@ class _Wanted:
 
 
 class ColdQueue:
-    """``sheds`` counts what did not reach the process."""
+    """``sheds`` counts the operations that never reached the process."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class ColdQueue:
         self._recovery = recovery
         self._effects = effects
         self._wanted: deque[_Wanted] = deque()
-        self._waiting = 0  # blocks or entries in these
+        self._waiting = 0  # blocks or entries in _wanted
         self._in_flight: dict[int, _Sent] = {}
         self._reading = 0  # messages
         self._token = 0  # 0 is the shell's
@@ -101,9 +101,10 @@ class ColdQueue:
     def read(
         self, numbers: Sequence[int], ordinals: Sequence[int], take: Take, now: float, until: float
     ) -> bool:
-        """Read an entry of each block, or the WHOLE block, soon; at most BATCH. ``take`` gets them,
-        or why they cannot be read. False, without a call of ``take``, if too many wait. While the
-        disk answers, they wait for their turn ``until`` then, or as long as one read may take."""
+        """Queue a read of one entry per block, or of WHOLE blocks; at most BATCH. ``take`` gets
+        them or a Failure. False, without calling ``take``, if the queue is full. While the disk
+        responds, the read may stay queued up to ``until``, but at least for one operation's
+        deadline."""
         if self._waiting + len(numbers) > MAX_WAITING:
             self.sheds += len(numbers)
             return False
@@ -144,7 +145,7 @@ class ColdQueue:
         return not (self._in_flight or self._wanted)
 
     def flush(self, now: float) -> None:
-        """Send for the blocks that are wanted, as far as the window allows."""
+        """Send queued reads while the window has room."""
         while self._wanted and self._reading < WINDOW:
             batch = [self._wanted.popleft()]
             numbers, ordinals = [*batch[0].numbers], [*batch[0].ordinals]
@@ -186,7 +187,7 @@ class ColdQueue:
                     sent.finish(answer, now)
 
     def _succeeded(self, sent: _Sent, answer: ColdAnswer, now: float) -> None:
-        """Count it, unless it was a service."""
+        """Record a read's or write's result; commands sent by `serve` are not counted."""
         if not isinstance(answer, ColdBlocks | ColdWritten) or sent.kind == _SERVICE:
             return
         is_write = sent.kind == _WRITES
@@ -199,7 +200,7 @@ class ColdQueue:
         self._recovery.succeeded(COLD, is_write, now)
 
     def _end(self, token: int, failure: Failure, now: float) -> None:
-        """End an operation that has failed, or is given up."""
+        """Finish an operation that failed or was abandoned."""
         sent = self._in_flight.pop(token, None)
         if sent is None:
             return
@@ -220,7 +221,7 @@ class ColdQueue:
     # --- time -----------------------------------------------------------------------------------
 
     def held_up(self, seconds: float) -> None:
-        """The shard neither sent nor listened for so long: that is not the disk's fault."""
+        """Extend all deadlines: the shard stalled for this long, which is not the disk's fault."""
         for sent in self._in_flight.values():
             sent.due += seconds
 
@@ -234,7 +235,7 @@ class ColdQueue:
                 self._end(token, _OUT, now)
         is_out = not self._tier_health.tiers[COLD].is_readable
         if is_out:
-            for meter in self._meters:  # the time before an outage says nothing about that after it
+            for meter in self._meters:  # latencies from before an outage are obsolete
                 meter.forget()
         if self._wanted and (is_out or late):
             self._shed(NEVER, _OUT if is_out else SHED, now)
@@ -243,7 +244,7 @@ class ColdQueue:
         self.flush(now)
 
     def _shed(self, before: float, why: Failure, now: float) -> None:
-        """Give up the waiting reads whose time ends before this."""
+        """Shed the queued reads that expire before this time."""
         self._shed_at = now + SHED_EACH_S
         waited = self._wanted
         self._wanted = deque([wanted for wanted in waited if wanted.until >= before])

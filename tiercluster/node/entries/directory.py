@@ -11,15 +11,15 @@ from tiercluster.node.tiers.hot import HotTier
 NOBODYS = 1 << 40  # floor of a slot that is not kept: above every era, so it hides all entries
 BUCKETS = 256
 BUCKET_SHIFT = 2  # slot >> BUCKET_SHIFT is the bucket
-# A version is (ring version << VERSION_SHIFT) + counter: a trillion writes for each, in 63 bits.
+# A version is (ring version << VERSION_SHIFT) + counter: a trillion writes per ring, in 63 bits.
 VERSION_SHIFT = 40
 
 
 class Directory:
-    """Maps keys to rows. Buckets keep each pause short: of a scan, a sweep, or a dict that
-    grows. ``era`` is the current era, which new entries carry. ``floors`` has for each slot the era
-    below which its entries are invisible (`replica_state`). ``owned`` has 1 for each slot that this
-    node owns, and 0 for its replicas."""
+    """Maps keys to rows. Buckets bound the pauses caused by scans, sweeps and dict resizes. ``era``
+    is the current era, which new entries carry. ``floors``: per slot, the era below which its
+    entries are invisible (`replica_state`). ``owned``: 1 for each slot that this node owns,
+    otherwise 0."""
 
     __slots__ = ("_hot", "buckets", "era", "floors", "owned", "version")
 
@@ -42,7 +42,7 @@ class Directory:
 
     def set_floors(self, floors: Sequence[int], era: int) -> list[int]:
         """``floors``: for each slot the era since which this node has kept it, or NOBODYS. Return
-        the slots in which everything from before has become invisible."""
+        the slots whose earlier entries have become invisible."""
         before, self.floors, self.era = self.floors, list(floors), era
         if before == self.floors:
             return []
@@ -59,7 +59,7 @@ class Directory:
         return self._hot.entry(row) if row else None
 
     def entries(self, bucket: int, prefix: bytes = b"") -> Iterator[Entry]:
-        """Those of a bucket whose keys begin so. It must not change during the iteration."""
+        """A bucket's entries with this prefix. The bucket must not change during the iteration."""
         entry = self._hot.entry
         return (entry(row) for key, row in self.buckets[bucket].items() if key.startswith(prefix))
 
@@ -72,7 +72,7 @@ class Directory:
             self._hot.policy.hit(row)
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
-        """Give an entry another expiry. It must be there."""
+        """Change the expiry of an existing entry."""
         self._hot.expires[self.buckets[slot >> BUCKET_SHIFT][key]] = expires
 
     def remove(self, key: bytes, slot: int) -> bool:

@@ -1,10 +1,10 @@
-"""Finds the entries that a request is about, before it is carried out.
+"""Fetches a request's entries before the request runs.
 
     in memory --> at once
     on disk, or only on a replica --> read first, then look again: it may have changed meanwhile
 
-So the verbs are written as if everything were in memory, and nothing happens between their look at
-an entry and their change of it.
+This lets the verbs be written as if everything were in memory: nothing can happen between reading
+an entry and changing it.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from .block_reads import BlockReads, Results
 from .sight import GONE, Below, Found, Sight
 from .store import EntryStore
 
-LOOKS = 3  # an entry that moves on each time is taken for a miss, or the client asks again
+LOOKS = 3  # after that, an entry that keeps moving is a miss, or the client retries
 
-UNKNOWN = Found(0, 0, 0.0, b"", GONE)  # there is an entry, and no telling what
+UNKNOWN = Found(0, 0, 0.0, b"", GONE)  # the entry exists, but its content is unknown
 _UNREADABLE = Status.RETRY, Refusal("the key cannot be read now"), b""
-_NOT_OWNED = Status.RETRY, Refusal("the key has got another owner"), b""
+_NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
 
 Keys = Sequence[tuple[bytes, int]]  # with their slots
 
@@ -37,8 +37,8 @@ class Lookup:
         self, keys: Keys, answer: Callable[[list[Found | None], float], Answered], origin: Origin,
         now: float,
     ) -> Answered | None:  # fmt: skip
-        """Answer a request that changes nothing: what cannot be read now counts as a miss. None if
-        the answer follows as an effect."""
+        """Answer a read-only request; unreadable entries count as misses. None if the answer
+        follows as an effect."""
 
         def act(sights: list[Sight], now: float) -> Answered:
             return answer([one if isinstance(one, Found) else None for one in sights], now)
@@ -49,9 +49,9 @@ class Lookup:
         self, keys: Keys, change: Callable[[list[Found | None], float], Answered | None],
         origin: Origin, now: float, is_blind: bool = False,
     ) -> Answered | None:  # fmt: skip
-        """Carry out a change that depends on what is there. It is refused if that cannot be read
-        now, or if the keys got another owner while they were read. With ``is_blind`` it is carried
-        out all the same, and gets UNKNOWN for such an entry."""
+        """Apply a change that depends on the current entries. It is refused if the keys changed
+        owner during the read, or if an entry is unreadable. With ``is_blind``, an unreadable entry
+        is passed as UNKNOWN instead."""
 
         def act(sights: list[Sight], now: float) -> Answered | None:
             unread = UNKNOWN if is_blind else None

@@ -1,4 +1,4 @@
-"""Blocks that a failed or drained tier took with it. Replicas may still have their entries."""
+"""Blocks lost with a failed or drained tier. Replicas may still have their entries."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class LostBlocks:
         return any(first <= number <= last for first, last, _ in self._ranges)
 
     def add(self, numbers: Iterable[int], now: float) -> None:
-        """Numbers in their order."""
+        """Add block numbers, given in ascending order."""
         until = now + REMEMBERED_S
         for number in numbers:
             first, last, begun_until = self._ranges[-1] if self._ranges else (0, -1, 0.0)

@@ -1,11 +1,11 @@
-"""The entries below hot: in blocks, in memory or on disk, found by a word of 8 bytes each.
+"""The entries below hot: packed into blocks in memory or on disk, indexed by 8-byte words.
 
     hot --> warm: packed into blocks --> cold: the same blocks --> the oldest are removed
                                           |
                                           +--the tier is out: a replica has the entry, ask it
 
-Writes and deletes of a key remove its word, so an older value can never be found again, whatever
-becomes of the block that still has it. A block keeps its number when it goes to disk.
+Writing or deleting a key removes its word, so an older value can never be found again, even though
+a block still holds it. A block keeps its number when it moves to disk.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from .sight import GONE, NOTHING, UNREADABLE, Below, Found, Seen, Sight, Unreada
 
 MAX_RETIMED = 10_000  # entries that were touched since they were packed
 TIDY_WORDS = 2000  # released at once
-CLEARS_EACH_S = 20.0  # between two looks for outdated marks, which read every slot of each
-LOST_BLOCKS = 1024  # numbers that lost entries use up at a time
+CLEARS_EACH_S = 20.0  # between checks for obsolete marks, which read every slot of every mark
+LOST_BLOCKS = 1024  # block numbers reserved at a time for lost entries
 
 _ADDRESS_MASK = (1 << ADDRESS_BITS) - 1
 _new = tuple.__new__  # half the time of a named tuple's own constructor
@@ -45,18 +45,18 @@ class PackedEntries:
         self.numbers = Numbers()
         block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // 16)
         self.warm = WarmTier(settings.warm, Blocks(self.packer, self.numbers, block_bytes))
-        # On their way to cold without having been in warm, because that takes nothing.
+        # Blocks on their way to cold with the entries that warm did not accept.
         self.leaving = Blocks(self.packer, self.numbers)
         self.disk = ColdDisk(settings.cold.capacity_bytes)
         self.lost = LostBlocks()
         self.clears = Clears()
         self.marks = ReadMarks()
-        self.indexes: dict[bytes, PackedIndex] = {}  # by namespace, as keys begin with it
+        self.indexes: dict[bytes, PackedIndex] = {}  # by namespace, in its key-prefix form
         self.index_size = IndexSize()
         self.retimed: dict[bytes, tuple[int, float]] = {}  # key to version and new expiry
-        # Entries of earlier processes, up to this block, expire so many seconds later here.
+        # (last block of an earlier process, seconds to add to its expiry times on our clock)
         self.clocks: list[tuple[int, float]] = []
-        self._unreleased: deque[array[int]] = deque()  # words whose blocks do not know it yet
+        self._unreleased: deque[array[int]] = deque()  # removed words, still live in their blocks
         self._lost_address = self._last_lost_address = 0
         self._lose_until = self._clears_due = 0.0
 
@@ -84,7 +84,7 @@ class PackedEntries:
         return sight
 
     def _read(self, address: int, place: int, now: float) -> Record | Unreadable | bool | None:
-        """The entry; True if there is none; None if it must be read from below."""
+        """The entry; True if it does not exist; None if it needs the disk or a replica."""
         if place == WARM:
             record = self.warm.read(address)
         elif place == COLD and self.leaving.count and address // MOST_ENTRIES in self.leaving:
@@ -113,7 +113,7 @@ class PackedEntries:
         return next((shift for last, shift in self.clocks if number <= last), 0.0)
 
     def address(self, word: int) -> int:
-        """The address in a word, with its higher bits: they are those of the newest blocks."""
+        """The full address in a word; the missing high bits are inferred from the newest block."""
         highest = self.numbers.last * MOST_ENTRIES + MOST_ENTRIES - 1
         return highest - (highest - word & _ADDRESS_MASK)
 
@@ -130,8 +130,7 @@ class PackedEntries:
         return GONE
 
     def look_at(self, address: int, now: float) -> Record | Below | None:
-        """What is packed at this address, whether or not it is still the key's entry. A Below has
-        no key."""
+        """The record at this address, current or not. A returned Below has no key."""
         place = self.place_of(address // MOST_ENTRIES)
         if place in (GONE, REMOTE):
             return None
@@ -141,7 +140,7 @@ class PackedEntries:
         return record if isinstance(record, Record) else None
 
     def is_named(self, key: bytes, slot: int, address: int) -> bool:
-        """Whether what is packed at this address is the key's entry."""
+        """Whether the index points to this address for the key."""
         index = self.indexes.get(key[: 1 + key[0]]) if key else None
         words = index.find(slot, tag_of(key)) if index is not None else ()
         return any(self.address(word) == address for word in words)
@@ -162,7 +161,7 @@ class PackedEntries:
         return None
 
     def name(self, key: bytes, slot: int, address: int) -> None:
-        """From now on the key's entry is the one at this address."""
+        """Add this address to the index as the key's entry."""
         namespace = key[: 1 + key[0]]
         index = self.indexes.get(namespace)
         if index is None:
@@ -170,9 +169,9 @@ class PackedEntries:
         index.add(slot, tag_of(key), address & _ADDRESS_MASK)
 
     def lose(self, key: bytes, slot: int, now: float) -> None:
-        """No tier here has the key's entry any more, but replicas may. It gets an address of its
-        own, in a block that does not exist: what a replica answers belongs to that address, and not
-        to a later value of the key that is lost as well."""
+        """Record that only replicas may still have the key's entry. It gets a unique address in a
+        nonexistent block, so that a replica's answer cannot be mistaken for a later value of the
+        key that was lost as well."""
         if now >= self._lose_until or self._lost_address == self._last_lost_address:
             self._lose_until = now + REMEMBERED_S / 10
             first = self.numbers.next(LOST_BLOCKS)
@@ -183,7 +182,7 @@ class PackedEntries:
         self.name(key, slot, self._lost_address)
 
     def forget(self, key: bytes, slot: int) -> bool:
-        """Nothing that is packed of this key will be found again. False if there was nothing."""
+        """Remove the key from the index; False if it was not there."""
         index = self.indexes.get(key[: 1 + key[0]])
         if index is None:
             return False
@@ -206,8 +205,8 @@ class PackedEntries:
             self.leaving.release(address)
 
     def retime(self, key: bytes, slot: int, version: int, expires: float) -> None:
-        """Give an entry another expiry without reading it. If too many have one, it is forgotten
-        instead."""
+        """Override an entry's expiry without reading it. If there are too many overrides, forget
+        the entry instead."""
         index = self.indexes.get(key[: 1 + key[0]])
         if index is None or not index.find(slot, tag_of(key)):
             return
@@ -229,8 +228,8 @@ class PackedEntries:
         return self.clears.covers(key, slot, address) and self.is_named(key, slot, address)
 
     def forget_prefix(self, prefix: bytes, slots: list[int]) -> int:
-        """Forget all keys in these slots that begin so. Return how many there were, as far as that
-        is known without reading their blocks: then `clears` has a mark."""
+        """Forget all keys with this prefix in these slots, and return how many there were. If that
+        would require reading their blocks, add a mark to `clears` and return 0."""
         whole = [index for name, index in self.indexes.items() if name.startswith(prefix)]
         count = 0
         for index in whole:
@@ -264,7 +263,7 @@ class PackedEntries:
     # --- tiers that come and go -----------------------------------------------------------------
 
     def drop_old_generations(self, now: float) -> None:
-        """Drop what tiers held in an earlier generation. Replicas may still have it."""
+        """Drop the blocks of earlier tier generations. Replicas may still have their entries."""
         warm, disk = self.warm, self.disk
         generation = self._tier_health.generation(WARM)
         if generation != warm.generation:
@@ -304,14 +303,14 @@ class PackedEntries:
             self.clears.forget(self.oldest * MOST_ENTRIES)
 
     def blocks_left(self) -> tuple[range, range]:
-        """All blocks that are not GONE are among these: the disk's, and the newest."""
+        """Two ranges that cover all blocks that are not GONE: those on disk, and the newest."""
         disk, end = self.disk, self.numbers.last + 1
         first = min(self.lost.first, self.warm.blocks.first, self.leaving.first)
         return range(max(disk.first, disk.oldest), disk.newest + 1), range(first, end)
 
     @property
     def oldest(self) -> int:
-        """No older block has anything to be read."""
+        """The lowest block number that may still be readable."""
         return min(blocks.start for blocks in self.blocks_left())
 
     # --- figures --------------------------------------------------------------------------------

@@ -1,9 +1,9 @@
-"""Where the packed entries are: 8 bytes for each, without its key.
+"""The index of the packed entries: 8 bytes per entry, without its key.
 
-A word is ``tag (30 bits) | block (28) | ordinal (6)``. The tag is a part of the key's hash.
-The words of a slot lie sorted in a few arrays, which are found by the first bits of the
-tag. A word only says where to look. The entry there has its key, and is the right one only if that
-is the same: so two keys with one tag are never mixed up, and an outdated word finds nothing.
+A word is ``tag (30 bits) | block (28) | ordinal (6)``. The tag is part of the key's hash. A slot's
+words are kept sorted in a few arrays, selected by the tag's top bits. A word is only a hint: the
+key stored with the entry must match. So keys with the same tag are never confused, and an outdated
+word finds nothing.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ BLOCK_BITS = 28
 ORDINAL_BITS = 6
 BLOCK_MASK = (1 << BLOCK_BITS) - 1
 ADDRESS_BITS = BLOCK_BITS + ORDINAL_BITS
-WORD_BYTES = 10  # with the room that an array keeps to grow, and the holes that its growth leaves
-SLOT_BYTES = 280  # of a namespace's slot that has words, beside these
-MOST_WORDS = 4096  # of one array: longer ones are split, as each insertion moves half of it
+WORD_BYTES = 10  # includes the arrays' spare capacity and heap fragmentation
+SLOT_BYTES = 280  # overhead of each non-empty slot of a namespace
+MOST_WORDS = 4096  # per array: longer ones are split, as an insertion moves half the words
 
 
 def tag_of(key: bytes) -> int:
@@ -31,7 +31,7 @@ def tag_of(key: bytes) -> int:
 
 @dataclass(slots=True)
 class IndexSize:
-    """What the indexes of all namespaces hold together."""
+    """The total size of the indexes of all namespaces."""
 
     words: int = 0
     slots: int = 0
@@ -52,7 +52,7 @@ class PackedIndex:
 
     @property
     def slots(self) -> Collection[int]:
-        """Those that may have words."""
+        """The slots that may have words."""
         return self._slots.keys()
 
     def add(self, slot: int, tag: int, address: int) -> None:
@@ -99,7 +99,7 @@ class PackedIndex:
         return b"".join([part.tobytes() for part in self._slots.get(slot, ())])
 
     def restore(self, slot: int, joined: bytes) -> None:
-        """Bring back the words of a slot that has none."""
+        """Load the words of an empty slot."""
         parts = [array("Q", joined)]
         self._total.words += len(parts[0])
         self._total.slots += 1
@@ -119,8 +119,8 @@ class PackedIndex:
         return len(self._slots.get(slot, ()))
 
     def prune(self, slot: int, at: int, on_disk: range, newest: range) -> int:
-        """Keep in one array of the slot only the words of these blocks; ``newest`` ends with the
-        last block that there is. Return how many words were looked at."""
+        """In one array of the slot, keep only the words of these blocks; ``newest`` must end with
+        the latest block. Return how many words were examined."""
         parts, last = self._slots[slot], newest.stop - 1
         part, young = parts[at], len(newest)
         least, most = last - on_disk.stop, last - on_disk.start
@@ -137,7 +137,7 @@ class PackedIndex:
 
 
 def _same(part: array[int], at: int, tag: int) -> Sequence[int]:
-    """The words from this place on that have the tag."""
+    """The run of words with this tag that starts at ``at``."""
     try:
         if part[at] >> ADDRESS_BITS != tag:
             return ()

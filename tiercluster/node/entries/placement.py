@@ -21,8 +21,8 @@ from .tiering import Tiering
 
 NOT_STORED = 0
 
-# Called with the version that was stored, or NOT_STORED, whether the key was written or deleted
-# meanwhile, and the time.
+# Arguments: the stored version or NOT_STORED; whether the key was written or deleted meanwhile; the
+# time.
 Done = Callable[[int, bool, float], None]
 
 
@@ -105,7 +105,7 @@ class Placer:
         self._put_in_memory(Record(key, version, flags, expires, value), slot, now)
 
     def _put_in_memory(self, record: Record, slot: int, now: float) -> bool:
-        """Store an entry of whose key nothing is stored; False if no tier in memory takes it."""
+        """Store an entry for an absent key; False if no memory tier accepts it."""
         store, tiering = self._store, self._tiering
 
         def put_hot() -> Failure | None:
@@ -120,8 +120,7 @@ class Placer:
     def _put_cold(
         self, record: Record, slot: int, now: float, done: Done, deadline: float
     ) -> int | None:
-        """Write the value to disk. Until that is done, the key can neither be read nor be taken for
-        absent."""
+        """Write the value to disk. Until then the key is unreadable, but not absent."""
         store, key, version = self._store, record.key, record.version
         floor, generation = store.directory.floors[slot], store.packed.disk.generation
         if len(record.value) > store.packed.disk.largest:
@@ -129,7 +128,7 @@ class Placer:
 
         def written(address: int, now: float) -> None:
             if store.writing.get(key) != version:
-                done(version, True, now)  # it was there for a moment, between two other writes
+                done(version, True, now)  # counts as stored, then overwritten
                 return
             del store.writing[key]
             is_same = store.packed.disk.generation == generation

@@ -1,7 +1,7 @@
 """Drops the index words of blocks that are gone, a few thousand at a time.
 
-Such a word finds nothing, so this only frees memory. A round through the index begins when blocks
-have gone since the last one began: a node at rest does nothing, however much its disk holds.
+Such a word finds nothing, so this only frees memory. A new pass starts only if blocks have been
+removed since the last one began: an idle node does no work, however much its disk holds.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 from .packed import PackedEntries
 
-STEP_WORDS = 2500  # some 0.3 ms
-ARRAY_WORDS = 40  # beginning an array takes as long as so many words
+STEP_WORDS = 2500  # about 0.3 ms
+ARRAY_WORDS = 40  # the fixed cost of an array, in words
 
 
 class IndexPruning:

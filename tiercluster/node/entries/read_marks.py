@@ -50,11 +50,11 @@ class ReadMarks:
 
     @property
     def has_grown(self) -> bool:
-        """Whether `prune` is worth its look at every page."""
+        """Whether enough pages were added to justify a `prune`."""
         return len(self._pages) > self._pruned_to + self._pruned_to // 4
 
     def prune(self, on_disk: range, newest: range) -> None:
-        """Keep only the pages of these blocks; ``newest`` ends with the last that there is."""
+        """Keep only the pages of these blocks; ``newest`` must end with the latest block."""
         first, last = on_disk.start // PAGE_BLOCKS, (on_disk.stop - 1) // PAGE_BLOCKS
         young = newest.start // PAGE_BLOCKS
         for at in [at for at in self._pages if at < young and not first <= at <= last]:

@@ -2,9 +2,9 @@
 
     recording --half--> recording, hits are counted --full--> resting --> recording
 
-It holds all reads of a few keys, which their hash chooses, so that it behaves as the whole does in
-a cache as much smaller (Waldspurger et al., SHARDS, FAST 2015). The share of keys is such that a
-sample of a fixed size covers several times as many reads as the node has entries.
+It records every read of a subset of keys, chosen by hash. The sample then behaves like the full
+workload in a proportionally smaller cache (Waldspurger et al., SHARDS, FAST 2015). The sampling
+rate is set so that a fixed-size sample spans several times as many reads as the node has entries.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from xxhash import xxh3_64_intdigest
 
 MOST_READS = 8192  # in a sample, 4 bytes each
-READS_AN_ENTRY = 8  # reads that a sample covers, for each entry of the node
-LEAST_READS_AN_ENTRY = 5  # of a sample that tells anything
-RESTS = 20  # keys that pass unseen for each that was looked at beside the first of its request
+READS_AN_ENTRY = 8  # reads that a sample spans, per entry on the node
+LEAST_READS_AN_ENTRY = 5  # below this a sample is meaningless
+RESTS = 20  # keys skipped per key hashed, not counting the first of each request
 ALL = 1 << 32
 
 Counts = tuple[int, ...]  # hits by place, and misses, since the node started
@@ -26,9 +26,9 @@ Counts = tuple[int, ...]  # hits by place, and misses, since the node started
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """``reads``: the sampled keys as numbers, in order. ``counts``: hits by place, and misses, of
-    all reads since the one at ``half``, which took ``seconds``. ``share``: of keys sampled.
-    ``earlier``: the reads of the sample before, as a full disk remembers longer than one lasts."""
+    """``reads``: the hashes of the sampled keys, in order. ``counts``: hits by place, and misses,
+    of all reads from index ``half`` on, which took ``seconds``. ``share``: the sampling rate.
+    ``earlier``: the previous sample's reads, as entries on a full disk outlive one sample."""
 
     reads: array[int]
     share: float
@@ -62,7 +62,7 @@ class ReadSample:
         self._requests, self._started = 0, sum(self._count())
 
     def note(self, keys: Sequence[bytes], now: float) -> None:
-        """These keys are read in one request."""
+        """Record the keys read by one request."""
         bound, reads = self._bound, self._reads
         for key in keys:
             digest = xxh3_64_intdigest(key) >> 32
@@ -82,7 +82,7 @@ class ReadSample:
         share, seconds = self._bound / ALL, now - self._half_at
         earlier = self._last.reads if self._last else array("I")
         self._last = Sample(self._reads, share, self._half, since, seconds, earlier)
-        # So this takes less than 1 % of the time: bulk reads cost little for each of their keys.
+        # Pause to keep the overhead below 1 %, even for bulk reads, which are cheap per key.
         total = sum(counts)
         looked_at = total - self._started
         others = max(0, looked_at - self._requests)
@@ -91,12 +91,12 @@ class ReadSample:
 
     @property
     def last(self) -> Sample | None:
-        """The newest whole sample; None while the node holds far more than when that began."""
+        """The newest complete sample; None if the node has grown too much since it began."""
         last = self._last
         covered = len(last.reads) / last.share if last is not None else 0.0
         return last if covered >= LEAST_READS_AN_ENTRY * self._entries() else None
 
     def go_on(self) -> None:
-        """Begin again if the rest is over."""
+        """Start a new sample if the pause is over."""
         if not self.is_on and sum(self._count()) >= self._rest_until:
             self._begin()

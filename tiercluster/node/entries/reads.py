@@ -148,7 +148,7 @@ class ReadVerbs:
                     flags.append(hot.flags[row])
                     chunks.append(hot.values[row])
                     continue
-                is_lost = True  # hot may be out, and a replica have it
+                is_lost = True  # hot may be out, and a replica may have the entry
             holes.append(len(chunks))
             flags.append(0)
             chunks.append(b"")
@@ -171,8 +171,8 @@ class ReadVerbs:
         self, gathering: _Gathering, keys: Sequence[bytes], slots: Sequence[int],
         holes: Sequence[int], origin: Origin, now: float,
     ) -> Answered | None:  # fmt: skip
-        """Look for the keys with these indices, and answer with all."""
-        self.sample.go_on()  # while all reads are answered in hot, a new sample tells nothing
+        """Look up the keys at these indices, then answer the whole request."""
+        self.sample.go_on()  # a new sample is useless while all reads hit hot
         wanted = [(keys[index], slots[index]) for index in holes]
         retention = self._tiering.retention
 

@@ -1,6 +1,6 @@
-"""What a node keeps once its disk is full, and each entry that goes there pushes another one off.
+"""The retention policy of a full disk, where each new entry evicts another.
 
-Until then everything is kept. `admission` decides what gets in, `second_chance` what stays.
+Until the disk is full, everything is kept. Then `admission` and `second_chance` take over.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from tiercluster.node.tiers.eviction import Ghosts
 from .sight import Found
 from .store import EntryStore
 
-ROOMY_SHARE = 2 / 3  # a disk that was full has room again when less of it is used
-RESIZE_FACTOR = 2  # admission begins again when the number of entries is off by this much
+ROOMY_SHARE = 2 / 3  # below this usage, a disk no longer counts as full
+RESIZE_FACTOR = 2  # admission restarts when the entry count is off by this factor
 
 
 class Retention:
@@ -23,7 +23,7 @@ class Retention:
     def __init__(self, store: EntryStore) -> None:
         self._store = store
         self._packed = store.packed
-        self._reread = Ghosts()  # keys on disk that were read again a short while ago
+        self._reread = Ghosts()  # keys on disk that were recently reread
         self.admission: Admission | None = None
 
     @property
@@ -34,7 +34,7 @@ class Retention:
     def tick(self) -> None:
         packed, disk = self._packed, self._packed.disk
         room_bytes, entry_bytes = disk.capacity + packed.warm.capacity, disk.entry_bytes
-        # The log is as full as ever after its keys were deleted.
+        # Deleting keys does not shrink the log.
         used_bytes = min(disk.size_bytes, packed.count * entry_bytes)
         if (
             used_bytes <= disk.capacity * ROOMY_SHARE
@@ -54,8 +54,8 @@ class Retention:
     def note_hit(self, key: bytes, found: Found) -> bool:
         """Count a read below hot; True if the entry should move up.
 
-        That is at its second read, and at once if only a replica had it. On a full disk it would
-        leave a dead copy behind: there it takes a third, as soon as hot could have answered it.
+        It moves on its second read, or at once if only a replica had it. On a full disk a promotion
+        leaves a dead copy behind, so it takes a third read, soon enough to have been a hit in hot.
         """
         if found.place == REMOTE:
             return True
@@ -64,7 +64,7 @@ class Retention:
             return was_read
         self.admission.note_read(key, is_miss=False)
         if found.place == COLD and found.address // MOST_ENTRIES < self._packed.disk.hand:
-            return True  # its block is about to go, and nothing looks at its mark any more
+            return True  # the hand has passed its block, which is about to be evicted
         if not was_read or found.place != COLD or self._reread.take(key):
             return was_read
         self._reread.remember(key, self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES))

@@ -4,11 +4,11 @@
 
 A bucket with very many entries is listed in parts, by a hash of the keys.
 
-A key that is there during the whole scan is listed, perhaps twice if it was moved meanwhile. One
-that is added or removed meanwhile may be listed or not. Entries that only a replica has are not.
+A key that exists throughout the scan is listed, possibly twice if it moves. A key added or removed
+meanwhile may or may not be listed. Entries that only a replica has are not listed.
 
-DELETE_PREFIX goes through the buckets first. A bucket's keys are gone at once, those on disk, too
-(`clears`). If they have no namespace of their own, their blocks are read afterwards, to count them.
+DELETE_PREFIX goes through the buckets first. A bucket's keys disappear at once, even on disk
+(`clears`). If the prefix covers only part of a namespace, the blocks are then read to count them.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ END = -1
 ENTRIES_A_CALL = 2000  # checked in the directory; a call always completes the bucket that it began
 LOOKS_AN_ENTRY = 10  # checking a key for the prefix costs a tenth of deleting it
 PARTS = 64
-_BLOCKS = BUCKETS * PARTS + 1  # cursors from here on are blocks, those from 1 on buckets and parts
+_BLOCKS = BUCKETS * PARTS + 1  # cursors from here on are blocks; lower ones are buckets and parts
 
 _NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
 
@@ -96,7 +96,7 @@ class ScanVerbs:
     def _scan_hot(
         self, asked: Scan, cursor: int, now: float, keys: Iterable[bytes] = ()
     ) -> Answered:
-        """``cursor``: the bucket, and 256 for each part of it that is done."""
+        """``cursor``: the bucket number, plus 256 for each completed part."""
         limit = min(max(asked.limit, 1), MAX_SCAN_PAGE)
         found, budget = list(keys), ENTRIES_A_CALL
         directory, is_visible = self._store.directory, self._store.is_visible
@@ -118,7 +118,7 @@ class ScanVerbs:
     def _read(
         self, first: int, answer: Callable[[WalkStep, float], Answered], origin: Origin, now: float
     ) -> Answered | None:
-        """Answer with what is in some blocks from ``first`` on."""
+        """Answer from the next few blocks, starting at ``first``."""
 
         def arrived(step: WalkStep, now: float) -> None:
             self._effects.answer(origin, answer(step, now))
@@ -147,7 +147,7 @@ class ScanVerbs:
         return Status.OK, Count(count, bucket), b""
 
     def _delete_bucket(self, prefix: bytes, bucket: int, now: float) -> int:
-        """Delete what this node owns in the bucket; return how much is known to have been there."""
+        """Delete the matching keys that this node owns in the bucket; return the known count."""
         store, count = self._store, 0
         owned = store.directory.owned
         for entry in starting_with(store.directory, prefix, bucket):
@@ -164,7 +164,7 @@ class ScanVerbs:
     def _count_packed(
         self, asked: DeletePrefix, first: int, origin: Origin, now: float
     ) -> Answered | None:
-        """Count, and forget for good, what the marks of this prefix have hidden."""
+        """Count the entries hidden by this prefix's marks, and remove them from the index."""
         packed = self._store.packed
 
         def count(step: WalkStep, now: float) -> Answered:

@@ -1,9 +1,9 @@
-"""Packs the entries that were read anew, shortly before a full disk removes their blocks.
+"""Repacks entries that have been read, shortly before a full disk evicts their blocks.
 
     oldest block ... hand ... horizon ..................... newest block <-- warm <--.
                        '-- marked as read, and still the key's entry --------------'
 
-This turns the disk's first in, first out into CLOCK. An entry that is too late is a miss.
+This turns the disk's FIFO order into CLOCK. An entry that is not repacked in time becomes a miss.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from .store import EntryStore
 from .tiering import Tiering
 
 STEP_ENTRIES, STEP_BYTES, STEP_BLOCKS = 128, 2**20, 1024  # one step ends at any of these
-# Of the entries that go to disk. Without a limit, a disk on which everything was read would be
-# written all over to make room for one entry.
+# The share of entries written to disk that may be second chances. Without a limit, a disk whose
+# entries were all read would be rewritten completely to make room for one more.
 MOST_KEPT_SHARE = 0.8
 MOST_CREDIT = 100_000  # entries
 
@@ -51,7 +51,7 @@ class SecondChance:
                 self._is_reading = False
 
     def stop(self) -> None:
-        """The node stops, and needs the disk's time for what is in memory."""
+        """Stop for a shutdown, which needs the disk's bandwidth to save the entries in memory."""
         self._is_stopped = True
 
     @property
@@ -59,7 +59,7 @@ class SecondChance:
         return not self._is_stopped and COLD in self._store.tier_health.writable
 
     def _advance(self) -> list[int]:
-        """Move the hand on through the blocks that are due; return the marks that it passes."""
+        """Advance the hand through the blocks that are due; return their marked addresses."""
         disk, marks = self._disk, self._store.packed.marks
         oldest = max(disk.first, disk.oldest)
         blocks_a_byte = (disk.newest + 1 - oldest) / disk.size_bytes
@@ -80,7 +80,7 @@ class SecondChance:
         self._tiering.make_room(now)
 
     def _keep(self, record: Record, address: int, now: float) -> None:
-        """The key may have been written, touched or cleared since: so it is looked for again."""
+        """Repack an entry. Look it up again first: it may have been written, touched or cleared."""
         key, slot, packed = record.key, slot_of(record.key), self._store.packed
         found = packed.find(key, slot, now, {address: record})
         if not isinstance(found, Found) or found.address != address:

@@ -1,4 +1,4 @@
-"""What a look for a key can find."""
+"""The possible results of a key lookup."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from tiercluster.node.tiers.blocks import Record
 
-GONE = -1  # the place of what is nowhere
+GONE = -1  # the place of a block that no longer exists
 
 
 class Found(NamedTuple):
@@ -42,6 +42,6 @@ class Unreadable(Enum):
 
 UNREADABLE = Unreadable.NOW
 Sight = Found | Below | Unreadable | None
-# What was read for a Below, by address; None if there was nothing.
+# The results of reading each Below, by address; None if nothing was found.
 Seen = Mapping[int, Record | Unreadable | None]
 NOTHING: Seen = {}

@@ -19,15 +19,15 @@ from .sight import NOTHING, UNREADABLE, Below, Found, Seen, Sight
 
 
 class EntryStore:
-    """Keeps one invariant: what can be found of a key is its newest value. A key is in the
-    directory, or packed, or being written to the disk because no tier in memory takes it
-    (``writing``: the version, until the disk has it)."""
+    """Invariant: a lookup finds a key's newest value or nothing. A key is either in the directory,
+    packed, or being written to disk because no memory tier accepts it (``writing`` holds its
+    version until then)."""
 
     def __init__(
         self, settings: NodeSettings, tier_health: TierHealth, invalidation: Invalidation
     ) -> None:
         self.tier_health = tier_health
-        self.invalidation = invalidation  # told of every write, before its new value can be read
+        self.invalidation = invalidation  # notified of every write before its value can be read
         self.hot = HotTier(settings.hot)
         self.directory = Directory(self.hot)
         self.packed = PackedEntries(settings, tier_health)
@@ -54,11 +54,11 @@ class EntryStore:
         return Found(entry.version, entry.flags, entry.expires, value, HOT)
 
     def _lost(self, entry: Entry, slot: int, now: float, seen: Seen) -> Sight:
-        """An entry that cannot be read because hot is out, or has begun again without its contents:
-        replicas have it."""
+        """Fall back to a replica for an entry that is unreadable because hot is out or was
+        reset."""
         if entry.expires <= now or not self.directory.is_above_floor(entry, slot):
             return None
-        address = -entry.version  # no block has that
+        address = -entry.version  # cannot collide with a real address
         if address not in seen:
             return Below(entry.key, slot, address, REMOTE)
         record = seen[address]
@@ -75,16 +75,16 @@ class EntryStore:
         )
 
     def is_garbage(self, entry: Entry, slot: int, now: float) -> bool:
-        """Whether nobody may read the entry any more."""
+        """Whether the entry has expired or is below its slot's floor."""
         return entry.expires <= now or not self.directory.is_above_floor(entry, slot)
 
     def is_lost(self, entry: Entry) -> bool:
-        """Whether hot has begun again since, without its contents."""
+        """Whether the entry belongs to an earlier generation of hot."""
         return entry.generation != self.tier_health.generation(HOT)
 
     def clean(self, entry: Entry, slot: int, now: float) -> bool:
-        """Take an entry that this node can never read again out of the directory; False for any
-        other. Replicas may still have what hot has lost."""
+        """Remove the entry if this node can never read it again; return whether it was removed.
+        Replicas may still have an entry that hot has lost."""
         is_garbage, is_lost = self.is_garbage(entry, slot, now), self.is_lost(entry)
         if is_garbage or is_lost:
             self.directory.remove(entry.key, slot)
@@ -106,7 +106,7 @@ class EntryStore:
             self.packed.forget_slots(hidden)
 
     def forget(self, key: bytes, slot: int) -> bool:
-        """Remove whatever is stored of the key; False if there was nothing."""
+        """Remove the key from all tiers; False if it was not there."""
         was_hot = self.directory.remove(key, slot)
         was_written = self.writing.pop(key, None) is not None
         return self.packed.forget(key, slot) or was_hot or was_written
@@ -128,7 +128,7 @@ class EntryStore:
 
     @property
     def held(self) -> int:
-        """About how many entries there are. The index of those on the disk outlives them."""
+        """The estimated entry count. The index overcounts, as it outlives evicted blocks."""
         warm, on_disk = self.packed.warm.blocks, self.packed.entries(COLD)
         if warm.live:
             on_disk = min(on_disk, self.packed.disk.size_bytes * warm.live // warm.size_bytes)

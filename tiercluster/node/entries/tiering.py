@@ -5,7 +5,7 @@
 
 If no lower tier takes an entry, it is dropped, and reads ask a replica for it.
 
-The index of the packed entries is paid for by the tiers in memory: first by warm, then by hot.
+The index of the packed entries is charged to the memory tiers: first to warm, then to hot.
 """
 
 from __future__ import annotations
@@ -30,16 +30,15 @@ from .store import EntryStore
 
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
-FULL_LEAVING_BYTES = MOST_LEAVING_BYTES // 2  # and above this much on the way past warm
-FREE_INDEX_BYTES = 2**19  # about what an index without words takes
+FULL_LEAVING_BYTES = MOST_LEAVING_BYTES // 2  # writers also wait above this much bypassing warm
+FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
-HOT_SPARE_SHARE = 0.25  # and hot for its unused rows
+HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
 
 
 class Tiering:
-    """``demoted`` and ``promoted`` count entries; ``dropped`` those that no lower tier takes,
-    ``outrun`` those that the disk did not take in time, and ``not_admitted`` those that were not
-    worth room on it (`admission`)."""
+    """The counters count entries. ``dropped``: no lower tier accepted them. ``outrun``: the disk
+    was too slow for them. ``not_admitted``: rejected by `admission`."""
 
     def __init__(
         self, store: EntryStore, writer: BlockWriter, recovery: Recovery, replicas: Replication
@@ -52,7 +51,7 @@ class Tiering:
         self._replicas = replicas
         self.backpressure = Backpressure()
         self.retention = Retention(store)
-        self._is_leaving_full = False  # as a demotion found it: a large value alone holds up nobody
+        self._is_leaving_full = False  # set only by demotions: one large value blocks nobody
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = self.dropped = self.outrun = self.not_admitted = 0
 
@@ -70,14 +69,14 @@ class Tiering:
 
     @property
     def room_bytes(self) -> tuple[int, int]:
-        """What the index leaves to the entries, of hot and of warm."""
+        """The bytes left for entries in hot and in warm, after charging the index."""
         hot, warm = self._store.hot, self._packed.warm
         return hot.capacity - self._index_in_hot, warm.capacity - self._index_in_warm
 
     # --- down -----------------------------------------------------------------------------------
 
     def make_room(self, now: float) -> bool:
-        """Bring every tier in memory below its limit. True: `is_full`."""
+        """Bring every memory tier below its limit. Returns `is_full`."""
         hot, warm = self._store.hot, self._packed.warm
         policy, room = hot.policy, hot.capacity - self._index_in_hot
         admission = self.retention.admission
@@ -99,7 +98,7 @@ class Tiering:
         return self.is_full
 
     def evict(self, place: int, now: float) -> None:
-        """The tier's limit has dropped. The disk keeps to its own with the next write."""
+        """Enforce a lowered limit. The disk enforces its own with the next write."""
         if place != COLD:
             self._charge_index()
             self.make_room(now)
@@ -132,7 +131,7 @@ class Tiering:
         return False
 
     def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
-        """Only an owner sees the reads of a key, so it decides for its replicas, too."""
+        """Drop an entry that was not admitted. Only the owner sees reads, so only it decides."""
         if not self._store.directory.owned[slot] or not self._store.is_visible(entry, slot, now):
             self.demote(entry, slot, now)
             return
@@ -142,7 +141,7 @@ class Tiering:
             self._replicas.drop(slot, entry.key)
 
     def pack(self, record: Record, slot: int, now: float) -> bool:
-        """Store an entry, of whose key nothing is stored, below hot; False if no tier takes it."""
+        """Store an entry for an absent key below hot; False if no tier accepts it."""
         for place in self._tier_health.writable:
             if place == WARM and self.put_warm(record, slot, now):
                 return True
@@ -151,7 +150,7 @@ class Tiering:
         return False
 
     def put_warm(self, record: Record, slot: int, now: float) -> bool:
-        """Store an entry, of whose key nothing is stored, in warm; False if it does not take it."""
+        """Store an entry for an absent key in warm; False if warm rejects it."""
         packed = self._packed
         failure = packed.add(record, slot, packed.warm)
         if failure is None:
@@ -160,7 +159,7 @@ class Tiering:
         return self.try_again(WARM, again, failure, now) is None
 
     def _put_leaving(self, record: Record, slot: int) -> bool:
-        """Send an entry to the disk past warm; False if too much is on that way."""
+        """Send an entry to disk, bypassing warm; False if it is too large or the queue is full."""
         leaving, lent = self._packed.leaving, self.backpressure.lent_bytes
         if len(record.value) > self._packed.disk.largest:
             return False
@@ -175,9 +174,8 @@ class Tiering:
     def try_again(
         self, place: int, store: Callable[[], Failure | None], failure: Failure, now: float
     ) -> Failure | None:
-        """Handle a failed store in hot or warm, and retry it as long as room is made for it. Return
-        the last failure, None if the value was stored. Bounded, because a tier shrinks only so much
-        in a while."""
+        """Handle a failed store in hot or warm, retrying as long as recovery makes room. Return the
+        last failure, None if the value was stored. Terminates because shrinks are rate-limited."""
         while isinstance(self._recovery.failed(place, failure, now, MEMORY_WRITE), ShrinkTier):
             again = store()
             if again is None:

@@ -33,10 +33,10 @@ from .tiering import Tiering
 
 ROOM_EACH = 32  # keys of one STORE between two checks of the tiers' limits
 INT64 = range(-(2**63), 2**63)
-COUNTER_FLAGS = 0  # of every integer, and of nothing else (cluster/serialization.py)
+COUNTER_FLAGS = 0  # used by integers only (cluster/serialization.py)
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 
-_OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would leave the range of 64 bits"), b""
+_OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b""
 _NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
 # Not RETRY: the client would wait for a tier that does not come back within its deadline.
 _NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
@@ -112,7 +112,7 @@ class WriteVerbs:
         return self._lookup.change(list(zip(asked.keys, slots, strict=True)), change, origin, now)
 
     def _set(self, asked: Store, slot: int, value: bytes, origin: Origin, now: float) -> int:
-        """The short way of most writes: one key, into hot. Return the version stored; 0, with
+        """The fast path of most writes: one key, into hot. Return the version stored; 0, with
         nothing changed, if it needs `_store_all`."""
         key, flags, expires = asked.keys[0], asked.flags[0], expires_at(asked.ttls[0], now)
         version = self._placer.put_in_hot(key, slot, value, flags, expires)
@@ -135,7 +135,7 @@ class WriteVerbs:
         self, asked: Store, slots: Sequence[int], body: bytes, origin: Origin,
         found: list[Found | None] | None, now: float,
     ) -> Answered | None:  # fmt: skip
-        """``found``: what is there, if the write depends on it."""
+        """``found``: the current entries, for a conditional write."""
         storing = _Storing(origin, len(asked.keys), NOT_STORED if found is None else UNSTORED)
         replication = self._replication
         is_copied = replication.is_on
@@ -198,7 +198,7 @@ class WriteVerbs:
 
     def _copy(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
               name: bytes) -> None:  # fmt: skip
-        """Tell the replicas what became of a write, after which the key has no older value."""
+        """Replicate a write. A failed one is sent as a drop, as the old value is gone."""
         if not self._replication.is_on:
             return
         if version:
@@ -208,8 +208,8 @@ class WriteVerbs:
 
     def _copy_late(self, slot: int, key: bytes, version: int, flags: int, expires: float,
                    value: bytes, name: bytes, is_replaced: bool) -> None:  # fmt: skip
-        """The same for a write that had to wait for the disk. The replicas have been told of what
-        came after it, unless that waits itself: then they must not keep what was before both."""
+        """Replicate a write that waited for the disk. If a later write replaced it, the replicas
+        already have that one, unless it is waiting too: then they must drop their older value."""
         if not is_replaced:
             self._copy(slot, key, version, flags, expires, value, name)
         elif key in self._store.writing and self._replication.is_on:

@@ -1,7 +1,7 @@
 """The circuit breaker of one tier: pure, on the caller's monotonic clock.
 
     CLOSED --k failures at the failure rate, within the window: of its reads, writes or both--> OPEN
-    CLOSED --k failures in a row, that of reads and that of writes together--> OPEN
+    CLOSED --k failures in a row, adding the streaks of reads and writes--> OPEN
     OPEN --cooldown over--> HALF_OPEN
     HALF_OPEN --the one probe succeeded--> HALF_OPEN, the next probe may go
     HALF_OPEN --the one probe failed--> OPEN

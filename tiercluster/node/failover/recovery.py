@@ -1,16 +1,16 @@
 """Carries out the orders of the recovery table for this node's tiers.
 
-    an operation failed --it is of another epoch, or its tier is out already--> nothing
+    an operation failed --it began in another epoch, or its tier is out already--> nothing
                         --an order given since it began covers it--> that order
-                        --order_for--> ShrinkTier    the limit drops, what is above it leaves
+                        --order_for--> ShrinkTier    the limit drops, the excess is evicted
                                        MakeReadOnly  no new placement; `read_only` watches over it
                                        Failover      counted, or the breaker opens at once
                                        Emergency     counted, or the breaker opens at once
 
-    shrunk, read-only --UP in a newer version of the map, or as good as before--> as before
+    shrunk, read-only --UP in a newer version of the map, or working again--> normal
 
-The returned order tells the caller what to do with its operation. An order for a tier is done only
-once it is seen to have worked; control is told of success and failure.
+The returned order tells the caller what to do with its operation. An order for a tier counts as
+done only once its effect is observed; both success and failure are reported to control.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from .recovery_table import (
 )
 from .tier_health import TierHealth
 
-SHRINK_QUIET_S = 30.0  # without NO_SPACE, and a write succeeded: the full limit applies again
+SHRINK_QUIET_S = 30.0  # the full limit returns after this long without NO_SPACE, if writes work
 
 
 class Sized(Protocol):
@@ -66,7 +66,7 @@ MEMORY_WRITE = Trial(is_write=True)  # a synchronous write to hot or warm: never
 
 @dataclass(slots=True)
 class _Treated:
-    """What was done about one tier. ``since``: the version of its record at that time."""
+    """The recovery state of one tier. ``since``: its record's version at the last order."""
 
     shrunk_at: deque[float] = field(default_factory=deque)  # times within the breaker's window
     shrinks: int = 0  # in total
@@ -174,7 +174,7 @@ class Recovery:
     def _fail_over(self, place: int, failure: Failure, now: float) -> None:
         if self._treated[place].unproven:
             self._treated[place].unproven = False
-            self._tell(place, Strategy.REALLOCATE, failure.kind, False, "there is no space still")
+            self._tell(place, Strategy.REALLOCATE, failure.kind, False, "there is still no space")
         self._tier_health.is_dead_now(place, failure, now)
 
     # --- REALLOCATE -----------------------------------------------------------------------------
@@ -207,7 +207,7 @@ class Recovery:
         """End read-only mode: a probe could write to the tier."""
         if self._tier_health.tiers[place].is_read_only:
             self._tier_health.make_read_only(place, False)
-            self._tell(place, Strategy.DEGRADE, FailureKind.READ_ONLY, True, "it writes again")
+            self._tell(place, Strategy.DEGRADE, FailureKind.READ_ONLY, True, "writes work again")
 
     # --- back to normal, and EMERGENCY ----------------------------------------------------------
 

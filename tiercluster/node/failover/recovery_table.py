@@ -22,7 +22,7 @@ from tiercluster.node.failures import COUNTS, FailureKind
 from tiercluster.tiermap import Health, Member, NodeState, OutcomeCode, Tier, TierMap, TierRef
 
 SHRINK_TO = 0.9  # of the bytes that the tier holds
-SHRINK_LIMIT = 3  # within the breaker's window; after that the disk is filled by others, or faulty
+SHRINK_LIMIT = 3  # per breaker window; after that, something else fills the disk, or it is faulty
 
 
 class Strategy(StrEnum):
@@ -34,8 +34,8 @@ class Strategy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What is known when a failure arrives. ``is_tripped``: the breaker is open. ``shrinks``: of
-    the tier in the window. ``can_shrink``: there is something to evict. ``is_read_only``: it is
+    """The tier's state at a failure. ``is_tripped``: the breaker is open. ``shrinks``: how often it
+    shrank in the window. ``can_shrink``: there is something to evict. ``is_read_only``: it is
     already degraded. ``reads_work``: the last read succeeded. ``has_other_tier``: another tier,
     here or elsewhere, can take over."""
 
@@ -109,7 +109,7 @@ class MakeReadOnly:
 @dataclass(frozen=True, slots=True)
 class Failover:
     """Use the next tier for this operation. With ``of_the_tier``, do so for all operations from now
-    on: open the breaker and tell control, which has DOWN committed."""
+    on: open the breaker and tell control, which proposes DOWN."""
 
     tier: Tier
     of_the_tier: bool
@@ -200,7 +200,7 @@ def has_target(tier_map: TierMap, ref: TierRef) -> bool:
 
 
 def has_cold_elsewhere(tier_map: TierMap, node: str) -> bool:
-    """Whether another node's cold tier can stand in for that of ``node``."""
+    """Whether any other node that is UP has a usable cold tier."""
     return any(_takes_cold(m) for m in tier_map.members if m.id != node)
 
 

@@ -1,4 +1,4 @@
-"""Which of this node's tiers may be read and written now: the map, less what its breakers forbid.
+"""Which of this node's tiers may be read and written now, given the map and the breakers.
 
 Only the map puts a tier into service; a breaker, an ended drain or a missing store takes it out.
 """
@@ -53,7 +53,7 @@ class LocalTier:
 
     @property
     def is_draining(self) -> bool:
-        """Whether the tier may be read only because it is being drained."""
+        """Whether the tier is being drained: readable, but closed to new entries."""
         return self.is_readable and self.record is not None and not self.record.is_usable
 
     def use(self, record: TierRecord | None, now: float) -> None:
@@ -73,7 +73,7 @@ class LocalTier:
             return False
         if self.was_seen_out or record.generation != then.generation:
             return True
-        # A DOWN may have come and gone between two maps. A drain in between is no recovery.
+        # A DOWN may have come and gone between two maps. A drain in between is not a recovery.
         return record.since_version > then.since_version and record.admin is then.admin
 
 

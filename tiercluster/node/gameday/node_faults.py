@@ -54,7 +54,7 @@ class NodeFaults:
             return _NOT_ALLOWED
         seconds = asked.for_ms / 1000
         if asked.kind in ("freeze", "partition") and not 0 < asked.for_ms <= MAX_NODE_FAULT_MS:
-            text = f"{asked.kind} lasts more than 0 and at most {MAX_NODE_FAULT_MS / 1000:g} s"
+            text = f"{asked.kind} must last more than 0 and at most {MAX_NODE_FAULT_MS / 1000:g} s"
             return Status.BAD_REQUEST, Refusal(text)
         match asked.kind:
             case "kill":
@@ -66,7 +66,7 @@ class NodeFaults:
             case "":
                 self._cut_off(0.0)
             case _:
-                text = f"no fault {asked.kind!r} of a node: one of kill, freeze, partition"
+                text = f"unknown node fault {asked.kind!r}: use one of kill, freeze, partition"
                 return Status.BAD_REQUEST, Refusal(text)
         log.warning("node_fault", kind=asked.kind or "healed", for_ms=asked.for_ms)
         return _DONE

@@ -1,4 +1,4 @@
-"""What the owner of a slot tells the next one about the leases that it granted."""
+"""Handover of a slot's leases from its owner to the next one."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from tiercluster.cluster.routing.ring import slot_of
 
-MAX_TOLD = 5000  # in one message; an owner with more tells none, and the next owner waits
+MAX_TOLD = 5000  # per message; an owner with more sends none, and the next owner waits
 NEVER_HAD, HAS_STILL = 0, -1  # NEVER_HAD also if the owner does not know
 
 
@@ -30,9 +30,9 @@ class Owner(NamedTuple):
 
 class Told(NamedTuple):
     """The leases that an owner has granted. ``clear_s``: for how long it has known of all leases;
-    inf: always. ``locks``: key, version, seconds left. In a farewell, ``clear_s`` has a number for
-    each slot, and ``lost`` has the ring version at which the owner lost it, NEVER_HAD, or
-    HAS_STILL."""
+    inf: always. ``locks``: key, version, seconds left. In a farewell (a broadcast to all members),
+    ``clear_s`` and ``lost`` have one item per slot; ``lost`` is the ring version at which the owner
+    lost the slot, NEVER_HAD, or HAS_STILL."""
 
     clear_s: tuple[float, ...]
     locks: tuple[tuple[bytes, int, float], ...]

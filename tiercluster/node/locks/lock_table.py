@@ -1,11 +1,11 @@
-"""Locks and makers' leases: who holds what, and what the previous owner may have granted. Pure.
+"""The table of locks and `get_or_set` leases, including those of a slot's previous owner. Pure.
 
-They have their own table and are in no tier: nothing evicts them, and a failed tier loses none. A
-slot that this node gains is not clear: leases from its last owner may still be running.
+They are in no tier: nothing evicts them, and a failed tier loses none. A slot is *clear* once all
+its leases are known. A newly gained slot is not: its last owner's leases may still be running.
 
     gained --it was the cluster's founder--> clear
-           --the last owner tells what it granted, alive or when it left--> clear
-           --it cannot tell: it crashed, or is cut off--> a lease of T seconds is granted once T
+           --the last owner reports its leases, on request or in a farewell--> clear
+           --no report: it crashed, or is cut off--> a lease of T seconds is granted once T
              have passed since this node began to serve the slot; until then nobody gets it
 
 By then every lease of T seconds from the last owner has ended. This assumes that all clients ask
@@ -40,9 +40,9 @@ from .handover import (
 )
 
 MAX_LOCKS = 100_000  # held at one time; more are refused
-ASK_S = 0.25  # before asking again a last owner that does not answer
-AGAIN_S = 0.03  # or one that does not know yet
-PATIENCE_S = 0.6  # from the first question until waiting clients are told that it is held
+ASK_S = 0.25  # retry interval if the last owner does not answer
+AGAIN_S = 0.03  # retry interval if it does not know yet
+PATIENCE_S = 0.6  # after asking for this long, tell waiting clients that the lease is held
 SWEEP_S = 5.0  # between removals of expired leases
 
 HELD = 0  # by a client that this node may not know; also the version of a refused ADD
@@ -56,8 +56,8 @@ class No(Enum):
 
 
 class _Past(NamedTuple):
-    """What this node knew of a slot when it lost it. It has regained the slot since, but the owner
-    in between may ask for this only now."""
+    """A slot's leases at the time this node lost it. Kept after the slot is regained, because the
+    interim owner may still ask for them."""
 
     lost: int
     since: float
@@ -65,7 +65,7 @@ class _Past(NamedTuple):
 
 
 def is_lock(key: bytes) -> bool:
-    """Whether this wire key belongs to a lock or to a maker's lease."""
+    """Whether this wire key belongs to a lock or to a `get_or_set` lease."""
     return key.startswith(LOCKS_MARK, 1)
 
 
@@ -200,8 +200,8 @@ class LockTable:
             self._held.setdefault(key, one)
 
     def answer(self, slot: int, ring_version: int, now: float) -> Told | None:
-        """What this node granted in a slot that it lost at ``ring_version``, for the next owner.
-        None if this node did not own the slot until then, or has not lost it yet."""
+        """The leases of a slot that this node lost at ``ring_version``, for the next owner. None if
+        this node did not own the slot until then, or has not lost it yet."""
         past = self._past.get(slot)
         if past is not None and past.lost == ring_version:
             return tell_slot(past.since, past.held.items(), now)

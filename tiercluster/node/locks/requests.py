@@ -33,8 +33,8 @@ from .handover import Told
 from .lock_table import LockTable, No, is_lock
 
 _ACK = Status.OK, Ack(), b""
-_ONE_AT_A_TIME = Status.BAD_REQUEST, Refusal("a lease is added or extended, one, with a TTL"), b""
-_ASKING = Status.RETRY, Refusal("the last owner is asked for the leases it granted"), b""
+_ONE_AT_A_TIME = Status.BAD_REQUEST, Refusal("add or extend one lease at a time, with a TTL"), b""
+_ASKING = Status.RETRY, Refusal("asking the last owner for the leases it granted"), b""
 _FULL = Status.SHED, Refusal("this node holds too many leases"), b""
 
 
@@ -126,7 +126,7 @@ class LockRequests:
         clear_ms = tuple([CLEAR_EVER if s == inf else max(0, int(s * 1000)) for s in told.clear_s])
         keys = tuple(key for key, _, _ in told.locks)
         versions = tuple(version for _, version, _ in told.locks)
-        # Rounded up: the next owner must not take a running lease for expired.
+        # Rounded up: the next owner must not treat a running lease as expired.
         left_ms = tuple(int(left_s * 1000) + 1 for _, _, left_s in told.locks)
         return Locks(
             self._node, self._incarnation, True, clear_ms, keys, versions, left_ms, told.lost
@@ -135,7 +135,7 @@ class LockRequests:
     # --- the map --------------------------------------------------------------------------------
 
     def use_map(self, tier_map: TierMap, ownership: SlotOwnership) -> bool:
-        """Take a map; True if other members should be told of our leases."""
+        """Apply a map; True if our leases should be sent to the other members."""
         self._incarnation = ownership.incarnation
         return self.table.use_map(tier_map, ownership.slots, ownership.gained)
 

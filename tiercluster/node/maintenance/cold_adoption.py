@@ -21,8 +21,8 @@ class ColdAdoption:
     def adopt(
         self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float, wall_offset_s: float
     ) -> None:
-        """Find the entries on the disk again, except those in another node's slots. Nothing may
-        have been stored yet."""
+        """Restore the index of the entries on disk, except those in other nodes' slots. Call this
+        before anything is stored."""
         packed, directory = self._store.packed, self._store.directory
         packed.disk.oldest, packed.disk.size_bytes = opened.oldest, opened.size_bytes
         version = restore(packed, opened.index, is_mine, wall_offset_s)

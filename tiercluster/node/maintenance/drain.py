@@ -1,7 +1,7 @@
 """The node's part of a drain: move the hottest entries of a tier away, then stop using it.
 
     DRAINING in the map --> moving --all moved, or the deadline--> closing --> closed, DrainDone
-                              (a tier that is sick is closed at once)
+                              (a failed tier is closed at once)
 
 A closed tier is neither read nor written until the map shows another generation, or shows the tier
 in service with the same one: then the drain was cancelled just as it ended. DrainDone is repeated
@@ -50,7 +50,7 @@ class _Drain:
 
 
 class Drains:
-    """``count`` says how many reads this node has had, and how many hits."""
+    """``count`` returns this node's total reads and hits."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class Drains:
         return _Drain(place, generation, work, now + DRAIN_S, now)
 
     def _evacuation(self, place: int) -> Evacuation | None:
-        """What is on the disk is not moved: the replicas have it, and are asked for it."""
+        """The evacuation of a tier; None for cold, whose entries are read from replicas instead."""
         if place == HOT:
             return HotEvacuation(self._store, self._tiering)
         return WarmEvacuation(self._store, self._writer) if place == WARM else None
@@ -181,7 +181,7 @@ class Drains:
             self._tier_health.is_dead_now(COLD, outcome, now)
 
     def _is_forgotten(self, place: int, now: float) -> bool:
-        """Forget a slice of what a closed tier holds; True if nothing is left."""
+        """Drop a batch of a closed tier's entries; True if none are left."""
         if place == WARM:
             self._store.packed.drop_warm(now)
         if place != HOT:

@@ -25,7 +25,7 @@ class Evacuation(Protocol):
 
 
 class HotEvacuation:
-    """Packs the entries of hot, those that are read most first."""
+    """Packs the entries of hot, most frequently read first."""
 
     def __init__(self, store: EntryStore, tiering: Tiering) -> None:
         self._store = store

@@ -1,7 +1,7 @@
 """Probes: write, read back, verify and delete an entry through a tier's own path.
 
 asked --its breaker is closed--> under way --> Probed
-      --half-open, none is under way--> under way, the breaker hears of it --> Probed
+      --half-open, none is under way--> under way, counted by the breaker --> Probed
       --half-open, one is under way--> the result of that one is the answer
       --open--> ProbeDenied: not now
 """

@@ -1,6 +1,6 @@
 """Watches a cold tier that takes no writes: do its reads work, and when does it write again?
 
-    read-only --a read asked for that succeeded--> proven --a probe wrote--> as before
+    read-only --a test read succeeded--> proven --a probe wrote--> as before
        \\--it failed--> failed over
 
 Hot and warm are in memory and never become read-only.

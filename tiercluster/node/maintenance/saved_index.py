@@ -1,4 +1,4 @@
-"""The index of the packed entries, as a clean stop leaves it beside them on the disk."""
+"""Saves the index of the packed entries at a clean stop, and restores it at the next start."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from tiercluster.node.entries.packed_index import PackedIndex
 
 
 def saved(packed: PackedEntries, owned: bytes, version: int, wall_offset_s: float) -> bytes:
-    """All that finds the entries of the owned slots. ``version``: of the newest write.
-    ``wall_offset_s``: the wall clock minus the monotonic one, on which entries expire."""
-    for key in list(packed.retimed):  # whose expiry on the disk is outdated
+    """The serialized index of the owned slots. ``version``: that of the newest write.
+    ``wall_offset_s``: the wall clock minus the monotonic clock, which expiry times use."""
+    for key in list(packed.retimed):  # their expiry on disk is outdated
         packed.forget_key(key)
     indexes = {
         namespace: {slot: index.joined(slot) for slot in index.slots if owned[slot]}
@@ -32,13 +32,13 @@ def saved(packed: PackedEntries, owned: bytes, version: int, wall_offset_s: floa
 def restore(
     packed: PackedEntries, index: bytes, is_mine: Callable[[int], bool], wall_offset_s: float
 ) -> int:
-    """Find again what the last process had on the disk, in the slots that are this node's. Return
-    the version of its newest write."""
+    """Restore the previous process's index for this node's slots. Return the version of its newest
+    write."""
     found: dict[str, Any] = cbor2.loads(index)
     packed.numbers.last = max(packed.numbers.last, found["last"])
     packed.disk.first, packed.disk.newest = found["first"], found["newest"]
     packed.clears.restore(found["clears"])
-    # Both processes had clocks of their own.
+    # Each process has its own monotonic clock.
     shift = found["wall"] - wall_offset_s
     packed.clocks = [(last, before + shift) for last, before in found["clocks"]]
     packed.clocks.append((found["last"], shift))

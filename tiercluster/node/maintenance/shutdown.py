@@ -1,4 +1,4 @@
-"""A clean stop: move what is worth keeping to cold, then close the store with a marker.
+"""A clean stop: move the entries in memory to cold, then close the store with a marker.
 
     begin --> sweeping --> moving --all moved, or the grace is over--> settling --> closing --> over
 
@@ -69,7 +69,7 @@ class Shutdown:
 
     @property
     def is_closing(self) -> bool:
-        """Whether the store now holds what the next process may take over."""
+        """Whether the store's content is final, for the next process to take over."""
         return self._phase in (_Phase.CLOSING, _Phase.OVER)
 
     def begin(self, now: float, grace_s: float) -> None:

@@ -1,11 +1,12 @@
-"""Which clients have which keys in their near cache, and what to tell them. A pure core.
+"""Tracks the keys in each client's near cache, and queues their invalidations. Pure.
 
-    watch --the key is written--> told once, forgotten
-      ^--------asked again-----------+
+    watch --the key is written--> notified once, forgotten
+      ^---------read again-----------+
 
 Messages to a client are numbered within a subscription; a new subscription begins without watches.
 An evicted entry keeps its watch: the client's copy is still the newest value, until the key is
-written."""
+written.
+"""
 
 from __future__ import annotations
 
@@ -46,8 +47,7 @@ class InvalidationTable:
     ``has_news``: whether `take` has something to return."""
 
     def __init__(self, subscription: int = 0) -> None:
-        """``subscription`` is where the numbers of subscriptions begin; it should differ between
-        processes."""
+        """``subscription`` is the base for subscription numbers; it should differ per process."""
         self.count = 0
         self.told = 0
         self.has_news = False
@@ -63,9 +63,8 @@ class InvalidationTable:
     # --- clients --------------------------------------------------------------------------------
 
     def renew(self, client: bytes, identity: bytes, subscription: int, now: float) -> Watching:
-        """Renew a client that has been told under ``subscription`` so far. Returns its subscription
-        from now on and the number of the last message; NOT_WATCHING if there are too many
-        clients."""
+        """Renew a client's ``subscription``, or start a new one. Returns the subscription now in
+        force and the number of its last message; NOT_WATCHING if there are too many clients."""
         watcher = self._watchers.get(client)
         if watcher is None or watcher.subscription != subscription or watcher.identity != identity:
             self._leave(client)

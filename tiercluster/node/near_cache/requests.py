@@ -71,7 +71,7 @@ class NearCacheRequests:
 
 
 def watched(fields: Result, watching: Watching) -> Result:
-    """Add what a near copy needs to the answer of a read; other answers stay unchanged."""
+    """Add the subscription and message number to a read's answer; leave other answers alone."""
     if not isinstance(fields, Values):
         return fields
     subscription, seq = watching.subscription, watching.seq

@@ -1,4 +1,4 @@
-"""What the page shows, as one JSON document: the map, every member's figures, committed changes.
+"""The page's data as one JSON document: the map, every member's figures, committed changes.
 
 Its shape is in docs/page.md. The changes are encoded once and not for each reader.
 """
@@ -23,7 +23,7 @@ FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses", "reads_p95_s"
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """The committed changes as the map's state keeps them, oldest first, and each one encoded."""
+    """The committed changes from the map's state, oldest first, with their JSON encodings."""
 
     events: tuple[Event, ...] = ()
     encoded: tuple[str, ...] = ()
@@ -43,7 +43,7 @@ class Changes:
 
 @dataclass(frozen=True, slots=True)
 class PageState:
-    """The document at one moment, but for its events."""
+    """The document at one moment; `body` adds the events."""
 
     head: str = "{}"
     changes: Changes = Changes()
@@ -115,7 +115,7 @@ def _tier(record: TierRecord, figures: Said) -> dict[str, Any]:
 
 
 def _number(told: object) -> float | None:
-    """What another member told, if JSON has it."""
+    """A figure reported by a member; None unless it is a finite number."""
     return told if isinstance(told, int | float) and isfinite(told) else None
 
 

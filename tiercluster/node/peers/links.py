@@ -35,8 +35,9 @@ class PeerLinks:
     """Links to every other member, opened and closed as the map changes. ``on_bad_reply`` is called
     for each malformed reply.
 
-    A node's address may soon be another's. Each node names itself to who connects, and
-    what another than the one that was asked answers counts for nothing."""
+    Another node may take over a member's address. So each node identifies itself when a peer
+    connects, and replies from the wrong node are ignored.
+    """
 
     def __init__(
         self,

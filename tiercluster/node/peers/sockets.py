@@ -18,7 +18,7 @@ from tiercluster.tiermap.raft import Way
 
 SEND_MESSAGES = 256  # per connection; above it a send fails
 RECEIVE_MESSAGES = 10_000  # per connection; above it the sender waits
-KEEPALIVE_S = 15  # of silence, after which TCP checks that the other side is there
+KEEPALIVE_S = 15  # idle time before TCP checks that the peer is alive
 HEARTBEAT_MS = 500  # of ZeroMQ, in addition to our own pings
 HEARTBEAT_TIMEOUT_MS = 1000
 SILENT_MS = 5000  # after which the other side may close the connection
@@ -29,8 +29,8 @@ RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """The key pair (Z85) of a socket. ``servers`` are the cluster's public keys, one of which every
-    node must show. A server socket has the cluster's key pair, all others have the node's own."""
+    """The key pair (Z85) of a socket. ``servers`` are the cluster's public keys; every node must
+    present one of them. A server socket has the cluster's key pair, all others the node's own."""
 
     public: bytes
     secret: bytes = field(repr=False)
@@ -38,7 +38,7 @@ class Curve:
 
 
 def server_curve(keys: NodeKeys | None) -> Curve | None:
-    """The keys that this node shows to clients and nodes that connect to it."""
+    """The keys that this node presents to clients and nodes that connect to it."""
     server = keys.server if keys else None
     return Curve(server.public, server.secret, (server.public,)) if server else None
 
@@ -49,13 +49,13 @@ def own_curve(keys: NodeKeys | None) -> Curve | None:
 
 
 def servers_of(curve: Curve | None) -> tuple[bytes | None, ...]:
-    """The public keys that another node may show."""
+    """The public keys that another node may present."""
     return curve.servers if curve else (None,)
 
 
 def tune(socket: zmq.Socket[bytes], curve: Curve | None, server: bytes | None = None) -> None:
     """Limit everything that can grow, and set up CURVE if there are keys. ``server``: the key that
-    the other side must show, None for a server socket."""
+    the peer must present, None for a server socket."""
     socket.linger = 0
     socket.sndhwm, socket.rcvhwm = SEND_MESSAGES, RECEIVE_MESSAGES
     socket.maxmsgsize = max(MAX_BODY_BYTES, MAX_HEADER_BYTES)
@@ -75,8 +75,8 @@ def tune(socket: zmq.Socket[bytes], curve: Curve | None, server: bytes | None = 
 def dealer(
     context: zmq.Context[zmq.Socket[bytes]], curve: Curve | None, way: Way
 ) -> zmq.Socket[bytes]:
-    """A socket that connects to a node. It refuses what it cannot send at once, because that must
-    not be delivered later."""
+    """A socket that connects to a node. Sends fail while it is disconnected, because a message must
+    not be delivered late."""
     socket = context.socket(zmq.DEALER)
     tune(socket, curve, way.server)
     socket.ipv6 = way.endpoint.startswith("[")

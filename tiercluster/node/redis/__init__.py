@@ -1,1 +1,1 @@
-"""The door for Redis clients: their protocol and commands, translated to requests of our own."""
+"""The Redis front end: translates the Redis protocol and commands to our own requests."""

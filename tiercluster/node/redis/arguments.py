@@ -1,4 +1,4 @@
-"""Reads the arguments of commands; what is wrong with them is said in Redis's own words."""
+"""Parses command arguments, with the same error messages as Redis."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KEEP = -1.0  # in place of seconds: leave the time to live as it is
 
 
 class Time(NamedTuple):
-    """How an argument says a time: in milliseconds or seconds, as a date or from now on."""
+    """The format of a time argument: milliseconds or seconds, absolute or relative."""
 
     is_ms: bool
     is_at: bool
@@ -38,7 +38,7 @@ def integer(text: bytes) -> int:
 
 
 def seconds(text: bytes, time: Time, wall: float, command: str) -> float:
-    """The seconds from now that an argument means; not above 0: the time is over."""
+    """A time argument as seconds from now; zero or less if it has passed."""
     number = integer(text)
     if abs(number) > MAX_TTL_S * (1000 if time.is_ms else 1):
         raise CommandError(f"ERR invalid expire time in '{command}' command")
@@ -58,7 +58,7 @@ def options(
     given: Sequence[bytes], known: Sequence[bytes], lasting: tuple[bytes, float | None],
     wall: float, command: str,
 ) -> SetOptions:  # fmt: skip
-    """Read the options of SET and GETEX. ``lasting``: the option that means this ttl."""
+    """Parse the options of SET and GETEX. ``lasting``: KEEPTTL or PERSIST, and its ttl."""
     ttls: list[float | None] = []
     words: set[bytes] = set()
     rest = iter(given)

@@ -1,6 +1,6 @@
 """MULTI, EXEC and DISCARD: a batch of commands that are run one after the other.
 
-Each of them is atomic, the batch is not: commands of others may come between.
+Each command is atomic, but the batch is not: other clients' commands may interleave.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .talk import Command, Script, Talk
 MAX_QUEUED = 10_000
 QUEUED = Simple(b"QUEUED")
 ABORTED = "EXECABORT Transaction discarded because of previous errors."
-TOO_LARGE = CommandError(f"ERR the answers are together larger than {MAX_BODY_BYTES} bytes")
+TOO_LARGE = CommandError(f"ERR the answers together exceed {MAX_BODY_BYTES} bytes")
 
 
 def multi(talk: Talk, args: list[bytes]) -> Answer:

@@ -1,7 +1,7 @@
-"""Reads and changes one key atomically, from the requests that every client has.
+"""Atomic read-modify-write of one key, built from ordinary client requests.
 
 A change reads the value with its version and stores only if the version is still the same;
-otherwise it begins again. A deletion is bound to the version in the same way.
+otherwise it retries. A deletion is conditional on the version in the same way.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from .values import flags_for, text_of
 
 FLAG_BYTES = {flags: bytes((flags,)) for flags in (INT, RAW)}
 NOTHING = 0  # no entry has this version
-TRIES = 100  # each is lost only to another write of the key, so one of these calls goes on
+TRIES = 100  # a try fails only if another write succeeded, so some caller always progresses
 
 T = TypeVar("T")
 Steps = Generator[Operation, None, T]
@@ -44,7 +44,7 @@ class BoundedRead(GetOp):
     def take(self, part: Part, reply: Reply) -> Part:
         left = super().take(part, reply)
         if left or (len(self.keys) > 1 and self._size() > MAX_BODY_BYTES):
-            raise ProtocolError(f"the values are together larger than {MAX_BODY_BYTES} bytes")
+            raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")
         return left
 
     def _size(self) -> int:
@@ -97,13 +97,13 @@ class StoreOne(Operation):
 
 
 class TakeOp(DeleteOp):
-    """Deletes a value that the client is given. A second time there would be none to give."""
+    """Deletes a value that is returned to the client. A retry would find nothing to return."""
 
     is_repeatable = False
 
 
 class Current(NamedTuple):
-    """What a key holds. ``ttl``: seconds left, None: it never expires."""
+    """A key's current entry. ``ttl``: seconds left, None: it never expires."""
 
     data: bytes
     flags: int
@@ -117,7 +117,7 @@ class Current(NamedTuple):
 
 
 class New(NamedTuple):
-    """What to store instead. ``flags``: None: those of a Redis client's value."""
+    """The replacement value. If ``flags`` is None, they are derived from the data."""
 
     data: bytes
     ttl: float | None = KEEP
@@ -139,7 +139,7 @@ def current(key: bytes) -> Steps[Current | None]:
 
 
 def change(key: bytes, decide: Callable[[Current | None], New | None]) -> Steps[Current | None]:
-    """Store what ``decide`` makes of the value; None leaves it. Return the value before."""
+    """Store the value that ``decide`` returns, unless it is None. Return the previous value."""
     for _ in range(TRIES):
         before = yield from current(key)
         new = decide(before)
@@ -158,7 +158,7 @@ def _store_after(key: bytes, before: Current | None, new: New) -> Steps[bool]:
 
 
 def store_if(mode: Mode, key: bytes, new: New, version: int = 0) -> Steps[bool]:
-    """Store under the condition of ``mode``; whether it held."""
+    """Store under the condition of ``mode``; return whether it held."""
     flags = flags_for(new.data) if new.flags is None else new.flags
     operation = OnceStoreOp(mode, (key,), (new.data,), bytes((flags,)), new.ttl, version)
     yield operation
@@ -168,10 +168,11 @@ def store_if(mode: Mode, key: bytes, new: New, version: int = 0) -> Steps[bool]:
 
 
 def remove(key: bytes) -> Steps[Current | None]:
-    """Delete the key and return what it held.
+    """Delete the key and return its value.
 
-    A value that cannot be read now looks like none, and could be read again later. So a miss counts
-    only after a deletion of nothing, which is refused as long as there may be such a value."""
+    A temporarily unreadable value looks like a miss, but could reappear. So a miss is confirmed by
+    deleting version NOTHING, which is refused while such a value may exist.
+    """
     is_sure = False
     for _ in range(TRIES):
         before = yield from current(key)
@@ -186,7 +187,7 @@ def remove(key: bytes) -> Steps[Current | None]:
 
 
 def too_busy() -> CommandError:
-    return CommandError("TRYAGAIN others write this key all the time")
+    return CommandError("TRYAGAIN too many concurrent writes to this key")
 
 
 def not_stored() -> CommandError:
@@ -196,7 +197,7 @@ def not_stored() -> CommandError:
 def retime(
     key: bytes, ttl: float | None, may: Callable[[Current], bool] = lambda _: True
 ) -> Steps[Current | None]:
-    """Give a key another time to live if ``may`` allows it. Return what it held before."""
+    """Change a key's time to live if ``may`` allows it. Return the previous entry."""
 
     def decide(before: Current | None) -> New | None:
         if before is None or not may(before):

@@ -9,11 +9,11 @@ from .arguments import SYNTAX
 from .resp import OK, Answer, CommandError, Simple
 from .talk import Talk
 
-REDIS_VERSION = b"7.4.0"  # whose commands these are: clients choose by it
+REDIS_VERSION = b"7.4.0"  # the version we emulate: clients select features by it
 USER = b"default"
 MAX_NAME_BYTES = 256
 PONG = Simple(b"PONG")
-CACHING = {b"YES": b"optin", b"NO": b"optout"}  # what CLIENT CACHING says in which mode
+CACHING = {b"YES": b"optin", b"NO": b"optout"}  # CLIENT CACHING argument -> required mode
 
 WRONG_PASSWORD = "WRONGPASS invalid username-password pair or user is disabled."
 NO_PASSWORD = (
@@ -53,7 +53,7 @@ def reset(talk: Talk, args: list[bytes]) -> Answer:
     return Simple(b"RESET")
 
 
-# --- who it is ----------------------------------------------------------------------------------
+# --- authentication -----------------------------------------------------------------------------
 
 
 def auth(talk: Talk, args: list[bytes]) -> Answer:
@@ -67,7 +67,7 @@ def auth(talk: Talk, args: list[bytes]) -> Answer:
 
 def _check(talk: Talk, user: bytes, password: bytes) -> None:
     wanted = talk.here.password
-    # Without a password, the default user may say anything, as in Redis.
+    # Without a configured password, the default user may give any, as in Redis.
     is_right = not wanted or hmac.compare_digest(password, wanted)
     if user != USER or not is_right:
         raise CommandError(WRONG_PASSWORD)
@@ -141,7 +141,7 @@ def client(talk: Talk, args: list[bytes]) -> Answer:
         case [b"GETREDIR"]:
             return talk.is_tracking - 1
         case [b"NO-EVICT" | b"NO-TOUCH", (b"ON" | b"OFF" | b"on" | b"off")]:
-            pass  # there is neither for connections
+            pass  # accepted, but without effect here
         case _:
             raise unknown_part("CLIENT", args[0])
     return OK
@@ -150,11 +150,9 @@ def client(talk: Talk, args: list[bytes]) -> Answer:
 def _track(talk: Talk, switch: bytes, given: list[bytes]) -> None:
     if switch not in (b"ON", b"OFF"):
         raise CommandError(SYNTAX)
-    options = {word.lower() for word in given} - {b"noloop"}  # who wrote a value is told, too
+    options = {word.lower() for word in given} - {b"noloop"}  # writers are notified anyway
     if options - set(CACHING.values()):
-        raise CommandError(
-            "ERR CLIENT TRACKING has OPTIN, OPTOUT and NOLOOP here, no other options"
-        )
+        raise CommandError("ERR CLIENT TRACKING supports only the options OPTIN, OPTOUT and NOLOOP")
     if len(options) > 1:
         raise CommandError("ERR You can't specify both OPTIN mode and OPTOUT mode")
     if switch == b"ON" and talk.protocol != 3:
@@ -163,8 +161,8 @@ def _track(talk: Talk, switch: bytes, given: list[bytes]) -> None:
 
 
 def _choose(talk: Talk, word: bytes) -> None:
-    """CLIENT CACHING: whether the client will keep what it reads next. It is told of changes in any
-    case, which does no harm."""
+    """CLIENT CACHING: whether the client will cache its next read. It gets invalidations either
+    way, which is harmless."""
     if word not in CACHING:
         raise CommandError(SYNTAX)
     if not (talk.is_tracking and talk.tracking_mode):
@@ -207,6 +205,6 @@ def _line(talk: Talk) -> bytes:
 
 
 def unknown_part(command: str, part: bytes) -> CommandError:
-    """What Redis says to a subcommand that it does not have."""
+    """Redis's error for an unknown subcommand."""
     text = part[:128].decode(errors="replace")
     return CommandError(f"ERR unknown subcommand '{text}'. Try {command} HELP.")

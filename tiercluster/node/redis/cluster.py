@@ -1,7 +1,7 @@
 """The commands by which cluster clients find the owner of a key.
 
-Redis has 16,384 hash slots; sixteen neighbours form one slot of ours. The Redis port of a node is
-not in the tier map: it is as far from its client port as this node's.
+Redis has 16,384 hash slots; sixteen adjacent ones form one of our slots. Redis ports are not in the
+tier map: every node must use the same offset from its client port.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def hash_slot(key: bytes) -> int:
 
 
 def check_owner(talk: Talk, command: Command, request: list[bytes]) -> None:
-    """Tell a client that has the map of the cluster that another node owns its keys."""
+    """Raise MOVED for a cluster client if another node owns the request's keys."""
     keys = command.keys(request)
     here = talk.here
     owner = here.router.sole_owner([wire(key) for key in keys]) if keys else here.node
@@ -72,8 +72,8 @@ def check_owner(talk: Talk, command: Command, request: list[bytes]) -> None:
 
 
 def _ranges(here: Here) -> Iterator[tuple[int, int, Member]]:
-    """First and last hash slot of each range, and its owner. Replicas are not told: each node is
-    one for others and an owner itself, which clients do not expect."""
+    """First and last hash slot of each range, and its owner. Replicas are omitted: each node is
+    both a replica and an owner, which clients do not expect."""
     tier_map, first = here.router.tier_map, 0
     for owner, group in groupby(map(here.router.owner, range(SLOTS))):
         count = EACH * len(list(group))

@@ -1,4 +1,4 @@
-"""What a Redis client is told when the cluster could not carry out an operation."""
+"""Translates the cluster's errors to Redis errors."""
 
 from __future__ import annotations
 

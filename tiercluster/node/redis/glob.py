@@ -34,7 +34,7 @@ def matcher(pattern: bytes) -> re.Pattern[bytes]:
 
 
 def prefix_of(pattern: bytes) -> bytes:
-    """What every match begins with."""
+    """The literal prefix of the pattern."""
     return re.split(rb"[*?\[\\]", pattern, maxsplit=1)[0]
 
 

@@ -31,7 +31,7 @@ def exists(talk: Talk, args: list[bytes]) -> Script:
 
 
 def type_(talk: Talk, args: list[bytes]) -> Script:
-    """`string`, or `object` for what Redis clients cannot read."""
+    """`string`, or `object` for values that Redis clients cannot read."""
     operation = GetOp((wire(args[0]),))
     yield operation
     data = operation.datas[0]
@@ -45,7 +45,7 @@ def type_(talk: Talk, args: list[bytes]) -> Script:
 
 
 def lifetime(*, is_ms: bool, is_at: bool) -> Callable[[Talk, list[bytes]], Script]:
-    """TTL and its kind: the time left, or the time when it ends."""
+    """The TTL family: the remaining time, or the absolute expiry time."""
 
     def run(talk: Talk, args: list[bytes]) -> Script:
         operation = PeekOp((wire(args[0]),))
@@ -62,7 +62,7 @@ def lifetime(*, is_ms: bool, is_at: bool) -> Callable[[Talk, list[bytes]], Scrip
 
 
 def expire(command: str, *, is_ms: bool, is_at: bool) -> Callable[[Talk, list[bytes]], Script]:
-    """EXPIRE and its kind."""
+    """The EXPIRE family."""
 
     def run(talk: Talk, args: list[bytes]) -> Script:
         key, time = wire(args[0]), Time(is_ms, is_at)
@@ -83,7 +83,7 @@ def _expire_if(key: bytes, ttl: float, may: May) -> Script:
 
 
 def _condition(words: frozenset[bytes], ttl: float) -> May:
-    """What NX, XX, GT and LT demand of the time that a key has."""
+    """The condition that NX, XX, GT and LT place on a key's current time to live."""
     unknown = words - {b"NX", b"XX", b"GT", b"LT"}
     if unknown:
         raise CommandError(f"ERR Unsupported option {min(unknown).decode(errors='replace')}")

@@ -1,10 +1,10 @@
-"""The commands of one connection: begun in their order, and answered in it.
+"""The commands of one connection, started and answered in order.
 
     take --> waiting --begin--> running --its answer, and all before it--> output
 
 A command is a script that yields operations. While one waits for its replicas, the disk or another
-node, the next ones may run, unless they share a key with it or have none. So whoever sends many
-commands at once waits for all of them together, and still reads what it wrote before.
+node, later ones may run, unless they share a key with it or have no keys. So pipelined commands
+wait concurrently, and the client still reads its own writes.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from .table import begin, find
 from .talk import Command, Script, Talk
 
 MAX_RUNNING = 64
-# Once so much was begun or answered, the rest waits until the output is taken.
+# At either limit, further commands wait until the output is taken.
 MAX_BEGUN = 128
 MAX_OUTPUT_BYTES = 2**20
 
 
 class Run:
-    """A command that was begun. ``answer`` is None until it is known. The rest is about its last
-    operation: ``error`` says how it failed, and what is below belongs to `Asks`."""
+    """A started command. ``answer`` is None until it is known. ``error`` is the failure of its last
+    operation; the attributes after it are for use by `Asks`."""
 
     __slots__ = ("answer", "began", "command", "error", "is_late", "lane", "operation", "part",
                  "reply", "request", "script")  # fmt: skip
@@ -72,13 +72,13 @@ class Lane:
         self._running: deque[Run] = deque()
         self._output: list[bytes] = []
         self._output_bytes = 0
-        self._refusal = ""  # of what could not be read
+        self._refusal = ""  # the error for input that could not be parsed
         self._begun = 0  # since the output was taken
-        self.is_cut = False  # more could be begun once the output is taken
+        self.is_cut = False  # more commands can start once the output is taken
 
     @property
     def is_idle(self) -> bool:
-        """Nothing waits to be begun, so more may be read."""
+        """No command is queued, so more input may be read."""
         return not self._waiting and not self._refusal and not self.talk.is_closing
 
     @property
@@ -91,7 +91,7 @@ class Lane:
         return self.talk.is_closing and not self._running
 
     def take(self, request: Request) -> None:
-        """Add a request, and begin it if it may begin."""
+        """Add a request, and start it if possible."""
         if self._running or self._waiting or self._is_full or self.talk.is_closing:
             self._waiting.append(request)
             self.go()
@@ -100,7 +100,7 @@ class Lane:
             self._begin(find(request), request)
 
     def end(self, reason: str) -> None:
-        """Refuse what follows the requests taken so far, and hang up after their answers."""
+        """Answer the requests taken so far, then send this error and hang up."""
         self._refusal = reason
         self.go()
 
@@ -110,7 +110,7 @@ class Lane:
         return output[0] if len(output) == 1 else b"".join(output)
 
     def go(self) -> None:
-        """Begin the commands that may begin."""
+        """Start as many queued commands as possible."""
         waiting, self.is_cut = self._waiting, False
         while waiting and not self.talk.is_closing:
             command = find(waiting[0])
@@ -126,7 +126,7 @@ class Lane:
             self.talk.is_closing = True
 
     def _may_join(self, command: Command | None, request: Request) -> bool:
-        """Whether a command may run beside those that are running."""
+        """Whether a command may run concurrently with the running ones."""
         if command is None or not command.first or len(self._running) >= MAX_RUNNING:
             return False
         keys = command.keys(request)
@@ -155,7 +155,7 @@ class Lane:
             self.push(encoded)
 
     def resume(self, run: Run) -> None:
-        """An operation is done for which `Asks.ask` returned False."""
+        """Continue a command whose pending operation (`Asks.ask` returned False) has finished."""
         self._go_on(run)
         self.go()
 
@@ -180,7 +180,7 @@ class Lane:
         self._send()
 
     def _send(self) -> None:
-        """Put out the answers for which no earlier one is missing."""
+        """Output the finished answers, up to the first unfinished command."""
         running = self._running
         while running and running[0].answer is not None:
             answer = running.popleft().answer
@@ -188,11 +188,11 @@ class Lane:
             self.push(answer)
 
     def tell(self, push: Push) -> None:
-        """Put out a message that no command asked for, after the answers to those begun so far."""
+        """Output a push message, after the answers to the commands started so far."""
         if self.talk.protocol == 3:
             self._answer(push)
 
     def push(self, message: bytes) -> None:
-        """Put out an answer or another message."""
+        """Append an encoded message to the output."""
         self._output.append(message)
         self._output_bytes += len(message)

@@ -1,8 +1,8 @@
-"""Splits the bytes of a Redis client into requests, with limits on all that they could take.
+"""Splits a Redis client's byte stream into requests, with limits on their size.
 
-`hiredis` does the parsing. It was made for answers, so it believes what a header announces: twelve
-bytes could make it allocate gigabytes, or nest arrays in arrays. A request is one flat array, so no
-array may begin within another one, and its length is checked before `hiredis` sees it.
+`hiredis` does the parsing. It was built for server replies, so it trusts headers: twelve bytes
+could make it allocate gigabytes, or nest arrays. A request is one flat array, so nested arrays are
+rejected, and the length is checked before `hiredis` sees it.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from collections.abc import Generator, Iterable, Iterator
 
 import hiredis
 
-MAX_ARGUMENTS = 20_001  # MSET with as many keys as a request of ours may have
+MAX_ARGUMENTS = 20_001  # an MSET with our maximum number of keys
 MAX_REQUEST_BYTES = 64 * 2**20
-MAX_LINE_BYTES = 4096  # of a command typed by hand, without RESP
+MAX_LINE_BYTES = 4096  # of an inline command (plain text, not RESP)
 # Before a client has given its password, as in Redis.
 MAX_STRANGERS_ARGUMENTS = 10
 MAX_STRANGERS_BYTES = 16 * 1024
 
 _ARRAY = ord("*")
 _NEWLINE = ord("\n")
-_NESTING = b"*%~>|"  # the types of RESP that hold others
+_NESTING = b"*%~>|"  # RESP's aggregate types
 _NEXT = re.compile(rb"\n[*%~>|][0-9]")
 _HEAD = re.compile(rb"\*([0-9]{1,7})\r\n")
 _SHORT = re.compile(rb"\*[1-9]\r\n")
@@ -32,7 +32,7 @@ Request = list[bytes]
 
 
 class NoRequest(ValueError):
-    """Bytes that are no request; the connection cannot go on after them."""
+    """Malformed input; the connection must be closed."""
 
 
 class RequestReader:
@@ -53,7 +53,7 @@ class RequestReader:
         return self._size + len(self._kept)
 
     def feed(self, data: bytes) -> Iterable[Request]:
-        """The requests that are complete with ``data``; NoRequest for anything else."""
+        """The requests that ``data`` completes; NoRequest for malformed input."""
         if (
             self._is_inside
             or self._kept
@@ -73,7 +73,7 @@ class RequestReader:
             data, self._kept = self._kept + data, b""
         at, end = 0, len(data)
         if end > 1 and data[-1] in _NESTING and data[-2] == _NEWLINE:
-            end -= 1  # what follows tells whether an array begins here
+            end -= 1  # only the next byte shows whether an array begins here
         while at < end:
             if not self._is_inside:
                 if data[at] != _ARRAY:
@@ -93,7 +93,7 @@ class RequestReader:
             self._kept = data[at:]
 
     def _line(self, data: bytes, at: int) -> Generator[Request, None, int]:
-        """A command typed by hand; returns where the next request begins."""
+        """Parse an inline command; returns where the next request begins."""
         stop = data.find(b"\n", at)
         if (stop if stop >= 0 else len(data)) - at > MAX_LINE_BYTES:
             raise NoRequest("Protocol error: too big inline request")

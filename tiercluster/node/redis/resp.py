@@ -16,7 +16,7 @@ class Simple:
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """An answer that is RESP already."""
+    """An answer that is already encoded as RESP."""
 
     data: bytes
 
@@ -27,7 +27,7 @@ class CommandError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Push:
-    """A message that no command asked for. Only RESP3 has them."""
+    """An out-of-band message. Only RESP3 has them."""
 
     items: Sequence[Answer]
 

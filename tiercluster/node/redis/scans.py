@@ -1,7 +1,7 @@
 """The commands that concern all keys: SCAN, KEYS, DBSIZE and FLUSHDB.
 
-A scan asks one owner after the other. A cursor is the place of the node in the scan, above the
-node's own cursor.
+A scan visits the owners one by one. A cursor has the node's position in the scan in its high bits,
+and the node's own cursor in its low bits.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .talk import Here, Script, Talk
 from .values import PREFIX
 
 CURSOR_BITS, PLACE_BITS = 40, 22  # 62 together: clients keep a cursor in a signed 64-bit integer
-MAX_CHANGES = 100  # of the owners, during one FLUSHDB
+MAX_CHANGES = 100  # ring changes during one FLUSHDB
 MAX_KEYS = 1_000_000  # in the answer to KEYS
 USUAL_COUNT = 10
 
@@ -38,7 +38,7 @@ def scan(talk: Talk, args: list[bytes]) -> Script:
 
 
 def _scan_options(given: list[bytes]) -> tuple[int, bytes, bool]:
-    """COUNT, MATCH, and whether TYPE allows strings, which is all there is."""
+    """COUNT, MATCH, and whether TYPE allows strings, the only type here."""
     count, pattern, has_type = USUAL_COUNT, b"*", True
     if len(given) % 2:
         raise CommandError(SYNTAX)
@@ -90,7 +90,7 @@ def flushdb(talk: Talk, args: list[bytes]) -> Script:
 
 
 def _flush(here: Here, router: Router) -> Steps[Router]:
-    """Delete the keys of all owners, as far as they stay the owners. Return the newest map."""
+    """Delete the keys on every owner, stopping if the ring changes. Return the newest map."""
     ring = router.tier_map.ring_version
     for node in _serving(router):
         cursor = 0
@@ -130,7 +130,7 @@ def _page(here: Here, pattern: bytes, at: int, count: int) -> Steps[tuple[list[b
 
 
 def _place(node: str) -> int:
-    """Where a node stands in every scan, whoever joins or leaves meanwhile; above 0."""
+    """A node's position in every scan: above 0, and stable across membership changes."""
     return xxh3_64_intdigest(node.encode()) % ((1 << PLACE_BITS) - 1) + 1
 
 

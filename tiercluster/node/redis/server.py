@@ -11,7 +11,7 @@ from .glob import MAX_PATTERN_BYTES, matcher
 from .resp import OK, Answer, CommandError
 from .talk import Here, Talk
 
-# What clients ask for before they work; the node's own settings are in its own configuration.
+# Fixed answers to the settings that clients query at startup; not the node's real configuration.
 SETTINGS = {
     b"appendonly": b"no",
     b"databases": b"1",
@@ -35,7 +35,7 @@ def config(talk: Talk, args: list[bytes]) -> Answer:
             talk.here.commands = talk.here.hits = talk.here.misses = 0
             return OK
         case b"SET":
-            raise CommandError("ERR CONFIG SET failed: settings are those of the node")
+            raise CommandError("ERR CONFIG SET failed: use the node's configuration")
         case _:
             raise unknown_part("CONFIG", args[0])
 

@@ -80,7 +80,7 @@ def getrange(talk: Talk, args: list[bytes]) -> Script:
     return text[first : last + 1]
 
 
-# --- SET and its kind ---------------------------------------------------------------------------
+# --- the SET family -----------------------------------------------------------------------------
 
 
 def set_(talk: Talk, args: list[bytes]) -> Script:
@@ -99,7 +99,7 @@ def set_(talk: Talk, args: list[bytes]) -> Script:
 
 
 def _set_after_reading(key: bytes, value: bytes, given: SetOptions) -> Script:
-    """SET with GET or KEEPTTL, which depend on what is there."""
+    """SET with GET or KEEPTTL, which depend on the current entry."""
 
     def is_meant(before: Current | None) -> bool:
         return before is None if b"NX" in given.words else before is not None
@@ -234,7 +234,7 @@ def _add(key: bytes, delta: int) -> Script:
 
 
 def _add_to_text(key: bytes, delta: int) -> Script:
-    """Count on from digits that were stored as text, which leaves an integer."""
+    """Increment a number that was stored as text; the result is stored as an integer."""
 
     def total(before: Current | None) -> int:
         number = integer_in(before.text) if before else 0
@@ -271,6 +271,6 @@ def _decimal(text: bytes) -> Decimal:
 
 
 def _written(number: Decimal) -> bytes:
-    """The digits as Redis writes them: no exponent, no zeros at the end."""
+    """The number as Redis formats it: no exponent, no trailing zeros."""
     text = f"{number:.17f}".rstrip("0").rstrip(".")
     return (text if text not in ("-0", "") else "0").encode()

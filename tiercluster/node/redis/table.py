@@ -1,4 +1,4 @@
-"""The table of commands: what each is called, what it takes, and who carries it out."""
+"""The command table: each command's name, arguments and handler."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def _begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer 
 
 
 def _unknown(request: list[bytes]) -> CommandError:
-    """In the words of Redis, by which some clients know what they can use."""
+    """Redis's exact wording, which some clients use to detect features."""
     name, shown, room = request[0][:MAX_SHOWN_BYTES], "", MAX_SHOWN_BYTES
     for arg in request[1:]:
         if room <= 0:

@@ -1,4 +1,4 @@
-"""What commands know: of the connection that they came on, and of this node."""
+"""The context of a command: its connection, and this node."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ Script = Generator[Operation, None, Answer]
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One command, as COMMAND tells it. ``arity`` counts the name; negative: at least so many.
-    ``first``, ``last``, ``step``: where the keys are; ``last`` -1: to the end. ``run`` gets the
-    arguments without the name."""
+    """One command, as COMMAND describes it. ``arity`` includes the name; if negative, it is a
+    minimum. ``first``, ``last``, ``step``: the key positions; ``last`` -1: to the end. ``run`` gets
+    the arguments without the name."""
 
     name: str
     arity: int
@@ -56,8 +56,8 @@ class Here:
 
 @dataclass(slots=True)
 class Talk:
-    """One connection. ``queued``: the commands since MULTI; None: there was none. ``knows_map``: it
-    has asked for the map of the cluster, so it is told when it asks the wrong node."""
+    """One connection. ``queued``: the commands since MULTI, None outside a batch. ``knows_map``: it
+    is a cluster client, so it gets MOVED when it asks the wrong node."""
 
     number: int
     here: Here
@@ -71,8 +71,8 @@ class Talk:
     last_command: str = ""
     queued: list[tuple[Command, list[bytes]]] | None = None
     queued_bytes: int = 0
-    is_spoiled: bool = False  # a command since MULTI was refused, so EXEC will be
+    is_spoiled: bool = False  # a command since MULTI was refused, so EXEC will fail
     knows_map: bool = False
-    is_tracking: bool = False  # it keeps values, and wants to know when they change
-    tracking_mode: tuple[bytes, ...] = ()  # optin or optout, if it says what it will keep
+    is_tracking: bool = False  # it caches values, and wants invalidations
+    tracking_mode: tuple[bytes, ...] = ()  # optin or optout, if it chose a mode
     is_closing: bool = False  # hang up after the answers

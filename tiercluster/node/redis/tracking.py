@@ -1,9 +1,9 @@
-"""CLIENT TRACKING: which connections keep which values, and are told when these change.
+"""CLIENT TRACKING: tracks the values that each connection caches, and sends invalidations.
 
-    GET --the shard watches the key--> kept --written, expired, moved--> told once, forgotten
+    GET --the shard watches the key--> cached --written, expired, moved--> notified once, forgotten
 
-The messages are those of our own clients' near caches. Only keys that this node owns are watched.
-Of any other value that it passes on, a connection is told at once not to keep it.
+It builds on the near-cache messages of our own clients. Only keys that this node owns are watched.
+A value fetched from another node is invalidated at once.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from tiercluster.cluster.wire import MISS, Get, Invalidated, NearGrant, Reply, V
 from .resp import Push
 from .values import PREFIX
 
-MAX_KEPT = 100_000  # values, by all connections together
-RENEW_S = 0.25  # between two requests for a lease; without one, nothing may be kept
+MAX_KEPT = 100_000  # tracked values, over all connections
+RENEW_S = 0.25  # between lease renewals; without a lease, nothing may be cached
 
 
 class Tracker:
-    """``tell`` sends a message to a connection, after the answers to what it has asked before. So
-    no value stays that was replaced on its way. ``subscription``: under which the shard tells of
-    changes; 0: it does not."""
+    """``tell`` sends a message to a connection after the answers to its earlier commands, so an
+    invalidation never overtakes its value. ``subscription``: our subscription to the shard's
+    invalidations; 0: none."""
 
     def __init__(self, tell: Callable[[int, Push], None]) -> None:
         self._tell = tell
@@ -45,8 +45,8 @@ class Tracker:
     # --- reads ----------------------------------------------------------------------------------
 
     def begin(self, number: int, keys: Sequence[bytes]) -> None:
-        """A connection is about to be given these values. Before they are read, or a change on
-        the way would be missed."""
+        """Track these keys for a connection. Call this before reading them, or a concurrent change
+        would be missed."""
         if self._count + len(keys) > MAX_KEPT or len(self._ends) > 2 * MAX_KEPT:
             self.forget_all()
         for key in keys:
@@ -55,14 +55,14 @@ class Tracker:
             keepers.add(number)
 
     def end(self, number: int, asked: Get, reply: Reply, now: float) -> Reply:
-        """Return the answer as it is without tracking."""
+        """Finish a tracked read; return the reply without its tracking fields."""
         fields = reply.fields
         assert isinstance(fields, Watched)
         is_watched = fields.subscription == self.subscription != 0
         for key, size, flags, ttl in zip(
             asked.keys, fields.sizes, fields.flags, fields.ttls, strict=True
         ):
-            # Nobody is told when an absent key is stored, or when a tag is invalidated.
+            # No invalidation is sent when an absent key is stored, or when a tag is invalidated.
             if not is_watched or size == MISS or flags == ENVELOPE:
                 self.refuse(number, (key,))
             elif ttl is not None:
@@ -74,13 +74,13 @@ class Tracker:
         return reply._replace(fields=values)
 
     def refuse(self, number: int, keys: Iterable[bytes]) -> None:
-        """Tell a connection not to keep the values of these keys."""
+        """Send a connection an invalidation for these keys."""
         self._tell(number, Push((b"invalidate", [key.removeprefix(PREFIX) for key in keys])))
 
     # --- changes --------------------------------------------------------------------------------
 
     def granted(self, grant: NearGrant, now: float) -> None:
-        """The shard goes on telling us, or not."""
+        """Handle a lease renewal; invalidate everything if the subscription changed or ended."""
         subscription = grant.subscription if grant.valid_ms else 0
         self.renew_at = now + RENEW_S
         if subscription != self.subscription:
@@ -94,7 +94,7 @@ class Tracker:
             self._take_back(news.keys)
 
     def expire(self, now: float) -> None:
-        """Take back the values that have reached the end of their time to live."""
+        """Invalidate the values that have expired."""
         while self._ends and self._ends[0][0] <= now:
             self._take_back((heappop(self._ends)[1],))
 
@@ -106,7 +106,7 @@ class Tracker:
                 self.refuse(number, (key,))
 
     def forget_all(self) -> None:
-        """Tell everybody to keep nothing."""
+        """Invalidate all cached values on all connections."""
         keepers = set[int]().union(*self._keepers.values())
         self._keepers.clear()
         self._ends.clear()

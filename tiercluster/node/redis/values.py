@@ -1,4 +1,4 @@
-"""What Redis clients read and write, against what our own client stores.
+"""Converts between the values of Redis clients and those that our own client stores.
 
 | stored by `Client` | read by a Redis client |
 | --- | --- |
@@ -50,7 +50,7 @@ def wire(key: bytes) -> bytes:
 
 
 def integer_in(data: bytes) -> int | None:
-    """The integer of 64 bits that these bytes are, written as Redis writes it; else None."""
+    """The bytes as a 64-bit integer, if they are in Redis's canonical form; else None."""
     if len(data) > _LONGEST_INTEGER or not _INTEGER.fullmatch(data):
         return None
     number = int(data)
@@ -67,7 +67,7 @@ def flags_for(data: bytes) -> int:
 
 
 def text_or_none(data: bytes, flags: int) -> bytes | None:
-    """A stored value as a Redis client reads it; None for those of another kind."""
+    """A stored value as a Redis client reads it; None if its type is not supported."""
     if flags in (RAW, INT):
         return data
     if flags == _CBOR:
@@ -76,7 +76,7 @@ def text_or_none(data: bytes, flags: int) -> bytes | None:
 
 
 def text_of(data: bytes, flags: int) -> bytes:
-    """The same; CommandError for values of another kind."""
+    """Like `text_or_none`, but raises CommandError for an unsupported type."""
     text = text_or_none(data, flags)
     if text is None:
         raise CommandError(WRONG_TYPE)

@@ -1,9 +1,9 @@
 """The keys of a node, from the directory that `tiercluster keygen` makes.
 
-    cluster.key, .key_secret        what every node shows to those who connect
+    cluster.key, .key_secret        the server key that every node presents
     client.key, .key_secret         the operator's: may do everything
     clients/NAME/client.key, ...    one application's: may read and write; a directory to hand over
-    nodes/ID.key, .key_secret       one node, towards the other nodes
+    nodes/ID.key, .key_secret       one node's, for connecting to other nodes
 
 A node needs cluster.*, its own nodes/ID.key_secret and the .key files of all others. Each of these
 folders may hold ``next/`` and ``old/`` with files of the same names, for a key rotation. Their
@@ -44,10 +44,9 @@ class KeyPair:
 
 @dataclass(frozen=True, slots=True)
 class NodeKeys:
-    """The keys that a node shows and those that it accepts. ``servers``: the public keys that other
-    nodes may show, the current one first. ``nodes`` has (id, public key) of all nodes, itself
-    included, sorted by id, the current key of each first; during a rotation a node has more than
-    one."""
+    """The keys that a node presents and accepts. ``servers``: the public keys that other nodes may
+    present, the current one first. ``nodes``: (id, public key) of all nodes including this one,
+    sorted by id. During a rotation a node has several, the current one first."""
 
     server: KeyPair
     own: KeyPair

@@ -1,4 +1,4 @@
-"""Who may ask what of this node: CURVE keys checked by ZAP, and a role for each key.
+"""Access control: CURVE keys checked by ZAP, and a role for each key.
 
 Without keys (loopback, or --insecure) everybody may do everything.
 """
@@ -37,7 +37,7 @@ class Strangers:
             return
         self._say_at = now + SAY_EACH_S
         whose = self._whose(key)
-        missing = "" if whose else f"bring its .key file into {self._directory}, then "
+        missing = "" if whose else f"copy its .key file into {self._directory}, then "
         log.warning("key_not_known", whose=whose or "somebody", key=key.decode(),
                     remedy=f"{missing}kill -HUP {os.getpid()}")  # fmt: skip
 

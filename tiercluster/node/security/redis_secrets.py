@@ -1,4 +1,4 @@
-"""What protects the Redis port: a password, and a certificate for TLS.
+"""The secrets of the Redis port: a password, and a certificate for TLS.
 
     password           one line; Redis clients give it with AUTH
     tls.crt, tls.key   the certificate with its chain, and its key, in PEM
@@ -20,14 +20,14 @@ Stamp = tuple[tuple[int, int], ...]  # of each file: when it changed, and its si
 
 @dataclass(frozen=True, slots=True)
 class RedisSecrets:
-    """``tls`` None: connections are not encrypted."""
+    """If ``tls`` is None, connections are not encrypted."""
 
     password: bytes = field(default=b"", repr=False)
     tls: ssl.SSLContext | None = None
 
 
 def load_redis_secrets(directory: Path, *, needs_tls: bool) -> RedisSecrets:
-    """ValueError says which file is missing or not usable; it does not quote it."""
+    """ValueError names a missing or unusable file, but never quotes its content."""
     password = _password(directory / PASSWORD)
     certificate, key = directory / CERTIFICATE, directory / KEY
     if not needs_tls and not certificate.exists():
@@ -35,7 +35,7 @@ def load_redis_secrets(directory: Path, *, needs_tls: bool) -> RedisSecrets:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        # An empty password: a key that has one is an error, not a question at the terminal.
+        # With an empty password, an encrypted key fails instead of prompting at the terminal.
         context.load_cert_chain(certificate, key, password="")
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         why = error.strerror if isinstance(error, FileNotFoundError) else "not a key pair in PEM"
@@ -57,5 +57,5 @@ def _password(file: Path) -> bytes:
     except OSError as error:
         raise ValueError(f"cannot read {file}: {error.strerror}") from None
     if not 0 < len(password) <= MAX_PASSWORD_BYTES:
-        raise ValueError(f"{file} holds no password of 1 to {MAX_PASSWORD_BYTES} bytes")
+        raise ValueError(f"{file} must contain a password of 1 to {MAX_PASSWORD_BYTES} bytes")
     return password

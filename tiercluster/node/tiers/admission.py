@@ -1,12 +1,12 @@
-"""Which entries are worth room on a full disk.
+"""The admission policy of a full disk.
 
-    missed once, stored by the application, never read in hot --> left out, while that pays
+    missed once, stored by the application, never read in hot --> rejected, while that pays off
     missed again, or read in hot, or written without a miss    --> admitted
 
-Most keys of most caches are asked for only once, and each pushes a better entry off the disk
-(CacheLib's "reject first", Berg et al., OSDI 2020). Leaving them out costs a second miss for those
-that do return. So two miniature caches, one with the rule and one without, play a sample of the
-reads, and the node follows the one that hits more (set dueling, Qureshi et al., ISCA 2007).
+In most caches most keys are requested only once, and each evicts a better entry from the disk
+(CacheLib's "reject first", Berg et al., OSDI 2020). Rejecting them costs a second miss for those
+that do return. So two miniature caches, one with the rule and one without, replay a sample of the
+reads, and the node follows the one with more hits (set dueling, Qureshi et al., ISCA 2007).
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from collections import OrderedDict
 
 from xxhash import xxh3_64_intdigest
 
-PLACES_AN_ENTRY = 2  # of the miss history, for each entry that the tiers hold
-PAGE_PLACES = 2**11  # allocated when first used: all at once would hold up a large node
+PLACES_AN_ENTRY = 2  # miss history cells per entry that the tiers hold
+PAGE_PLACES = 2**11  # allocated lazily: allocating all at once would stall a large node
 DUEL_KEYS = 1024  # in each miniature
-LEAD_SHARE = 8  # a lead counts up to keys / LEAD_SHARE hits, so that it is soon lost again
+LEAD_SHARE = 8  # the lead is capped at keys / LEAD_SHARE hits, so that it can reverse quickly
 _AGAIN, _FINGERPRINT = 1, 0xFFFE
 _ALL = 1 << 64
 
@@ -57,8 +57,8 @@ class MissHistory:
 
 
 class Duel:
-    """Two LRU caches of ``keys`` keys. ``lead``: how many more recent hits the one has that admits
-    a key only at its second miss."""
+    """Two LRU caches of ``keys`` keys each; the selective one admits a key only on its second miss.
+    ``lead``: its recent hits minus those of the plain one."""
 
     __slots__ = ("_history", "_keys", "_plain", "_selective", "lead")
 
@@ -85,7 +85,7 @@ class Duel:
 
 
 class Admission:
-    """For tiers below hot that hold so many ``entries``, at least one."""
+    """``entries``: the capacity of the tiers below hot, at least 1."""
 
     __slots__ = ("_duel", "_sampled_below", "entries", "history")
 
@@ -97,7 +97,7 @@ class Admission:
         self._sampled_below = _ALL * keys // entries
 
     def note_read(self, key: bytes, *, is_miss: bool) -> None:
-        """A read that hot did not answer."""
+        """Record a read that hot did not answer."""
         digest = xxh3_64_intdigest(key)
         if is_miss:
             self.history.note(digest)

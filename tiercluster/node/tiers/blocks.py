@@ -22,7 +22,7 @@ from tiercluster.node.failures import Failure, FailureKind
 
 LEVEL = 1
 LEAST_SAVING = 8  # a block that shrinks by less than 1 / LEAST_SAVING is not worth decompressing
-MOST_ENTRIES = 64  # so that 6 bits name one of them
+MOST_ENTRIES = 64  # so that an ordinal fits in 6 bits
 WHOLE = -1  # in place of an ordinal: the block itself
 _HEAD = Struct("<QdBH")
 _HEAD_BYTES = _HEAD.size
@@ -31,7 +31,7 @@ _ENDS = tuple(Struct(f"<{count}I") for count in range(MOST_ENTRIES + 1))
 _STORED, _PACKED = b"\0", b"\1"
 _CHECK_BYTES = 8
 _LARGEST = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
-RECORD_BYTES = _HEAD_BYTES + 4  # that an entry takes beside its key and value, before compression
+RECORD_BYTES = _HEAD_BYTES + 4  # overhead per entry, before compression
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 
 Buffer = bytes | memoryview
@@ -39,7 +39,7 @@ _Data = TypeVar("_Data", bytes, memoryview)
 
 
 class Record(NamedTuple):
-    """An entry without a place. ``expires`` is in seconds, monotonic in memory."""
+    """An entry, independent of its tier. ``expires`` is in monotonic seconds."""
 
     key: bytes
     version: int
@@ -84,8 +84,8 @@ class Packer:
     def cut(
         self, blocks: Iterable[Buffer | None], ordinals: Iterable[int]
     ) -> tuple[bytes | None, ...]:
-        """Of each block the entry with that ordinal, for `record_of`; None if it has none, or is
-        damaged. For WHOLE, and where the ordinals end, the block as it is."""
+        """Extract one entry per block by ordinal, for `record_of`; None if it is missing or the
+        block is damaged. For WHOLE, or once the ordinals run out, return the block itself."""
         parts: list[bytes | None] = []
         unpacked: Buffer | None = None
         plain: Buffer | Failure = b""
@@ -125,7 +125,7 @@ def _entry_at(plain: Buffer, ordinal: int) -> bytes | None:
 
 
 def record_of(entry: bytes | None) -> Record | None:
-    """An entry that was cut out of its block; None if this is none."""
+    """Decode an entry extracted from its block; None if it is missing or invalid."""
     if entry is None or len(entry) < _HEAD_BYTES:
         return None
     version, expires, flags, key_size = _HEAD.unpack_from(entry)

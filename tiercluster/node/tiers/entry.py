@@ -17,9 +17,9 @@ HOT, WARM, COLD, REMOTE = (int(p) for p in Place)
 
 
 class Entry(NamedTuple):
-    """A copy of one row of the hot tier. ``version`` changes with each write, and names one value
-    of the key for good. ``born`` is the era in which the entry was stored here (`replica_state`),
-    ``generation`` that of the hot tier. ``expires`` is in monotonic seconds."""
+    """A copy of one row of the hot tier. ``version`` changes with each write, and uniquely
+    identifies a value of the key. ``born`` is the era in which the entry was stored here
+    (`replica_state`), ``generation`` that of the hot tier. ``expires`` is in monotonic seconds."""
 
     key: bytes
     version: int
@@ -31,7 +31,7 @@ class Entry(NamedTuple):
 
     @property
     def record(self) -> Record:
-        """What the lower tiers keep of it."""
+        """The fields that the lower tiers store."""
         return tuple.__new__(Record, self[:5])
 
     @property

@@ -8,20 +8,20 @@ from collections.abc import Iterator
 from xxhash import xxh3_64_intdigest
 
 MOST_FREQ = 3  # reads are counted up to this
-SMALL_SHARE = 0.1  # of a tier's bytes, for entries that are new to it: the initial share
+SMALL_SHARE = 0.1  # the small queue's initial share of a tier's bytes
 LEAST_SHARE, MOST_SHARE = 0.05, 0.9  # the limits of the learned share
-MORE_ROWS = 64  # made at a time
+MORE_ROWS = 64  # allocated at a time
 GHOST_SHARE = 0.9  # remembered keys, as a share of the number of entries
 LEAST_GHOSTS, MOST_GHOSTS = 1 << 10, 1 << 20
-WAYS = 4  # places in which a ghost may be
+WAYS = 4  # associativity of the ghost table
 _TIME_MASK = 2**32 - 1
 
-_SMALL, _MAIN = 0, 1  # each queue is a ring through the row with its number, which has no entry
+_SMALL, _MAIN = 0, 1  # each queue is a circular list, whose sentinel is the row of this number
 
 
 class Ghosts:
-    """Recently evicted keys, in 16 to 32 bytes each: a table of 32 bits of their hashes, each with
-    its time in evictions (as in the S3-FIFO paper). A newer key may take the place of another."""
+    """Recently evicted keys, in 16 to 32 bytes each: a table of 32-bit hashes, each stamped with
+    the eviction count (as in the S3-FIFO paper). A newer key may displace an older one."""
 
     __slots__ = ("_now", "_reach", "_table", "count")
 
@@ -29,7 +29,7 @@ class Ghosts:
         self._table = array("Q", bytes(8 * LEAST_GHOSTS))
         self._now = 0  # evictions so far
         self._reach = 0  # older ones are forgotten
-        self.count = 0  # at most
+        self.count = 0  # an upper bound
 
     def take(self, key: bytes) -> bool:
         """Remove the key; True if it was here."""
@@ -48,7 +48,7 @@ class Ghosts:
         return self._now - word & _TIME_MASK
 
     def remember(self, key: bytes, most: float) -> None:
-        """Remember a key, and about ``most`` at a time."""
+        """Remember a key, keeping about ``most`` keys in total."""
         self._reach = int(min(most, MOST_GHOSTS))
         if 2 * self._reach > len(self._table):
             before, self._table = self._table, array("Q", bytes(16 * len(self._table)))
@@ -60,7 +60,7 @@ class Ghosts:
         self.count = min(self.count + 1, self._reach)
 
     def _put(self, word: int) -> None:
-        """In the place of the oldest of those that it may replace."""
+        """Replace the oldest ghost in the word's set."""
         table, now = self._table, self._now
         first = (word >> 32) * WAYS & len(table) - 1
         oldest, highest = first, -1
@@ -80,8 +80,8 @@ class S3Fifo:
     it, the small queue is too large (as in ARC, Megiddo and Modha 2003). So this policy resists
     scans, and where only recency counts it comes within 5 % of LRU.
 
-    An entry is known by its *row*, a number above 0 that the next entry gets once it has left. A
-    hit only raises ``freq[row]``, which readers may do themselves.
+    An entry is identified by its *row*, a positive number that is reused after its removal. A hit
+    only raises ``freq[row]``, which readers may do themselves.
     """
 
     __slots__ = (
@@ -139,11 +139,11 @@ class S3Fifo:
             self.freq[row] += 1
 
     def is_new(self, row: int) -> bool:
-        """Whether the entry is still on probation: as a victim, it was never read."""
+        """Whether the entry is still on probation. For a victim, this means it was never read."""
         return self._queues[row] == _SMALL
 
     def resize(self, row: int, more_bytes: int) -> None:
-        """The entry has another value, and keeps its rank."""
+        """Adjust the cost of an entry whose value was replaced; it keeps its rank."""
         self._costs[row] += more_bytes
         self.size_bytes += more_bytes
         if self._queues[row] == _SMALL:

@@ -16,8 +16,8 @@ from tiercluster.node.tiers.eviction import S3Fifo
 from .injected_memory_faults import MemoryFaults
 from .warm import LARGEST_SHARE
 
-ROW_BYTES = 70  # that stay allocated when an entry has left
-FREE_ROWS = 1024  # so many of those are not counted
+ROW_BYTES = 70  # stay allocated after an entry is removed
+FREE_ROWS = 1024  # this many unused rows are not charged
 
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
@@ -47,7 +47,7 @@ class HotTier:
 
     @property
     def spare_bytes(self) -> int:
-        """Of the rows that many small entries have left behind."""
+        """The memory held by unused rows, left over from a time with more entries."""
         return max(0, len(self.values) - self.policy.count - FREE_ROWS) * ROW_BYTES
 
     def entry(self, row: int) -> Entry:

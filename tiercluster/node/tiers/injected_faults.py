@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 FAULT_KINDS = ("eio", "enospc", "slow", "corrupt", "hang")
 MAX_FAULT_MS = 10_000.0  # per I/O; a longer hang is the same as two in a row
-MAX_FAULT_FOR_MS = 300_000.0  # whoever asked for a longer one has forgotten it
+MAX_FAULT_FOR_MS = 300_000.0  # a longer fault has probably been forgotten
 DEFAULT_HANG_MS = 1000.0
 
 
@@ -28,11 +28,11 @@ class FaultPlan:
 
     def __post_init__(self) -> None:
         if self.kind not in FAULT_KINDS:
-            raise ValueError(f"no fault {self.kind!r}: one of {', '.join(FAULT_KINDS)}")
+            raise ValueError(f"unknown fault {self.kind!r}: use one of {', '.join(FAULT_KINDS)}")
         if not 0 <= self.ms <= MAX_FAULT_MS:
-            raise ValueError(f"a fault takes 0 to {MAX_FAULT_MS:g} ms an operation")
+            raise ValueError(f"a fault takes 0 to {MAX_FAULT_MS:g} ms per operation")
         if not 0 <= self.rate <= 1:
-            raise ValueError("the rate of a fault is 0 to 1")
+            raise ValueError("the rate of a fault must be 0 to 1")
         if not 0 <= self.for_ms <= MAX_FAULT_FOR_MS:
             raise ValueError(f"a fault lasts at most {MAX_FAULT_FOR_MS / 1000:g} s")
 

@@ -11,8 +11,8 @@ from .blocks import MOST_ENTRIES, Packer, Record, record_at, records_of
 from .injected_memory_faults import MemoryFaults
 
 BLOCK_BYTES = 8192  # of entries in a block, before compression
-BLOCK_OVERHEAD = 250  # bytes that a block takes in memory beside its data
-OPEN_OVERHEAD = 300  # bytes that an entry of the open block takes beside its key and value
+BLOCK_OVERHEAD = 250  # memory per block, in addition to its data
+OPEN_OVERHEAD = 300  # memory per entry of the open block, in addition to its key and value
 LARGEST_SHARE = 16  # a value above capacity / LARGEST_SHARE is refused
 
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
@@ -33,7 +33,7 @@ class Numbers:
 
 
 class Block:
-    """``count`` entries, of which ``live`` can still be found; none can after ``expires``."""
+    """``count`` entries, of which ``live`` are still indexed; all expire by ``expires``."""
 
     __slots__ = ("count", "data", "expires", "live")
 
@@ -81,7 +81,7 @@ class Blocks:
         return address
 
     def seal(self) -> None:
-        """Pack the open block. Entries that were forgotten since leave their place empty."""
+        """Pack the open block. Released entries become empty placeholders."""
         if not self._open:
             return
         records, dead = self._open, self._dead
@@ -118,7 +118,7 @@ class Blocks:
         return record_at(plain, ordinal)
 
     def records(self, number: int) -> list[Record]:
-        """All entries of a block, outdated ones among them; none if it cannot be read."""
+        """All entries of a block, including outdated ones; empty if it cannot be read."""
         if number == self._number and self._open:
             return list(self._open)
         block = self._sealed.get(number)
@@ -126,7 +126,7 @@ class Blocks:
         return [] if isinstance(plain, Failure) else list(records_of(plain))
 
     def release(self, address: int) -> None:
-        """The entry at this address was forgotten."""
+        """Count the entry at this address as dead; remove a packed block with no live entries."""
         number, ordinal = divmod(address, MOST_ENTRIES)
         if number == self._number and self._open:
             if ordinal not in self._dead:
@@ -155,7 +155,7 @@ class Blocks:
     def drop_oldest(self) -> tuple[int, int]:
         """Remove the oldest block; return its number and how many entries it still had."""
         if not self._sealed:
-            self.seal()  # which leaves none if all its entries were forgotten
+            self.seal()  # produces no block if all its entries were released
         number = next(iter(self._sealed), self._number)
         return number, self.remove(number)
 
@@ -169,7 +169,7 @@ class Blocks:
         return next(iter(self._sealed), self._number if self._open else self._numbers.last + 1)
 
     def numbers(self) -> list[int]:
-        """Of all blocks, the open one included."""
+        """The numbers of all blocks, including the open one."""
         return [*self._sealed, *([self._number] if self._open else ())]
 
     def clear(self) -> None:
@@ -181,8 +181,8 @@ class Blocks:
 
 
 class WarmTier:
-    """The limits of the tier, and its own path to its blocks, in which faults can be injected.
-    ``generation`` is that of what it holds."""
+    """The tier's limits, and its read and write path, where faults can be injected. ``generation``
+    is that of its contents."""
 
     def __init__(self, settings: TierSettings, blocks: Blocks) -> None:
         self.capacity = settings.capacity_bytes

@@ -1,7 +1,7 @@
 """The node's end of its cold process: starts it, sends it commands, and notices its death.
 
-Used by the shard's thread alone, which it never holds up: what the process does not take yet waits
-here, and beyond a limit commands are refused.
+Used only by the shard's thread, which it never blocks: commands that the process cannot accept yet
+are buffered here, and refused beyond a limit.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from tiercluster.node.cold_messages import (
 )
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
-WAITING_BYTES_LIMIT = 32 * 2**20  # of these; one more may come on top
+WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command
 SOCKET_BYTES = 2**20  # the system may give less
-DEATH_PATIENCE_S = 1.0  # between the end of a process's sockets and its exit code
+DEATH_PATIENCE_S = 1.0  # wait for the exit code after the process's sockets close
 
 log = structlog.get_logger("tiercluster.cold")
 
@@ -50,7 +50,7 @@ log = structlog.get_logger("tiercluster.cold")
 class ColdProcess:
     """The cold process for ``directory``; the first ColdOpen starts it.
 
-    ``poller`` is kept informed of what to wait for. When `fileno` is ready, call `drain`.
+    It keeps its registration with ``poller`` current. When `fileno` is ready, call `drain`.
     """
 
     def __init__(self, directory: Path, poller: zmq.Poller | None = None) -> None:
@@ -62,8 +62,8 @@ class ColdProcess:
         self._unreaped: list[subprocess.Popen[bytes]] = []
 
     def fileno(self) -> int:
-        """The descriptor to wait for: readable, and writable too if `wants_write`. Another one for
-        each process; -1 without one."""
+        """The descriptor to poll for reading, and for writing if `wants_write`. It changes with
+        each process; -1 if none is running."""
         return self._link.fileno() if self._link else -1
 
     @property
@@ -73,12 +73,12 @@ class ColdProcess:
 
     @property
     def pid(self) -> int | None:
-        """The process that runs now."""
+        """The id of the running process, if any."""
         return self._link.process.pid if self._link else None
 
     def tell(self, command: ColdCommand) -> bool:
-        """Send a command. False if the process is dead, or has too much to do; ColdOpen and
-        ColdProbe start one that is dead."""
+        """Send a command. False if the process is dead or overloaded. ColdOpen and ColdProbe
+        restart a dead process."""
         if self._link is None and isinstance(command, ColdOpen | ColdProbe):
             self._link = self._start()
         if self._link is None:
@@ -88,7 +88,7 @@ class ColdProcess:
         return is_taken
 
     def drain(self) -> list[ColdAnswer]:
-        """What the process has said since, and ColdDied if it has ended."""
+        """The answers received since the last call, plus ColdDied if the process has exited."""
         answers: list[ColdAnswer] = []
         link = self._link
         if link is None:
@@ -102,7 +102,7 @@ class ColdProcess:
                     case ColdMounted(is_mount):
                         self._was_mounted = is_mount
                     case ColdDied(reason):
-                        link.last_words = reason  # told when its exit code is known, too
+                        link.last_words = reason  # reported together with the exit code
                     case answer:
                         link.count_answer(answer)
                         answers.append(answer)
@@ -113,7 +113,7 @@ class ColdProcess:
         return answers
 
     def close(self, timeout_s: float) -> None:
-        """Let the process finish what it was told, and end it after ``timeout_s`` at the latest."""
+        """Let the process finish its commands; kill it after ``timeout_s``."""
         link = self._link
         if link is None:
             return
@@ -134,7 +134,7 @@ class ColdProcess:
     # --- the process ----------------------------------------------------------------------------
 
     def _start(self) -> _Link | None:
-        """Takes a few milliseconds: until the new process has replaced its program."""
+        """Start the process. Blocks for a few milliseconds, until its exec."""
         self._unreaped = [process for process in self._unreaped if process.poll() is None]
         try:
             return _Link(self._directory, self._was_mounted)
@@ -146,7 +146,7 @@ class ColdProcess:
         link.close()
         self._link = None
         code = link.process.poll()
-        if code is None:  # it hangs at the disk
+        if code is None:  # stuck in disk I/O
             link.process.kill()
             self._unreaped.append(link.process)
         died = ColdDied(": ".join(filter(None, (_how(code), link.last_words))))
@@ -196,8 +196,8 @@ class _Link:
         self._faults.close()
 
     def has_ended(self) -> bool:
-        """Whether the process, whose sockets are closed, has told its exit code, or never will.
-        Until then the socket stays readable, so this is asked again soon."""
+        """After its sockets closed: whether the process has exited, or we have waited long enough.
+        The socket stays readable meanwhile, so this is called again soon."""
         now = time.monotonic()
         self._silent_since = self._silent_since or now
         is_known = self.process.poll() is not None
@@ -228,7 +228,7 @@ class _Link:
         return True
 
     def send(self) -> None:
-        """Send what the socket takes. Whether the process is dead is found out by reading."""
+        """Send as much as the socket accepts. A dead process is detected when reading."""
         while self.unsent:
             try:
                 sent = self._socket.sendmsg(tuple(self.unsent)[:2], (), MSG_DONTWAIT)
@@ -248,7 +248,7 @@ class _Link:
 def _spawn(
     directory: Path, was_mounted: bool, commands: socket, faults: socket
 ) -> subprocess.Popen[bytes]:
-    """Start the process. It finds its modules where this one does, without looking for them."""
+    """Start the process with our own module path, skipping `site`."""
     ends = commands.fileno(), faults.fileno()
     arguments = (*ends, int(was_mounted), directory.absolute())
     paths = [path or os.getcwd() for path in sys.path]

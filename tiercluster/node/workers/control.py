@@ -43,7 +43,7 @@ INBOX_LIMIT = 20_000
 LOOK_S = 0.02  # between two checks of a late replica
 STALLED_S = 1.0  # without a turn of the replica's loop, which normally waits much less
 LATE_LOOKS = 5
-HUNG_S = 15.0  # a worker without a turn for so long will not go on by itself
+HUNG_S = 15.0  # a worker that is stuck for this long will not recover
 
 log = structlog.get_logger("tiercluster.control")
 
@@ -108,7 +108,7 @@ class ControlWorker:
         return self._view
 
     def life(self) -> Life:
-        """Whether the workers go on. The shard reports with every heartbeat, and ends first."""
+        """The workers' liveness. The shard reports with every heartbeat, and stops first."""
         heard_at = self._turned_at if self.is_stopping else self._heard_at
         view = self._view
         state = "serving" if view.serving else f"serves no keys: {view.serving_reason}"
@@ -138,8 +138,8 @@ class ControlWorker:
             self._turn()
 
     def _turn(self) -> None:
-        """The clock is read once. What the members say during a long turn waits in the inbox, so by
-        a running clock they would all seem silent. This way such a turn counts as a stall."""
+        """Read the clock only once. Pings wait in the inbox during a long turn, so a fresh reading
+        would make all members seem silent. This way a long turn counts as our own stall."""
         events, now = self.inbox.drain(), time.monotonic()
         for event in events:
             self._handle(event, now)

@@ -1,7 +1,7 @@
 """The direct port: plain TCP for our own clients, with the messages that ZeroMQ carries.
 
-A request costs half as much on it, because no other thread takes part. It is there only without
-keys, and a client that cannot reach it goes on over ZeroMQ, so the system chooses its number.
+A request costs half as much here, because no other thread is involved. The port exists only without
+keys. Clients that cannot reach it fall back to ZeroMQ, so an ephemeral port is enough.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class DirectPort:
 
 
 class _Speaker:
-    """``is_heard``: its requests are being served, and the answers are sent together after that."""
+    """``is_heard``: its requests are being served; the answers are sent together afterwards."""
 
     __slots__ = ("_identity", "_reader", "_serve", "_speakers", "client", "is_heard", "is_idle",
                  "is_known", "is_over", "output")  # fmt: skip
@@ -83,7 +83,7 @@ class _Speaker:
             for frames in self._reader.feed(data):
                 self._serve(self._identity, frames)
                 self.is_known = True
-        except WireError:  # no client of ours
+        except WireError:  # not one of our clients
             self.is_idle, self.is_over = False, True
         self.is_heard = False
 
@@ -95,7 +95,7 @@ class _Speaker:
         return output[0] if len(output) == 1 else b"".join(output)
 
     def go(self) -> None:
-        """Everything has been served."""
+        """Nothing to resume: `hear` serves all requests."""
 
     def hung_up(self) -> None:
         del self._speakers[self._identity]

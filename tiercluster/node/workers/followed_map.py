@@ -1,4 +1,4 @@
-"""What a follower knows: the map, its events, and the outcomes of what was proposed.
+"""A follower's state: the map, its events, and the outcomes of its proposals.
 
 An outcome or a barrier is delivered once the map has reached its version. A node that knew the
 outcome of its report, but not the resulting map, would grant to a member that this map excludes.

@@ -90,7 +90,10 @@ def _map_metrics(view: NodeView) -> Iterator[Metric]:
 
 _TIER_GAUGES = (("entries", "Entries held"), ("bytes", "Bytes held, overhead included"),
                 ("capacity_bytes", "Limit in bytes"))  # fmt: skip
-_TIER_COUNTERS = (("hits", "Reads answered by this tier"), ("misses", "Reads it had no answer to"))
+_TIER_COUNTERS = (
+    ("hits", "Reads answered by this tier"),
+    ("misses", "Reads that missed this tier"),
+)
 
 
 def _tier_metrics(view: NodeView) -> Iterator[Metric]:
@@ -108,7 +111,7 @@ def _tier_metrics(view: NodeView) -> Iterator[Metric]:
         yield counter
     pace = GaugeMetricFamily(
         "tiercluster_tier_p95_seconds",
-        "95th percentile of the time an operation took in the store, of the last seconds",
+        "95th percentile of the time an operation took in the store, over the last seconds",
         labels=("tier", "work"),
     )
     for tier, paces in zip(TIERS, view.stats.paces, strict=True):

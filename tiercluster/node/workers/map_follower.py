@@ -68,14 +68,14 @@ PROPOSAL_S = 2.0  # a proposal without an answer is dropped; its proposer tries 
 PROPOSALS_LIMIT = 1000
 POLL_S = 0.1
 RECEIVE_TURN = 100  # replies read before proposals get their turn
-OWN_BARRIER = "barrier:"  # begins the id of each that this node asks for itself
+OWN_BARRIER = "barrier:"  # id prefix of this node's own barriers
 SAY_EACH_S = 10.0  # between reports that a member does not know our key
 
 log = logging.getLogger(__name__)
 
 
 class _Proposal(NamedTuple):
-    """``barrier``: the token, if it is a barrier of this node's own."""
+    """``barrier``: the token, if this is one of this node's own barriers."""
 
     until: float
     command_id: str
@@ -178,7 +178,7 @@ class MapFollower:
         if isinstance(link.refusal, Unauthorized) and now >= self._say_at:
             self._say_at = now + SAY_EACH_S
             log.error(
-                "%s does not know the key of %s: bring nodes/%s.key into the --keys directory of "
+                "%s does not know the key of %s: copy nodes/%s.key into the --keys directory of "
                 "every member, then send each of them SIGHUP",
                 link.address, self._node, self._node,
             )  # fmt: skip
@@ -189,7 +189,7 @@ class MapFollower:
             self._link = None
 
     def _seeds(self) -> tuple[str, ...]:
-        """One name may lead to all members, and to this node itself."""
+        """The seed's addresses: one name may resolve to all members, including this node."""
         if not self._seed:
             return ()
         found = NAMES.endpoints(self._seed)
@@ -228,12 +228,12 @@ class MapFollower:
 
     def _send_proposal(self, frame: bytes) -> None:
         if any(proposal.frame == frame for proposal in self._waiting.values()):
-            return  # the member repeats it until it answers: our retries would multiply with its
+            return  # the member retries it already; our retries would multiply the load
         command = decode_command(frame)
         if isinstance(command, ReportUnreachable):
             self._upstream.suspected(command.node, time.monotonic())
         _, is_own, token = command.id.partition(OWN_BARRIER)
-        barrier = token if is_own else ""  # an operator's is a command like any other
+        barrier = token if is_own else ""  # an operator's barrier is an ordinary command
         self._pass_on(_Proposal(time.monotonic() + PROPOSAL_S, command.id, barrier, frame))
 
     def _pass_on(self, proposal: _Proposal) -> None:
@@ -282,12 +282,12 @@ class MapFollower:
             new = self._followed.updated(update)
         except ValueError:
             if update.base > known.version and was_ours:
-                self._renewed = 0.0  # a gap: ask for what is missing at once
+                self._renewed = 0.0  # a gap: request the missing versions at once
             return
         self._is_ours = not known.members or new.identity == known.identity
         if self._is_ours and new.version > known.version:
             self._followed.use_map(new)
-        if self._is_ours and not was_ours:  # the last member has left these unanswered
+        if self._is_ours and not was_ours:  # resend proposals left unanswered
             for rid in list(self._waiting):
                 self._pass_on(self._waiting.pop(rid))
         self._followed.catch_up()
@@ -315,7 +315,7 @@ class MapFollower:
     def _report(self, data: bytes) -> None:
         report = decode_plain(data)
         if not isinstance(report, dict):
-            raise WireError("a status that is no map")
+            raise WireError("the status is not a map")
         leader, has_quorum = report.get("leader"), report.get("quorum") is True
         if not self._is_ours:
             return

@@ -1,8 +1,8 @@
-"""A node's part in a map that is kept in etcd: takes the place of a voter's Raft replica.
+"""Follows a map that is kept in etcd, in place of a voter's Raft replica.
 
-It has the same methods (`propose`, `barrier`, `stop`) and sends the same events. While etcd does
-not answer, or not as it should, the node is `Sick`: it keeps the last map, and follows another
-member if one still reaches etcd. It tries again all the time, and is `Healed` once that succeeds.
+It has the same methods (`propose`, `barrier`, `stop`) and sends the same events. While etcd is
+unreachable or failing, the node is `Sick`: it keeps the last map, and follows another member if one
+still reaches etcd. It keeps retrying, and is `Healed` once that succeeds.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ PATIENCE_S = 1.5  # without a success; an election of etcd takes about a second
 PAUSE_S, LONGEST_PAUSE_S = 0.05, 0.8  # between tries that fail; doubles
 BARRIER_S = 2.0
 INBOX_LIMIT = 1000
-TURN_LIMIT = 16  # proposals in one write: of the largest ones, as many as etcd takes
-SAY_EACH_S = 10.0  # between two different reasons why etcd cannot be used
+TURN_LIMIT = 16  # proposals per write; fits etcd's request limit even at their maximum size
+SAY_EACH_S = 10.0  # minimum time between reports of different etcd errors
 # The term tells the coordinator that a status does not come from a feed.
 WITH_ETCD, WITHOUT = LeaderStatus("etcd", False, True, 1), LeaderStatus(None, False, False, 1)
 
@@ -81,13 +81,13 @@ class MapOnEtcd:
         return self._inbox.tell(frame)
 
     def barrier(self, token: str) -> None:
-        """BarrierDone follows once all that was committed before is applied here; not ok if that
-        takes longer than BARRIER_S."""
+        """BarrierDone follows once all earlier commits are applied here; not ok if that takes
+        longer than BARRIER_S."""
         if not self._inbox.tell(_Barrier(token, time.monotonic() + BARRIER_S)):
             self._deliver(BarrierDone(token, ok=False))
 
     def cut_off(self, until: float) -> None:
-        """Do without etcd until this monotonic time, for a game day."""
+        """Treat etcd as unreachable until this monotonic time, for a game day."""
         self._cut_until = until
 
     def stop(self, timeout_s: float = 2.0) -> None:
@@ -97,7 +97,7 @@ class MapOnEtcd:
 
     @property
     def stalled_s(self) -> float:
-        """Seconds without a sign of the thread. Looking up a name may hold it."""
+        """Seconds since the thread's last turn. A DNS lookup may block it."""
         return time.monotonic() - self._turned_at
 
     # --- the thread -----------------------------------------------------------------------------
@@ -130,7 +130,7 @@ class MapOnEtcd:
         if frames:
             self._shorten()
         elif states and not has_rung:
-            self._gateway.hang_up()  # this watch does not tell any more
+            self._gateway.hang_up()  # the watch missed a change: replace it
 
     def _take(self) -> list[bytes]:
         taken = self._inbox.drain(TURN_LIMIT)
@@ -147,7 +147,7 @@ class MapOnEtcd:
         try:
             self._log.shorten()
         except EtcdError as error:
-            log.warning("the log of the map in etcd stays long: %s", error)
+            log.warning("cannot compact the map's log in etcd: %s", error)
 
     # --- how it went ----------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from .map_follower import curve_keys
 
 ANSWER_S = 0.25  # for all members together
 CONNECTED_S = 1.0  # the same for new connections
-KEPT_S = 3.0  # for so long a member that is late is shown with its last answer
+KEPT_S = 3.0  # a late member's last answer is shown for this long
 MAX_ASKED = 100  # members
 AGAIN_S = 0.02  # between two tries to send
 
@@ -30,7 +30,7 @@ Said = dict[str, Any]
 
 
 class MemberReports:
-    """For use by one thread at a time. Nothing is open before `ask` and after `close`."""
+    """For use by one thread at a time. Holds no sockets before `ask` or after `close`."""
 
     def __init__(self, node: str, keys: NodeKeys | None) -> None:
         self._node = node
@@ -81,7 +81,7 @@ class MemberReports:
             self._links[new] = Link(self._context, new, self._keys)
 
     def _gather(self, until: float) -> None:
-        """Ask everybody, and hear answers until all are there or the time is up."""
+        """Ask all members, and collect answers until all have arrived or time is up."""
         self._rid += 1
         request = Request(Kind.STATUS, self._rid, 0, 0, self._client, False, StatusQuery())
         frames = encode_request(request)
@@ -94,16 +94,16 @@ class MemberReports:
                 if self._hear(link, now):
                     del waiting[address]
             if waiting:
-                # No event says that a new connection takes its first message.
+                # No event signals that a new connection has become writable.
                 wait_for(waiting.values(), min(until - now, AGAIN_S) if unasked else until - now)
 
     def _hear(self, link: Link, now: float) -> bool:
-        """Keep the newest answer; True if it is to the last question."""
+        """Keep the newest answer; True if it answers the latest request."""
         try:
             while (reply := link.receive(now)) is not None:
                 self._heard[link.address] = now, report_of(reply.fields)
                 if reply.rid == self._rid:
                     return True
-        except (ValueError, TierclusterError):  # it cannot be read
+        except (ValueError, TierclusterError):  # a malformed reply
             pass
         return False

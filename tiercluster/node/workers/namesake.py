@@ -1,5 +1,5 @@
-"""Whether another process runs under this node's id already: two would take the place in the map
-from each other, again and again."""
+"""Detects another running process with this node's id: the two would keep replacing each other in
+the map."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from tiercluster.cluster.wire import CLIENT_ID_BYTES, Hello, Kind, Request, Welc
 from tiercluster.cluster.wire.codec import encode_request
 from tiercluster.tiermap import NodeState, decode_map
 
-ASK_S = 1.5  # a host that is gone does not even refuse
+ASK_S = 1.5  # a dead host does not even refuse the connection
 LOOK_S = 0.05
 
 
 def namesake_at(node: str, address: str, seed: str, keys: CurveKeys | None) -> str:
-    """Where another process of ``node`` answers, as the member at ``seed`` tells; empty if none
-    does. Whoever was at ``address`` is gone, as this process has its port."""
+    """The address of another live process of ``node``, found through the member at ``seed``; empty
+    if there is none. None can be at ``address``, as this process has that port."""
     try:
         told = _welcome(seed, keys)
         member = decode_map(told.map).member(node) if told is not None else None
         if member is None or member.state is not NodeState.UP or member.address == address:
             return ""
         found = _welcome(member.address, keys)
-    except (TierclusterError, ValueError):  # what cannot be asked or read is no objection
+    except (TierclusterError, ValueError):  # a failed check does not block the start
         return ""
     return member.address if found is not None and found.node == node else ""
 
 
 def _welcome(address: str, keys: CurveKeys | None) -> Welcome | None:
-    """The answer of whoever is at this address; None if there is none in time."""
+    """The Welcome of the node at this address; None on a timeout."""
     hello = Request(Kind.HELLO, 1, 0, 0, os.urandom(CLIENT_ID_BYTES), False, Hello())
     context, until, is_asked = new_context(), time.monotonic() + ASK_S, False
     link = Link(context, address, keys)

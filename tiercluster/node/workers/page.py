@@ -1,4 +1,4 @@
-"""The page of the cluster: its files, and its document, which is made at most once a second."""
+"""The cluster's status page: its files, and its document, rebuilt at most once a second."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tiercluster.node.security.keys import NodeKeys
 
 from .member_reports import MemberReports
 
-FRESH_S = 1.0  # a document is shown to everybody for so long
+FRESH_S = 1.0  # a document is cached for this long
 IDLE_S = 30.0  # without a reader; then the connections to other members are closed
 KINDS = {
     "html": "text/html; charset=utf-8",

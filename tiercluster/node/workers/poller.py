@@ -1,9 +1,9 @@
-"""What the shard's loop waits for: ZeroMQ sockets, descriptors, and clients over plain TCP.
+"""The poller of the shard's loop: ZeroMQ sockets, descriptors, and plain TCP clients.
 
-ZeroMQ's own poller looks at each of its sockets twice in a turn, which takes a dozen system calls.
-The descriptor of such a socket signals only what arrives after the socket was last used. So this
-poller looks only at those that were used since the last wait: a turn costs the same with a hundred
-members as with three.
+ZeroMQ's own poller checks each socket twice per turn, which takes a dozen system calls. A ZeroMQ
+socket's descriptor only signals messages that arrive after the socket was last used. So this poller
+checks only the sockets used since the last wait: a turn costs the same with a hundred members as
+with three.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from tiercluster.tiermap.sockets.frames import is_readable
 
 
 class Poller(zmq.Poller):
-    """Whoever uses a ZeroMQ socket that was not ready in this turn must say so, or an answer may
-    wait until the next timer: by adding it to ``used``, or by ``has_used_zmq`` for any of them.
-    Whoever has just found a socket not readable may take it out of ``used``."""
+    """After using a ZeroMQ socket that was not ready in this turn, add it to ``used``, or set
+    ``has_used_zmq`` to have all checked. Otherwise an answer may wait until the next timer. A
+    socket that was just found unreadable may be removed from ``used``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ class Poller(zmq.Poller):
         self.watch(descriptor, 0, None)  # type: ignore[arg-type]
 
     def watch(self, descriptor: int, events: int, data: object) -> None:
-        """Watch a descriptor for these events, 0: no more."""
+        """Watch a descriptor for these events; 0 stops watching it."""
         is_watched = descriptor in self._selector.get_map()
         if events and is_watched:
             self._selector.modify(descriptor, events, data)
@@ -54,8 +54,8 @@ class Poller(zmq.Poller):
             self._selector.unregister(descriptor)
 
     def wait(self, seconds: float) -> dict[Any, int]:
-        """What is ready, with its events: sockets of ZeroMQ, descriptors, and the ``data`` of
-        everything else. Empty after so many seconds."""
+        """The ready sources and their events: ZeroMQ sockets, descriptors, and the ``data`` of
+        everything else. Empty on a timeout."""
         ready: dict[Any, int] = {}
         of_zmq, used = self._of_zmq, self.used
         if used or self.has_used_zmq:

@@ -45,7 +45,7 @@ GC_THRESHOLDS = (5_000, 10, 1_000_000)
 SWITCH_INTERVAL_S = 1e-4  # measured: docs/decisions/0005-threads.md
 # Free pages go back to the system this often, which takes at most 1/5000 of the time.
 RETURN_S, RETURN_TIMES = 60.0, 5000
-MAX_WORDS = 10  # waiting for the main thread; see _obey_signals
+MAX_WORDS = 10  # messages queued for the main thread; see _obey_signals
 
 
 log = structlog.get_logger("tiercluster.node")
@@ -206,7 +206,7 @@ class Node:
 
 
 def _as_disk_says(settings: NodeSettings) -> NodeSettings:
-    """The settings, with the voters that were named while the cluster ran."""
+    """The settings, with the voters from the disk if they were changed at runtime."""
     try:
         return with_voters_on_disk(settings)
     except JournalError as error:
@@ -221,7 +221,7 @@ def _refuse_namesake(settings: NodeSettings, keys: NodeKeys | None) -> None:
     where = namesake_at(settings.id, settings.address, settings.follows, shown)
     if where:
         raise StartError(
-            f"{settings.id} runs already, at {where}: stop that one first, or give this one "
+            f"{settings.id} is already running at {where}: stop that one first, or give this one "
             "another --id"
         )
 
@@ -301,7 +301,7 @@ def _obey_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) ->
         signal.signal(number, stop)
 
     def renew(number: int, frame: object) -> None:
-        # A waiting word is either this one, which will read the newest keys, or the end.
+        # A queued message is either RENEW_KEYS, which will read the newest keys, or ENDED.
         if not node.words:
             node.words.tell(Word.RENEW_KEYS)
 

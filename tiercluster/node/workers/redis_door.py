@@ -1,6 +1,6 @@
-"""The Redis port: what Redis clients ask, served in the shard's thread.
+"""The Redis port, served in the shard's thread.
 
-`tcp_clients` has their connections, `redis.lane` says what is answered; this is the shell between.
+This is the shell between `tcp_clients` (the connections) and `redis.lane` (the commands).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class RedisDoor:
         counters: Counter[str],
         limit: int,
     ) -> None:
-        """``counters``: those of the node; ``limit``: the most connections."""
+        """``counters``: the node's counters; ``limit``: the maximum number of connections."""
         self._poller = poller
         self._counters = counters
         self._counted = 0  # commands
@@ -52,7 +52,7 @@ class RedisDoor:
         self._operations = Operations(
             context, poller, settings.listen, _curve(keys), core, self._here, self._tracker
         )
-        self._told: set[TcpClient] = set()  # to whom there is something to send
+        self._told: set[TcpClient] = set()  # clients with push messages to flush
         self._clients = TcpClients("redis", poller, limit, self._greet, counters, FULL)
         self._by_number: dict[int, TcpClient] = {}
         self._last_client = 0
@@ -67,7 +67,7 @@ class RedisDoor:
         self._operations.use_keys(_curve(keys))
 
     def use_secrets(self, secrets: RedisSecrets) -> None:
-        """For new connections; those that are open stay."""
+        """Use these secrets for new connections; open ones are kept."""
         self._here.password, self._clients.tls = secrets.password, secrets.tls
 
     @property
@@ -85,8 +85,8 @@ class RedisDoor:
         return self._operations.answered(reply)
 
     def turn(self, ready: dict[object, int], now: float, wall: float) -> int:
-        """Serve what has arrived and what is due. Return how many of the sockets that are ready
-        were of the door."""
+        """Handle new input and due timers. Return how many of the ready sockets belong to the Redis
+        port."""
         operations, here = self._operations, self._here
         operations.now, here.wall = now, wall
         here.started = here.started or wall

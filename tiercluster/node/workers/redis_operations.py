@@ -1,4 +1,4 @@
-"""Carries out what Redis clients ask for: here if this node owns the keys, else at their owner.
+"""Runs the operations of Redis clients: here if this node owns the keys, else at their owner.
 
     ask --> own shard core --OK--> done
                 |  refused, not applied; or applied, and the key moved
@@ -44,7 +44,7 @@ from tiercluster.node.redis.lane import Run
 from tiercluster.node.redis.talk import Here
 from tiercluster.node.redis.tracking import Tracker
 
-CALL_S = 3.0  # for one operation; a node's death is over before
+CALL_S = 3.0  # per operation; longer than a node's failover
 # A write is remembered until its deadline. Without replicas none is sent twice, so it can be short.
 OWN_S = 1.0
 FIRST_RID = 1 << 40  # above those of the session, which has the same client id
@@ -79,7 +79,7 @@ class Operations:
         )
         self._client = self._session.client
         self._sockets: set[object] = set()
-        self._asked: dict[int, Run] = {}  # by request id, in the order of their time
+        self._asked: dict[int, Run] = {}  # by request id, oldest first
         self._last_rid = FIRST_RID
         self._late: list[Run] = []  # answered since the last turn
         self._attempts: dict[int, tuple[Attempt, Run]] = {}  # by id()
@@ -134,7 +134,7 @@ class Operations:
         self._core.request(b"", request, self.now)
 
     def answered(self, reply: Reply) -> bool:
-        """Take the core's answer to a request of `ask`, or its news for those who keep values."""
+        """Handle the core's answer to `ask`, or a message for client tracking."""
         run = self._asked.pop(reply.rid, None)
         if run is None:
             return self._track(reply)
@@ -168,7 +168,7 @@ class Operations:
     # --- CLIENT TRACKING ------------------------------------------------------------------------
 
     def _watched(self, run: Run, fields: Fields) -> Fields:
-        """Have the keys of a read watched. What cannot be watched may not be kept."""
+        """Watch the keys of a read, or invalidate them at once if they cannot be watched."""
         tracker, number = self._tracker, run.lane.talk.number
         if self.now >= tracker.renew_at:
             self._renew()
@@ -194,7 +194,7 @@ class Operations:
         return True
 
     def look_after_tracking(self) -> None:
-        """Renew the lease while anybody keeps values, and take back those that expire."""
+        """Renew the lease while any client caches values, and invalidate expired ones."""
         if self.now >= self._tracker.due:
             self._tracker.expire(self.now)
             self._renew()
@@ -202,12 +202,12 @@ class Operations:
     # --- at other nodes -------------------------------------------------------------------------
 
     def _pass_on(self, operation: Operation, run: Run, prior: int | None) -> bool:
-        """Have the session carry it out. ``prior``: the request that this node may have applied
-        before the key moved."""
+        """Forward the operation through the session. ``prior``: the request that this node may have
+        applied before the key moved."""
         talk = run.lane.talk
         if talk.is_tracking and not operation.is_write:
             self._tracker.refuse(talk.number, operation.keys)
-        deadline = (self.now if prior is None else run.began) + CALL_S  # while that is remembered
+        deadline = (self.now if prior is None else run.began) + CALL_S  # within the dedup window
         attempt = self._session.begin(operation, self.now, deadline, pumps=False)
         if prior is not None and (len(operation.keys) == 1 or operation.is_set):
             ask, node = attempt.asks[0], self._here.node
@@ -249,8 +249,8 @@ class Operations:
         return len(self._sockets.intersection(ready)) if self._sockets else 0
 
     def turn(self, is_ready: bool) -> list[Run]:
-        """Take all answers that came, and return the commands that can go on. ``is_ready``: one of
-        the session's sockets is."""
+        """Process all answers, and return the commands that can resume. ``is_ready``: one of the
+        session's sockets is readable."""
         done: list[Run] = []
         late, self._late = self._late, []
         for run in late:
@@ -271,7 +271,7 @@ class Operations:
         return done
 
     def _expire(self, done: list[Run]) -> None:
-        """Give up what the core has not answered in time: a replica may be out of reach."""
+        """Fail the requests that the core has not answered in time: a replica may be down."""
         while self._asked:
             rid, run = next(iter(self._asked.items()))
             if self.now < run.began + CALL_S:
@@ -289,7 +289,7 @@ class Operations:
 
 
 def _readables(link: Link) -> list[zmq.Socket[bytes] | int]:
-    """What to poll for, as the poller names it."""
+    """The link's sockets, in the form that the poller reports them."""
     direct = [link.direct.socket.fileno()] if link.direct is not None else []
     return [link.socket, link.monitor, *direct]
 

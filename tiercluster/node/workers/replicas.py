@@ -1,4 +1,4 @@
-"""This node's replica, one after the other for each group of voters (`tiermap/raft/groups.py`)."""
+"""Creates this node's Raft replica for each group of voters (`tiermap/raft/groups.py`)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tiercluster.tiermap.raft import (
 )
 
 Peers = tuple[tuple[str, str], ...]
-NO_KEY = b"0" * 40  # of a voter whose key this node does not know: it never fits
+NO_KEY = b"0" * 40  # placeholder for a voter's unknown key; never matches
 NO_VOTE_YET = "the voters have changed; this node votes once it has caught up with all others"
 
 log = structlog.get_logger("tiercluster.node")
@@ -52,8 +52,8 @@ def machine() -> Machine[MapState]:
 
 
 def with_voters_on_disk(settings: NodeSettings) -> NodeSettings:
-    """Once voters were changed while they ran, the disk knows them, and not the settings.
-    JournalError if it cannot be read."""
+    """The settings, with the voters from the disk if they were changed at runtime. JournalError if
+    the disk cannot be read."""
     if settings.map:
         return settings
     group = groups.newest_group(settings.data)
@@ -71,7 +71,7 @@ def _known_before(settings: ReplicaSettings) -> MapState | None:
 
 
 class Replicas:
-    """``token`` is unique to this process. What an earlier replica still has to say is dropped."""
+    """``token`` is unique to this process. Late events from an earlier replica are dropped."""
 
     def __init__(
         self,
@@ -97,8 +97,8 @@ class Replicas:
         return self._made(settings, has_vote=known is None)
 
     def next(self, state: MapState, had_vote: bool) -> Replica[MapState] | None:
-        """The replica among the voters that the map names, once the last one has stopped. None if
-        this node has no vote. ``had_vote``: it had one among the voters before."""
+        """The replica for the map's new voters; None if this node has no vote. Stop the previous
+        replica first. ``had_vote``: this node voted in the previous group."""
         tier_map, me = state.map, state.map.member(self._settings.id)
         self.group, self._replica = tier_map.voters_since, None
         if me is None or not me.raft:
@@ -106,7 +106,7 @@ class Replicas:
         self._peers = tuple((m.id, m.raft) for m in tier_map.voters if m is not me)
         settings, was_there = self._raft_settings(), me.process == self._token
         has_vote = groups.may_begin(self.group, tier_map.version, had_vote, was_there)
-        # Outcomes are not the same on who followed the map; who waits for one proposes again.
+        # Drop the outcomes, which differ on followers; a waiting proposer will propose again.
         frozen = encode_state(replace(state, outcomes=()))
         try:
             groups.enter(settings, frozen, has_vote)
@@ -148,14 +148,14 @@ class Replicas:
 
 
 def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> RaftKeys | None:
-    """What a replica needs of them; a voter whose key is missing is not let in."""
+    """The keys for a replica; a voter whose key is missing cannot connect."""
     if keys is None:
         return None
     voters = {node for node, _ in peers}
     known = tuple((node, public) for node, public in keys.nodes if node in voters)
     missing = sorted(voters - {node for node, _ in known})
     for node in missing:
-        log.error("key_not_known", node=node, remedy=f"bring nodes/{node}.key into the --keys "
+        log.error("key_not_known", node=node, remedy=f"copy nodes/{node}.key into the --keys "
                   "directory, then send this process SIGHUP")  # fmt: skip
     own = keys.own
     return RaftKeys(own.public, own.secret, (*known, *((node, NO_KEY) for node in missing)))

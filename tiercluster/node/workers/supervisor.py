@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-LOOK_S = 5.0  # between two looks, unless the watchdog wants more
-LOOKS = 4  # within the time that the watchdog allows
+LOOK_S = 5.0  # between checks, unless the watchdog needs them more often
+LOOKS = 4  # checks per watchdog timeout
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class Supervisor:
         self._ended.set()
 
     def tell(self, *lines: str) -> None:
-        """Send these lines. If nobody takes them, the watchdog acts."""
+        """Send these lines. Errors are ignored: the watchdog notices missing messages."""
         if not self.is_there:
             return
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as door:
@@ -62,8 +62,8 @@ class Supervisor:
             self.tell(*self.news(time.monotonic()))
 
     def news(self, now: float) -> list[str]:
-        """What to send now: the status if it is another one, and WATCHDOG=1 only if every worker
-        has done a turn lately."""
+        """The lines to send now: the status if it has changed, and WATCHDOG=1 only if every worker
+        has run recently."""
         life = self._look()
         lines = [f"STATUS={life.status}"] if life.status != self._status else []
         self._status = life.status

@@ -1,7 +1,7 @@
-"""Clients that are connected over plain TCP: accepted, read, answered, limited.
+"""Plain TCP connections: accepting, reading, writing, and limits.
 
-The poller of the shard's loop tells what they need. What is said on a connection is up to its
-`Speaker`.
+They are driven by the poller of the shard's loop. Each connection's `Speaker` implements its
+protocol.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ READ_BYTES = 128 * 1024  # of one client in one turn
 MAX_UNSENT_BYTES = 2**20  # of answers; above it, nothing more is read from the client
 MAX_HELD_BYTES = 256 * 2**20  # of incomplete requests and unsent answers, of all clients together
 FAIR_BYTES = 2**20  # a client that holds less is never dropped for the others
-SLOW_S = 30.0  # in which a client has to read an answer, or to give its password
+SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
 CHORES_S = 1.0
 _WAITS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _READ, _WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
@@ -39,7 +39,7 @@ class Speaker(Protocol):
 
     @property
     def held_bytes(self) -> int:
-        """Of a request that has not arrived completely."""
+        """The bytes buffered for an incomplete request."""
 
     @property
     def is_idle(self) -> bool:
@@ -55,7 +55,7 @@ class Speaker(Protocol):
 
     @property
     def is_known(self) -> bool:
-        """The client has said who it is, so it may be silent for long."""
+        """The client has identified itself, so it may stay idle."""
 
     def hear(self, data: bytes) -> None:
         """Begin the requests that are complete now."""
@@ -69,8 +69,8 @@ class Speaker(Protocol):
 
 
 class TcpClient:
-    """``events``: what the socket is watched for; ``held``: bytes kept for the client when it was
-    last weighed; ``moved_at``: when it last took something."""
+    """``events``: the events polled for; ``held``: the bytes buffered for the client at the last
+    count; ``moved_at``: when it last accepted output."""
 
     __slots__ = ("address", "events", "held", "home", "is_gone", "moved_at", "socket", "speaker",
                  "unsent")  # fmt: skip
@@ -91,7 +91,7 @@ class TcpClient:
 
     @property
     def is_calm(self) -> bool:
-        """Nothing is kept for the client, and more is read from it."""
+        """Nothing is buffered for the client, and its socket is polled for input."""
         speaker = self.speaker
         return (
             not self.unsent
@@ -114,8 +114,7 @@ class TcpClient:
         return bool(data)
 
     def send(self, now: float) -> bool:
-        """Send the answers that are ready, as far as the client takes them; False: it has hung
-        up."""
+        """Send as much output as the socket accepts; False if the client has hung up."""
         unsent = self.unsent
         output: bytes | bytearray = self.speaker.take_output()
         if unsent:
@@ -145,8 +144,8 @@ class TcpClients:
         self, name: str, poller: Poller, limit: int, greet: Callable[[TcpClient], Speaker],
         counters: Counter[str], full: bytes = b"",
     ) -> None:  # fmt: skip
-        """``limit``: the most connections; who comes then is told ``full``. ``name`` begins the
-        names of log lines and of the counters of the node."""
+        """``limit``: the maximum number of connections; further clients are sent ``full`` and
+        closed. ``name`` is the prefix of log events and counters."""
         self._name = name
         self._limit = limit
         self._greet = greet
@@ -158,7 +157,7 @@ class TcpClients:
         self._held = 0
         self._chores_at = 0.0
         self._listener: socket.socket | None = None
-        self._is_crowded = False  # no connection is accepted until the next chores
+        self._is_crowded = False  # accepting is paused until the next _do_chores
         self.tls: ssl.SSLContext | None = None  # for new connections
         self.now = 0.0
 
@@ -167,8 +166,8 @@ class TcpClients:
         return len(self._clients)
 
     def listen(self, address: str, port: int | None = None) -> int:
-        """Return the port. ``port``: instead of that of ``address``; 0: any that is free. OSError
-        if it cannot be bound."""
+        """Listen, and return the port. ``port`` overrides the one in ``address``; 0 picks a free
+        one. OSError if it cannot be bound."""
         self._listener = _listener(address, port)
         self._poller.watch(self._listener.fileno(), _READ, self)
         return int(self._listener.getsockname()[1])
@@ -181,7 +180,7 @@ class TcpClients:
     # --- turns ----------------------------------------------------------------------------------
 
     def turn(self, ready: Mapping[object, int], now: float) -> int:
-        """Serve what has arrived and what is due. Return how much of what is ready was served."""
+        """Handle new input and due timers. Return how many of the ready sockets were served."""
         self.now, served = now, 0
         if self._again:
             self._go_on()
@@ -226,7 +225,7 @@ class TcpClients:
                 connection, where = self._listener.accept()
             except BlockingIOError:
                 return
-            except OSError as error:  # most likely, no more files may be opened
+            except OSError as error:  # most likely out of file descriptors
                 log.warning(f"{self._name}_client_not_accepted", error=str(error))
                 self._poller.watch(self._listener.fileno(), 0, None)
                 self._is_crowded = True
@@ -280,7 +279,7 @@ class TcpClients:
             self._poller.watch(client.socket.fileno(), wanted, client)
 
     def _weigh(self, client: TcpClient) -> None:
-        """Drop a client that holds much while all together hold too much."""
+        """Drop a client with large buffers if the total of all clients is over the limit."""
         held = client.speaker.held_bytes + len(client.unsent)
         self._held += held - client.held
         client.held = held
@@ -288,7 +287,7 @@ class TcpClients:
             self._drop_for(client, held_bytes=held)
 
     def _drop_slow(self, now: float) -> None:
-        """Drop who reads no answers, and who gives no password."""
+        """Drop clients that do not read their answers or do not authenticate."""
         for client in tuple(self._clients):
             is_known = client.speaker.is_known
             if now > client.moved_at + SLOW_S and (client.unsent or not is_known):
@@ -300,7 +299,7 @@ class TcpClients:
         self._drop(client)
 
     def _drop(self, client: TcpClient) -> None:
-        """Hang up. Requests that are under way go on to their end."""
+        """Hang up. Requests in progress still run to completion."""
         if client.is_gone:
             return
         client.is_gone = True

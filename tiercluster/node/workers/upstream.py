@@ -1,4 +1,4 @@
-"""Which member a follower takes the map from, and when it turns to another. Pure.
+"""Chooses the member that a follower gets the map from, and when to switch. Pure.
 
 A follower reports and learns of failures through that member. If the member itself fails, the
 failover waits until the follower has found another.
@@ -60,7 +60,7 @@ class Upstream:
         self.leave_at = now + SILENCE_S
 
     def disconnected(self) -> None:
-        """There is no connection. One that is still being made is given its time."""
+        """Switch at once if a confirmed member disconnects; a new connection gets its full time."""
         if self._is_confirmed:
             self.leave_at = -math.inf
 

@@ -58,7 +58,7 @@ def test_blocks_that_come_late_or_again_are_found_among_the_others(log: BlockLog
     log.append([(n, b"new") for n in (10, 11)], ROOM)
     log.append([(3, b"late, too"), (9, b"first"), (10, b"new")], ROOM)
     size = log.size_bytes
-    with pytest.raises(Damaged, match="block 4 is there already"):
+    with pytest.raises(Damaged, match="block 4 already exists"):
         log.append([(4, b"another"), (12, b"")], ROOM)
     assert log.size_bytes == size
     texts = [b"first", b"first", b"late, too", b"late", b"late", None, None, b"first", b"first",

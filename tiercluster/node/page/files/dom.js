@@ -10,7 +10,7 @@ export function h(tag, attributes = {}, ...children) {
   return made;
 }
 
-/** Sets a text only if it differs, so that a selection in it lives on. */
+/** Sets a text only if it differs, so that a selection in it survives. */
 export function put(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }

@@ -1,4 +1,4 @@
-// What the page computes: states over time, rates and texts. No element is touched here.
+// Pure computations: states over time, rates and texts. No element is touched here.
 
 // The worst first.
 const ORDER = [
@@ -19,7 +19,7 @@ export function effective(node, tier) {
 
 /**
  * The states of one tier from the first event to `now`: [{from, to, state, causes}], oldest first;
- * state is null while its node was no member. `events` are the cluster's, oldest first, `current`
+ * state is null while its node was not a member. `events` are the cluster's, oldest first, `current`
  * has the states of node and tier now, which hold where no event says otherwise.
  */
 export function spans(events, node, tier, current, now) {
@@ -38,7 +38,7 @@ export function spans(events, node, tier, current, now) {
       last.causes.push(event);
       continue;
     }
-    // Clocks of several machines wrote these times: none may lie before the one before it.
+    // These times come from different machines: keep them monotonic.
     const from = Math.min(Math.max(event.time, last.from), now);
     found.push({ from, state: next, causes: [event] });
   }
@@ -58,7 +58,7 @@ export function ticks(from, to, most) {
   return found;
 }
 
-/** Hits and lookups a second between the first and the last of these samples of one tier. */
+/** Hits and lookups per second between the first and the last of these samples of one tier. */
 export function recent(samples) {
   const [first, last] = [samples[0], samples.at(-1)];
   if (!first || last.time <= first.time) return null;
@@ -67,7 +67,7 @@ export function recent(samples) {
   return { hits, lookups, perSecond: lookups / (last.time - first.time) };
 }
 
-/** The samples of the last `seconds`, with this one; a tier that counts anew begins anew. */
+/** The samples of the last `seconds`, with this one; starts over if the counters were reset. */
 export function sampled(samples, sample, seconds) {
   const last = samples.at(-1);
   if (last && (sample.hits < last.hits || sample.misses < last.misses)) return [sample];
@@ -82,7 +82,7 @@ export function aside(tiers) {
   return states.findLast((state) => tiers.some((tier) => tier.state === state)).toLowerCase();
 }
 
-/** What is the matter with a node, and with its tiers unless that says it all: [{ref, state}]. */
+/** The problems of a node and, unless it is down or drained, of its tiers: [{ref, state}]. */
 export function troubles(node, tiers) {
   if (node.state !== "UP") return [{ ref: node.id, state: node.state.toLowerCase() }];
   const put_aside = aside(tiers);

@@ -1,4 +1,4 @@
-// Asks the node once a second and shows what it says. It changes nothing.
+// Polls the node once a second and renders the result. Read-only.
 
 import { Card } from "./card.js";
 import { h, put } from "./dom.js";
@@ -11,7 +11,7 @@ const PATIENCE_MS = 4000;
 const FEW = 12; // decisions shown at first
 const RANGES = { "10 min": 600, "1 h": 3600, "1 day": 86400, all: Infinity };
 const LEAST_S = 60;
-const MANY = 8; // nodes, of which those that are well may be hidden
+const MANY = 8; // with more nodes, the healthy ones can be hidden
 
 const $ = (id) => document.getElementById(id);
 const card = new Card($("card"));
@@ -30,7 +30,7 @@ async function ask() {
   const before = shown.told;
   if (before && before.program !== told.program) location.reload(); // the node was upgraded
   if (before && (before.founded !== told.founded || before.version > told.version)) {
-    shown.events = []; // another cluster, or one that began anew
+    shown.events = []; // another cluster, or one that was set up again
     shown.told = null;
     return ask();
   }
@@ -55,7 +55,7 @@ async function look() {
 function lose() {
   const { told } = shown;
   const node = told ? told.node : "The node";
-  const old = told ? ` What you see is as it was at ${clock(told.time)}.` : "";
+  const old = told ? ` Showing the state as of ${clock(told.time)}.` : "";
   put($("lost"), `${node} does not answer.${old} Trying again.`);
   $("lost").hidden = false;
   document.title = `${node} does not answer`;
@@ -81,7 +81,7 @@ function show(told) {
   showEvents(told);
 }
 
-/** The rows of these nodes; all are made anew when a node comes or goes. */
+/** The rows of these nodes; the table is rebuilt when a node comes or goes. */
 function rows(nodes) {
   const ids = nodes.map((node) => node.id);
   if (ids.join("/") !== [...shown.rows.keys()].join("/")) {
@@ -138,7 +138,7 @@ function showEvents(told) {
   );
   $("more").hidden = shown.isAll || all.length <= FEW;
   put($("more"), `Show all ${all.length}`);
-  const forgotten = all.length >= told.max_events ? " What came before is forgotten." : "";
+  const forgotten = all.length >= told.max_events ? " Older ones are forgotten." : "";
   put(
     $("memory"),
     all.length ? `The cluster remembers decisions since ${moment(all[0].time)}.${forgotten}` : "",

@@ -16,7 +16,7 @@ import {
   troubles,
 } from "./history.js";
 
-const WINDOW_S = 60; // of the hit ratio and the lookups a second
+const WINDOW_S = 60; // of the hit ratio and the lookups per second
 const CELLS = ["entries", "size", "hits", "rate", "pace"];
 
 const cells = () =>
@@ -185,7 +185,7 @@ class TierRow {
     put(this.why, [`for ${since}`, ...news, tier.note].filter(Boolean).join(" · "));
   }
 
-  /** Who takes it out of service, as far back as that is remembered. */
+  /** The reason and author of the drain, if its event is still known. */
   asked() {
     const { events } = this.latest.view;
     const asked = events.findLast((event) => event.ref === this.ref && event.to === "DRAINING");
