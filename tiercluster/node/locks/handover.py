@@ -1,4 +1,4 @@
-"""Handover of a slot's leases from its owner to the next one."""
+"""Handover of a slot's locks from its owner to the next one."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Owner(NamedTuple):
 
 
 class Told(NamedTuple):
-    """The leases that an owner has granted. ``clear_s``: for how long it has known of all leases;
+    """The locks that an owner has granted. ``clear_s``: for how long it has known of all locks;
     inf: always. ``locks``: key, version, seconds left. In a farewell (a broadcast to all members),
     ``clear_s`` and ``lost`` have one item per slot; ``lost`` is the ring version at which the owner
     lost the slot, NEVER_HAD, or HAS_STILL."""
@@ -52,7 +52,7 @@ class Farewell(NamedTuple):
 
 
 def locks_by_slot(told: Told, now: float) -> dict[int, dict[bytes, Held]]:
-    """Leases by slot, computed from their keys, whatever the sender says."""
+    """Locks by slot, computed from their keys, whatever the sender says."""
     slots: dict[int, dict[bytes, Held]] = {}
     for key, version, left_s in told.locks:
         slot = slot_of(key)
@@ -63,7 +63,7 @@ def locks_by_slot(told: Told, now: float) -> dict[int, dict[bytes, Held]]:
 def tell_all(
     since: Iterable[float], held: Iterable[tuple[bytes, Held]], lost: tuple[int, ...], now: float
 ) -> Told | None:
-    """A farewell, with ``since`` and ``lost`` of each slot; None if the leases do not fit into one
+    """A farewell, with ``since`` and ``lost`` of each slot; None if the locks do not fit into one
     message."""
     locks = _left(held, now)
     if len(locks) > MAX_TOLD:
@@ -72,7 +72,7 @@ def tell_all(
 
 
 def tell_slot(since: float, held: Iterable[tuple[bytes, Held]], now: float) -> Told | None:
-    """The leases of one slot; None if it is not settled, or if they do not fit into one message."""
+    """The locks of one slot; None if it is not settled, or if they do not fit into one message."""
     locks = _left(held, now)
     return None if since == inf or len(locks) > MAX_TOLD else Told((now - since,), locks)
 

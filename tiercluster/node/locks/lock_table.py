@@ -1,15 +1,15 @@
 """The table of locks and `get_or_set` leases, including those of a slot's previous owner. Pure.
 
 They are in no tier: nothing evicts them, and a failed tier loses none. A slot is *clear* once all
-its leases are known. A newly gained slot is not: its last owner's leases may still be running.
+its locks are known. A newly gained slot is not: its last owner's locks may still be held.
 
     gained --it was the cluster's founder--> clear
-           --the last owner reports its leases, on request or in a farewell--> clear
-           --no report: it crashed, or is cut off--> a lease of T seconds is granted once T
+           --the last owner reports its locks, on request or in a farewell--> clear
+           --no report: it crashed, or is cut off--> a lock of T seconds is granted once T
              have passed since this node began to serve the slot; until then nobody gets it
 
-By then every lease of T seconds from the last owner has ended. This assumes that all clients ask
-for the same time under one name; one that asks for less than the holder did could get the lease too
+By then every lock of T seconds from the last owner has ended. This assumes that all clients ask
+for the same time under one name; one that asks for less than the holder did could get the lock too
 early. Versions grow across owners, and so does `fence`.
 """
 
@@ -42,21 +42,21 @@ from .handover import (
 MAX_LOCKS = 100_000  # held at one time; more are refused
 ASK_S = 0.25  # retry interval if the last owner does not answer
 AGAIN_S = 0.03  # retry interval if it does not know yet
-PATIENCE_S = 0.6  # after asking for this long, tell waiting clients that the lease is held
-SWEEP_S = 5.0  # between removals of expired leases
+PATIENCE_S = 0.6  # after asking for this long, tell waiting clients that the lock is held
+SWEEP_S = 5.0  # between removals of expired locks
 
 HELD = 0  # by a client that this node may not know; also the version of a refused ADD
 
 
 class No(Enum):
-    """Why a lease was not granted, although no holder is known."""
+    """Why a lock was not granted, although no holder is known."""
 
     ASKING = auto()  # the last owner is being asked: try again in a moment
     FULL = auto()  # MAX_LOCKS
 
 
 class _Past(NamedTuple):
-    """A slot's leases at the time this node lost it. Kept after the slot is regained, because the
+    """A slot's locks at the time this node lost it. Kept after the slot is regained, because the
     interim owner may still ask for them."""
 
     lost: int
@@ -70,7 +70,7 @@ def is_lock(key: bytes) -> bool:
 
 
 class LockTable:
-    """The leases of this node's slots. ``next_version`` returns growing versions. ``ask`` asks a
+    """The locks of this node's slots. ``next_version`` returns growing versions. ``ask`` asks a
     node about a slot that it lost at a ring version; the answer goes to `told`. Times are monotonic
     seconds."""
 
@@ -88,7 +88,7 @@ class LockTable:
         self._incarnation = ""
         self._mine = bytearray(SLOTS)
         self._gained = [0] * SLOTS
-        # Since when this node knows of all leases granted in a slot; -inf: always, inf: not yet.
+        # Since when this node knows of all locks granted in a slot; -inf: always, inf: not yet.
         self._since = [inf] * SLOTS
         self._lost = [0] * SLOTS  # the ring version at which each slot was lost
         self._past: dict[int, _Past] = {}
@@ -98,7 +98,7 @@ class LockTable:
         self._farewells: dict[Owner, Farewell] = {}
         self._unsettled = False
         self._swept_at = -inf
-        self.refused = 0  # leases that an unknown client may have held
+        self.refused = 0  # locks that an unknown client may have held
 
     @property
     def count(self) -> int:
@@ -107,7 +107,7 @@ class LockTable:
     # --- requests -------------------------------------------------------------------------------
 
     def add(self, key: bytes, slot: int, ttl: float, now: float) -> int | No:
-        """The version of the granted lease, or HELD if somebody has it."""
+        """The version of the granted lock, or HELD if somebody has it."""
         if self._find(key, now) is not None:
             return HELD
         if not self._is_clear(slot, ttl, now):
@@ -118,7 +118,7 @@ class LockTable:
         return self._grant(key, slot, ttl, now)
 
     def extend(self, key: bytes, slot: int, version: int, ttl: float, now: float) -> int:
-        """The new version, or HELD if the caller no longer holds the lease."""
+        """The new version, or HELD if the caller no longer holds the lock."""
         held = self._find(key, now)
         if held is None or held.version != version:
             return HELD
@@ -151,7 +151,7 @@ class LockTable:
         return now - self._since[slot] >= ttl
 
     def _clear_up(self, slot: int, now: float) -> int | No | None:
-        """None if the slot's leases are known now and the caller should look again; else the
+        """None if the slot's locks are known now and the caller should look again; else the
         answer."""
         if self._has_heard(slot):
             return None
@@ -169,7 +169,7 @@ class LockTable:
         return HELD
 
     def _has_heard(self, slot: int) -> bool:
-        """Whether a farewell of the last owner covers the slot; if so, learn its leases."""
+        """Whether a farewell of the last owner covers the slot; if so, learn its locks."""
         before = self._before.get(slot)
         farewell = self._farewells.get(before) if before is not None else None
         if farewell is None or not farewell.is_about(slot, self._gained[slot]):
@@ -200,7 +200,7 @@ class LockTable:
             self._held.setdefault(key, one)
 
     def answer(self, slot: int, ring_version: int, now: float) -> Told | None:
-        """The leases of a slot that this node lost at ``ring_version``, for the next owner. None if
+        """The locks of a slot that this node lost at ``ring_version``, for the next owner. None if
         this node did not own the slot until then, or has not lost it yet."""
         past = self._past.get(slot)
         if past is not None and past.lost == ring_version:
@@ -213,7 +213,7 @@ class LockTable:
         return tell_slot(self._since[slot], held, now)
 
     def farewell(self, now: float, is_last: bool = True) -> Told | None:
-        """The leases of this node, for all members, when it has lost slots or stops granting
+        """The locks of this node, for all members, when it has lost slots or stops granting
         (``is_last``). Includes slots lost earlier, whose next owner may not know yet. None if they
         do not fit into one message."""
         lost = tuple([self._lost_at(slot, is_last) for slot in range(SLOTS)])
@@ -293,7 +293,7 @@ class LockTable:
         return [names[o] if o is not None else None for o in owners]
 
     def settled(self, now: float) -> None:
-        """Every slot of this node is served, so from now on it knows of all leases."""
+        """Every slot of this node is served, so from now on it knows of all locks."""
         if not self._unsettled:
             return
         self._unsettled = False

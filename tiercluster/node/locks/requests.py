@@ -1,4 +1,4 @@
-"""Requests about locks and leases, from clients and other nodes (`lock_table`)."""
+"""Requests about locks, from clients and other nodes (`lock_table`)."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ from .handover import Told
 from .lock_table import LockTable, No, is_lock
 
 _ACK = Status.OK, Ack(), b""
-_ONE_AT_A_TIME = Status.BAD_REQUEST, Refusal("add or extend one lease at a time, with a TTL"), b""
-_ASKING = Status.RETRY, Refusal("asking the last owner for the leases it granted"), b""
-_FULL = Status.SHED, Refusal("this node holds too many leases"), b""
+_ONE_AT_A_TIME = Status.BAD_REQUEST, Refusal("add or extend one lock at a time, with a TTL"), b""
+_ASKING = Status.RETRY, Refusal("asking the last owner for the locks it granted"), b""
+_FULL = Status.SHED, Refusal("this node holds too many locks"), b""
 
 
 def is_about_locks(asked: Store | Delete | Peek) -> bool:
-    """Decided by the first key: no client asks for leases and data in one request."""
+    """Decided by the first key: no client asks for locks and data in one request."""
     return len(asked.keys) > 0 and is_lock(asked.keys[0])
 
 
 class LockRequests:
-    """Answers requests about leases; ``node`` is this node's id."""
+    """Answers requests about locks; ``node`` is this node's id."""
 
     def __init__(self, node: str, directory: Directory, peers: PeerRequests) -> None:
         self._node = node
@@ -110,7 +110,7 @@ class LockRequests:
 
     def farewell(self, now: float, is_last: bool) -> Locks:
         """The message to all members when this node has lost slots, or stops (``is_last``): all
-        leases that it has granted."""
+        locks that it has granted."""
         return self._locks(self.table.farewell(now, is_last))
 
     def hear(self, said: Locks, now: float) -> Answered:
@@ -126,7 +126,7 @@ class LockRequests:
         clear_ms = tuple([CLEAR_EVER if s == inf else max(0, int(s * 1000)) for s in told.clear_s])
         keys = tuple(key for key, _, _ in told.locks)
         versions = tuple(version for _, version, _ in told.locks)
-        # Rounded up: the next owner must not treat a running lease as expired.
+        # Rounded up: the next owner must not treat a held lock as expired.
         left_ms = tuple(int(left_s * 1000) + 1 for _, _, left_s in told.locks)
         return Locks(
             self._node, self._incarnation, True, clear_ms, keys, versions, left_ms, told.lost
@@ -135,13 +135,13 @@ class LockRequests:
     # --- the map --------------------------------------------------------------------------------
 
     def use_map(self, tier_map: TierMap, ownership: SlotOwnership) -> bool:
-        """Apply a map; True if our leases should be sent to the other members."""
+        """Apply a map; True if our locks should be sent to the other members."""
         self._incarnation = ownership.incarnation
         return self.table.use_map(tier_map, ownership.slots, ownership.gained)
 
 
 def _told(said: Locks) -> Told | None:
-    """The leases in a message; None if the sender does not know them, or the message is
+    """The locks in a message; None if the sender does not know them, or the message is
     malformed."""
     is_whole = len(said.keys) == len(said.versions) == len(said.left_ms)
     if not said.known or not is_whole:
