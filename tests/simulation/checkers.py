@@ -145,10 +145,10 @@ class Checkers:
     def node_changed(self, node: SimNode) -> None:
         """A node has done something: its map, and who serves now."""
         self.steps += 1
-        front: Any = node.front
-        if front is None:
+        core: Any = node.core
+        if core is None:
             return
-        tier_map = front.view.map
+        tier_map = core.view.map
         boot, known = self._map_of.get(node.name, (0, TierMap()))
         if boot != node.boot:
             known = TierMap()
@@ -178,13 +178,13 @@ class Checkers:
 
     def _served(self, node: SimNode) -> int:
         """The slots, as bits, for which a request would pass the gate now, minorities apart."""
-        front: Any = node.front
-        if front is None or not front._gate.open:
+        core: Any = node.core
+        if core is None or not core._gate.open:
             return 0
-        lease = front._lease
+        lease = core._lease
         if node.clock() >= lease.held_until:
             return 0
-        slots = bytes(front._ownership.slots)
+        slots = bytes(core._ownership.slots)
         mask = self._masks.get(slots)
         if mask is None:
             mask = sum(
@@ -196,8 +196,8 @@ class Checkers:
     # --- what passes its doors ------------------------------------------------------------------
 
     def _me(self, node: SimNode) -> tuple[TierMap, Member | None]:
-        front: Any = node.front
-        tier_map: TierMap = front.view.map
+        core: Any = node.core
+        tier_map: TierMap = core.view.map
         return tier_map, tier_map.member(node.name)
 
     def request_taken(self, node: SimNode, identity: bytes, request: Request) -> None:
@@ -212,11 +212,11 @@ class Checkers:
         if reply.kind not in DATA:
             return
         client = identity.decode().partition("#")[0]
-        front: Any = node.front
-        is_alone = front._lease.state(node.clock()) is LeaseState.MINORITY
+        core: Any = node.core
+        is_alone = core._lease.state(node.clock()) is LeaseState.MINORITY
         if is_alone:
             self._judge_minority(node)
-        if is_alone or front._streams.is_let_go:  # what waited may be answered a moment after it
+        if is_alone or core._streams.is_suspended:  # what waited may be answered a moment after it
             self._weak.add((client, reply.rid))
         is_weak = (client, reply.rid) in self._weak  # or a repetition of what was
         self._loop.note(

@@ -68,7 +68,7 @@ class ReplicationReceiver:
         """A request comes to a node, and has not been looked at there."""
         if not self._waits:
             return
-        fields, front = request.fields, _front(node)
+        fields, core = request.fields, _core(node)
         keys: Sequence[bytes]
         match request.kind:
             case Kind.STORE | Kind.GET:
@@ -85,7 +85,7 @@ class ReplicationReceiver:
         if isinstance(fields, Get) and not fields.meta:
             return
         # A repeated request may have been applied when it first came.
-        version = front._shard._store.directory.version
+        version = core._engine._store.directory.version
         if isinstance(fields, Delete) and fields.version is not None:
             version = fields.version  # whatever it finds, it is newer
         self._asked.setdefault((client, request.rid), (keys, version))
@@ -93,7 +93,7 @@ class ReplicationReceiver:
     def _cleared(self, node: SimNode, asked: object) -> list[bytes]:
         """A whole clear takes one step in so small a ring."""
         assert isinstance(asked, DeletePrefix)
-        is_mine = _front(node)._ownership.is_mine
+        is_mine = _core(node)._ownership.is_mine
         keys = [
             k for k, slot in self._slots.items() if k.startswith(asked.prefix) and is_mine(slot)
         ]
@@ -134,15 +134,15 @@ class ReplicationReceiver:
     def _judge_keepers(self, node: SimNode, key: bytes, version: int) -> None:
         """Those who keep the slot by the map of the node that answers, and have it too: who has
         an older one may have been apart and together again since."""
-        slot, version_of_map = self._slots[key], _front(node).view.map.version
-        kept_by = _front(node)._shard.replica_state.table[slot]
+        slot, version_of_map = self._slots[key], _core(node).view.map.version
+        kept_by = _core(node)._engine.replica_state.table[slot]
         if kept_by[:1] != (node.name,):
             return  # an answer that was given before, and is repeated
         for other in self.nodes:
-            if other is node or other.name not in kept_by or other.front is None:
+            if other is node or other.name not in kept_by or other.core is None:
                 continue
-            theirs = _front(other)._shard.replica_state.table[slot]
-            if _front(other).view.map.version != version_of_map:
+            theirs = _core(other)._engine.replica_state.table[slot]
+            if _core(other).view.map.version != version_of_map:
                 continue
             if theirs[:1] != (node.name,) or other.name not in theirs:
                 continue
@@ -164,7 +164,7 @@ class ReplicationReceiver:
             self._judge_audit(node)
 
     def _judge_audit(self, node: SimNode) -> None:
-        audit = _front(node)._shard._auditor
+        audit = _core(node)._engine._auditor
         if audit.stale and self._waits:
             raise Violation(OLDER, f"{node.name} has found {audit.stale} by itself")
 
@@ -179,11 +179,11 @@ class ReplicationReceiver:
                 raise Violation(OLDER, f"{node.name} has {entry}, and v{least[key]:#x} was told")
 
     def _is_up_to_date(self, node: SimNode) -> bool:
-        front: Any = node.front
-        if front is None or front.view.map.version != self.newest_map.version:
+        core: Any = node.core
+        if core is None or core.view.map.version != self.newest_map.version:
             return False
         me = self.newest_map.member(node.name)
-        is_ours = me is not None and me.process == front._ownership._token
+        is_ours = me is not None and me.process == core._ownership._token
         return me is not None and is_ours and me.state is NodeState.UP
 
     def are_kept_beside(self, victims: tuple[str, ...]) -> bool:
@@ -193,7 +193,7 @@ class ReplicationReceiver:
             return False
         others = [node for node in self.nodes if node.boot and node.name not in victims]
         return all(
-            self._is_up_to_date(node) and _front(node)._shard.replica_state.is_whole
+            self._is_up_to_date(node) and _core(node)._engine.replica_state.is_whole
             for node in others
         )
 
@@ -205,7 +205,7 @@ class ReplicationReceiver:
             if member.filling or member.apart:
                 return f"{member.id} is filling {member.filling}, apart from {member.apart}"
         for node in filter(lambda node: node.boot, self.nodes):
-            shard = _front(node)._shard
+            shard = _core(node)._engine
             if not shard.replica_state.is_whole or shard.streams.is_busy:
                 return f"{node.name} misses {shard.replica_state.missing} slots, or sends"
         return ""
@@ -215,7 +215,7 @@ class ReplicationReceiver:
         wherever one should be, for memory has room for all."""
         by_name = {node.name: node for node in self.nodes}
         for key, slot in self._slots.items():
-            owner, *others = _front(self.nodes[0])._shard.replica_state.table[slot]
+            owner, *others = _core(self.nodes[0])._engine.replica_state.table[slot]
             owners = visible(by_name[owner], key)
             for other in others:
                 copy = visible(by_name[other], key)
@@ -236,7 +236,7 @@ class ReplicationReceiver:
 
 def visible(node: SimNode, key: bytes) -> Found | None:
     """The entry that the node would serve, did it own the key. Only looks: it counts nothing."""
-    store, slot, now = _front(node)._shard._store, slot_of(key), node.clock()
+    store, slot, now = _core(node)._engine._store, slot_of(key), node.clock()
     entry = store.directory.get(key, slot)
     if entry is not None:
         if not store.is_visible(entry, slot, now):
@@ -266,5 +266,5 @@ def _record(node: SimNode, packed: PackedEntries, address: int) -> Record | None
     return None if isinstance(plain, Failure) else record_at(plain, address % MOST_ENTRIES)
 
 
-def _front(node: SimNode) -> Any:
-    return node.front
+def _core(node: SimNode) -> Any:
+    return node.core

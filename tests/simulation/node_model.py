@@ -90,7 +90,7 @@ class SimNode:
         self._rate = 1.0 + loop.uniform(-1e-4, 1e-4)
         self._wall_skew = loop.uniform(-0.05, 0.05)
         self._random = Random(repr(self._offset))
-        self.front: ShardCore | None = None
+        self.core: ShardCore | None = None
         self.control: ControlSeat | None = None
         self.cold: ColdModel | None = None
         network.servers[settings.listen] = self
@@ -125,9 +125,9 @@ class SimNode:
         self._control_at = 0.0
         self.cold = ColdModel(self._loop, self.disk, self._bound(self._cold_says),
                               lambda: self.is_running, self._slow_close_s)  # fmt: skip
-        self.front = ShardCore(settings, token, now)
-        self.front.reports.direct_port = self.direct_port
-        watch_reads(self.front, lambda place: self._checkers.read(self, place))
+        self.core = ShardCore(settings, token, now)
+        self.core.reports.direct_port = self.direct_port
+        watch_reads(self.core, lambda place: self._checkers.read(self, place))
         self.control = ControlSeat(settings, token, self, now)
         self.step(TurnBegan(self.wall()))
         self.step(Started())
@@ -156,7 +156,7 @@ class SimNode:
         assert self.cold is not None
         self.is_up = self.is_running = False
         self.cold.die()
-        self.front = self.control = self.cold = None
+        self.core = self.control = self.cold = None
         self.links = {}
         self._network.died(self)
         self._checkers.process_ended(self)
@@ -251,7 +251,7 @@ class SimNode:
         if self.boot != boot or not self.is_up:
             return
         self._loop.after(TICK_S, self._tick, boot)
-        if self.is_running and self.front is not None and self.clock() >= self.front.due:
+        if self.is_running and self.core is not None and self.clock() >= self.core.due:
             self._turn(boot, ticks=True)
 
     def _control_tick(self, boot: int) -> None:
@@ -275,8 +275,8 @@ class SimNode:
         if self._loop.now < self._busy_until:
             self._wake_shard(self._busy_until - self._loop.now)
             return
-        front = self.front
-        assert front is not None
+        core = self.core
+        assert core is not None
         if not self._is_in_mid_turn:
             self.step(TurnBegan(self.wall()))
         self._is_in_mid_turn = False
@@ -298,13 +298,13 @@ class SimNode:
             self._wake_shard()
         self.step(TurnEnded(is_answered))
         self._checkers.node_changed(self)
-        if front.is_stopped:  # the thread ends
+        if core.is_stopped:  # the thread ends
             self._is_shard_over = True
             self.tell_control(ShardStopped("stopped"))
 
     def step(self, event: Event) -> None:
-        assert self.front is not None
-        drive(self.front, self, event, self.clock())
+        assert self.core is not None
+        drive(self.core, self, event, self.clock())
 
     def _take_reply(self, node: str, message: Any) -> None:
         reply = message if isinstance(message, Reply) else decode_reply(message)
@@ -359,7 +359,7 @@ class SimNode:
             self._to_control.append(event)
             self._wake_control()
 
-    # --- the doors of the front -----------------------------------------------------------------
+    # --- the doors of the core -----------------------------------------------------------------
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
         self._checkers.replied(self, identity, reply)
@@ -425,8 +425,8 @@ class SimNode:
     @property
     def is_serving(self) -> bool:
         """Whether it answers for all keys that are its own by the newest map."""
-        front: Any = self.front
-        if front is None or front.view.map is not self._consensus.state.map:
+        core: Any = self.core
+        if core is None or core.view.map is not self._consensus.state.map:
             return False
-        is_served, _ = front._serving.state(self.clock())
-        return is_served and front._ownership.is_settled
+        is_served, _ = core._serving.state(self.clock())
+        return is_served and core._ownership.is_settled

@@ -21,7 +21,7 @@ from tiercluster.node.entries.second_chance import SecondChance
 from tiercluster.node.failover.breaker import Breaker
 from tiercluster.node.failover.tier_health import LocalTier
 from tiercluster.node.ownership import serving_lease
-from tiercluster.node.ownership.serving_lease import Lease
+from tiercluster.node.ownership.serving_lease import ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.shard.dedup import RequestDedup
 from tiercluster.node.shard.gate import Gate
@@ -51,7 +51,7 @@ from .world import World
 
 
 def _longer_lease(original: Any) -> Any:
-    def recompute(self: Lease) -> None:
+    def recompute(self: ServingLease) -> None:
         original(self)
         self.held_until += 1.0
 
@@ -127,7 +127,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | {
     "no settling": Bug(
         set_to(SlotOwnership, "_has_confirmed", lambda self, member: True), 1, only(OWNER),
         lags=0.3),
-    "a lease too long": Bug(wrapped(Lease, "_recompute", _longer_lease), 41, only(OWNER)),
+    "a lease too long": Bug(wrapped(ServingLease, "_recompute", _longer_lease), 41, only(OWNER)),
     "grants to the reported": Bug(wrapped(Heartbeats, "pinged", _grants_all), 23, only(OWNER),
                                     ("doubt",), every_s=3.0),
     "late requests served": Bug(wrapped(Gate, "check", _no_deadline), 3, only(STALE),
@@ -168,7 +168,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | {
         set_to(quorum, "ALONE_S", math.inf), 1, only(WELL), ("isolate", "pause", "stop"),
         every_s=0.6, voters=3),
     "a stop taken for silence": Bug(
-        set_to(Lease, "stalled", lambda self, now: None), 41,
+        set_to(ServingLease, "stalled", lambda self, now: None), 41,
         only("alone is who hears nobody"), ("pause",), on_quorum_loss="serve"),
     "generation kept": Bug(
         wrapped(tier_commands, "tier_recovered", _keeps_generation), 2, only("generations grow")),

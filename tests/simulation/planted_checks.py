@@ -55,7 +55,7 @@ def _hasty(original: Any) -> Any:
     """The short way of a read waits for no replica."""
 
     def answer(self: HotReads, *args: Any) -> Any:
-        streams, self._streams = self._streams, SimpleNamespace(is_let_go=False, is_busy=False)
+        streams, self._streams = self._streams, SimpleNamespace(is_suspended=False, is_busy=False)
         try:
             return original(self, *args)
         finally:
@@ -79,7 +79,7 @@ def _one_version_a_turn(stack: ExitStack) -> None:
     def ends(original: Any) -> Any:
         def tick(self: ShardCore, now: float) -> None:
             original(self, now)
-            shard: Any = self._shard
+            shard: Any = self._engine
             given.discard(shard._store.directory)
 
         return tick

@@ -12,16 +12,14 @@ from typing import Any
 from tiercluster.cluster.wire import Get
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries.sight import Found
-from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.tiers.entry import HOT
 
 Judge = Callable[[int], None]  # told the place (`node/tiers/entry.py`) that was read from
 
 
-def watch_reads(front: ShardCore, judge: Judge) -> None:
+def watch_reads(core: Any, judge: Judge) -> None:
     """``judge`` is called with every read whose value may be used."""
-    core: Any = front
-    shard = core._shard
+    shard = core._engine
     _watch_finding(shard._store, judge)
     _watch_bulk(shard._read, judge)
     _watch_shortest_way(core._hot, judge)

@@ -21,7 +21,7 @@ def audited(seed: int) -> tuple[int, int]:
     """Copies looked at, and found stale, in a world in which nothing fails."""
     world = World(seed, plan=replace(plan_of(seed), nodes=3, fault_every_s=1e6, rough_s=8.0))
     world.run()
-    auditors: list[Any] = [node.front._shard._auditor for node in world.nodes if node.front]
+    auditors: list[Any] = [node.core._engine._auditor for node in world.nodes if node.core]
     return sum(a.checked for a in auditors), sum(a.stale for a in auditors)
 
 

@@ -229,11 +229,11 @@ class World:
             for record in member.tiers:
                 if record.state is not TierState.UP or record.suspect:
                     return f"{node.name}/{record.tier} is {record.state} {record.reason}"
-            front: Any = node.front
-            if front.view.map is not state.map:
-                return f"{node.name} uses map {front.view.map.version} of {state.map.version}"
-            serving, why = front._serving.state(node.clock())
-            if not serving or not front._ownership.is_settled:
+            core: Any = node.core
+            if core.view.map is not state.map:
+                return f"{node.name} uses map {core.view.map.version} of {state.map.version}"
+            serving, why = core._serving.state(node.clock())
+            if not serving or not core._ownership.is_settled:
                 return f"{node.name} does not serve: {why}"
         if state.map.old_ring:
             return "keys are placed among earlier members"
@@ -271,8 +271,8 @@ class World:
         for source, target in names, names[::-1]:
             self.network.cut(source, target)
         self.loop.note("-", f"{names} do not reach each other")
-        fronts: list[Any] = [node.front for node in self._taking_part()]
-        patience = max(front._lease.patience for front in fronts)
+        cores: list[Any] = [node.core for node in self._taking_part()]
+        patience = max(core._lease.patience for core in cores)
         self.loop.run(self.loop.now + APART_S * patience)
         self._call_all()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hiredis
 
-from tests.unit.node.shard.test_core import ALONE, FrontWorld
+from tests.unit.node.shard.test_core import ALONE, CoreWorld
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.operation import Operation
 from tiercluster.node.redis.lane import Lane, Run
@@ -15,7 +15,7 @@ class RedisWorld:
     """One connection. With ``is_slow`` operations wait until `finish`."""
 
     def __init__(self) -> None:
-        self.front = FrontWorld(ALONE, peers=())
+        self.core = CoreWorld(ALONE, peers=())
         self.here = Here("n1", router=Router(ALONE), wall=1000.0)
         self.talk = Talk(1, self.here)
         self.lane = Lane(self.talk, self)
@@ -34,7 +34,7 @@ class RedisWorld:
         part = tuple(range(len(operation.keys)))
         fields, body = operation.ask(part)
         self._last_rid += 1
-        reply = self.front.ask(self._last_rid, fields, body)
+        reply = self.core.ask(self._last_rid, fields, body)
         operation.router = self.here.router
         operation.take(part, reply)
 

@@ -18,7 +18,7 @@ from tiercluster.cluster.wire import (
     WatchGet,
 )
 from tiercluster.node.effects import Watching
-from tiercluster.node.ownership.serving_lease import Lease
+from tiercluster.node.ownership.serving_lease import ServingLease
 
 from .invalidation_table import InvalidationTable
 
@@ -40,7 +40,7 @@ class IsOpen(Protocol):
 
 
 class NearCacheRequests:
-    def __init__(self, table: InvalidationTable, gate: IsOpen, lease: Lease) -> None:
+    def __init__(self, table: InvalidationTable, gate: IsOpen, lease: ServingLease) -> None:
         self._table = table
         self._gate = gate
         self._lease = lease

@@ -37,7 +37,7 @@ def voters_needed(others: int, is_voter: bool) -> int:
     return (others + 1) // 2 if is_voter else others // 2 + 1
 
 
-class Lease:
+class ServingLease:
     """The lease of one node: updated by the peers' answers, checked before every batch of
     requests.
 

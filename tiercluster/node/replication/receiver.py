@@ -156,7 +156,7 @@ class ReplicationReceiver:
         if source is None or source.epoch != asked.epoch:
             source = self._sources[asked.node] = _Source(asked.incarnation, asked.epoch)
             if asked.anew:
-                self._replica_state.lost_thread(asked.node, now)
+                self._replica_state.missed_writes(asked.node, now)
                 self._store.set_floors(self._replica_state.floors, self._replica_state.era)
                 self._ask_at = 0.0
         source.applied = asked.seq

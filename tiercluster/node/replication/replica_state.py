@@ -175,7 +175,7 @@ class ReplicaState:
         node = self._node
         self._missing.update(s for s, kept_by in enumerate(self.table) if node in kept_by[1:])
 
-    def lost_thread(self, owner: str, now: float) -> None:
+    def missed_writes(self, owner: str, now: float) -> None:
         """Some writes of this owner have not reached this node: start again with its slots."""
         self.era += 1
         self.note_time(now)

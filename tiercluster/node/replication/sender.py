@@ -10,8 +10,8 @@ An answer about a key waits (`pending_acks`) until every stream has confirmed wh
 that key. That includes reads: a value that was read must not be lost with this node.
 
 A peer that confirms nothing does not block answers for ever: the map shows it DOWN, or apart from
-this node. In a minority no map can say so. Then this node stops replicating (`let_go`), and later
-starts again, which makes the peer forget what it has of this node (`ReplicaState.lost_thread`).
+this node. In a minority no map can say so. Then this node stops replicating (`suspend`), and later
+starts again, which makes the peer forget what it has of this node (`ReplicaState.missed_writes`).
 
 A pure core. Times are monotonic seconds.
 """
@@ -38,7 +38,7 @@ _PUT, _DROP, _TOUCH = map(int, (OpKind.PUT, OpKind.DROP, OpKind.TOUCH))
 
 class ReplicationSender:
     """All streams of this node, whose id is ``node``. ``waits`` False acknowledges writes without
-    waiting. ``is_let_go``: this node, in a minority, answers without its replicas."""
+    waiting. ``is_suspended``: this node, in a minority, answers without its replicas."""
 
     def __init__(self, node: str, effects: Effects, waits: bool = True) -> None:
         self._node = node
@@ -49,7 +49,7 @@ class ReplicationSender:
         self.owned = OwnedSlots(node)
         self._streams: dict[str, Stream] = {}
         self._epoch = 0
-        self.is_let_go = False
+        self.is_suspended = False
         self._lost: set[str] = set()  # peers that lack writes of ours and do not know it yet
         self.contact = Contact()
         self._answers = PendingAcks(effects)
@@ -69,7 +69,7 @@ class ReplicationSender:
             self._streams.clear()
             self._lost.clear()
             self.contact.clear()
-            self._incarnation, self.is_let_go = incarnation, False
+            self._incarnation, self.is_suspended = incarnation, False
         self.owned = OwnedSlots(self._node, table)
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
@@ -91,7 +91,7 @@ class ReplicationSender:
     def _begin(self, node: str, to: str, now: float) -> None:
         self._epoch += 1
         self._streams[node] = Stream(node, to, self._epoch, now, node in self._lost)
-        if node in self._lost and not self.is_let_go:
+        if node in self._lost and not self.is_suspended:
             # An empty message: the peer must know of its gap before it takes over.
             self._streams[node].message(now)
 
@@ -122,12 +122,12 @@ class ReplicationSender:
     @property
     def is_on(self) -> bool:
         """Whether changes are replicated to any node now."""
-        return bool(self._streams) and not self.is_let_go
+        return bool(self._streams) and not self.is_suspended
 
     def replica_of(self, slot: int) -> str:
         """A node that has confirmed to replicate the slot; "" for none. It misses no write that was
         answered."""
-        if self.is_let_go:
+        if self.is_suspended:
             return ""
         others = self.owned.replicas.get(slot, ())
         return next((node for node in others if node not in self._lost), "")
@@ -173,7 +173,7 @@ class ReplicationSender:
                 self._queue(self._streams[node], part)
 
     def _queue(self, stream: Stream, ops: list[Op]) -> None:
-        if self.is_let_go:
+        if self.is_suspended:
             return
         stream.put(ops, self.now)
         self._answers.queued([op.key for op in ops])
@@ -181,7 +181,7 @@ class ReplicationSender:
     def clear(self, prefix: bytes, buckets: tuple[int, ...]) -> None:
         """Replicate the removal of all entries with this prefix from our slots in these buckets."""
         self._spread()
-        if self.is_let_go:
+        if self.is_suspended:
             return
         for stream in self._streams.values():
             stream.message(self.now).clear = prefix, buckets
@@ -199,19 +199,19 @@ class ReplicationSender:
         self._spread()
         stream = self._streams.get(node)
         good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
-        if stream is not None and good and not self.is_let_go:
+        if stream is not None and good and not self.is_suspended:
             stream.message(self.now).filled += good  # after the ops of the message
 
     def backlog(self, node: str) -> int:
         """Unconfirmed bytes; -1 if there is no stream to the node."""
         self._spread()
         stream = self._streams.get(node)
-        return stream.size if stream is not None and not self.is_let_go else -1
+        return stream.size if stream is not None and not self.is_suspended else -1
 
     def epoch(self, node: str) -> int:
         """The epoch of the current stream to the node; 0 if there is none."""
         stream = self._streams.get(node)
-        return stream.epoch if stream is not None and not self.is_let_go else 0
+        return stream.epoch if stream is not None and not self.is_suspended else 0
 
     # --- answers --------------------------------------------------------------------------------
 
@@ -229,7 +229,9 @@ class ReplicationSender:
     def _is_forgotten(self) -> bool:
         """Whether a peer has older values than those that this node served while it did not
         replicate."""
-        return bool(self._lost) and not self.is_let_go and not self._lost.isdisjoint(self._streams)
+        return (
+            bool(self._lost) and not self.is_suspended and not self._lost.isdisjoint(self._streams)
+        )
 
     @property
     def is_busy(self) -> bool:
@@ -289,7 +291,7 @@ class ReplicationSender:
 
     def tick(self, now: float) -> None:
         """Send unconfirmed messages again."""
-        if self.is_let_go:
+        if self.is_suspended:
             return
         for stream in self._streams.values():
             for message in stream.to_send_again(now):
@@ -314,25 +316,25 @@ class ReplicationSender:
         }
         return frozenset(self.contact.silent(now, after_s) | behind)
 
-    def let_go(self) -> None:
+    def suspend(self) -> None:
         """In a minority: answer without replicas. What the peers have of ours is worthless from now
         on."""
         self._spread()
-        if self.is_let_go or not self._streams:
+        if self.is_suspended or not self._streams:
             return
-        self.is_let_go = True
+        self.is_suspended = True
         self._lost.update(self._streams)
         # A replica must not be told that it has a value which it lacks.
         self._answers.give_up(lambda held: held.origin.kind is Kind.PEEK)
         for stream in self._streams.values():
             self._settle(stream.take_all())
 
-    def take_up(self, now: float) -> None:
+    def resume(self, now: float) -> None:
         """Start new streams to all peers, if this node had stopped replicating."""
-        if not self.is_let_go:
+        if not self.is_suspended:
             return
         self._spread()
-        self.is_let_go = False
+        self.is_suspended = False
         for node, stream in list(self._streams.items()):
             self._begin(node, stream.to, now)
 

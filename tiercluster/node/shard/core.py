@@ -40,7 +40,7 @@ from tiercluster.node.messages import (
     UseMap,
     Withhold,
 )
-from tiercluster.node.ownership.serving_lease import Lease, LeaseState
+from tiercluster.node.ownership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState
@@ -70,9 +70,9 @@ class ShardCore:
         self._settings = settings
         detector = settings.detector
         self._outbox = outbox = list[Effect]()
-        self._shard = engine = ShardEngine(settings, token, now)
+        self._engine = engine = ShardEngine(settings, token, now)
         self.view = view = engine.view
-        self._lease = lease = Lease(detector, is_voter=not settings.follows)
+        self._lease = lease = ServingLease(detector, is_voter=not settings.follows)
         self._ownership = ownership = SlotOwnership(settings.id, token, detector.down_after_s)
         self._streams = engine.streams
         self._gate = gate = Gate(view, ownership, lease, settings.on_quorum_loss)
@@ -80,23 +80,23 @@ class ShardCore:
         self._replies = Replies(view, outbox)
         self._heartbeats = Heartbeats(settings, view, outbox, lease, ownership, self._streams)
         self._serving = Serving(settings, engine, outbox, gate, lease, ownership, self._heartbeats)
-        self._data = RequestPipeline(engine, gate, lease, self._replies, self.reports, outbox)
+        self._pipeline = RequestPipeline(engine, gate, lease, self._replies, self.reports, outbox)
         self._hot = HotReads(engine, gate, self._replies)
-        self._cold_start = Startup(engine, ownership, outbox)
+        self._startup = Startup(engine, ownership, outbox)
         self._pending_admin = PendingAdmin()
         self._last_moment = now
         self._stall_s = detector.stall_s
         self._pulse = Pulse(detector, now)
         self._next_stats = self._next_tidy = self._ticked_at = 0.0
         self._has_new_ring = False
-        self._is_stirred = False  # whether more happened in this turn than reads from hot
+        self._has_work = False  # whether more happened in this turn than reads from hot
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
 
     @property
     def is_stopped(self) -> bool:
         """True once a requested stop is complete."""
-        return self._heartbeats.is_leaving and self._shard.is_stopped
+        return self._heartbeats.is_leaving and self._engine.is_stopped
 
     def step(self, event: events.Event, now: float) -> list[Effect]:
         """Handle one event. Its effects must be carried out in order, before the next event."""
@@ -106,12 +106,12 @@ class ShardCore:
         if type(event) is events.Requested:
             self._request(event.identity, event.request, now, event.has_room)
         elif type(event) is events.TurnEnded:
-            if now >= self.due or self._is_stirred:
+            if now >= self.due or self._has_work:
                 self._end_turn(now, event.is_answered)
         elif type(event) is events.TurnBegan:
-            self._shard.use_wall(event.wall - now)
+            self._engine.use_wall(event.wall - now)
         else:
-            self._is_stirred = True
+            self._has_work = True
             self._handle(event, now)
         effects = self._outbox.copy()
         self._outbox.clear()
@@ -121,19 +121,19 @@ class ShardCore:
 
     def _was_suspended(self, gap_s: float, now: float) -> None:
         """This process did not run for so long: that silence is not the disk's, nor a peer's."""
-        self._shard.held_up(gap_s - LONG_TURN_S)
+        self._engine.held_up(gap_s - LONG_TURN_S)
         if gap_s > self._stall_s:
             self._lease.stalled(now)
             self._streams.stalled(now)
 
     def _end_turn(self, now: float, is_answered: bool) -> None:
         """Answers may let background work continue; requests alone leave little to do."""
-        self._is_stirred = False
+        self._has_work = False
         if now >= self.due or (is_answered and self._is_working):
             self._tick(now)
         else:
             self._flush(now)
-        self._is_working = self._shard.is_working
+        self._is_working = self._engine.is_working
         is_busy = self._is_working or self._streams.is_busy
         self.due = self._ticked_at + TICK_S if is_busy else self._pulse.due
 
@@ -142,25 +142,25 @@ class ShardCore:
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)
-            self._heartbeats.ping_due(now, self._pulse.due, self._shard.replica_state.is_whole)
-            self._watch_copies(now)
+            self._heartbeats.ping_due(now, self._pulse.due, self._engine.replica_state.is_whole)
+            self._check_replication(now)
             self._ownership.tick(now)
             if self._ownership.is_settled:
-                self._shard.leases.table.settled(now)
+                self._engine.locks.table.settled(now)
             self._serving.tell(now)
         if now >= self._next_stats:
             self._next_stats = now + STATS_PERIOD_S
-            stats = self.reports.counted(self._shard.stats())
+            stats = self.reports.counted(self._engine.stats())
             self._outbox.append(ToControl(stats))
             self._heartbeats.tell_paces(stats)
         is_untidy = now >= self._next_tidy
         if is_untidy:
             self._next_tidy = now + TIDY_S
-            self._data.expire(now)
+            self._pipeline.expire(now)
             self._replies.subscribers.expire(now)
             self._pending_admin.expire(now)
-        if is_untidy or self._shard.is_working:
-            self._shard.tick(now)
+        if is_untidy or self._engine.is_working:
+            self._engine.tick(now)
         else:
             self._streams.tick(now)
         self._flush(now)
@@ -170,16 +170,16 @@ class ShardCore:
         wait for a ping that confirms new owners; one does for all maps of the turn."""
         if self._has_new_ring:
             self._has_new_ring = False
-            self._heartbeats.ping_all(now, self._shard.replica_state.is_whole)
+            self._heartbeats.ping_all(now, self._engine.replica_state.is_whole)
         self._streams.flush(now)
-        self._data.carry_out(now)
+        self._pipeline.carry_out(now)
 
-    def _watch_copies(self, now: float) -> None:
+    def _check_replication(self, now: float) -> None:
         state = self._lease.state(now)
         if state is LeaseState.HELD:
-            self._data.take_up(now)
+            self._pipeline.resume(now)
         elif state is LeaseState.MINORITY and self._settings.on_quorum_loss == "serve":
-            self._streams.let_go()
+            self._streams.suspend()
         self._serving.tell_turn(now)
 
     # --- requests -------------------------------------------------------------------------------
@@ -193,16 +193,16 @@ class ShardCore:
                         keys_of(request) if is_data else (), None, self.view.version)  # fmt: skip
         if is_data:
             self._pulse.hurried_at = now
-            self._data.serve(origin, request, now, has_room)
-            if request.kind is Kind.GET and self._shard.is_still:
+            self._pipeline.serve(origin, request, now, has_room)
+            if request.kind is Kind.GET and self._engine.is_still:
                 return
         elif request.kind is Kind.WATCH_GET and not has_room:
             self._replies.refuse(origin, Status.SHED, NO_ROOM, now)
         elif request.kind is Kind.WATCH_GET:
-            self._data.serve_watched(origin, request, now)
+            self._pipeline.serve_watched(origin, request, now)
         else:
             self._serve_other(origin, request, now)
-        self._is_stirred = True
+        self._has_work = True
 
     def _serve_other(self, origin: Origin, request: Request, now: float) -> None:
         match KINDS[request.kind].route:
@@ -211,16 +211,16 @@ class ShardCore:
             case Route.SUBSCRIBERS:
                 self._replies.subscribe(origin, request, now)
             case Route.NEAR_CACHE:
-                self._data.renew_near(origin, request, now)
+                self._pipeline.renew_near(origin, request, now)
             case Route.CONTROL:
                 self._ask_control(origin, request, now)
             case Route.ENGINE:
-                answer = self._shard.handle(request, origin, now)
+                answer = self._engine.handle(request, origin, now)
                 if answer is not None:
                     self._replies.send(origin, *answer, now)
-                self._data.carry_out(now)
+                self._pipeline.carry_out(now)
             case _ if request.kind is Kind.STATUS:
-                report = self.reports.report(self._shard.stats(), *self._serving.state(now), now)
+                report = self.reports.report(self._engine.stats(), *self._serving.state(now), now)
                 self._replies.send(origin, Status.OK, report, b"", now)
             case _:
                 self._replies.send(origin, *self.reports.answer(request), b"", now)
@@ -249,11 +249,11 @@ class ShardCore:
             case events.PeerReplied():
                 self._peer_replied(event.node, event.reply, now)
             case _ if isinstance(event, ColdAnswer):
-                if self._cold_start.takes(event, now):
-                    self._cold_start.decide(now)
+                if self._startup.takes(event, now):
+                    self._startup.decide(now)
                 else:
-                    self._shard.cold_answer(event, now)
-                self._data.carry_out(now)
+                    self._engine.cold_answer(event, now)
+                self._pipeline.carry_out(now)
             case events.NotSent(effect):
                 self._not_sent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
@@ -261,7 +261,7 @@ class ShardCore:
             case events.Revoked(identity):
                 self._replies.subscribers.drop(identity)
             case events.Started():
-                self._cold_start.ask()
+                self._startup.ask()
             case _:
                 assert isinstance(event, ShardOrder)
                 self._obey(event, now)
@@ -274,8 +274,8 @@ class ShardCore:
             case Confirmed() as confirmed:
                 self._streams.confirmed(node, confirmed, now)
             case _:
-                self._shard.peer_answer(reply.rid, reply, now)
-        self._data.carry_out(now)
+                self._engine.peer_answer(reply.rid, reply, now)
+        self._pipeline.carry_out(now)
 
     def _not_sent(self, effect: Effect, now: float) -> None:
         match effect:
@@ -288,11 +288,11 @@ class ShardCore:
             case ToPeer(node, _, Replicate(seq=seq)):
                 self._streams.not_sent(node, seq, now)
             case ToPeer(token=token):
-                self._shard.peer_answer(token, None, now)
+                self._engine.peer_answer(token, None, now)
             case ToCold(command):
                 self.reports.count("cold_shed")
-                self._shard.cold_shed(command, now)
-        self._data.carry_out(now)
+                self._engine.cold_shed(command, now)
+        self._pipeline.carry_out(now)
 
     def _obey(self, order: ShardOrder, now: float) -> None:
         match order:
@@ -304,8 +304,8 @@ class ShardCore:
                 self._serving.tell_turn(now)
                 self._serving.open_gate()
             case RunProbe(tier):
-                self._shard.probe(tier, now)
-                self._data.carry_out(now)
+                self._engine.probe(tier, now)
+                self._pipeline.carry_out(now)
             case AdminAnswer(token, status, fields):
                 origin = self._pending_admin.end(token)
                 if origin is not None:
@@ -319,26 +319,26 @@ class ShardCore:
     def _stop(self, grace_s: float, now: float) -> None:
         self._heartbeats.is_leaving = True
         self._serving.open_gate()  # shuts it, so no lease is granted after the farewell
-        self._heartbeats.tell_all(Kind.LOCKS_TELL, self._shard.leases.farewell(now, is_last=True))
-        self._shard.begin_stop(now, grace_s)
-        self._heartbeats.ping_all(now, self._shard.replica_state.is_whole)
+        self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.farewell(now, is_last=True))
+        self._engine.begin_stop(now, grace_s)
+        self._heartbeats.ping_all(now, self._engine.replica_state.is_whole)
 
     def _use_map(self, state: MapState, now: float) -> None:
         """Tiers, members, slots; then everything that follows from a change of slots."""
         old, new = self.view.map, state.map
         self._outbox.append(LinkPeers(new))
-        self._shard.use_map(state, now)
+        self._engine.use_map(state, now)
         self._heartbeats.update_members(now)
         changed = self._ownership.use_map(new, now)
-        self._shard.use_ownership(self._ownership.incarnation, changed, now)
+        self._engine.use_ownership(self._ownership.incarnation, changed, now)
         if changed:
-            self._shard.watches.drop_all()
-            if self._shard.leases.use_map(new, self._ownership):
-                told = self._shard.leases.farewell(now, is_last=False)
+            self._engine.watches.drop_all()
+            if self._engine.locks.use_map(new, self._ownership):
+                told = self._engine.locks.farewell(now, is_last=False)
                 self._heartbeats.tell_all(Kind.LOCKS_TELL, told)
         self._serving.open_gate()
-        self._cold_start.decide(now)
-        self._data.carry_out(now)
+        self._startup.decide(now)
+        self._pipeline.carry_out(now)
         if new.version != old.version:
             self._replies.push(now)
             self._has_new_ring |= new.ring_version != old.ring_version

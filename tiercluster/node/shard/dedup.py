@@ -13,7 +13,7 @@ KEYS_LIMIT = 1_000_000  # in the answers of each kind; 8 MB
 LONG_S = 10.0  # writes with a later deadline are kept separately
 
 
-class Answered(NamedTuple):
+class SavedAnswer(NamedTuple):
     """An answer to remember. ``slot``: the slot of a write of one key, else -1; ``era``: the era of
     this process when the answer was recorded."""
 
@@ -24,7 +24,7 @@ class Answered(NamedTuple):
     era: int = 0
 
 
-_Write = tuple[float, Answered | None, float]
+_Write = tuple[float, SavedAnswer | None, float]
 
 
 class _Writes:
@@ -38,7 +38,7 @@ class _Writes:
         self.forgotten_until = self.forgotten_at = 0.0
 
     def put(
-        self, name: tuple[bytes, int], deadline: float, answer: Answered | None, at: float
+        self, name: tuple[bytes, int], deadline: float, answer: SavedAnswer | None, at: float
     ) -> None:
         """Add or update a write."""
         known = self.by_name.get(name)
@@ -64,14 +64,14 @@ class _Writes:
         return write
 
 
-def _keys_in(answer: Answered) -> int:
+def _keys_in(answer: SavedAnswer) -> int:
     fields = answer.fields
     if type(fields) is Stored:
         return len(fields.versions)
     return len(fields.found) if type(fields) is Flags else 0
 
 
-def _compact(answer: Answered) -> Answered:
+def _compact(answer: SavedAnswer) -> SavedAnswer:
     """The same, without an object for each version of a bulk write. Most follow each other."""
     if type(answer.fields) is not Stored or len(versions := answer.fields.versions) < 2:
         return answer
@@ -99,7 +99,7 @@ class RequestDedup:
         writes = self._soon if deadline <= now + LONG_S else self._late
         writes.put((client, rid), deadline, None, now)
 
-    def finish(self, client: bytes, rid: int, answer: Answered) -> None:
+    def finish(self, client: bytes, rid: int, answer: SavedAnswer) -> None:
         name = client, rid
         writes = self._soon if name in self._soon.by_name else self._late
         known = writes.by_name.get(name)
@@ -110,7 +110,7 @@ class RequestDedup:
         """True if this write was begun, even if it has no answer yet."""
         return (client, rid) in self._soon.by_name or (client, rid) in self._late.by_name
 
-    def answer(self, client: bytes, rid: int) -> Answered | None:
+    def answer(self, client: bytes, rid: int) -> SavedAnswer | None:
         """The answer to this write; None if the write is unknown or not answered yet."""
         name = client, rid
         writes = self._soon if name in self._soon.by_name else self._late

@@ -111,12 +111,12 @@ class ShardEngine:
         walk = BlockWalk(store.packed, self._queue)
         self._scan = ScanVerbs(store, walk, self.streams, self._effects)
         self._backfill = Backfill(store, self._reads, self.streams)
-        self._copies = ReplicationReceiver(
+        self._receiver = ReplicationReceiver(
             settings.id, self.view, store, self._tiering, placer, self.replica_state, self._effects,
             self._backfill.begin,
         )  # fmt: skip
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
-        self.leases = LockRequests(settings.id, store.directory, self._peers)
+        self.locks = LockRequests(settings.id, store.directory, self._peers)
         self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
         self._sweep = ExpirySweep(store)
         self._drains = Drains(
@@ -142,7 +142,7 @@ class ShardEngine:
         """Update the slots that this node keeps, and its replication streams. The arguments come
         from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
         tier_map, replica_state = self.view.map, self.replica_state
-        self._copies.forget_departed()
+        self._receiver.forget_departed()
         is_kept_anew = replica_state.use_map(tier_map)
         replica_state.note_time(now)
         if changed or is_kept_anew:
@@ -174,7 +174,7 @@ class ShardEngine:
         self._now = now
         asked = request.fields
         match asked:
-            case Get() if request.kind is Kind.REPLICA_GET and not self._copies.may_tell(request):
+            case Get() if request.kind is Kind.REPLICA_GET and not self._receiver.may_tell(request):
                 return _NO_REPLICA
             case Get(at_once=True):
                 slots = slots or slots_of(asked.keys)
@@ -182,11 +182,11 @@ class ShardEngine:
             case Get():
                 return self._read.get(asked, slots or slots_of(asked.keys), origin, now)
             case Store() | Delete() | Peek() if is_about_locks(asked):
-                return self.leases.handle(asked, slots, now)
+                return self.locks.handle(asked, slots, now)
             case LocksAsked():
-                return self.leases.answer(asked, now)
+                return self.locks.answer(asked, now)
             case Locks():
-                return self.leases.hear(asked, now)
+                return self.locks.hear(asked, now)
             case Store():
                 slots = slots or slots_of(asked.keys)
                 return self._write.store(asked, slots, request.body, origin, now)
@@ -203,9 +203,9 @@ class ShardEngine:
             case DeletePrefix():
                 return self._scan.delete_prefix(asked, origin, now)
             case Replicate():
-                return self._copies.replicate(request, now, self._stopping.is_closing)
+                return self._receiver.replicate(request, now, self._stopping.is_closing)
             case Fill():
-                return self._copies.fill(request)
+                return self._receiver.fill(request)
             case Fault():
                 is_allowed = self._settings.allow_faults
                 return inject(asked, self._store, self._effects, now) if is_allowed else _NO_FAULTS
@@ -263,11 +263,11 @@ class ShardEngine:
         self._queue.tick(now)
         self._writer.tick(now)
         self._peers.tick(now)
-        self._copies.tick(now)
+        self._receiver.tick(now)
         self._backfill.tick(now)
         self.streams.tick(now)
         self._auditor.tick(now)
-        self.leases.table.tick(now)
+        self.locks.table.tick(now)
         self._sweep.tick(now)
         self._drains.tick(now)
         self._tiering.tick(now)
@@ -320,7 +320,7 @@ class ShardEngine:
 
     def _counters(self) -> tuple[tuple[str, int], ...]:
         parts = (
-            self._read, self._write, self._tiering, self._writer, self.streams, self._copies,
+            self._read, self._write, self._tiering, self._writer, self.streams, self._receiver,
             self._backfill, self._auditor, self._recovery,
         )  # fmt: skip
         return (
@@ -333,6 +333,6 @@ class ShardEngine:
             ("peer_failures", self._peers.failures),
             ("near_watches", self.watches.count),
             ("near_told", self.watches.told),
-            ("leases", self.leases.table.count),
-            ("leases_refused_unknown", self.leases.table.refused),
+            ("leases", self.locks.table.count),
+            ("leases_refused_unknown", self.locks.table.refused),
         )

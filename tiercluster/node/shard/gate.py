@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from tiercluster.cluster.wire import Incr, Request, Route, Status, Store, kinds_for
 from tiercluster.node.map_view import MapView
-from tiercluster.node.ownership.serving_lease import Lease, LeaseState
+from tiercluster.node.ownership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership, SlotState
 
 WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
@@ -22,29 +22,29 @@ def is_repeatable(request: Request) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Admission:
     status: Status
     text: str
 
 
 _SERVED = int(max(SlotState))
 
-PASS = Verdict(Status.OK, "")
-_LATE = Verdict(Status.DEADLINE, "the request came after its deadline")
-_CLOSED = Verdict(Status.RETRY, "this node is not serving (starting, stopping, or voted out)")
-_NO_LEASE = Verdict(Status.RETRY, "this node has no lease from its peers at the moment")
-_BEHIND = Verdict(Status.RETRY, "this node has not applied that map yet")
-_SETTLING = Verdict(Status.RETRY, "this node takes these keys over and waits for its peers")
-_STALE = Verdict(Status.STALE_MAP, "these keys have another owner in the newer map")
-_FENCED = Verdict(Status.RETRY, "quorum is lost and on_quorum_loss is fence")
-_READ_ONLY = Verdict(Status.READ_ONLY, "quorum is lost and on_quorum_loss is read_only")
+PASS = Admission(Status.OK, "")
+_LATE = Admission(Status.DEADLINE, "the request came after its deadline")
+_CLOSED = Admission(Status.RETRY, "this node is not serving (starting, stopping, or voted out)")
+_NO_LEASE = Admission(Status.RETRY, "this node has no lease from its peers at the moment")
+_BEHIND = Admission(Status.RETRY, "this node has not applied that map yet")
+_SETTLING = Admission(Status.RETRY, "this node takes these keys over and waits for its peers")
+_STALE = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
+_FENCED = Admission(Status.RETRY, "quorum is lost and on_quorum_loss is fence")
+_READ_ONLY = Admission(Status.READ_ONLY, "quorum is lost and on_quorum_loss is read_only")
 
 
 class Gate:
     """Checks each data request once; a batch passes as a whole or not at all."""
 
     def __init__(
-        self, view: MapView, ownership: SlotOwnership, lease: Lease, on_quorum_loss: str
+        self, view: MapView, ownership: SlotOwnership, lease: ServingLease, on_quorum_loss: str
     ) -> None:
         self._view = view
         self._ownership = ownership
@@ -64,7 +64,7 @@ class Gate:
             and (not request.deadline_ms or now * 1000 <= request.deadline_ms)
         )
 
-    def check(self, request: Request, slots: Sequence[int], now: float) -> Verdict:
+    def check(self, request: Request, slots: Sequence[int], now: float) -> Admission:
         """Return PASS, or the status to refuse with, before anything is applied. ``slots``: the
         slots of the request's keys."""
         if len(slots) == 1 and self.is_clear(slots[0], request, now):
@@ -90,7 +90,7 @@ class Gate:
         gained = self._ownership.gained
         return any(gained[slot] > version for slot in slots)
 
-    def _without_lease(self, request: Request, now: float) -> Verdict | None:
+    def _without_lease(self, request: Request, now: float) -> Admission | None:
         if self._lease.state(now) is not LeaseState.MINORITY:
             return _NO_LEASE
         if self._on_quorum_loss == "fence":
@@ -99,7 +99,7 @@ class Gate:
             return _READ_ONLY
         return None
 
-    def _check_slots(self, asked: Sequence[int], version: int) -> Verdict:
+    def _check_slots(self, asked: Sequence[int], version: int) -> Admission:
         slots, gained = self._ownership.slots, self._ownership.gained
         # A request sent before this incarnation began may be a write from before an outage.
         checks_gain = version < self._ownership.newest_gain

@@ -23,7 +23,7 @@ from tiercluster.node.effects import (
 )
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import PeerHeard, ShardStats
-from tiercluster.node.ownership.serving_lease import Lease
+from tiercluster.node.ownership.serving_lease import ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
@@ -39,8 +39,9 @@ class Heartbeats:
     ownership and the control worker. ``withheld``: members that get no grant; ``grants`` False:
     nobody does."""
 
-    def __init__(self, settings: NodeSettings, view: MapView, outbox: list[Effect], lease: Lease,
-                 ownership: SlotOwnership, streams: ReplicationSender) -> None:  # fmt: skip
+    def __init__(self, settings: NodeSettings, view: MapView, outbox: list[Effect],
+                 lease: ServingLease, ownership: SlotOwnership,
+                 streams: ReplicationSender) -> None:  # fmt: skip
         self._settings = settings
         self._outbox = outbox
         self._lease = lease

@@ -15,9 +15,9 @@ from .replies import Replies
 
 
 class HotReads:
-    def __init__(self, shard: ShardEngine, gate: Gate, replies: Replies) -> None:
-        self._find = shard.in_hot
-        self._streams = shard.streams
+    def __init__(self, engine: ShardEngine, gate: Gate, replies: Replies) -> None:
+        self._find = engine.in_hot
+        self._streams = engine.streams
         self._gate = gate
         self._replies = replies
 
@@ -25,7 +25,7 @@ class HotReads:
         """Answer a GET; False: it must take the long way, and nothing has happened yet."""
         asked, streams = request.fields, self._streams
         assert type(asked) is Get
-        if len(asked.keys) != 1 or asked.meta or streams.is_let_go or streams.is_busy:
+        if len(asked.keys) != 1 or asked.meta or streams.is_suspended or streams.is_busy:
             return False
         key = asked.keys[0]
         slot = slot_of(key)

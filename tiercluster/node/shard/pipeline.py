@@ -31,11 +31,11 @@ from tiercluster.node.effects import (
     SetKeys,
 )
 from tiercluster.node.near_cache.requests import NearCacheRequests, watched
-from tiercluster.node.ownership.serving_lease import Lease
+from tiercluster.node.ownership.serving_lease import ServingLease
 
-from .dedup import Answered, RequestDedup
+from .dedup import RequestDedup, SavedAnswer
 from .engine import ShardEngine
-from .gate import WHOLE_NODE, WRITES, Gate, Verdict, is_repeatable
+from .gate import WHOLE_NODE, WRITES, Admission, Gate, is_repeatable
 from .replies import Replies
 from .set_retries import SetRetries, is_set, rest_of, whole
 from .status import LONGEST_CALL_S, StatusReports
@@ -45,8 +45,8 @@ _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _NOT_KNOWN = "the keys have another owner, or their copies were let go"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
 NO_ROOM = "it has as many connections as its limit of open files allows"
-_NO_ROOM = Verdict(Status.SHED, NO_ROOM)
-_REFUSED_BEFORE = Answered(Status.RETRY, Refusal("a copy of this request was refused"), b"")
+_NO_ROOM = Admission(Status.SHED, NO_ROOM)
+_REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a copy of this request was refused"), b"")
 
 
 class RequestPipeline:
@@ -54,25 +54,25 @@ class RequestPipeline:
 
     def __init__(
         self,
-        shard: ShardEngine,
+        engine: ShardEngine,
         gate: Gate,
-        lease: Lease,
+        lease: ServingLease,
         replies: Replies,
         reports: StatusReports,
         outbox: list[Effect],
     ) -> None:
-        self._shard = shard
-        self._streams = shard.streams
+        self._engine = engine
+        self._streams = engine.streams
         self._gate = gate
         self._lease = lease
-        self._watches = shard.watches
-        self._near = NearCacheRequests(shard.watches, gate, lease)
-        self._view = shard.view
+        self._watches = engine.watches
+        self._near = NearCacheRequests(engine.watches, gate, lease)
+        self._view = engine.view
         self._replies = replies
         self._reports = reports
         self._outbox = outbox
         self._writes = RequestDedup()
-        self._sets = SetRetries(shard)
+        self._sets = SetRetries(engine)
         self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
 
     def expire(self, now: float) -> None:
@@ -100,13 +100,13 @@ class RequestPipeline:
             self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, text, now)
             return
         slots = slots_of(origin.keys)
-        verdict = self._gate.check(request, slots, now) if has_room else _NO_ROOM
-        if verdict.status is not Status.OK:
-            self._reports.count_refused(verdict.status)
-            self._turn_down(origin, request, verdict.status, verdict.text, now)
+        admission = self._gate.check(request, slots, now) if has_room else _NO_ROOM
+        if admission.status is not Status.OK:
+            self._reports.count_refused(admission.status)
+            self._turn_down(origin, request, admission.status, admission.text, now)
             return
-        self.take_up(now)
-        if request.kind is Kind.PEEK and self._streams.is_let_go and request.client == _NOBODY:
+        self.resume(now)
+        if request.kind is Kind.PEEK and self._streams.is_suspended and request.client == _NOBODY:
             # A replica audits its entries, but in a minority this node does not replicate.
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
@@ -131,7 +131,7 @@ class RequestPipeline:
             origin = Origin(origin.identity, origin.rid, origin.kind, deadline, request.client,
                             origin.keys, None, self._view.version, origin.prior,
                             origin.done)  # fmt: skip
-        answer = self._shard.handle(request, origin, now, slots)
+        answer = self._engine.handle(request, origin, now, slots)
         if self._watches.has_news:
             self.carry_out(now)  # the recalls go before the answer
         if answer is not None:
@@ -164,18 +164,18 @@ class RequestPipeline:
         # This node knows the write, but its keys changed owner since, or had several owners.
         has_moved = known is not None and known.status is not Status.RETRY
         if is_repeatable(request) or not (
-            has_moved or self._shard.replica_state.is_new(slots, now)
+            has_moved or self._engine.replica_state.is_new(slots, now)
         ):
             return False
         text = "this node keeps the key since too short a time to know"
         self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, text, now)
         return True
 
-    def _holds(self, known: Answered) -> bool:
+    def _holds(self, known: SavedAnswer) -> bool:
         """True if the entry served now is the one this node had when it recorded that write."""
-        return known.slot < 0 or self._shard.replica_state.floors[known.slot] <= known.era
+        return known.slot < 0 or self._engine.replica_state.floors[known.slot] <= known.era
 
-    def _say(self, origin: Origin, known: Answered, now: float) -> None:
+    def _say(self, origin: Origin, known: SavedAnswer, now: float) -> None:
         self._replies.send(origin, known.status, known.fields, known.body, now)
 
     def _turn_down(self, origin: Origin, request: Request, status: Status, text: str,
@@ -187,7 +187,7 @@ class RequestPipeline:
             deadline = origin.deadline or now + LONGEST_CALL_S
             self._writes.begin(request.client, request.rid, deadline, now)
             is_known = status is not Status.UNKNOWN_OUTCOME
-            answer = _REFUSED_BEFORE if is_known else Answered(status, Refusal(text), b"")
+            answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text), b"")
             self._writes.finish(request.client, request.rid, answer)
         self._replies.refuse(origin, status, text, now)
 
@@ -198,15 +198,15 @@ class RequestPipeline:
         asked = request.fields
         assert isinstance(asked, WatchGet)
         slots = slots_of(asked.keys)
-        verdict = self._gate.check(request, slots, now)
-        if verdict.status is not Status.OK:
-            self._reports.count_refused(verdict.status)
-            self._replies.refuse(origin, verdict.status, verdict.text, now)
+        admission = self._gate.check(request, slots, now)
+        if admission.status is not Status.OK:
+            self._reports.count_refused(admission.status)
+            self._replies.refuse(origin, admission.status, admission.text, now)
             return
         watching = self._near.watch(asked, slots)
         origin = origin._replace(keys=asked.keys, watching=watching)
         read = request._replace(kind=Kind.GET, fields=Get(asked.keys, True))
-        answer = self._shard.handle(read, origin, now, slots)
+        answer = self._engine.handle(read, origin, now, slots)
         if answer is not None:
             self._near.found(asked, watching, answer[1])
             self._answer(origin, *answer, now)
@@ -219,16 +219,16 @@ class RequestPipeline:
 
     # --- answers --------------------------------------------------------------------------------
 
-    def take_up(self, now: float) -> None:
+    def resume(self, now: float) -> None:
         """Replicate again after a minority, in which answers did not wait for the replicas."""
-        if self._streams.is_let_go and now < self._lease.held_until:
-            self._streams.take_up(now)
+        if self._streams.is_suspended and now < self._lease.held_until:
+            self._streams.resume(now)
             self._streams.flush(now)  # a read waits for them, and nothing else may come soon
 
     def _answer(self, origin: Origin, status: Status, fields: Result, body: bytes,
                 now: float) -> None:  # fmt: skip
         """Answer once the replicas have what the answer shows: it must hold if this node dies."""
-        self.take_up(now)
+        self.resume(now)
         if self._streams.is_busy and self._streams.concerns(origin):
             self._streams.hold(origin, (status, fields, body))
         else:
@@ -260,7 +260,7 @@ class RequestPipeline:
                 now: float) -> None:  # fmt: skip
         if origin.client:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
-            answered = Answered(status, fields, body, slot, self._shard.replica_state.era)
+            answered = SavedAnswer(status, fields, body, slot, self._engine.replica_state.era)
             self._writes.finish(origin.client, origin.rid, answered)
             again = self._again.pop((origin.client, origin.rid), None)
             if again is not None and again.identity != origin.identity:
@@ -273,7 +273,7 @@ class RequestPipeline:
 
     def carry_out(self, now: float) -> None:
         """Turn the engine's effects into those of the core, until it has none left."""
-        while effects := self._shard.take_effects():
+        while effects := self._engine.take_effects():
             for effect in effects:
                 self._carry_out_one(effect, now)
 
@@ -282,11 +282,13 @@ class RequestPipeline:
             case Release():
                 self._release(effect, now)
             case Remembered():
-                answered = Answered(*effect.answered, effect.slot, self._shard.replica_state.era)
+                answered = SavedAnswer(
+                    *effect.answered, effect.slot, self._engine.replica_state.era
+                )
                 self._writes.begin(effect.client, effect.rid, now + effect.left_s, now)
                 self._writes.finish(effect.client, effect.rid, answered)
             case SetKeys():
-                self._sets.remember(effect, self._shard.replica_state.era, now)
+                self._sets.remember(effect, self._engine.replica_state.era, now)
             case Recall(identity, news):
                 self._replies.recall(identity, news, now)
             case Answer(origin, status, fields, body):

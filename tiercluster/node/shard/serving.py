@@ -7,7 +7,7 @@ from tiercluster.node.effects import (
     ToControl,
 )
 from tiercluster.node.messages import ServingChanged, ShardTurn
-from tiercluster.node.ownership.serving_lease import Lease, LeaseState
+from tiercluster.node.ownership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
 
@@ -25,7 +25,7 @@ class Serving:
         engine: ShardEngine,
         outbox: list[Effect],
         gate: Gate,
-        lease: Lease,
+        lease: ServingLease,
         ownership: SlotOwnership,
         heartbeats: Heartbeats,
     ) -> None:

@@ -21,7 +21,7 @@ from tiercluster.cluster.wire import Mode, Request, Result, Store, Stored
 from tiercluster.cluster.wire.codec import values_of
 from tiercluster.node.effects import SetKeys
 
-from .dedup import Answered
+from .dedup import SavedAnswer
 from .engine import ShardEngine
 
 KEYS_LIMIT = 1_000_000  # 16 MB
@@ -42,9 +42,9 @@ class _Run(NamedTuple):
 class SetRetries:
     """The keys of recent SETs that `RequestDedup` has no whole answer for."""
 
-    def __init__(self, shard: ShardEngine) -> None:
-        self._shard = shard
-        self._state = shard.replica_state
+    def __init__(self, engine: ShardEngine) -> None:
+        self._engine = engine
+        self._state = engine.replica_state
         self._runs: OrderedDict[tuple[bytes, int], list[_Run]] = OrderedDict()
         self._keys = 0
         self._forgotten_at = -math.inf  # when the newest run came that was dropped for lack of room
@@ -72,7 +72,7 @@ class SetRetries:
         self._keys -= sum([len(run.hashes) + RUN_KEYS for run in runs])
         return runs[-1]
 
-    def done(self, request: Request, slots: Sequence[int], first: Answered | None,
+    def done(self, request: Request, slots: Sequence[int], first: SavedAnswer | None,
              now: float) -> list[int] | None:  # fmt: skip
         """The version that an earlier attempt gave each key, 0 where it is yet to be stored; None
         if that is unknown for any. ``first``: the answer to the first attempt, if it is known."""
@@ -100,13 +100,13 @@ class SetRetries:
         kept = [version for version, era in eras.items() if era >= self._state.floors[slot]]
         if kept:
             return min(kept)
-        entry = self._shard.in_hot(key, slot, now)
+        entry = self._engine.in_hot(key, slot, now)
         if entry is None:
             return None
         if entry.version not in eras:
             return 0 if entry.version < min(eras) else None
         # It came back with the slot, so a replica may never have got it.
-        self._shard.streams.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
+        self._engine.streams.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
         return entry.version
 
 

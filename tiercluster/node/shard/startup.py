@@ -20,9 +20,9 @@ OPEN_TOKEN = 0  # of the first ColdOpen; the engine's own tokens begin at 1
 class Startup:
     """Opens the cold store and decides about its rows."""
 
-    def __init__(self, shard: ShardEngine, ownership: SlotOwnership, outbox: list[Effect]) -> None:
-        self._view = shard.view
-        self._shard = shard
+    def __init__(self, engine: ShardEngine, ownership: SlotOwnership, outbox: list[Effect]) -> None:
+        self._view = engine.view
+        self._engine = engine
         self._ownership = ownership
         self._outbox = outbox
         self._opened: ColdOpened | None = None
@@ -40,7 +40,7 @@ class Startup:
             self._outbox.append(ToControl(ColdReady(keepable, incarnation, generation, None)))
         elif isinstance(answer, ColdFailed) and answer.token == OPEN_TOKEN:
             self._outbox.append(ToControl(ColdReady(False, "", 0, answer.failure)))
-            self._shard.cold_is_missing(answer.failure, now)
+            self._engine.cold_is_missing(answer.failure, now)
         else:
             return False
         return True
@@ -54,6 +54,6 @@ class Startup:
         self._opened = None
         # The generation alone proves nothing: a new cluster starts with the same numbers.
         if opened.marker == (self._view.predecessor, me.tier(Tier.COLD).generation):
-            self._shard.adopt_cold(opened, self._ownership.is_mine, now)
+            self._engine.adopt_cold(opened, self._ownership.is_mine, now)
         else:
-            self._shard.wipe_cold(now)
+            self._engine.wipe_cold(now)

@@ -123,7 +123,7 @@ def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> by
     world = World.__new__(World)
     world.now, world.replies, world.sent, world.turns, world.cold = 1000.0, {}, [], [], []
     config = replace(settings(), on_quorum_loss="fence", peers=())
-    world.front = ShardCore(config, "again", world.now)
+    world.core = ShardCore(config, "again", world.now)
     world.step(Withhold(frozenset(), True))
     world.step(Started())
     world.step(UseMap(MapState(before)))
@@ -155,7 +155,7 @@ def test_what_was_this_node_s_own_is_there_after_a_clean_stop_and_a_start() -> N
     assert stored() is not None
     world.step(StopServing(5.0))
     world.run(200)
-    assert world.front.is_stopped
+    assert world.core.is_stopped
     committed.stop("n3", "n2", "n1")
     assert found_after_a_start(committed, world.disk, name) == b"mine"
 
@@ -171,7 +171,7 @@ def test_while_the_store_is_closed_nothing_is_confirmed() -> None:
     assert world.told(2, name, 6, b"new").applied == 1
     world.answer(closing)
     world.run(2)
-    assert world.front.is_stopped
+    assert world.core.is_stopped
     committed.stop("n3", "n2", "n1")
     assert found_after_a_start(committed, world.disk, name) is None
 
@@ -186,7 +186,7 @@ def test_what_an_owner_changed_without_a_node_that_stops_is_not_taken_over() -> 
     world.use(committed.commit(CopiesApart, "n3", node="n1", incarnation="boot#1",
                                by_incarnation="i3"))  # fmt: skip
     world.run(200)
-    assert world.front.is_stopped
+    assert world.core.is_stopped
     committed.stop("n3", "n2", "n1")
     assert found_after_a_start(committed, world.disk, name) is None
 

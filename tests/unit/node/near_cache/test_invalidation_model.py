@@ -64,7 +64,7 @@ class NearCopiesAgainstHistories(ShardAgainstHistories):
     @rule()
     def slots_were_away(self) -> None:
         super().slots_were_away()
-        self.watches.drop_all()  # as the front does
+        self.watches.drop_all()  # as the core does
         self.hear()
         self.copies.clear()
         self.pending.clear()

@@ -1,4 +1,4 @@
-"""The front and near copies: what it tells whom, before what, and how long it lets them live."""
+"""The core and near copies: what it tells whom, before what, and how long it lets them live."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.shard.test_core import WITH_N2, FrontWorld
+from tests.unit.node.shard.test_core import WITH_N2, CoreWorld
 from tests.unit.node.shard_world import CLIENT, key
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import (
@@ -34,7 +34,7 @@ from tiercluster.node.events import (
 from tiercluster.node.map_view import MapView
 from tiercluster.node.near_cache.invalidation_table import InvalidationTable
 from tiercluster.node.near_cache.requests import NEAR_LEASE_S, NearCacheRequests, first_subscription
-from tiercluster.node.ownership.serving_lease import Lease
+from tiercluster.node.ownership.serving_lease import ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.node.shard.gate import Gate
@@ -44,7 +44,7 @@ NEAR = b"nearfeed"
 FEED = b"feed"  # the connection that hears
 
 
-class NearWorld(FrontWorld):
+class NearWorld(CoreWorld):
     def __init__(self, tier_map: TierMap = WITH_N2) -> None:
         self.sent: list[tuple[bytes, Reply]] = []
         super().__init__(tier_map)
@@ -124,7 +124,7 @@ def test_a_write_is_told_when_the_entry_was_evicted_since(fields: Fields) -> Non
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
-    store = world.front._shard._store
+    store = world.core._engine._store
     entry = store.directory.get(key("k"), slot_of(key("k")))
     assert entry is not None
     store.directory.remove(entry.key, slot_of(key("k")))
@@ -182,7 +182,7 @@ def test_copies_live_no_longer_than_the_lease_of_the_node() -> None:
 
 
 def test_a_node_alone_grants_the_longest_lease_and_no_more() -> None:
-    lease = Lease(DetectorSettings())
+    lease = ServingLease(DetectorSettings())
     lease.use_map(1, [], 0.0)
     announcer = NearCacheRequests(
         InvalidationTable(),
@@ -197,7 +197,7 @@ def test_a_node_alone_grants_the_longest_lease_and_no_more() -> None:
 
 def test_a_node_that_is_closed_lets_no_copy_live() -> None:
     world = NearWorld()
-    world.front._gate.open = False
+    world.core._gate.open = False
     assert world.lease(world.subscription).valid_ms == 0
 
 
@@ -217,7 +217,7 @@ def test_what_is_told_goes_out_before_the_lease_that_counts_it() -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
-    watches = world.front._shard._store.invalidation
+    watches = world.core._engine._store.invalidation
     watches.drop_all()  # by another client that watches too much
     world.sent.clear()
     assert world.lease(world.subscription).seq == 1

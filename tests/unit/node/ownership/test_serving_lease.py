@@ -2,20 +2,25 @@
 
 import pytest
 
-from tiercluster.node.ownership.serving_lease import RELINK_S, Lease, LeaseState, grants_needed
+from tiercluster.node.ownership.serving_lease import (
+    RELINK_S,
+    LeaseState,
+    ServingLease,
+    grants_needed,
+)
 from tiercluster.node.settings import DetectorSettings
 
 SETTINGS = DetectorSettings()
 LEASE_S = SETTINGS.lease_s
 
 
-def lease_of(*others: str) -> Lease:
-    lease = Lease(SETTINGS)
+def lease_of(*others: str) -> ServingLease:
+    lease = ServingLease(SETTINGS)
     lease.use_map(1, others, 0.0)
     return lease
 
 
-def granted(at: float) -> Lease:
+def granted(at: float) -> ServingLease:
     """By n2, not by n3, to a ping that was sent then."""
     lease = lease_of("n2", "n3")
     lease.pong("n2", at, LEASE_S, 1, at, trusted=True)
@@ -114,14 +119,14 @@ def test_a_minority_that_hears_of_a_newer_map_waits_for_it():
 
 
 def test_the_only_member_of_a_cluster_of_three_voters_holds_no_lease():
-    lease = Lease(SETTINGS)
+    lease = ServingLease(SETTINGS)
     lease.use_map(1, (), 5.0, voters=("n2", "n3"))
     assert lease.state(5.0) is LeaseState.WAITING
     assert lease.state(5.0 + SETTINGS.quorum_grace_s) is LeaseState.MINORITY
 
 
 def test_grants_of_two_of_five_voters_make_no_majority_with_one_of_them():
-    lease = Lease(SETTINGS)
+    lease = ServingLease(SETTINGS)
     lease.use_map(1, ("n2",), 5.0, voters=("n2", "n3", "n4", "n5"))
     lease.pong("n2", 5.0, LEASE_S, 1, 5.0, trusted=True)
     assert lease.state(5.0) is not LeaseState.HELD
@@ -131,7 +136,7 @@ def test_grants_of_two_of_five_voters_make_no_majority_with_one_of_them():
 
 
 def test_a_follower_needs_a_majority_of_the_voters():
-    lease = Lease(SETTINGS, is_voter=False)
+    lease = ServingLease(SETTINGS, is_voter=False)
     lease.use_map(1, ("n1", "f2"), 5.0, voters=("n1",))
     lease.pong("f2", 5.0, LEASE_S, 1, 5.0, trusted=True)
     assert lease.state(5.0) is not LeaseState.HELD
@@ -159,7 +164,7 @@ def test_without_etcd_all_others_must_grant(
     up: int, out: int, grants: int, with_etcd: bool, without: bool
 ) -> None:
     names = [f"m{i}" for i in range(up + out)]
-    lease = Lease(SETTINGS)
+    lease = ServingLease(SETTINGS)
     lease.use_map(1, names[:up], 0.0, names, is_on_etcd=True)
     for name in names[:grants]:
         lease.pong(name, 10.0, LEASE_S, 1, 10.0, trusted=True)

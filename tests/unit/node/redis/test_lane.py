@@ -108,7 +108,7 @@ def test_a_change_begins_again_if_the_key_was_written_meanwhile(world: RedisWorl
     world.finish()  # it has read the value
     world.is_slow = False
     other = RedisWorld()
-    other.front = world.front
+    other.core = world.core
     other._last_rid = 1000
     other.play("SET a z")
     world.is_slow = True

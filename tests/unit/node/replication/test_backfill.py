@@ -185,8 +185,8 @@ def test_a_new_stream_is_filled_only_when_the_node_asks_again() -> None:
     slots = world.begin({name: bytes(100_000) for name in names})
     world.ask(slots)
     world.tick()
-    world.shard.streams.let_go()
-    world.shard.streams.take_up(world.now)
+    world.shard.streams.suspend()
+    world.shard.streams.resume(world.now)
     world.filled.clear()
     world.got.clear()
     for _ in range(20):

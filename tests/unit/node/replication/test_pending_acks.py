@@ -104,12 +104,12 @@ def test_let_go_answers_at_once_and_taken_up_again_the_peers_must_forget_first()
     name, other = world.key_to("n2"), world.key_to("n3")
     world.put(name)
     world.hold(name)
-    world.streams.let_go()
+    world.streams.suspend()
     assert world.released() == [(1, True)]
     world.put(name)
     assert not world.concerns(name)
     assert world.tick(5.0) == []
-    world.streams.take_up(world.now)
+    world.streams.resume(world.now)
     messages = world.flush()
     assert {(node, m.anew, m.seq, m.keys) for node, m in messages} == {
         ("n2", True, 1, ()),
@@ -129,21 +129,21 @@ def test_a_peer_that_lacks_writes_is_told_even_if_nothing_is_written(
     is_gone_meanwhile: bool,
 ) -> None:
     world = World()
-    world.streams.let_go()
+    world.streams.suspend()
     if is_gone_meanwhile:
         # n3 takes no part for a while; it is the same incarnation.
         world.use(map_of(2, N1, N2, replace(N3, apart=("n1",))))
         world.use(map_of(3, N1, N2, N3))
-    world.streams.take_up(world.now)
+    world.streams.resume(world.now)
     assert {node: m.anew for node, m in world.flush()} == {"n2": True, "n3": True}
 
 
 def test_a_write_that_is_not_let_go_of_twice_is_lost_to_nobody() -> None:
     world = World()
-    world.streams.take_up(world.now)
+    world.streams.resume(world.now)
     assert world.flush() == []
-    world.streams.let_go()
-    world.streams.let_go()
-    world.streams.take_up(world.now)
-    world.streams.take_up(world.now)
+    world.streams.suspend()
+    world.streams.suspend()
+    world.streams.resume(world.now)
+    world.streams.resume(world.now)
     assert [m.seq for _, m in world.flush()] == [1, 1]

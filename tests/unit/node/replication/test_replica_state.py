@@ -203,7 +203,7 @@ def test_where_the_thread_was_lost_what_came_before_is_hidden() -> None:
     copies = [s for s in range(SLOTS) if replica_state.table[s] == ("n1", "n3")]
     others = [s for s in range(SLOTS) if replica_state.keeps(s) and s not in set(copies)]
     era = replica_state.era
-    replica_state.lost_thread("n1", 200.0)
+    replica_state.missed_writes("n1", 200.0)
     assert hidden(replica_state, copies, era) == set(copies)
     assert not hidden(replica_state, others, era)
     assert replica_state.wanted() == {"n1": copies}
@@ -225,7 +225,7 @@ def test_what_began_anew_when_the_thread_was_lost_is_new(is_noted_at_once: bool)
     replica_state = keeping_of(map_of(1, *ALL))
     replica_state.note_time(100.0)
     slot = slots_where(replica_state, "n1", "n3")[0]
-    replica_state.lost_thread("n1", 200.0)
+    replica_state.missed_writes("n1", 200.0)
     if not is_noted_at_once:
         replica_state.use_map(map_of(2, N1, down(N2, 2), N3, N4))
         replica_state.note_time(201.0)

@@ -201,9 +201,9 @@ def test_who_answers_no_ping_is_unreachable_and_a_stall_of_our_own_proves_nothin
 def test_a_replica_that_has_missed_writes_is_not_asked_until_it_knows() -> None:
     world = World()
     slot = slot_of(world.key_to("n2"))
-    world.streams.let_go()
+    world.streams.suspend()
     assert world.streams.replica_of(slot) == ""
-    world.streams.take_up(world.now)
+    world.streams.resume(world.now)
     assert world.streams.replica_of(slot) == ""
     for message in world.flush():
         world.confirm(message)

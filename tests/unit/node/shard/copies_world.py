@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from tests.unit.node.shard.test_core import FrontWorld
+from tests.unit.node.shard.test_core import CoreWorld
 from tests.unit.node.shard_world import CLIENT, KINDS, key, settings
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import slot_of
@@ -56,7 +56,7 @@ def put(name: bytes, value: bytes = b"v", mode: Mode = Mode.SET) -> Store:
     return Store(int(mode), (name,), (len(value),), b"\0", (None,), ())
 
 
-class World(FrontWorld):
+class World(CoreWorld):
     """n1 of three. What it sends its peers is in ``sent``."""
 
     def __init__(self, tier_map: TierMap = ALL, on_quorum_loss: str = "fence") -> None:
@@ -67,7 +67,7 @@ class World(FrontWorld):
         self.cold: list[ColdCommand] = []
         peers = (("n2", "b:2"), ("n3", "b:3"))
         config = replace(settings(), on_quorum_loss=on_quorum_loss, peers=peers)
-        self.front = ShardCore(config, "boot", self.now)
+        self.core = ShardCore(config, "boot", self.now)
         self.step(Withhold(frozenset(), True))
         self.use(tier_map)
         self.granted()

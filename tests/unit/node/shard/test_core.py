@@ -1,4 +1,4 @@
-"""The shard's front with doors of paper: which requests reach the directory, and how often."""
+"""The shard's core without sockets: which requests reach the directory, and how often."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from tiercluster.node.events import (
 from tiercluster.node.messages import ServingChanged, ShardReport, UseMap, Withhold
 from tiercluster.node.shard import pending_admin
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.dedup import Answered, RequestDedup
+from tiercluster.node.shard.dedup import RequestDedup, SavedAnswer
 from tiercluster.node.shard.driver import drive
 from tiercluster.tiermap import MapState, Member, TierMap, decode_delta, decode_map, patch
 
@@ -50,7 +50,7 @@ WITH_N2 = replace(
 )
 
 
-class FrontWorld:
+class CoreWorld:
     """n1 with a lease from n2 for as long as `granted` was called not long ago."""
 
     def __init__(
@@ -63,22 +63,22 @@ class FrontWorld:
         self.replies: dict[tuple[bytes, int], Reply] = {}
         self.reports: list[ShardReport] = []
         config = replace(settings(), on_quorum_loss=on_quorum_loss, peers=peers)
-        self.front = ShardCore(config, TOKEN, self.now)
+        self.core = ShardCore(config, TOKEN, self.now)
         self.step(Withhold(frozenset(), True))
         self.use(tier_map)
         self.granted()
 
     def step(self, event: Event) -> None:
-        drive(self.front, self, event, self.now)
+        drive(self.core, self, event, self.now)
 
     def tick(self) -> None:
         """End a turn in which the timers are due."""
-        self.front.due = self.now
+        self.core.due = self.now
         self.step(TurnEnded(False))
 
     def flush(self) -> None:
         """End a turn before any timer is due."""
-        self.front.due = max(self.front.due, self.now + 1e-6)
+        self.core.due = max(self.core.due, self.now + 1e-6)
         self.step(TurnEnded(False))
 
     def use(self, tier_map: TierMap) -> None:
@@ -136,7 +136,7 @@ def store(value: bytes) -> Store:
 
 
 def test_who_subscribed_is_told_what_changes_in_the_map() -> None:
-    world = FrontWorld()
+    world = CoreWorld()
     subscribe = Request(Kind.SUBSCRIBE, 5, 0, 0, CLIENT, False, Subscribe(0))
     world.step(Requested(b"c", subscribe))
     snapshot = world.replies[b"c", 5].fields
@@ -150,7 +150,7 @@ def test_who_subscribed_is_told_what_changes_in_the_map() -> None:
 
 @pytest.mark.parametrize(("ring_version", "pinged"), [(2, []), (3, [9])])
 def test_only_new_owners_are_confirmed_at_once(ring_version: int, pinged: list[int]) -> None:
-    world = FrontWorld()
+    world = CoreWorld()
     with mock.patch.object(world, "send_peer") as send:
         for version in range(3, 10):
             world.use(replace(WITH_N2, version=version, ring_version=ring_version))
@@ -162,7 +162,7 @@ def test_a_copy_that_arrives_after_its_retry_was_refused_is_not_applied() -> Non
     """The first copy hangs in a connection that the client has given up. Its retry comes by a new
     one while the node has no lease and is refused, so the client stores under a new id and is told
     so; somebody else stores a newer value. Then the old connection's packets arrive."""
-    world = FrontWorld()
+    world = CoreWorld()
     world.pass_by(1.0)  # no lease
     refused = world.ask(7, store(b"1"), b"1", retry=True)
     assert refused.status is Status.RETRY
@@ -177,7 +177,7 @@ def test_a_copy_that_arrives_after_its_retry_was_refused_is_not_applied() -> Non
 def test_a_retry_that_arrives_after_the_first_copy_was_refused_is_not_applied() -> None:
     """The refusal is slow on its way, so the client asks again under the same id. Then the refusal
     arrives, and the client counts under a new id: the retry must not have counted, too."""
-    world = FrontWorld()
+    world = CoreWorld()
     counting = Incr(key("k"), 1, 0, None)
     world.pass_by(1.0)  # no lease
     assert world.ask(7, counting).status is Status.RETRY
@@ -189,7 +189,7 @@ def test_a_retry_that_arrives_after_the_first_copy_was_refused_is_not_applied() 
 
 
 def test_an_answer_to_a_ping_that_was_never_sent_gives_no_lease_without_an_end() -> None:
-    world = FrontWorld()
+    world = CoreWorld()
     pong = Pong("n2", "x", int(world.now * 1000) + 3_600_000, 2, "", 400)
     world.step(PeerReplied("n2", Reply(Kind.PEER_PING, 0, 2, 0, Status.OK, pong)))
     assert world.ask(7, store(b"1"), b"1").status is Status.OK
@@ -200,7 +200,7 @@ def test_an_answer_to_a_ping_that_was_never_sent_gives_no_lease_without_an_end()
 def test_a_node_stopped_in_the_middle_of_a_turn_is_not_alone_when_it_goes_on() -> None:
     """The signal comes between the start of a turn and its requests: the first of those after it
     must not be answered with what this node had, for the others may have voted it out."""
-    world = FrontWorld(on_quorum_loss="serve")
+    world = CoreWorld(on_quorum_loss="serve")
     assert world.ask(1, store(b"1"), b"1").status is Status.OK
     world.step(TurnBegan(world.now))
     world.now += 5.0
@@ -211,7 +211,7 @@ def test_a_node_stopped_in_the_middle_of_a_turn_is_not_alone_when_it_goes_on() -
 
 
 def test_a_request_that_was_refused_once_may_still_come_again_under_another_id() -> None:
-    world = FrontWorld()
+    world = CoreWorld()
     world.pass_by(1.0)
     assert world.ask(7, store(b"1"), b"1").status is Status.RETRY
     world.granted()
@@ -226,8 +226,8 @@ def test_of_a_write_that_may_be_forgotten_no_retry_is_told_that_it_was_refused(
 ) -> None:
     """It was counted and its answer was lost. Told that it was refused, the client would count once
     more, under a new id."""
-    world = FrontWorld()
-    world.front._data._writes = RequestDedup(limit=1)
+    world = CoreWorld()
+    world.core._pipeline._writes = RequestDedup(limit=1)
     counting = Incr(key("k"), 1, 0, None)
     assert world.ask(7, counting).status is Status.OK
     assert world.ask(1, store(b"2"), b"2", client=b"another-").status is Status.OK
@@ -239,7 +239,7 @@ def test_of_a_write_that_may_be_forgotten_no_retry_is_told_that_it_was_refused(
 
 def test_a_clear_by_an_old_map_learns_of_the_members_that_came_since() -> None:
     """Who clears asks every member of the map it knows. Refused, it learns of the others."""
-    world = FrontWorld()
+    world = CoreWorld()
     fields = DeletePrefix(b"", 0)
     assert world.ask(1, fields, version=1).status is Status.STALE_MAP
     assert world.ask(2, fields, version=2).status is Status.OK
@@ -247,7 +247,7 @@ def test_a_clear_by_an_old_map_learns_of_the_members_that_came_since() -> None:
 
 def test_admin_requests_that_were_lost_on_the_way_leave_room_for_others() -> None:
     """The control worker's inbox was full, so that no answer will come."""
-    world = FrontWorld()
+    world = CoreWorld()
     request = Request(Kind.PROPOSE, 0, 2, 0, CLIENT, False, Propose(b"x"))
     for rid in range(1, pending_admin.MOST + 2):
         world.step(Requested(b"new", request._replace(rid=rid)))
@@ -260,7 +260,7 @@ def test_admin_requests_that_were_lost_on_the_way_leave_room_for_others() -> Non
 
 def test_that_this_process_refused_a_write_is_no_answer_to_who_asks_on_for_it() -> None:
     """Another process may have applied it; if nobody told of that, it is applied here."""
-    world = FrontWorld()
+    world = CoreWorld()
     world.pass_by(1.0)  # no lease
     assert world.ask(7, store(b"1"), b"1", retry=True).status is Status.RETRY
     world.granted()
@@ -272,9 +272,9 @@ def test_that_this_process_refused_a_write_is_no_answer_to_who_asks_on_for_it() 
 
 def test_that_the_keys_had_moved_is_said_once() -> None:
     """A clear that was answered so asks the same node on, for the keys that it has now."""
-    world = FrontWorld()
-    world.front._data._writes.begin(CLIENT, 7, 200.0, world.now)
-    world.front._data._writes.finish(CLIENT, 7, Answered(Status.MOVED, Refusal("moved"), b""))
+    world = CoreWorld()
+    world.core._pipeline._writes.begin(CLIENT, 7, 200.0, world.now)
+    world.core._pipeline._writes.finish(CLIENT, 7, SavedAnswer(Status.MOVED, Refusal("moved"), b""))
     clear = DeletePrefix(b"", 0)
     again = Request(Kind.DELETE_PREFIX, 8, world.map.version, 200_000, CLIENT, False, clear, b"")
     world.step(Requested(b"new", again._replace(prior=7)))
@@ -285,19 +285,19 @@ def test_in_a_minority_a_peer_is_not_told_what_it_has_no_copy_of() -> None:
     """It would take its copies for stale; a client is answered."""
     n3 = Member("n3", "a:3", incarnation="y")
     three = replace(WITH_N2, version=3, ring_version=3, members=(*WITH_N2.members, n3), replicas=2)
-    world = FrontWorld(three, "serve")
+    world = CoreWorld(three, "serve")
     for node in ("n2", "n3"):
-        world.front._ownership.confirm(node, {"n2": "x", "n3": "y"}[node], 3, world.now)
+        world.core._ownership.confirm(node, {"n2": "x", "n3": "y"}[node], 3, world.now)
     for _ in range(12):
         world.pass_by(0.1)
-    assert world.front._streams.is_let_go
-    mine = next(k for k in map(key, map(str, range(99))) if world.front._streams.owned.has_all([k]))
+    assert world.core._streams.is_suspended
+    mine = next(k for k in map(key, map(str, range(99))) if world.core._streams.owned.has_all([k]))
     peek = Peek((mine,))
     assert world.ask(1, peek, client=bytes(CLIENT_ID_BYTES)).status is Status.RETRY
     assert world.ask(2, peek).status is Status.OK
 
 
 def test_a_voter_that_is_not_in_the_map_says_whom_it_waits_for() -> None:
-    world = FrontWorld(TierMap())
+    world = CoreWorld(TierMap())
     said = [report.reason for report in world.reports if isinstance(report, ServingChanged)]
     assert said == ["waiting for the other voters: n2"]

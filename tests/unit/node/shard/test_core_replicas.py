@@ -1,4 +1,4 @@
-"""The front where others keep copies: which answers wait, and what a retry is told elsewhere."""
+"""The core where others keep copies: which answers wait, and what a retry is told elsewhere."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_a_version_that_the_owner_has_evicted_is_deleted_where_it_is_kept() -> N
     reply = stored()
     assert reply is not None
     assert isinstance(reply.fields, Stored)
-    store = world.front._shard._store
+    store = world.core._engine._store
     entry = store.directory.get(name, slot_of(name))
     assert entry is not None
     store.directory.remove(entry.key, slot_of(name))  # what eviction does
@@ -180,7 +180,7 @@ def test_a_read_that_ends_a_minority_does_not_wait_for_the_next_timer() -> None:
     world.sent.clear()
     world.answer_pings()
     world.step(TurnEnded(True))
-    assert world.front.due > world.now
+    assert world.core.due > world.now
     read = world.get(2, name)
     world.step(TurnEnded(False))
     assert {asked.to for _, asked in world.sent if isinstance(asked, Replicate)} == {"i2", "i3"}
@@ -213,23 +213,23 @@ def test_the_control_worker_hears_who_confirms_nothing() -> None:
 def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_ping() -> None:
     world = World()
     heartbeat_s = settings().detector.heartbeat_s
-    replica_state = world.front._shard.replica_state
+    replica_state = world.core._engine.replica_state
     for owner, slots in replica_state.wanted().items():
         replica_state.filled(owner, tuple(slots))
     world.now += heartbeat_s
     world.step(TurnEnded(False))
-    assert world.front.due == pytest.approx(world.now + heartbeat_s)
+    assert world.core.due == pytest.approx(world.now + heartbeat_s)
     world.begin(1, put(key_of("n1", "n2")), b"v")
     world.step(TurnEnded(False))
-    assert world.front.due == pytest.approx(world.now + TICK_S)
+    assert world.core.due == pytest.approx(world.now + TICK_S)
     world.confirm()
     world.step(TurnEnded(True))
-    assert world.front.due == pytest.approx(world.now + heartbeat_s)
+    assert world.core.due == pytest.approx(world.now + heartbeat_s)
 
 
 def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
     world = World()
-    engine = world.front._shard
+    engine = world.core._engine
     for owner, slots in engine.replica_state.wanted().items():
         engine.replica_state.filled(owner, tuple(slots))
     world.pass_by(TIDY_S)

@@ -10,7 +10,7 @@ import pytest
 
 import tiercluster
 from tests.unit.node.control.coordinator_world import World
-from tests.unit.node.shard.test_core import FrontWorld
+from tests.unit.node.shard.test_core import CoreWorld
 from tests.unit.node.shard_world import key, only
 from tiercluster.cluster.wire import Store
 from tiercluster.node.events import (
@@ -79,13 +79,13 @@ def test_nobody_is_voted_out_and_nothing_fails_or_recovers_by_a_jump() -> None:
 
 @pytest.mark.parametrize("wall", JUMPS)
 def test_a_lease_is_held_and_served_through_a_jump(wall: float) -> None:
-    world = FrontWorld()
+    world = CoreWorld()
     world.step(TurnBegan(wall))
     world.granted()
     world.now += 0.1
     world.step(TurnBegan(wall))
-    world.step(UseMap(world.front.view.state))
-    assert world.front._lease.state(world.now) == "held"
+    world.step(UseMap(world.core.view.state))
+    assert world.core._lease.state(world.now) == "held"
 
 
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM, Tier.COLD])

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.node.shard.test_core import FrontWorld
+from tests.unit.node.shard.test_core import CoreWorld
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.latency import IDLE, Pace
 from tiercluster.node.messages import PeerHeard, ServingChanged, ShardStats, TierStats
@@ -94,7 +94,7 @@ def test_what_the_shard_and_the_control_worker_counted_is_shown(scraped: Scraped
 def test_what_the_auditor_of_copies_found_is_shown_by_the_name_that_alarms_are_set_on(
     scraped: Scraped,
 ) -> None:
-    shard: Any = FrontWorld().front._shard
+    shard: Any = CoreWorld().core._engine
     scraped.tell(shard.stats())
     assert (scraped.event("copies_audited"), scraped.event("copies_stale")) == (0, 0)
     shard._auditor.checked, shard._auditor.stale = 7, 2
