@@ -139,7 +139,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | {
     "writes applied twice": Bug(
         set_to(RequestDedup, "knows", lambda self, client, rid: False), 6, only(COUNTED)),
     "a client that forgets its ids": Bug(
-        wrapped(session.Invocation, "_send", _forgetful), 1, only(COUNTED)),
+        wrapped(session.Session, "_send", _forgetful), 1, only(COUNTED)),
     "cas without a look": Bug(
         set_to(writes, "_is_allowed", lambda asked, index, found: True), 0, only(CAS)),
     "versions start anew": Bug(SAME_VERSIONS, 0, only(OLDER)),

@@ -43,7 +43,7 @@ from tiercluster.node.cold_messages import (
     ColdWrite,
     ColdWritten,
 )
-from tiercluster.node.effects import Answer, Origin, ToCold, ToControl, ToPeer
+from tiercluster.node.effects import Answer, Origin, Recall, ToCold, ToControl, ToPeer
 from tiercluster.node.entries.sight import Below, Found
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import ShardReport
@@ -253,6 +253,7 @@ class World:
         self.peers_waiting: deque[ToPeer] = deque()
         self.answers: dict[int, tuple[Status, Result, bytes]] = {}
         self.reports: list[ShardReport] = []
+        self.recalls: list[Recall] = []
         self.rid = 0
         self.incarnation = 1
         self.map = TierMap("c", 1, 1, (Member(ME, "a:1"), Member(OTHER, "a:2")), "")
@@ -325,6 +326,8 @@ class World:
                         self.cold_waiting.append(command)
                     case ToPeer():
                         self.peers_waiting.append(effect)
+                    case Recall():
+                        self.recalls.append(effect)
                     case ToControl(report):
                         self.reports.append(report)
             while self.cold_waiting and not self.hold_cold:

@@ -56,7 +56,8 @@ class NearCopiesAgainstHistories(ShardAgainstHistories):
         super().settle_answers()
 
     def hear(self) -> None:
-        for _, told in self.watches.take():
+        recalls, self.world.recalls = self.world.recalls, []
+        for _, told in recalls + self.watches.take():
             for name in (NAMES[k] for k in told.keys):
                 self.copies.pop(name, None)
                 self.last_told[name] = told.seq
