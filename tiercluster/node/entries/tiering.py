@@ -16,7 +16,7 @@ from functools import partial
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.node.changes import Replication
 from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
-from tiercluster.node.failover.recovery_table import ShrinkTier
+from tiercluster.node.failover.recovery_table import Strategy
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
@@ -176,7 +176,7 @@ class Tiering:
     ) -> Failure | None:
         """Handle a failed store in hot or warm, retrying as long as recovery makes room. Return the
         last failure, None if the value was stored. Terminates because shrinks are rate-limited."""
-        while isinstance(self._recovery.failed(place, failure, now, MEMORY_WRITE), ShrinkTier):
+        while self._recovery.failed(place, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE:
             again = store()
             if again is None:
                 self._recovery.succeeded(place, True, now)

@@ -1,16 +1,15 @@
-"""Carries out the orders of the recovery table for this node's tiers.
+"""Carries out the strategies of the recovery table for this node's tiers.
 
-    an operation failed --it began in another epoch, or its tier is out already--> nothing
-                        --an order given since it began covers it--> that order
-                        --order_for--> ShrinkTier    the limit drops, the excess is evicted
-                                       MakeReadOnly  no new placement; `read_only` watches over it
-                                       Failover      counted, or the breaker opens at once
-                                       Emergency     counted, or the breaker opens at once
+    an operation failed --it began in another breaker epoch, or its tier is already out--> nothing
+                        --a recovery since it began covers it--> nothing more
+                        --decide--> REALLOCATE     the limit drops, the excess is evicted
+                                    DEGRADE        no new placement; `read_only` probes the tier
+                                    TIER_FAILOVER  counted, or the breaker opens at once
+                                    EMERGENCY      counted, or the breaker opens at once
 
-    shrunk, read-only --UP in a newer version of the map, or working again--> normal
+    shrunk, read-only --UP in a newer version of the map, or healthy again--> normal
 
-The returned order tells the caller what to do with its operation. An order for a tier counts as
-done only once its effect is observed; both success and failure are reported to control.
+A recovery is done only once it is seen to have worked; control is told of success and failure.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, assert_never
 
 from tiercluster.node.effects import Effects
 from tiercluster.node.failures import Failure, FailureKind
@@ -26,17 +25,7 @@ from tiercluster.node.messages import RecoveryAttempted
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierRecord, evidence
 
-from .recovery_table import (
-    TRIPS_AT_ONCE,
-    Context,
-    Emergency,
-    Failover,
-    MakeReadOnly,
-    Order,
-    ShrinkTier,
-    Strategy,
-    order_for,
-)
+from .recovery_table import Context, Strategy, decide, opens_breaker, shrunk_capacity
 from .tier_health import TierHealth
 
 SHRINK_QUIET_S = 30.0  # the full limit returns after this long without NO_SPACE, if writes work
@@ -77,7 +66,7 @@ class _Treated:
 
 
 class Recovery:
-    """Chooses and carries out the orders. ``evict`` brings a place below its limit."""
+    """Chooses and carries out the strategies. ``evict`` brings a place below its limit."""
 
     def __init__(self, settings: NodeSettings, tier_health: TierHealth, effects: Effects) -> None:
         limits = (settings.hot, settings.warm, settings.cold)
@@ -112,39 +101,36 @@ class Recovery:
             treated.unproven = False
             self._tell(place, Strategy.REALLOCATE, FailureKind.NO_SPACE, True, "a write succeeded")
 
-    def failed(self, place: int, failure: Failure, now: float, trial: Trial) -> Order:
-        """Do what the tier needs, and return the order for the operation."""
+    def failed(self, place: int, failure: Failure, now: float, trial: Trial) -> Strategy:
+        """Apply a strategy and return it. After REALLOCATE there may be room for the write."""
         tier_health, tier = self._tier_health.tiers[place], TIERS[place]
         is_of_now = trial.breaker_epoch is None or trial.breaker_epoch == tier_health.breaker.epoch
         if not is_of_now or not tier_health.is_readable:
-            return Failover(tier, of_the_tier=False)
+            return Strategy.TIER_FAILOVER
         if failure.counts:
             self._last = tier, str(failure.kind)
             self._treated[place].reads_work &= trial.is_write
         covered = self._covered(place, failure.kind, trial)
         if covered is not None:
             return covered
-        order = self._order(place, failure.kind, trial, now)
-        self._carry_out(order, place, failure, trial, now)
-        return order
+        return self._recover(place, failure, trial, now)
 
-    def _covered(self, place: int, kind: FailureKind, trial: Trial) -> Order | None:
-        """The order, if one given since the operation began already deals with this failure."""
-        treated, tier = self._treated[place], TIERS[place]
+    def _covered(self, place: int, kind: FailureKind, trial: Trial) -> Strategy | None:
+        """The strategy for the operation, if a recovery since it began covers this failure."""
         if kind is FailureKind.READ_ONLY and trial.is_write:
             is_known = self._tier_health.tiers[place].is_read_only
-            return Failover(tier, of_the_tier=False) if is_known else None
+            return Strategy.TIER_FAILOVER if is_known else None
         if kind is FailureKind.NO_SPACE and trial.shrinks is not None:
-            is_known = trial.shrinks < treated.shrinks
-            return ShrinkTier(tier, self._sized[place].capacity) if is_known else None
+            is_known = trial.shrinks < self._treated[place].shrinks
+            return Strategy.REALLOCATE if is_known else None
         return None
 
-    def _order(self, place: int, kind: FailureKind, trial: Trial, now: float) -> Order:
+    def _context(self, place: int, trial: Trial, now: float) -> Context:
         tier_health, treated = self._tier_health.tiers[place], self._treated[place]
         used = self._sized[place].size_bytes
         while treated.shrunk_at and treated.shrunk_at[0] <= now - self._windows_s[place]:
             treated.shrunk_at.popleft()
-        context = Context(
+        return Context(
             is_tripped=not tier_health.breaker.allows(now),
             shrinks=len(treated.shrunk_at),
             can_shrink=used > 0 and trial.is_write,
@@ -152,24 +138,25 @@ class Recovery:
             reads_work=treated.reads_work,
             has_other_tier=self._tier_health.has_other(place),
         )
-        return order_for(kind, TIERS[place], context, used_bytes=used)
 
-    def _carry_out(
-        self, order: Order, place: int, failure: Failure, trial: Trial, now: float
-    ) -> None:
-        match order:
-            case ShrinkTier():
-                self._shrink(order, place, now)
-            case MakeReadOnly():
+    def _recover(self, place: int, failure: Failure, trial: Trial, now: float) -> Strategy:
+        context = self._context(place, trial, now)
+        strategy = decide(failure.kind, context)
+        match strategy:
+            case Strategy.REALLOCATE:
+                self._shrink(place, now)
+            case Strategy.DEGRADE:
                 self.degradations += 1
                 self._remember(place)
                 self._tier_health.make_read_only(place, True)
-            case Failover(of_the_tier=True):
-                self._fail_over(place, failure, now)
-            case Emergency() if failure.kind in TRIPS_AT_ONCE:
-                self._fail_over(place, failure, now)
+            case Strategy.TIER_FAILOVER | Strategy.EMERGENCY:
+                if opens_breaker(strategy, failure.kind, context):
+                    self._fail_over(place, failure, now)
+                else:
+                    self._tier_health.failed(place, failure, now, is_write=trial.is_write)
             case _:
-                self._tier_health.failed(place, failure, now, is_write=trial.is_write)
+                assert_never(strategy)
+        return strategy
 
     def _fail_over(self, place: int, failure: Failure, now: float) -> None:
         if self._treated[place].unproven:
@@ -179,14 +166,14 @@ class Recovery:
 
     # --- REALLOCATE -----------------------------------------------------------------------------
 
-    def _shrink(self, order: ShrinkTier, place: int, now: float) -> None:
+    def _shrink(self, place: int, now: float) -> None:
         treated, sized = self._treated[place], self._sized[place]
         treated.shrunk_at.append(now)
         treated.shrinks += 1
         treated.last_shrink, treated.unproven = now, True
         self.shrinks += 1
         self._remember(place)
-        sized.capacity = min(sized.capacity, order.capacity_bytes)
+        sized.capacity = min(sized.capacity, shrunk_capacity(sized.size_bytes))
         self._evict(place, now)
 
     def _remember(self, place: int) -> None:

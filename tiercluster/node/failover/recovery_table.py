@@ -4,12 +4,12 @@ only when its effect is seen.
     PENDING --done, and seen to be done--> DONE (True)
     PENDING --refused, out of time, nowhere to go--> GIVEN_UP (False)
 
-| strategy | what it does | order | done when |
-| --- | --- | --- | --- |
-| REALLOCATE | the tier's capacity shrinks below what it holds, it evicts, the operation is tried again | ShrinkTier | the operation succeeded |
-| DEGRADE | the tier serves what it holds and takes nothing new | MakeReadOnly | a read succeeded after it |
-| TIER_FAILOVER | the tier is not used any more, its work goes to the next one | Failover | DOWN is committed and applied |
-| EMERGENCY | no tier is left: reads miss at once, writes are shed | Emergency | the order was carried out |
+| strategy | what it does | done when |
+| --- | --- | --- |
+| REALLOCATE | the tier's capacity shrinks below what it holds, it evicts, the operation is tried again | the operation succeeded |
+| DEGRADE | the tier serves what it holds and takes nothing new | a read succeeded after it |
+| TIER_FAILOVER | the tier is not used any more, its work goes to the next one | DOWN is committed and applied |
+| EMERGENCY | no tier is left: reads miss at once, writes are shed | at once |
 """  # noqa: E501 (a table)
 
 from __future__ import annotations
@@ -88,56 +88,17 @@ def _is_possible(strategy: Strategy, context: Context) -> bool:
             assert_never(strategy)
 
 
-# --- orders -------------------------------------------------------------------------------------
+def opens_breaker(strategy: Strategy, kind: FailureKind, context: Context) -> bool:
+    """Whether the whole tier is given up at once, without waiting for further failures."""
+    if strategy is not Strategy.TIER_FAILOVER:
+        return kind in TRIPS_AT_ONCE
+    is_proof = kind in TRIPS_AT_ONCE or _is_hopeless(kind, context)
+    return (context.is_tripped or is_proof) and kind in COUNTS
 
 
-@dataclass(frozen=True, slots=True)
-class ShrinkTier:
-    """Evict down to ``capacity_bytes``, and keep that limit until the tier has recovered."""
-
-    tier: Tier
-    capacity_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class MakeReadOnly:
-    """Store nothing new in the tier, but serve what it holds."""
-
-    tier: Tier
-
-
-@dataclass(frozen=True, slots=True)
-class Failover:
-    """Use the next tier for this operation. With ``of_the_tier``, do so for all operations from now
-    on: open the breaker and tell control, which proposes DOWN."""
-
-    tier: Tier
-    of_the_tier: bool
-
-
-@dataclass(frozen=True, slots=True)
-class Emergency:
-    """Answer reads with misses at once, and shed writes."""
-
-
-Order = ShrinkTier | MakeReadOnly | Failover | Emergency
-
-
-def order_for(kind: FailureKind, tier: Tier, context: Context, *, used_bytes: int) -> Order:
-    """The order for the shard."""
-    strategy = decide(kind, context)
-    match strategy:
-        case Strategy.REALLOCATE:
-            return ShrinkTier(tier, int(used_bytes * SHRINK_TO))
-        case Strategy.DEGRADE:
-            return MakeReadOnly(tier)
-        case Strategy.TIER_FAILOVER:
-            is_proof = kind in TRIPS_AT_ONCE or _is_hopeless(kind, context)
-            return Failover(tier, (context.is_tripped or is_proof) and kind in COUNTS)
-        case Strategy.EMERGENCY:
-            return Emergency()
-        case _:
-            assert_never(strategy)
+def shrunk_capacity(used_bytes: int) -> int:
+    """The limit that REALLOCATE sets, until the tier has recovered."""
+    return int(used_bytes * SHRINK_TO)
 
 
 def _is_hopeless(kind: FailureKind, context: Context) -> bool:

@@ -12,15 +12,12 @@ from tiercluster.node.failover.recovery_table import (
     RECOVERY,
     SHRINK_LIMIT,
     Context,
-    Emergency,
-    Failover,
     FailoverAttempt,
-    MakeReadOnly,
-    ShrinkTier,
     Strategy,
     attempt_recovery,
     decide,
-    order_for,
+    opens_breaker,
+    shrunk_capacity,
 )
 from tiercluster.node.failures import COUNTS, FailureKind
 from tiercluster.tiermap import Health, Member, OutcomeCode, Tier, TierMap, TierRecord, TierRef
@@ -71,24 +68,33 @@ def test_no_tier_shrinks_without_end(kind: FailureKind, shrinks: int, has_other:
 @pytest.mark.parametrize("kind", sorted(set(FailureKind) - COUNTS))
 def test_overload_moves_the_operation_but_never_fails_the_tier_over(kind: FailureKind) -> None:
     worn_out = Context(is_tripped=True, shrinks=9)
-    order = order_for(kind, Tier.COLD, worn_out, used_bytes=100)
-    assert order == Failover(Tier.COLD, of_the_tier=False)
+    assert decide(kind, worn_out) is S.TIER_FAILOVER
+    assert not opens_breaker(S.TIER_FAILOVER, kind, worn_out)
 
 
 @pytest.mark.parametrize(
-    ("kind", "context", "order"),
+    ("kind", "context", "strategy", "opens"),
     [
-        (K.NO_SPACE, CALM, ShrinkTier(Tier.COLD, 900)),
-        (K.READ_ONLY, CALM, MakeReadOnly(Tier.COLD)),
-        (K.IO_ERROR, CALM, Failover(Tier.COLD, of_the_tier=False)),
-        (K.IO_ERROR, TRIPPED, Failover(Tier.COLD, of_the_tier=True)),
-        (K.GONE, CALM, Failover(Tier.COLD, of_the_tier=True)),
-        (K.DEAD, CALM, Failover(Tier.COLD, of_the_tier=True)),
-        (K.DEAD, Context(has_other_tier=False), Emergency()),
+        (K.NO_SPACE, CALM, S.REALLOCATE, False),
+        (K.NO_SPACE, Context(shrinks=SHRINK_LIMIT), S.TIER_FAILOVER, True),
+        (K.READ_ONLY, CALM, S.DEGRADE, False),
+        (K.IO_ERROR, CALM, S.TIER_FAILOVER, False),
+        (K.IO_ERROR, TRIPPED, S.TIER_FAILOVER, True),
+        (K.GONE, CALM, S.TIER_FAILOVER, True),
+        (K.DEAD, CALM, S.TIER_FAILOVER, True),
+        (K.DEAD, Context(has_other_tier=False), S.EMERGENCY, True),
+        (K.NO_SPACE, Context(shrinks=SHRINK_LIMIT, has_other_tier=False), S.EMERGENCY, False),
     ],
 )
-def test_each_strategy_becomes_an_order(kind: FailureKind, context: Context, order: object) -> None:
-    assert order_for(kind, Tier.COLD, context, used_bytes=1000) == order
+def test_only_proof_opens_the_breaker_at_once(
+    kind: FailureKind, context: Context, strategy: Strategy, opens: bool
+) -> None:
+    assert decide(kind, context) is strategy
+    assert opens_breaker(strategy, kind, context) is opens
+
+
+def test_a_tier_shrinks_below_what_it_holds() -> None:
+    assert shrunk_capacity(1000) == 900
 
 
 REF = TierRef("n1", Tier.COLD)
