@@ -105,18 +105,14 @@ class FailureDetector:
         stalled, or 0. Pings arrive through this loop, so all timers restart after a stall."""
         before, self._shard_turned_at = self._shard_turned_at, at
         self._obeyed = withheld
-        if before is None or at - before <= self._settings.stall_s:
-            return 0.0
-        self._patience.stalled(at - before, at)
-        for peer in self._peers.values():
-            peer.heard_at = max(peer.heard_at, at)
-        return at - before
+        return self._notice_stall(before, at)
 
     def tick(self, now: float, tier_map: TierMap, unsettled: frozenset[str]) -> Detection:
         """``unsettled``: members about whom a report of ours is in flight."""
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         self._follow(others, self._incarnation(tier_map), now)
-        stalled_s = self._notice_stall(now)
+        stalled_s = self._notice_stall(self._ticked_at, now)
+        self._ticked_at = now
         patience = self._patience.factor(now)
         self._patience_s = self._settings.down_after_s * patience
         withheld = frozenset(m.id for m in others if self._is_withheld(m, now, unsettled))
@@ -144,15 +140,15 @@ class FailureDetector:
             peers[member.id] = _Peer(member.incarnation, now) if is_new or not peer else peer
         self._peers = peers
 
-    def _notice_stall(self, now: float) -> float:
-        """A late tick means that this node was stopped: the others' silence proves nothing yet."""
-        late_s = now - self._ticked_at if self._ticked_at is not None else 0.0
-        self._ticked_at = now
+    def _notice_stall(self, before: float | None, now: float) -> float:
+        """How long a loop that last ran at ``before`` was stalled, else 0. After a stall the
+        others' silence proves nothing, so their timers restart."""
+        late_s = now - before if before is not None else 0.0
         if late_s <= self._settings.stall_s:
             return 0.0
         self._patience.stalled(late_s, now)
         for peer in self._peers.values():
-            peer.heard_at = now
+            peer.heard_at = max(peer.heard_at, now)
         return late_s
 
     def _may_be_reported(self, member: Member) -> bool:
