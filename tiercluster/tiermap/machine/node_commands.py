@@ -29,7 +29,17 @@ from tiercluster.tiermap.types import (
 )
 
 from .guard import Guard
-from .verdict import Verdict, done, noop, refused, stale, unknown, with_member, with_records
+from .verdict import (
+    Verdict,
+    current_member,
+    done,
+    noop,
+    refused,
+    stale,
+    unknown,
+    with_member,
+    with_records,
+)
 
 
 def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
@@ -179,11 +189,9 @@ def _renewed(record: TierRecord) -> TierRecord:
 
 
 def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
-    member = tier_map.member(command.node)
-    if member is None:
-        return unknown(command.node)
-    if member.incarnation != command.incarnation:
-        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is {member.state} already")
     return done(with_member(tier_map, _out(member, NodeState.DOWN, STOPPED)))
@@ -212,13 +220,12 @@ def take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
 
 
 def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
-    member, reporter = tier_map.member(command.node), tier_map.member(command.by)
-    if member is None:
-        return unknown(command.node)
-    if member.incarnation != command.incarnation:
-        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is {member.state} already")
+    reporter = tier_map.member(command.by)
     if reporter is None or reporter is member or reporter.state is not NodeState.UP:
         return stale(f"{command.by or 'nobody'} is not another member that is UP")
     if command.by_incarnation not in ("", reporter.incarnation):
@@ -231,11 +238,9 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
 
 
 def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
-    member = tier_map.member(command.node)
-    if member is None:
-        return unknown(command.node)
-    if member.incarnation != command.incarnation:
-        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
     if command.by not in member.unreachable_by:
         return noop(f"{command.by or 'nobody'} does not report {member.id} unreachable")
     return done(with_member(tier_map, _without_reports_by({command.by}, member)))

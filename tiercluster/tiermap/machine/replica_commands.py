@@ -34,18 +34,16 @@ from tiercluster.tiermap.commands import (
 )
 from tiercluster.tiermap.types import Member, NodeState, TierMap
 
-from .verdict import Verdict, done, noop, stale, unknown, with_member
+from .verdict import Verdict, current_member, done, noop, stale, unknown, with_member
 
 # The replicas of these keys may have started over for the new owners (`ReplicaState`).
 _MOVED_ON = "keys changed owner in version {}"
 
 
 def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
-    member = tier_map.member(command.node)
-    if member is None:
-        return unknown(command.node)
-    if member.incarnation != command.incarnation:
-        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
     if not member.filling:
         return noop(f"{member.id} serves already")
     if member.apart_version > command.known:

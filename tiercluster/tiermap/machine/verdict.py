@@ -38,6 +38,16 @@ def unknown(node: str) -> Verdict:
     return Verdict(OutcomeCode.UNKNOWN, f"no node {node} in this cluster")
 
 
+def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
+    """The member, or the verdict on a command about an unknown node or another incarnation."""
+    member = tier_map.member(node)
+    if member is None:
+        return unknown(node)
+    if member.incarnation != incarnation:
+        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    return member
+
+
 def with_member(tier_map: TierMap, member: Member) -> TierMap:
     """The map with this member added or replaced, in the order of ids."""
     members = {m.id: m for m in tier_map.members} | {member.id: member}
