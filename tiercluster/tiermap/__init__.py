@@ -40,7 +40,6 @@ from .encoding.codec import (
     encode_event,
     encode_map,
     encode_state,
-    event_from_json,
     event_to_json,
 )
 from .limits import MAX_EVENTS, MAX_MEMBERS, MAX_OUTCOMES, MAX_REPLICAS, brief, evidence
@@ -135,7 +134,6 @@ __all__ = [
     "encode_event",
     "encode_map",
     "encode_state",
-    "event_from_json",
     "event_to_json",
     "evidence",
     "other_protocol",

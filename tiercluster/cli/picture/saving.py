@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar
 
 import click
 
@@ -14,8 +13,6 @@ from tiercluster.cli.parameters import Location
 
 from .drawing import draw
 from .scene import Scene
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _checked(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> Path | None:

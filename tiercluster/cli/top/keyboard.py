@@ -11,7 +11,6 @@ NAMES = {
     "\x1bOP": "?", "\x1b[11~": "?", "\x1b[[A": "?",  # F1
     "\r": "enter", "\n": "enter", "\x7f": "backspace", "\x08": "backspace",
 }  # fmt: skip
-LONGEST = max(map(len, NAMES))
 
 
 def keys_of(text: str) -> tuple[list[str], str]:

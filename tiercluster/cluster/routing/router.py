@@ -23,13 +23,12 @@ _FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
 @dataclass(frozen=True, slots=True)
 class SlotRoute:
     """The routing of one slot. ``tiers``: where the work of each of the owner's tiers goes; None:
-    nowhere. ``read_order``: the owner's tiers that may hold the key, fastest first. ``skipped``:
-    the nodes (``n1``) and tiers (``n2/cold``) that were passed over, with the reason in words."""
+    nowhere. ``skipped``: the nodes (``n1``) and tiers (``n2/cold``) that were passed over, with the
+    reason in words."""
 
     owner: str | None
     preference: tuple[str, ...]
     tiers: Mapping[Tier, TierRef | None]
-    read_order: tuple[TierRef, ...]
     skipped: Mapping[str, str]
     version: int
 
@@ -52,28 +51,12 @@ def route(ring: Ring, tier_map: TierMap, slot: int) -> SlotRoute:
     member = tier_map.member(node) if node else None
     if member is None:
         skipped = {other: _why_not_owner(tier_map, other) for other in preference}
-        nowhere: dict[Tier, TierRef | None] = dict.fromkeys(TIERS)
-        return _frozen(None, preference, nowhere, (), skipped, tier_map.version)
-    read_order = tuple(TierRef(member.id, r.tier) for r in member.tiers if r.is_readable)
-    skipped = _skipped(tier_map, preference, member)
-    return _frozen(member.id, preference, _placement(member), read_order, skipped, tier_map.version)
-
-
-def _frozen(
-    node: str | None,
-    preference: tuple[str, ...],
-    tiers: dict[Tier, TierRef | None],
-    read_order: tuple[TierRef, ...],
-    skipped: dict[str, str],
-    version: int,
-) -> SlotRoute:
+        tiers: dict[Tier, TierRef | None] = dict.fromkeys(TIERS)
+    else:
+        skipped = _skipped(tier_map, preference, member)
+        tiers = _placement(member)
     return SlotRoute(
-        owner=node,
-        preference=preference,
-        tiers=MappingProxyType(tiers),
-        read_order=read_order,
-        skipped=MappingProxyType(skipped),
-        version=version,
+        node, preference, MappingProxyType(tiers), MappingProxyType(skipped), tier_map.version
     )
 
 

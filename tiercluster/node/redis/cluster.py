@@ -22,7 +22,6 @@ from .values import wire
 
 HASH_SLOTS = 16_384
 EACH = 1 << NEIGHBOURS
-NOBODY = "CLUSTERDOWN Hash slot not served"
 
 
 def cluster(talk: Talk, args: list[bytes]) -> Answer:

@@ -31,7 +31,6 @@ _ENDS = tuple(Struct(f"<{count}I") for count in range(MOST_ENTRIES + 1))
 _STORED, _PACKED = b"\0", b"\1"
 _CHECK_BYTES = 8
 _LARGEST = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
-RECORD_BYTES = _HEAD_BYTES + 4  # overhead per entry, before compression
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 
 Buffer = bytes | memoryview

@@ -22,7 +22,6 @@ from tiercluster.tiermap.raft import (
     groups,
 )
 
-Peers = tuple[tuple[str, str], ...]
 NO_KEY = b"0" * 40  # placeholder for a voter's unknown key; never matches
 NO_VOTE_YET = "the voters have changed; this node votes once it has caught up with all others"
 

@@ -10,7 +10,6 @@ so every member can decode every encoded frame.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, Final
 
 from tiercluster.tiermap.commands import Command
@@ -126,16 +125,6 @@ def event_to_json(event: Event) -> dict[str, object]:
         "reason": event.reason,
         "evidence": dict(event.evidence),
     }
-
-
-def event_from_json(fields: Mapping[str, Any]) -> Event:
-    """The inverse of event_to_json; ValueError for anything else."""
-    try:
-        evidence = list(fields["evidence"].items())
-        names = ("version", "time", "ref", "from", "to", "by", "reason")
-        return EVENT.unpack([*(fields[name] for name in names), evidence])
-    except (KeyError, AttributeError, TypeError) as error:
-        raise ValueError(f"invalid event: {error!r}") from error
 
 
 def _check_members(members: tuple[Member, ...]) -> None:
