@@ -28,7 +28,7 @@ RECEIVE_TURN = 100  # replies read from one link before the others get their tur
 
 class _Link(NamedTuple):
     address: str
-    outlet: Dialer
+    dialer: Dialer
 
 
 class PeerLinks:
@@ -68,7 +68,7 @@ class PeerLinks:
         """Use these keys from now on; an old connection is closed once its successor works."""
         self._curve = curve
         for link in self._links.values():
-            link.outlet.renew(self._opener(), servers_of(curve))
+            link.dialer.renew(self._opener(), servers_of(curve))
 
     def _connect(self, node: str, address: str) -> None:
         def opened(socket: zmq.Socket[bytes]) -> None:
@@ -76,8 +76,8 @@ class PeerLinks:
             self._poller.register(socket, zmq.POLLIN)
 
         keys = servers_of(self._curve)
-        outlet = Dialer(self._opener(), address, keys, opened, self._closing)
-        self._links[node] = _Link(address, outlet)
+        dialer = Dialer(self._opener(), address, keys, opened, self._closing)
+        self._links[node] = _Link(address, dialer)
 
     def _opener(self) -> Open:
         context, curve = self._context, self._curve
@@ -88,7 +88,7 @@ class PeerLinks:
         self._poller.unregister(socket)
 
     def _drop(self, node: str) -> None:
-        self._links.pop(node).outlet.close()
+        self._links.pop(node).dialer.close()
 
     def send(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
              body: bytes = b"") -> bool:  # fmt: skip
@@ -97,12 +97,12 @@ class PeerLinks:
         if link is None:
             return False
         request = Request(kind, rid, version, 0, bytes(CLIENT_ID_BYTES), False, fields, body)
-        return link.outlet.send(encode_request(request))
+        return link.dialer.send(encode_request(request))
 
     def sockets_to(self, node: str) -> Iterable[zmq.Socket[bytes]]:
         """The sockets that `send` may use."""
         link = self._links.get(node)
-        return link.outlet.sockets if link is not None else ()
+        return link.dialer.sockets if link is not None else ()
 
     def owns(self, socket: object) -> bool:
         return socket in self._by_socket
@@ -120,7 +120,7 @@ class PeerLinks:
                 return
             rest = socket.recv_multipart() if first.more else []
             if first.get("Identity") != node:
-                self._links[node].outlet.find_anew()
+                self._links[node].dialer.find_anew()
                 continue
             try:
                 yield node, decode_reply([first.bytes, *rest])
