@@ -3,13 +3,13 @@
 They know what the cluster promises, not how it works, so they share none of its mistakes.
 """
 
-from .lincheck import INF, Engine, Model, Op, TooConcurrent, cache, check, jit, register, wgl
+from .lincheck import INF, Engine, Model, Op, TooConcurrent, cache, check, jit, register
 from .promise import Breach, breaches
 
 __all__ = [
+    "INF",
     "Breach",
     "Engine",
-    "INF",
     "Model",
     "Op",
     "TooConcurrent",
@@ -18,5 +18,4 @@ __all__ = [
     "check",
     "jit",
     "register",
-    "wgl",
 ]

@@ -1,9 +1,8 @@
 """Linearizability of key-value histories, checked key by key, with the semantics of a cache.
 
 A history is a list of Op. ``ret=INF`` means that the outcome is unknown (a time-out, a crash): the
-operation may take effect at any moment after its call, or never. There are two engines, which must
-agree: `wgl` (Wing and Gong's search with Lowe's memoisation, depth first) and `jit` (breadth first
-over the configurations at each return, linear in the length for bounded concurrency).
+operation may take effect at any moment after its call, or never. The engine, `jit`, searches
+breadth first over the configurations at each return: linear in the length for bounded concurrency.
 
     f       arg           out            effect
     "w"     value         -              the key holds value
@@ -77,57 +76,9 @@ def cache(state: State, op: Op) -> tuple[bool, State]:
     return register(state, op)
 
 
-def wgl(ops: Sequence[Op], model: Model, init: State) -> list[Op] | None:
-    """None if a valid order exists, else the operations around the first that could not be
-    placed."""
-    ops = sorted(ops, key=lambda o: o.call)
-    need = sum(1 << i for i, o in enumerate(ops) if o.ret != INF)
-    by_ret = sorted((o.ret, i) for i, o in enumerate(ops) if o.ret != INF)
-    seen: set[tuple[int, int, State]] = set()
-    best = 0
-    # a frame: state, set of placed operations, index of the first unplaced return, lowest unplaced
-    stack: list[tuple[State, int, int, int]] = [(init, 0, 0, 0)]
-    while stack:
-        state, done, r, low = stack.pop()
-        if done & need == need:
-            return None
-        while done >> by_ret[r][1] & 1:
-            r += 1
-        while done >> low & 1:
-            low += 1
-        best = max(best, r)
-        stack.extend(_next_frames(ops, model, (state, done, r, low), by_ret[r][0], seen))
-    t = by_ret[best][0]
-    return [o for o in ops if o.call <= t <= o.ret]
-
-
-def _next_frames(
-    ops: Sequence[Op],
-    model: Model,
-    frame: tuple[State, int, int, int],
-    limit: float,
-    seen: set[tuple[int, int, State]],
-) -> list[tuple[State, int, int, int]]:
-    state, done, r, low = frame
-    found: list[tuple[float, State, int]] = []
-    i = low
-    # only operations called before the earliest open return can come next
-    while i < len(ops) and ops[i].call <= limit:
-        if not done >> i & 1:
-            ok, after = model(state, ops[i])
-            if ok and not (ops[i].ret == INF and after == state):
-                placed = done | 1 << i
-                key = (placed >> low, low, after)  # the window, not the whole history
-                if key not in seen:
-                    seen.add(key)
-                    found.append((ops[i].ret, after, placed))
-        i += 1
-    found.sort(key=lambda f: -f[0])  # the earliest return is tried first
-    return [(after, placed, r, low) for _, after, placed in found]
-
-
 def jit(ops: Sequence[Op], model: Model, init: State) -> list[Op] | None:
-    """Like `wgl`, but raises TooConcurrent above MAX_CONFIGURATIONS."""
+    """None if a valid order exists, else the operations around the first that could not be
+    placed. Raises TooConcurrent above MAX_CONFIGURATIONS."""
     steps = sorted(
         [(o.call, 0, i) for i, o in enumerate(ops)]
         + [(o.ret, 1, i) for i, o in enumerate(ops) if o.ret != INF]

@@ -8,7 +8,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from tiercluster.checks import INF, Engine, Op, cache, check, jit, register, wgl
+from tiercluster.checks import INF, Engine, Op, cache, check, jit, register
+
+from .wgl import wgl
 
 KINDS, WEIGHTS = "rwcd", (5, 4, 1, 0.5)
 
