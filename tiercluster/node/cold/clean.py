@@ -9,8 +9,9 @@ from dataclasses import dataclass
 
 import xxhash
 
+from tiercluster.files import sync_directory, write_all
+
 from .blocks import Damaged, Segment
-from .disk import sync_directory, write_all
 
 NAME = "clean"
 MAGIC = 0x32_4E_41_45_4C_43  # "CLEAN2"; does not match with a different byte order

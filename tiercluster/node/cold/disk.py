@@ -10,23 +10,6 @@ import sys
 _WAIT_WRITE_WAIT = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER
 
 
-def write_all(fd: int, data: bytes, at: int) -> None:
-    """Write all data at this offset. After a short write, the next one raises the cause."""
-    left = memoryview(data)
-    while left:
-        done = os.pwrite(fd, left, at)
-        at, left = at + done, left[done:]
-
-
-def sync_directory(directory: str) -> None:
-    """Make new, renamed and removed files durable."""
-    fd = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
 def write_back(fd: int, start: int, size: int) -> None:
     """Wait until just this range of a file is on disk. The file's new size is not durable until an
     fsync."""

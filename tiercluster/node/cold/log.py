@@ -11,11 +11,12 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 
+from tiercluster.files import write_all
 from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults
 
 from .blocks import Block, Damaged, Segment, seal, stored_bytes, unseal
-from .disk import read_cached, write_all
+from .disk import read_cached
 from .flusher import Flusher
 
 SUFFIX = ".blocks"

@@ -9,9 +9,11 @@ import struct
 import time
 from collections.abc import Callable, Iterator
 
+from tiercluster.files import sync_directory, write_all
+
 from .blocks import Damaged
 from .clean import NAME as CLEAN
-from .disk import forget, sync_directory, write_all
+from .disk import forget
 
 NAME = "store"
 MAGIC = 0x31_45_52_4F_54_53  # "STORE1"

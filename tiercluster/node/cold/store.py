@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
+from tiercluster.files import write_all
 from tiercluster.node.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults
@@ -18,7 +19,7 @@ from tiercluster.node.tiers.injected_faults import Faults
 from . import clean, place
 from .blocks import Block, Damaged, Segment, stored_bytes
 from .clean import CleanClose
-from .disk import forget, write_all
+from .disk import forget
 from .log import BlockLog, check_files
 from .place import ColdDirectory
 

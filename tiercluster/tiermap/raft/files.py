@@ -12,6 +12,7 @@ import zlib
 from pathlib import Path
 from typing import Any
 
+from tiercluster.files import sync_directory, write_all
 from tiercluster.tiermap.encoding import cbor
 
 _SEAL = struct.Struct("<4sI")
@@ -27,23 +28,6 @@ class DamagedError(JournalError):
 
 def wrote(path: Path, error: OSError) -> JournalError:
     return JournalError(f"cannot write {path}: {error.strerror or error}")
-
-
-def sync_directory(directory: Path) -> None:
-    """Make the names in the directory durable."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
-def write_all(fd: int, data: bytes, at: int) -> None:
-    """Write all of ``data`` at offset ``at``, after short writes too; OSError if that fails."""
-    view = memoryview(data)
-    while view:
-        written = os.pwrite(fd, view, at)
-        view, at = view[written:], at + written
 
 
 def replace_durably(path: Path, data: bytes, fsync: bool = True) -> None:

@@ -18,9 +18,11 @@ import re
 import shutil
 from pathlib import Path
 
+from tiercluster.files import sync_directory
+
 from .admission import FIRST_TERM
 from .data_directory import DataDirectory, Marker, read_marker
-from .files import read_file, replace_durably, seal, sync_directory, unseal, wrote
+from .files import read_file, replace_durably, seal, unseal, wrote
 from .journal import Entry, Journal
 from .pysyncobj_setup import NO_OP
 from .settings import MAX_SNAPSHOT_BYTES, ReplicaSettings

@@ -27,14 +27,14 @@ from typing import overload
 
 from pysyncobj.journal import Journal as JournalInterface
 
+from tiercluster.files import sync_directory, write_all
+
 from .files import (
     REJOIN,
     DamagedError,
     JournalError,
     read_file,
     replace_durably,
-    sync_directory,
-    write_all,
     wrote,
 )
 from .vote import Vote, read_vote, write_vote
