@@ -48,9 +48,9 @@ class Placer:
     ) -> int | None:
         """Return the version stored, or NOT_STORED. None: ``done`` is called when the disk has
         answered, or at the deadline (monotonic seconds, 0: none)."""
-        straight = self.put_in_hot(key, slot, value, flags, expires)
-        if straight:
-            return straight
+        in_hot = self.put_in_hot(key, slot, value, flags, expires)
+        if in_hot:
+            return in_hot
         store = self._store
         if store.invalidation.count:
             store.invalidation.fire(key, slot)
