@@ -11,14 +11,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
-from tiercluster.checks import INF, Op, check
+from tiercluster.checks import INF, HistoryOp, check
 
 T = TypeVar("T")
 MAX_SHOWN = 60
 
 
 class Asked(NamedTuple):
-    """The first half of an `Op`: what a client asks for."""
+    """The first half of an `HistoryOp`: what a client asks for."""
 
     key: str
     f: str
@@ -30,9 +30,9 @@ class Recorder:
     """The operations of one client, in the order in which it made them."""
 
     client: int
-    ops: list[Op] = field(default_factory=list)
+    ops: list[HistoryOp] = field(default_factory=list)
     errors: list[Exception] = field(default_factory=list)
-    _open: list[Op] = field(default_factory=list)
+    _open: list[HistoryOp] = field(default_factory=list)
 
     def record(self, key: str, f: str, arg: Any, call: Callable[[], T]) -> T | None:
         """Makes the call. An exception is kept and None returned: its outcome is unknown."""
@@ -44,7 +44,7 @@ class Recorder:
         of an answer is kept: the outcome of this one is unknown. If the call raises one, so are
         all, and nothing is returned."""
         start = time.monotonic()
-        self._open = [Op(self.client, *one, None, start, INF) for one in asked]
+        self._open = [HistoryOp(self.client, *one, None, start, INF) for one in asked]
         outs: Sequence[T] = ()
         try:
             outs = call()
@@ -59,7 +59,7 @@ class Recorder:
         self._open = []
         return outs
 
-    def all_ops(self) -> list[Op]:
+    def all_ops(self) -> list[HistoryOp]:
         return [*self.ops, *self._open]
 
 
@@ -74,14 +74,14 @@ class History:
         self.recorders.append(recorder)
         return recorder
 
-    def ops(self) -> list[Op]:
+    def ops(self) -> list[HistoryOp]:
         return [op for recorder in self.recorders for op in recorder.all_ops()]
 
-    def clash(self) -> tuple[str | int, list[Op]] | None:
+    def clash(self) -> tuple[str | int, list[HistoryOp]] | None:
         """None if all that was told is explained by a cache that forgets but never lies."""
         return check(self.ops())
 
-    def before(self, clash: tuple[str | int, list[Op]]) -> str:
+    def before(self, clash: tuple[str | int, list[HistoryOp]]) -> str:
         """What was done with the key until the clash, a line for each operation."""
         key, around = clash
         until = max(op.call for op in around)

@@ -3,15 +3,15 @@
 They know what the cluster promises, not how it works, so they share none of its mistakes.
 """
 
-from .lincheck import INF, Engine, Model, Op, TooConcurrent, cache, check, jit, register
+from .lincheck import INF, Engine, HistoryOp, Model, TooConcurrent, cache, check, jit, register
 from .promise import Breach, breaches
 
 __all__ = [
     "INF",
     "Breach",
     "Engine",
+    "HistoryOp",
     "Model",
-    "Op",
     "TooConcurrent",
     "breaches",
     "cache",

@@ -1,6 +1,6 @@
 """Linearizability of key-value histories, checked key by key, with the semantics of a cache.
 
-A history is a list of Op. ``ret=INF`` means that the outcome is unknown (a time-out, a crash): the
+A history is a list of calls. ``ret=INF`` means the outcome is unknown (a time-out, a crash): the
 operation may take effect at any moment after its call, or never. The engine, `jit`, searches
 breadth first over the configurations at each return: linear in the length for bounded concurrency.
 
@@ -24,7 +24,7 @@ MAX_CONFIGURATIONS = 200_000
 State = Any  # what a key holds: any hashable value, or None
 
 
-class Op(NamedTuple):
+class HistoryOp(NamedTuple):
     """One call of one client; ``call`` and ``ret`` are seconds on one monotonic clock."""
 
     client: int
@@ -36,15 +36,15 @@ class Op(NamedTuple):
     ret: float
 
 
-Model = Callable[[State, Op], tuple[bool, State]]
-Engine = Callable[[Sequence[Op], Model, State], list[Op] | None]
+Model = Callable[[State, HistoryOp], tuple[bool, State]]
+Engine = Callable[[Sequence[HistoryOp], Model, State], list[HistoryOp] | None]
 
 
 class TooConcurrent(RuntimeError):
     """More configurations than MAX_CONFIGURATIONS: the history cannot be judged."""
 
 
-def register(state: State, op: Op) -> tuple[bool, State]:
+def register(state: State, op: HistoryOp) -> tuple[bool, State]:
     """Whether ``op`` could give its answer in ``state``, and the state after it."""
     match op.f:
         case "w":
@@ -63,7 +63,7 @@ def register(state: State, op: Op) -> tuple[bool, State]:
     raise ValueError(f"no operation {op.f!r}")
 
 
-def cache(state: State, op: Op) -> tuple[bool, State]:
+def cache(state: State, op: HistoryOp) -> tuple[bool, State]:
     """A cache may forget: a miss is always right and proves nothing, but a hit must be
     linearizable. For the same reason a compare-and-set may fail, and a counter may start again.
     Each increment brings a start value that no other call uses."""
@@ -76,7 +76,7 @@ def cache(state: State, op: Op) -> tuple[bool, State]:
     return register(state, op)
 
 
-def jit(ops: Sequence[Op], model: Model, init: State) -> list[Op] | None:
+def jit(ops: Sequence[HistoryOp], model: Model, init: State) -> list[HistoryOp] | None:
     """None if a valid order exists, else the operations around the first that could not be
     placed. Raises TooConcurrent above MAX_CONFIGURATIONS."""
     steps = sorted(
@@ -97,7 +97,7 @@ def jit(ops: Sequence[Op], model: Model, init: State) -> list[Op] | None:
 
 
 def _returned(
-    ops: Sequence[Op],
+    ops: Sequence[HistoryOp],
     model: Model,
     configs: set[tuple[frozenset[int], State]],
     pending: set[int],
@@ -124,7 +124,7 @@ def _returned(
     return out
 
 
-def _unlike(ops: Sequence[Op], open_: Iterable[int]) -> Iterable[int]:
+def _unlike(ops: Sequence[HistoryOp], open_: Iterable[int]) -> Iterable[int]:
     """Keep only one of several equal operations of unknown outcome: which of them took effect makes
     no difference."""
     alike: dict[State, int] = {}
@@ -134,7 +134,7 @@ def _unlike(ops: Sequence[Op], open_: Iterable[int]) -> Iterable[int]:
     return alike.values()
 
 
-def prune(ops: Sequence[Op]) -> list[Op]:
+def prune(ops: Sequence[HistoryOp]) -> list[HistoryOp]:
     """Drop the operations that can prove nothing: reads without an answer and writes of unknown
     outcome whose value was never read. (Values are unique; with a compare-and-set the writes stay.)
     Otherwise a few dozen time-outs on one key would blow up the search."""
@@ -145,7 +145,7 @@ def prune(ops: Sequence[Op]) -> list[Op]:
     return [o for o in ops if o.ret != INF or (o.arg if o.f == "w" else None) in read]
 
 
-def prune_cache(ops: Sequence[Op]) -> list[Op]:
+def prune_cache(ops: Sequence[HistoryOp]) -> list[HistoryOp]:
     """Like `prune`, for the model `cache`, where deletes and misses prove nothing. An operation of
     unknown outcome stays only if a client saw a value that it may have left. An increment of
     unknown outcome may also have started the counter, so a write is added beside it. Both may then
@@ -160,15 +160,15 @@ def prune_cache(ops: Sequence[Op]) -> list[Op]:
     return answered + [o for o in open_ if o.f == "i" or _left_by(o) in seen]
 
 
-def _says_nothing(op: Op) -> bool:
+def _says_nothing(op: HistoryOp) -> bool:
     return (op.f == "r" and op.out is None) or (op.f == "c" and not op.out)
 
 
-def _left_by(op: Op) -> State:
+def _left_by(op: HistoryOp) -> State:
     return op.arg[1] if op.f == "c" else op.arg
 
 
-def _needed_by(op: Op, seen: Iterable[State] = ()) -> list[State]:
+def _needed_by(op: HistoryOp, seen: Iterable[State] = ()) -> list[State]:
     """The values that the key may have held just before ``op``, judging by its answer. If it has
     none: the values from which it would have left one of ``seen``."""
     match op.f:
@@ -184,10 +184,10 @@ def _needed_by(op: Op, seen: Iterable[State] = ()) -> list[State]:
 
 
 def check(
-    history: Iterable[Op], model: Model = cache, init: State = None, engine: Engine = jit
-) -> tuple[str | int, list[Op]] | None:
+    history: Iterable[HistoryOp], model: Model = cache, init: State = None, engine: Engine = jit
+) -> tuple[str | int, list[HistoryOp]] | None:
     """None if the history is linearizable, else the key and the operations that clash."""
-    keys: dict[str | int, list[Op]] = defaultdict(list)
+    keys: dict[str | int, list[HistoryOp]] = defaultdict(list)
     for op in history:
         keys[op.key].append(op)
     pruned = prune_cache if model is cache else prune

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from .lincheck import INF, Op
+from .lincheck import INF, HistoryOp
 
 _CALL, _RETURN = 0, 1
 
@@ -25,7 +25,7 @@ class Breach:
     """A read that broke the promise. ``floor``: the lowest number it could return; ``ceiling``: the
     highest number whose write had begun."""
 
-    read: Op
+    read: HistoryOp
     floor: int
     ceiling: int
 
@@ -40,16 +40,16 @@ class Breach:
         return f"{what}, which nobody had begun to write"
 
 
-def breaches(history: Iterable[Op]) -> list[Breach]:
+def breaches(history: Iterable[HistoryOp]) -> list[Breach]:
     """The reads that broke the promise, by key and time. ``arg`` is the number of a write or
     delete, ``out`` that of a read (None: a miss); ``ret=INF`` means that the outcome is unknown."""
-    keys: dict[str | int, list[Op]] = defaultdict(list)
+    keys: dict[str | int, list[HistoryOp]] = defaultdict(list)
     for op in history:
         keys[op.key].append(op)
     return [breach for ops in keys.values() for breach in _of_key(ops)]
 
 
-def _of_key(ops: list[Op]) -> Iterator[Breach]:
+def _of_key(ops: list[HistoryOp]) -> Iterator[Breach]:
     """Sweep once over the calls and returns. At the same instant calls come before returns, so that
     the operations overlap."""
     steps = [(op.call, _CALL, i) for i, op in enumerate(ops)]

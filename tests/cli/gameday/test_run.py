@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.cli.fakes import NODES
-from tiercluster.checks import INF, Op
+from tiercluster.checks import INF, HistoryOp
 from tiercluster.cli.cluster_view import View
 from tiercluster.cli.demo.view import Teller
 from tiercluster.cli.gameday import run
@@ -174,8 +174,8 @@ def test_the_command_ends_with_the_verdict(recovers: bool, code: int) -> None:
     assert ("NOT GOOD" in done.stdout) is not recovers
 
 
-def write(key: str, call: float, ret: float) -> Op:
-    return Op(0, key, "w", 1, True, call, ret)
+def write(key: str, call: float, ret: float) -> HistoryOp:
+    return HistoryOp(0, key, "w", 1, True, call, ret)
 
 
 def test_the_longest_time_for_which_a_key_could_not_be_written() -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from tests.harness.traffic import value_number
 from tiercluster import Client
-from tiercluster.checks.lincheck import INF, Op
+from tiercluster.checks.lincheck import INF, HistoryOp
 from tiercluster.errors import TierclusterError
 
 from .records import Call, ClientHistory, ClientPlan
@@ -134,7 +134,7 @@ class SharedKeys:
         self._plan, self._client, self._thread = plan, client, thread
         self._rng = random.Random(f"{plan.seed}/{plan.name}/shared/{number}")
         self._count = 0
-        self.ops: list[Op] = []
+        self.ops: list[HistoryOp] = []
         self.errors: list[str] = []
 
     def step(self) -> None:
@@ -193,7 +193,7 @@ class SharedKeys:
         # a set that is not stored says nothing of what is there now
         unknown = bool(error) or (f == "w" and out is None)
         end = INF if unknown else time.monotonic()
-        self.ops.append(Op(self._thread, key, f, arg, out, start, end))
+        self.ops.append(HistoryOp(self._thread, key, f, arg, out, start, end))
         return out
 
 

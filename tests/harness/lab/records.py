@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import cbor2
 
-from tiercluster.checks.lincheck import Op
+from tiercluster.checks.lincheck import HistoryOp
 
 OWN, SHARED = "own", "shared"  # keys with one writer each, keys that all write
 
@@ -66,7 +66,7 @@ class ClientHistory:
 
     name: str
     calls: list[Call] = field(default_factory=list)
-    ops: list[Op] = field(default_factory=list)
+    ops: list[HistoryOp] = field(default_factory=list)
     errors: dict[str, int] = field(default_factory=dict)
     owners: dict[str, str] = field(default_factory=dict)
 
@@ -79,7 +79,7 @@ class ClientHistory:
     @classmethod
     def load(cls, path: Path) -> ClientHistory:
         fields: dict[str, Any] = cbor2.loads(path.read_bytes())
-        ops = [Op(*_hashable(op)) for op in fields.pop("ops")]
+        ops = [HistoryOp(*_hashable(op)) for op in fields.pop("ops")]
         calls = [Call(*call) for call in fields.pop("calls")]
         return cls(**fields, calls=calls, ops=ops)
 

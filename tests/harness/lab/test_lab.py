@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tiercluster.checks.lincheck import INF, Op
+from tiercluster.checks.lincheck import INF, HistoryOp
 
 from .emulator import Emulator, Link
 from .preload import Call as DiskCall
@@ -198,8 +198,8 @@ def test_a_write_acknowledged_on_the_cut_off_side_is_not_a_promise() -> None:
 
 
 def test_keys_that_all_write_need_one_order() -> None:
-    ops = [Op(1, "s", "w", 1, True, 0, 1), Op(1, "s", "w", 2, True, 2, 3)]
-    stale = Op(2, "s", "r", None, 1, 4, 5)
+    ops = [HistoryOp(1, "s", "w", 1, True, 0, 1), HistoryOp(1, "s", "w", 2, True, 2, 3)]
+    stale = HistoryOp(2, "s", "r", None, 1, 4, 5)
     assert "s: " in judge([ClientHistory("c1", ops=[*ops, stale])]).clash
     assert judge([ClientHistory("c1", ops=ops)]).violations == 0
     unknown = ops[1]._replace(ret=INF)
@@ -218,7 +218,7 @@ def test_a_window_lasts_from_the_last_answer_to_the_next() -> None:
 
 def test_a_history_survives_the_file(tmp_path: Path) -> None:
     made = history("c1", call("r", 1, 1.0))
-    made.ops.append(Op(1, "s", "c", (1, 2), True, 0.0, INF))
+    made.ops.append(HistoryOp(1, "s", "c", (1, 2), True, 0.0, INF))
     made.save(tmp_path / "h")
     assert ClientHistory.load(tmp_path / "h") == made
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from tests.harness.figures import report
 from tests.harness.promise import MAX_KEPT_BREACHES
-from tiercluster.checks.lincheck import INF, Op, TooConcurrent, check
+from tiercluster.checks.lincheck import INF, HistoryOp, TooConcurrent, check
 
 from .records import Call, ClientHistory
 
@@ -170,7 +170,7 @@ def _example(verdict: Verdict, text: str) -> None:
 
 
 def _judge_shared(histories: Sequence[ClientHistory], excused: Cuts, verdict: Verdict) -> None:
-    ops = list[Op]()
+    ops = list[HistoryOp]()
     for history in histories:
         for op in history.ops:
             if excused.covers(history.name, op.call, op.ret):

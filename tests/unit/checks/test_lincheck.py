@@ -8,14 +8,16 @@ from collections.abc import Sequence
 
 import pytest
 
-from tiercluster.checks import INF, Engine, Op, cache, check, jit, register
+from tiercluster.checks import INF, Engine, HistoryOp, cache, check, jit, register
 
 from .wgl import wgl
 
 KINDS, WEIGHTS = "rwcd", (5, 4, 1, 0.5)
 
 
-def linearizable(n: int, clients: int, keys: int, rng: random.Random, crash: float) -> list[Op]:
+def linearizable(
+    n: int, clients: int, keys: int, rng: random.Random, crash: float
+) -> list[HistoryOp]:
     """Each client runs one call after the other; each takes effect at a random instant inside
     itself, or never if its client crashed."""
     free = [0.0] * clients
@@ -40,12 +42,12 @@ def _effect(
     step: tuple[float, int, int, str, float, float],
     rng: random.Random,
     crashed: bool,
-) -> Op:
+) -> HistoryOp:
     _, client, key, kind, call, ret = step
     held = state.get(key)
     expected = held if rng.random() < 0.6 else -1
     arg = {"w": number, "c": (expected, number)}.get(kind)
-    probe = Op(client, key, kind, arg, held if kind == "r" else None, call, INF)
+    probe = HistoryOp(client, key, kind, arg, held if kind == "r" else None, call, INF)
     if not crashed or rng.random() < 0.5:
         state[key] = register(held, probe)[1]
     if crashed:
@@ -54,7 +56,7 @@ def _effect(
     return probe._replace(out=out, ret=ret)
 
 
-def spoiled(history: list[Op], rng: random.Random) -> list[Op]:
+def spoiled(history: list[HistoryOp], rng: random.Random) -> list[HistoryOp]:
     """With one read answered by any value of its key: often, not always, a lie."""
     reads = [i for i, o in enumerate(history) if o.f == "r" and o.ret != INF]
     if not reads:
@@ -64,7 +66,7 @@ def spoiled(history: list[Op], rng: random.Random) -> list[Op]:
     return [*history[:i], history[i]._replace(out=rng.choice([None, *values])), *history[i + 1 :]]
 
 
-def brute(ops: Sequence[Op]) -> bool:
+def brute(ops: Sequence[HistoryOp]) -> bool:
     """Whether any order of any subset of the unanswered explains all answers."""
     must = [o for o in ops if o.ret != INF]
     may = [o for o in ops if o.ret == INF]
@@ -74,7 +76,7 @@ def brute(ops: Sequence[Op]) -> bool:
     return any(_fits(p) for s in subsets for p in itertools.permutations([*must, *s]))
 
 
-def _fits(order: Sequence[Op]) -> bool:
+def _fits(order: Sequence[HistoryOp]) -> bool:
     if any(b.ret < a.call for i, a in enumerate(order) for b in order[i + 1 :]):
         return False
     state = None
@@ -109,10 +111,10 @@ def test_long_histories_pass_and_their_spoiled_twins_are_judged_alike(seed: int)
 
 @pytest.mark.parametrize("engine", [wgl, jit])
 def test_a_miss_is_always_allowed_but_the_past_never(engine: Engine) -> None:
-    old = Op(1, "k", "w", "old", True, 0, 1)
-    new = Op(1, "k", "w", "new", True, 2, 3)
-    miss = Op(2, "k", "r", None, None, 4, 5)
-    stale = Op(2, "k", "r", None, "old", 4, 5)
+    old = HistoryOp(1, "k", "w", "old", True, 0, 1)
+    new = HistoryOp(1, "k", "w", "new", True, 2, 3)
+    miss = HistoryOp(2, "k", "r", None, None, 4, 5)
+    stale = HistoryOp(2, "k", "r", None, "old", 4, 5)
     assert check([old, new, miss], cache, engine=engine) is None
     assert check([old, new, stale], cache, engine=engine) is not None
     assert check([old, new, miss], register, engine=engine) is not None
@@ -121,22 +123,22 @@ def test_a_miss_is_always_allowed_but_the_past_never(engine: Engine) -> None:
 @pytest.mark.parametrize("engine", [wgl, jit])
 def test_a_deleted_value_that_comes_back_is_found(engine: Engine) -> None:
     history = [
-        Op(1, "k", "w", 1, True, 0, 1),
-        Op(1, "k", "d", None, True, 2, 3),
-        Op(2, "k", "r", None, 1, 4, 5),
+        HistoryOp(1, "k", "w", 1, True, 0, 1),
+        HistoryOp(1, "k", "d", None, True, 2, 3),
+        HistoryOp(2, "k", "r", None, 1, 4, 5),
     ]
     assert check(history, cache, engine=engine) is not None
 
 
 def test_a_write_that_nobody_confirmed_may_show_late_or_never() -> None:
-    write = Op(1, "k", "w", 1, None, 0, INF)
-    assert check([write, Op(2, "k", "r", None, 1, 50, 51)]) is None
-    assert check([write, Op(2, "k", "r", None, None, 50, 51)]) is None
+    write = HistoryOp(1, "k", "w", 1, None, 0, INF)
+    assert check([write, HistoryOp(2, "k", "r", None, 1, 50, 51)]) is None
+    assert check([write, HistoryOp(2, "k", "r", None, None, 50, 51)]) is None
 
 
-def mixed(n: int, rng: random.Random) -> list[Op]:
+def mixed(n: int, rng: random.Random) -> list[HistoryOp]:
     """Operations of all kinds on one counter with answers that are often, not always, possible."""
-    ops = list[Op]()
+    ops = list[HistoryOp]()
     for number in range(n):
         kind = rng.choice("rwcdi")
         call = rng.uniform(0, n)
@@ -145,11 +147,11 @@ def mixed(n: int, rng: random.Random) -> list[Op]:
         arg = {"w": 10 * number, "c": (value, 10 * number), "i": (1, 10 * number)}.get(kind)
         answers = {"r": [value, None], "c": [True, False], "i": [10 * number, value + 1]}
         out = None if ret == INF else rng.choice(answers.get(kind, [True]))
-        ops.append(Op(number, "k", kind, arg, out, call, ret))
+        ops.append(HistoryOp(number, "k", kind, arg, out, call, ret))
     return ops
 
 
-def brute_forgetful(ops: Sequence[Op]) -> bool:
+def brute_forgetful(ops: Sequence[HistoryOp]) -> bool:
     """As `brute`, for `cache`, where a counter may have been forgotten before any increment."""
     must = [o for o in ops if o.ret != INF]
     may = [o for o in ops if o.ret == INF]
@@ -159,7 +161,7 @@ def brute_forgetful(ops: Sequence[Op]) -> bool:
     return any(_fits_forgetful(p) for s in subsets for p in itertools.permutations([*must, *s]))
 
 
-def _fits_forgetful(order: Sequence[Op]) -> bool:
+def _fits_forgetful(order: Sequence[HistoryOp]) -> bool:
     if any(b.ret < a.call for i, a in enumerate(order) for b in order[i + 1 :]):
         return False
     states: set[int | None] = {None}
@@ -186,8 +188,8 @@ def test_many_increments_of_unknown_outcome_do_not_make_the_search_explode(
     count: int, step: int
 ) -> None:
     """Each would start an absent counter at a value of its own, or all at the same one."""
-    lost = [Op(i, "k", "i", (1, 1000 + step * i), None, i, INF) for i in range(2, 2 + count)]
-    first = Op(1, "k", "i", (1, 1000), 1000, 0, 1)
-    reads = [Op(1, "k", "r", None, 1000 + n, 100 + n, 100.5 + n) for n in range(count + 1)]
+    lost = [HistoryOp(i, "k", "i", (1, 1000 + step * i), None, i, INF) for i in range(2, 2 + count)]
+    first = HistoryOp(1, "k", "i", (1, 1000), 1000, 0, 1)
+    reads = [HistoryOp(1, "k", "r", None, 1000 + n, 100 + n, 100.5 + n) for n in range(count + 1)]
     assert check([first, *lost, *reads]) is None
     assert check([first, *lost, *reads, reads[-1]._replace(out=1001 + count)]) is not None

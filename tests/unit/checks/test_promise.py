@@ -6,19 +6,19 @@ import random
 
 import pytest
 
-from tiercluster.checks import INF, Op, breaches
+from tiercluster.checks import INF, HistoryOp, breaches
 
 
-def write(number: int, call: float, ret: float = INF, key: str = "k") -> Op:
-    return Op(0, key, "w", number, True, call, ret)
+def write(number: int, call: float, ret: float = INF, key: str = "k") -> HistoryOp:
+    return HistoryOp(0, key, "w", number, True, call, ret)
 
 
-def delete(number: int, call: float, ret: float = INF) -> Op:
-    return Op(0, "k", "d", number, True, call, ret)
+def delete(number: int, call: float, ret: float = INF) -> HistoryOp:
+    return HistoryOp(0, "k", "d", number, True, call, ret)
 
 
-def read(out: int | None, call: float, ret: float, key: str = "k") -> Op:
-    return Op(1, key, "r", None, out, call, ret)
+def read(out: int | None, call: float, ret: float, key: str = "k") -> HistoryOp:
+    return HistoryOp(1, key, "r", None, out, call, ret)
 
 
 def test_a_miss_is_always_right() -> None:
@@ -67,7 +67,7 @@ def test_it_finds_what_trying_all_pairs_finds(seed: int) -> None:
     assert {breach.read for breach in breaches(history)} == by_pairs(history)
 
 
-def by_pairs(history: list[Op]) -> set[Op]:
+def by_pairs(history: list[HistoryOp]) -> set[HistoryOp]:
     reads = [op for op in history if op.f == "r" and op.out is not None]
     writes = [op for op in history if op.f == "w"]
     bad = set()

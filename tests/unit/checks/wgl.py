@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tiercluster.checks.lincheck import INF, Model, Op, State
+from tiercluster.checks.lincheck import INF, HistoryOp, Model, State
 
 
-def wgl(ops: Sequence[Op], model: Model, init: State) -> list[Op] | None:
+def wgl(ops: Sequence[HistoryOp], model: Model, init: State) -> list[HistoryOp] | None:
     """None if a valid order exists, else the operations around the first that could not be
     placed."""
     ops = sorted(ops, key=lambda o: o.call)
@@ -33,7 +33,7 @@ def wgl(ops: Sequence[Op], model: Model, init: State) -> list[Op] | None:
 
 
 def _next_frames(
-    ops: Sequence[Op],
+    ops: Sequence[HistoryOp],
     model: Model,
     frame: tuple[State, int, int, int],
     limit: float,

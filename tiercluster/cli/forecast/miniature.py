@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tiercluster.node.entries.lost_blocks import REMEMBERED_S
-from tiercluster.node.tiers.admission import Admission
+from tiercluster.node.tiers.admission import AdmissionFilter
 from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, WARM
 from tiercluster.node.tiers.eviction import Ghosts, S3Fifo
 
@@ -45,7 +45,7 @@ class Miniature:
     _log: dict[int, tuple[int, bool, int]] = field(default_factory=dict)  # place, was read, time
     _written: list[int] = field(default_factory=list)  # the keys of the log, in order
     _hand: int = 0  # so many of them have left the disk
-    _admission: Admission | None = None
+    _admission: AdmissionFilter | None = None
     _reread: Ghosts = field(default_factory=Ghosts)
     _reads: int = 0
 
@@ -91,7 +91,7 @@ class Miniature:
     def _give_second_chances(self) -> None:
         entries = int(self.room.warm + self.room.cold) + 1
         while self.room.cold and len(self._written) - self._hand > entries:
-            self._admission = self._admission or Admission(entries)
+            self._admission = self._admission or AdmissionFilter(entries)
             key = self._written[self._hand]
             self._hand += 1
             if self._log.get(key, ())[:2] == (self._hand, True):

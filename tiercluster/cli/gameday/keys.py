@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import count, islice
 
-from tiercluster.checks import INF, Op
+from tiercluster.checks import INF, HistoryOp
 from tiercluster.cli.session import ClientLike
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.wire import wire_key
@@ -50,7 +50,7 @@ class Filling:
     """The values written to keep a tier busy: ``numbers`` by key, and the calls that wrote them."""
 
     numbers: dict[str, int] = field(default_factory=dict)
-    ops: list[Op] = field(default_factory=list)
+    ops: list[HistoryOp] = field(default_factory=list)
 
     def pour(self, client: ClientLike, keys: Iterator[str], size_bytes: int) -> None:
         """Write ``size_bytes`` of values that cannot be compressed."""
@@ -68,7 +68,7 @@ class Filling:
         for key in keys:
             self.numbers[key] = 1
             until = INF if key in refused else ended
-            self.ops.append(Op(FILLER, key, "w", 1, None, began, until))
+            self.ops.append(HistoryOp(FILLER, key, "w", 1, None, began, until))
 
     def found_in(self, client: ClientLike, tier: str) -> list[str]:
         """Some keys that this tier holds now; reading them keeps it busy. Looks at the oldest keys,
@@ -77,6 +77,6 @@ class Filling:
         there = (key for key in oldest if (item := client.gets(key)) and item.tier == tier)
         return list(islice(there, ENOUGH))
 
-    def went_on(self, ops: list[Op]) -> None:
+    def went_on(self, ops: list[HistoryOp]) -> None:
         """Record later writes to these keys."""
         self.ops += [op for op in ops if op.f != "r" and op.key in self.numbers]

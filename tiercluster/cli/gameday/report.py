@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from tiercluster.checks import INF, Breach, Op, TooConcurrent, breaches, check
+from tiercluster.checks import INF, Breach, HistoryOp, TooConcurrent, breaches, check
 from tiercluster.tiermap import Event
 
 from .keys import CONTENDED
@@ -42,13 +42,13 @@ class Round:
     diaries: tuple[Diary, ...]
     committed: tuple[float, tuple[float, ...]] | None
     states: Mapping[str, Sequence[tuple[float, str]]] = field(default_factory=dict)
-    earlier: tuple[Op, ...] = ()
+    earlier: tuple[HistoryOp, ...] = ()
     ended_early: tuple[str, ...] = ()
 
     # --- what the clients saw -------------------------------------------------------------------
 
     @cached_property
-    def ops(self) -> list[Op]:
+    def ops(self) -> list[HistoryOp]:
         return [op for diary in self.diaries for op in diary.ops]
 
     @cached_property
@@ -168,7 +168,7 @@ class Round:
         }
 
 
-def longest_refusal(writes: Iterable[Op]) -> tuple[str, float]:
+def longest_refusal(writes: Iterable[HistoryOp]) -> tuple[str, float]:
     """The key whose writes failed for the longest time, and the seconds. Counts from the first
     failed write to the end of the next successful one, or to the start of the last attempt if none
     succeeded."""
@@ -186,12 +186,12 @@ def longest_refusal(writes: Iterable[Op]) -> tuple[str, float]:
     return worst
 
 
-def _is_contended(op: Op) -> bool:
+def _is_contended(op: HistoryOp) -> bool:
     """True if the key has several writers."""
     return str(op.key).startswith(CONTENDED)
 
 
-def _told(op: Op) -> str:
+def _told(op: HistoryOp) -> str:
     out = "unknown" if op.ret == INF else op.out
     return f"client {op.client} {op.f} {op.arg if op.f != 'r' else ''} -> {out}"
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tiercluster.checks import INF, Op
+from tiercluster.checks import INF, HistoryOp
 from tiercluster.cli.client_connection import open_client
 from tiercluster.cli.session import ClientLike, Invocation
 from tiercluster.cluster.errors import TierclusterError
@@ -44,7 +44,7 @@ class FailedCall:
 class Diary:
     """One client's calls and answers. ``versions``: when it first knew each map version."""
 
-    ops: list[Op] = field(default_factory=list)
+    ops: list[HistoryOp] = field(default_factory=list)
     troubles: list[FailedCall] = field(default_factory=list)
     versions: list[tuple[float, int]] = field(default_factory=list)
 
@@ -94,11 +94,11 @@ class TrafficClient(threading.Thread):
             now = time.monotonic()
             text = f"{type(error).__name__}: {error}"
             self.diary.troubles.append(FailedCall(now, f == "r", type(error).__name__, text))
-            self.diary.ops.append(Op(self._number, key, f, arg, None, began, INF))
+            self.diary.ops.append(HistoryOp(self._number, key, f, arg, None, began, INF))
             return False
         is_known = f != "w" or out is True  # a refused write may have removed the old value
         ended = time.monotonic() if is_known else INF
-        self.diary.ops.append(Op(self._number, key, f, arg, out, began, ended))
+        self.diary.ops.append(HistoryOp(self._number, key, f, arg, out, began, ended))
         return is_known
 
 

@@ -5,7 +5,7 @@ Until the disk is full, everything is kept. Then `admission` and `second_chance`
 
 from __future__ import annotations
 
-from tiercluster.node.tiers.admission import Admission
+from tiercluster.node.tiers.admission import AdmissionFilter
 from tiercluster.node.tiers.blocks import MOST_ENTRIES
 from tiercluster.node.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
 from tiercluster.node.tiers.eviction import Ghosts
@@ -24,7 +24,7 @@ class Retention:
         self._store = store
         self._packed = store.packed
         self._reread = Ghosts()  # keys on disk that were recently reread
-        self.admission: Admission | None = None
+        self.admission: AdmissionFilter | None = None
 
     @property
     def size_bytes(self) -> int:
@@ -45,7 +45,7 @@ class Retention:
             entries = int(room_bytes / entry_bytes) + 1
             before = self.admission.entries if self.admission else 0
             if not before / RESIZE_FACTOR < entries < before * RESIZE_FACTOR:
-                self.admission = Admission(entries)
+                self.admission = AdmissionFilter(entries)
 
     def note_miss(self, key: bytes) -> None:
         if self.admission is not None:

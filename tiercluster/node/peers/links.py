@@ -120,7 +120,7 @@ class PeerLinks:
                 return
             rest = socket.recv_multipart() if first.more else []
             if first.get("Identity") != node:
-                self._links[node].dialer.find_anew()
+                self._links[node].dialer.reconnect()
                 continue
             try:
                 yield node, decode_reply([first.bytes, *rest])

@@ -84,7 +84,7 @@ class Duel:
             cache.popitem(last=False)
 
 
-class Admission:
+class AdmissionFilter:
     """``entries``: the capacity of the tiers below hot, at least 1."""
 
     __slots__ = ("_duel", "_sampled_below", "entries", "history")

@@ -39,7 +39,7 @@ class Wire(Protocol):
         """False if it is known that the bytes will not arrive."""
         ...
 
-    def find_anew(self, peer: str) -> None:
+    def reconnect(self, peer: str) -> None:
         """Messages for this peer reach another node: resolve its address again."""
         ...
 
@@ -207,7 +207,7 @@ class Links(Transport):  # type: ignore[misc]
         now = self._clock()
         peer.unheard_since = min(peer.unheard_since, now)
         if now - peer.unheard_since > UNHEARD_S:
-            self._wire.find_anew(peer.node.id)
+            self._wire.reconnect(peer.node.id)
 
     def _down(self, peer: _Peer) -> None:
         if peer.is_up:

@@ -82,9 +82,9 @@ class ZmqWire:
             return True
         return self._outlets[peer].send([data])
 
-    def find_anew(self, peer: str) -> None:
+    def reconnect(self, peer: str) -> None:
         """Messages for this peer reach another node: resolve its address again."""
-        self._outlets[peer].find_anew()
+        self._outlets[peer].reconnect()
 
     def use_keys(self, keys: RaftKeys) -> None:
         """Accept exactly the keys of these peers from now on, and present our new key."""

@@ -58,7 +58,7 @@ class Dialer:
         self._socket: Socket | None = None  # in use
         self._trying: dict[Way, Socket] = {}
         self._leaving: Socket | None = None
-        self._leaves_at = self._anew_at = 0.0
+        self._leaves_at = self._reconnect_at = 0.0
         self._search()
 
     @property
@@ -74,11 +74,11 @@ class Dialer:
         self._give_up_trying()
         self._search()
 
-    def find_anew(self) -> None:
+    def reconnect(self) -> None:
         """Reconnect, because the wrong node answers: it may have taken our peer's old address."""
         now = time.monotonic()
-        if self._socket is not None and now >= self._anew_at:
-            self._anew_at = now + ANEW_S
+        if self._socket is not None and now >= self._reconnect_at:
+            self._reconnect_at = now + ANEW_S
             self.renew(self._open, self._keys)
 
     def send(self, frames: Sequence[bytes]) -> bool:

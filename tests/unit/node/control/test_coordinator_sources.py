@@ -56,7 +56,7 @@ def test_while_its_replica_is_out_a_node_follows_the_others() -> None:
 
 
 def test_what_the_feed_told_of_the_quorum_is_past_when_the_replica_takes_part_again() -> None:
-    """The replica tells its standing only when it changes, and the feed's last word may be late."""
+    """The replica tells its status only when it changes, and the feed's last word may be late."""
     world = World("n2")
     world.tell(Sick("the disk of DATA/raft is full"))
     world.tell(LeaderStatus("n2", False, True, 5))

@@ -31,7 +31,7 @@ from tiercluster.tiermap import (
     apply,
 )
 
-STINTS = {"n1": "boot#1", "n2": "i2", "n3": "i3"}
+INCARNATIONS = {"n1": "boot#1", "n2": "i2", "n3": "i3"}
 
 
 class Committed:
@@ -40,7 +40,7 @@ class Committed:
     def __init__(self) -> None:
         self.state = MapState()
         self._count = 0
-        for node, incarnation in STINTS.items():
+        for node, incarnation in INCARNATIONS.items():
             self.join(node, incarnation)
         for member in self.map.members:
             if member.filling:
@@ -66,7 +66,7 @@ class Committed:
 
     def stop(self, *nodes: str) -> None:
         for node in nodes:
-            self.commit(NodeStopped, node, node=node, incarnation=STINTS[node])
+            self.commit(NodeStopped, node, node=node, incarnation=INCARNATIONS[node])
 
 
 class Shutdown(World):

@@ -184,15 +184,15 @@ def test_copies_live_no_longer_than_the_lease_of_the_node() -> None:
 def test_a_node_alone_grants_the_longest_lease_and_no_more() -> None:
     lease = ServingLease(DetectorSettings())
     lease.use_map(1, [], 0.0)
-    announcer = NearCacheRequests(
+    requests = NearCacheRequests(
         InvalidationTable(),
         Gate(MapView("n1", "boot"), SlotOwnership("n1", "boot", 0.5), lease, "serve"),
         lease,
     )
     asked = Request(Kind.NEAR_LEASE, 1, 0, 0, NEAR, False, NearLease(0))
-    assert announcer.renew(asked, FEED, 0.0).valid_ms == 0
-    announcer._gate.open = True
-    assert announcer.renew(asked, FEED, 0.0).valid_ms == int(NEAR_LEASE_S * 1000)
+    assert requests.renew(asked, FEED, 0.0).valid_ms == 0
+    requests._gate.open = True
+    assert requests.renew(asked, FEED, 0.0).valid_ms == int(NEAR_LEASE_S * 1000)
 
 
 def test_a_node_that_is_closed_lets_no_copy_live() -> None:

@@ -55,7 +55,7 @@ class End:
         self.sent.append(data)
         return True
 
-    def find_anew(self, peer: str) -> None:
+    def reconnect(self, peer: str) -> None:
         self.log.append(f"{peer} is elsewhere")
 
 
