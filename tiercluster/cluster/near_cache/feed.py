@@ -59,10 +59,10 @@ _log = logging.getLogger("tiercluster")
 class _Seat:
     """The state of one node. ``speaks``: it has answered a lease request on this connection."""
 
-    __slots__ = ("asked", "epoch", "next_at", "speaks")
+    __slots__ = ("asked", "link_epoch", "next_at", "speaks")
 
-    def __init__(self, epoch: int) -> None:
-        self.epoch = epoch
+    def __init__(self, link_epoch: int) -> None:
+        self.link_epoch = link_epoch
         self.asked: dict[int, float] = {}  # the pending request: when it was sent
         self.next_at = 0.0
         self.speaks = False
@@ -228,15 +228,15 @@ class NearFeed:
     # --- leases ---------------------------------------------------------------------------------
 
     def _ask_if_due(self, members: Members, node: str, now: float) -> None:
-        epoch = members.reach(node)
+        link_epoch = members.reach(node)
         seat = self._seats.get(node)
-        if seat is not None and seat.epoch != epoch:
+        if seat is not None and seat.link_epoch != link_epoch:
             self._leave(node)
             seat = None
-        if epoch is None:
+        if link_epoch is None:
             return
         if seat is None:
-            seat = self._seats[node] = _Seat(epoch)
+            seat = self._seats[node] = _Seat(link_epoch)
         if now >= seat.due_at():
             self._ask(members, node, seat, now)
 

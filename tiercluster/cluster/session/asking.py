@@ -12,8 +12,8 @@ class Asking:
     """One part of the operation, and the state of its request."""
 
     __slots__ = (
-        "began", "cold", "doubt", "epoch", "hopped", "incarnation", "node", "not_before", "part",
-        "polls", "prior", "repeat_at", "repeats", "rid", "said", "shed", "stamp", "tries",
+        "began", "cold", "doubt", "hopped", "incarnation", "link_epoch", "node", "not_before",
+        "part", "polls", "prior", "repeat_at", "repeats", "rid", "said", "shed", "stamp", "tries",
         "was_up",
     )  # fmt: skip
 
@@ -29,7 +29,7 @@ class Asking:
         # Id of an earlier request that a node may have applied before it went down or lost the key.
         self.prior = 0
         self.began = 0.0  # send time of the first request that may have been applied
-        self.epoch = 0
+        self.link_epoch = 0
         self.hopped = False  # the request ``rid`` was sent on more than one connection
         self.rid = 0
         self.stamp = 0  # the deadline as first sent, ms on the node's clock
@@ -41,13 +41,13 @@ class Asking:
         self.polls = False  # it waits for a node that was not ready
         self.said = ""  # why the last try was not applied
 
-    def sent(self, node: str, rid: int, epoch: int, now: float) -> None:
+    def sent(self, node: str, rid: int, link_epoch: int, now: float) -> None:
         """Record that it was sent; with the same ``rid`` as before, it was repeated."""
         if rid != self.rid and not self.prior:
             self.began = now
         self.repeats = self.repeats + 1 if rid == self.rid else 0
-        self.hopped = rid == self.rid and (self.hopped or epoch != self.epoch)
-        self.node, self.rid, self.epoch = node, rid, epoch
+        self.hopped = rid == self.rid and (self.hopped or link_epoch != self.link_epoch)
+        self.node, self.rid, self.link_epoch = node, rid, link_epoch
         self.tries += 1
 
     def is_gone(self, member: Member | None) -> bool:

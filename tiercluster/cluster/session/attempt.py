@@ -101,13 +101,13 @@ class Attempt:
         if self.error is None:
             self.error = error
 
-    def resume(self, part: Part, node: str, member: Member | None, rid: int, epoch: int, stamp: int,
-               now: float) -> Asking:  # fmt: skip
+    def resume(self, part: Part, node: str, member: Member | None, rid: int, link_epoch: int,
+               stamp: int, now: float) -> Asking:  # fmt: skip
         """Add a part that has already been sent, outside this machine."""
         ask = Asking(part)
         self.asks.append(ask)
         ask.note_incarnation(member)
-        ask.sent(node, rid, epoch, self.began)
+        ask.sent(node, rid, link_epoch, self.began)
         ask.stamp = stamp
         ask.repeat_at = now + self._silence
         self.rids.append(rid)
@@ -133,9 +133,9 @@ class Attempt:
             self._plan(router)
         return [ask for ask in self.asks if self._is_due(ask, now, router, reach)]
 
-    def sent(self, ask: Asking, node: str, rid: int, epoch: int, now: float) -> None:
+    def sent(self, ask: Asking, node: str, rid: int, link_epoch: int, now: float) -> None:
         """Record that the shell has sent this part."""
-        ask.sent(node, rid, epoch, now)
+        ask.sent(node, rid, link_epoch, now)
         self.rids.append(rid)
         ask.repeat_at = now + self._silence * 2 ** min(ask.tries - 1, 5)
         if ask.tries > 1:
@@ -193,14 +193,14 @@ class Attempt:
         if node is None:
             self._plan_later(ask, now)
             return False
-        epoch = reach(node)
-        if epoch is None:
+        link_epoch = reach(node)
+        if link_epoch is None:
             return False
         if ask.node is None:
             return self._may_poll(ask, node, now) and self._may_ask(
                 ask, node, router.tier_map.member(node), now
             )
-        return self._may_repeat(ask, epoch, now)
+        return self._may_repeat(ask, link_epoch, now)
 
     def _may_poll(self, ask: Asking, node: str, now: float) -> bool:
         if ask.polls and not self._retries.may_poll(node, now):
@@ -208,11 +208,11 @@ class Attempt:
             return False
         return True
 
-    def _may_repeat(self, ask: Asking, epoch: int, now: float) -> bool:
+    def _may_repeat(self, ask: Asking, link_epoch: int, now: float) -> bool:
         """The first retry on a new connection is free, because the original request was lost."""
-        if epoch != ask.epoch and not ask.repeats:
+        if link_epoch != ask.link_epoch and not ask.repeats:
             return True
-        if now < (ask.repeat_at if epoch == ask.epoch else ask.not_before):
+        if now < (ask.repeat_at if link_epoch == ask.link_epoch else ask.not_before):
             return False
         if self._retries.spend(self._calls, now):
             return True

@@ -28,14 +28,14 @@ _ONE: Part = (0,)
 
 
 class Question(NamedTuple):
-    """A part that was sent. ``way``: the connection that will deliver the answer; ``epoch``: that
+    """A part that was sent. ``way``: the connection that delivers the answer; ``link_epoch``: that
     connection's epoch; ``stamp``: the deadline on the member's clock."""
 
     way: Direct | Link
     link: Link
     part: Part
     rid: int
-    epoch: int
+    link_epoch: int
     stamp: int
 
 
@@ -123,9 +123,9 @@ class QuickSession(Session):
     ) -> Attempt:
         """Continue with an attempt for the unanswered parts. ``answer``: the outcome of the first
         of ``waiting``."""
-        for _, link, part, rid, epoch, stamp in waiting:
+        for _, link, part, rid, link_epoch, stamp in waiting:
             member = self._member_of(link)
-            asking = attempt.resume(part, link.node, member, rid, epoch, stamp, now)
+            asking = attempt.resume(part, link.node, member, rid, link_epoch, stamp, now)
             link.silent_since = link.silent_since or now
             self._asked[rid] = (attempt, asking)
         self._add(attempt)
@@ -170,8 +170,8 @@ def _ways_of(
 def _ask(link: Link, operation: Operation, part: Part, rid: int, map_version: int, client: bytes,
          deadline: float) -> Question | None:  # fmt: skip
     """Send one part; None if it could not be sent."""
-    epoch, stamp = link.epoch, link.stamp(deadline)
+    link_epoch, stamp = link.epoch, link.stamp(deadline)
     asked, body = operation.ask(part)
     request = Request(operation.kind, rid, map_version, stamp, client, False, asked, body)
     way = link.ask(encode_request(request))
-    return Question(way, link, part, rid, epoch, stamp) if way is not None else None
+    return Question(way, link, part, rid, link_epoch, stamp) if way is not None else None
