@@ -108,7 +108,7 @@ class Space:
         return decode_text(wire[len(self.prefix) :])
 
     def locks(self) -> Space:
-        """The companion namespace for locks and leases."""
+        """The companion namespace for locks."""
         return Space(LOCKS_MARK + self.name)
 
     def tags(self) -> Space:

@@ -1,7 +1,7 @@
 """Functions whose results are cached: the scripts of their calls, for both clients.
 
 found, fresh --> return it
-found, due ----> ask for the lease --granted--> recompute, cache it
+found, due ----> ask for the lock --granted--> recompute, cache it
      |                  |
      |                  +--another caller has it--> return the cached result
 missing -------> `making`
@@ -98,7 +98,7 @@ class CachedCalls:
 
     def _renewed(self, aged: Aged, making: Making) -> Script[Any]:
         """Recompute the result, or return the cached one if another client is already doing so. If
-        the function fails the lease is kept, so others retry only after it expires."""
+        the function fails the lock is kept, so others retry only after it expires."""
         name = lock_name(self._api, making.wire)
         version = yield from self._api.spared(
             try_lock(name, self._lock_s or MAKER_LOCK_S), 0, "the cached value was returned"
@@ -108,7 +108,7 @@ class CachedCalls:
         now = yield from self._api.usable(self._aged(making.wire))
         is_renewed = now is not None and now.left_s > aged.left_s
         value = now.value if now is not None and is_renewed else (yield from making.value())
-        with suppress(TierclusterError):  # the lease will expire
+        with suppress(TierclusterError):  # the lock will expire
             yield DeleteOp((name,), version)
         return value
 

@@ -1,4 +1,4 @@
-"""A lock as a lease: scripts for both clients.
+"""A lock that expires: scripts for both clients.
 
 The lock is an entry that can be deleted or extended only with the version that its holder has. It
 expires after its TTL, so a holder that dies blocks nobody for longer. A holder that stalls may have
@@ -49,7 +49,7 @@ def wait_s(blocking: bool, timeout: float, usual_s: float | None) -> float | Non
 
 
 class LockState:
-    """The state of a lock: its key, and the version it holds (0: none). ``is_lost``: the last lease
+    """The state of a lock: its key, and the version it holds (0: none). ``is_lost``: the last lock
     ended before it was released."""
 
     def __init__(self, api: Api, name: Key, ttl: TTL) -> None:
@@ -70,7 +70,7 @@ class LockState:
         until = ends_at(self.ttl)
         yield add
         if not add.versions[0]:
-            return False  # a lease that we may already have stays ours
+            return False  # a lock that we may already have stays ours
         self.version, self.is_lost = add.versions[0], False
         if monotonic() < until:
             self._late = 0
@@ -102,7 +102,7 @@ class LockState:
             raise DeadlineExceeded(f"lock {name!r} was held by another client for {wait_s:g} s")
 
     def leave(self, error: BaseException | None, name: Key) -> Script[None]:
-        """End a ``with`` block. LockLost if the lease ended inside it. An ``error`` that the block
+        """End a ``with`` block. LockLost if the lock ended inside it. An ``error`` that the block
         raised takes precedence over all errors here."""
         if error is None:
             yield from self.release()
@@ -110,7 +110,7 @@ class LockState:
                 raise LockLost(f"lock {name!r} expired inside its block; it was held with "
                                f"ttl={self.ttl:g}: use a longer one, or extend() it")  # fmt: skip
             return
-        with suppress(TierclusterError):  # the lease will expire
+        with suppress(TierclusterError):  # the lock will expire
             yield from self.release()
 
     def release(self) -> Script[bool]:

@@ -1,6 +1,6 @@
 """`get_or_set`: one caller computes a missing value while the others wait.
 
-    not found --> ask for the lease --granted--> make it, cache it, give the lease back
+    not found --> ask for the lock --granted--> make it, cache it, give the lock back
                     ^     |
       there is none |     | another has it
                     |     v
@@ -8,7 +8,7 @@
                           |
                           +--> its holder left nothing, or it takes too long: make it, too
 
-A holder that fails, or whose value cannot be cached, reports it by a second lease, named after its
+A holder that fails, or whose value cannot be cached, reports it by a second lock, named after its
 own. Otherwise the waiting callers would try one after another, each for as long as the first.
 """
 
@@ -33,11 +33,11 @@ from .scripts import Api, ends_at
 from .steps import Just, Make, Pause, Script, by
 
 T = TypeVar("T")
-MAKER_MARK = b"m"  # prefix of lease names
+MAKER_MARK = b"m"  # prefix of lock names
 FAILED_MARK = b"f"  # prefix of the marker that a holder left no value
 FAILED_S = 5.0  # lifetime of that marker; waiting callers poll every MAX_PAUSE_S
 MAKER_LOCK_S = 10.0  # default time allowed for computing a value
-MIN_MAKER_LOCK_S = 0.05  # a lease shorter than a round trip would be requested forever
+MIN_MAKER_LOCK_S = 0.05  # a lock shorter than a round trip would be requested forever
 MAX_MAKER_LOCK_S = 86_400.0
 PAUSE_S = 0.02  # between checks for a value that another client is making
 MAX_PAUSE_S = 0.2
@@ -113,7 +113,7 @@ def made(making: Making, lock_s: float, late: float) -> Script[Any]:
 
 
 def lock_name(api: Api, wire: bytes) -> bytes:
-    """The name of the lease for computing this key's value."""
+    """The name of the lock for computing this key's value."""
     return api.space.locks().prefix + MAKER_MARK + xxh3_128_digest(wire)
 
 
@@ -147,7 +147,7 @@ class _OneOfMany:
         return by(self._late, script)
 
     def _look(self, holder: int) -> Script[tuple[int, bool]]:
-        """The version of the lease in force (0: none known), and whether ``holder`` left no
+        """The version of the lock in force (0: none known), and whether ``holder`` left no
         value."""
         peek = PeekOp((self._lock, self._failure_of(holder)))
         yield peek
@@ -158,17 +158,17 @@ class _OneOfMany:
         return self._api.space.locks().prefix + name
 
     def _under_lock(self) -> Script[Just | None]:
-        """Make the value if we get the lease. None: another caller has it, or may have it by
+        """Make the value if we get the lock. None: another caller has it, or may have it by
         now."""
         until = ends_at(self._lock_s)
         asked = self._api.soft(try_lock(self._lock, self._lock_s), -1)
         version = yield from self._before_late(asked)
-        if version < 0:  # the cluster failed, so there is no lease
+        if version < 0:  # the cluster failed, so there is no lock
             return Just((yield from self._making.value()))
         return (yield from self._under(version, until)) if version else None
 
     def _under(self, version: int, until: float) -> Script[Just | None]:
-        """Make the value under our lease. From ``until`` (monotonic seconds) on, the lease may have
+        """Make the value under our lock. From ``until`` (monotonic seconds) on, the lock may have
         ended and another caller makes the value."""
         try:
             found = yield from self._api.cached(self._wire)  # may have been set meanwhile
@@ -186,7 +186,7 @@ class _OneOfMany:
 
     def _give_back(self, version: int, *, has_failed: bool = False) -> Script[None]:
         end = monotonic() + self._api.options.timeout
-        with suppress(TierclusterError):  # the lease will expire
+        with suppress(TierclusterError):  # the lock will expire
             if has_failed:
                 yield from by(end, try_lock(self._failure_of(version), FAILED_S))
             delete = DeleteOp((self._lock,), version)
@@ -195,14 +195,14 @@ class _OneOfMany:
 
 
 def try_lock(name: bytes, lock_s: float) -> Script[int]:
-    """Ask for a lease. Returns its version if we get it; 0: another caller has it."""
+    """Ask for a lock. Returns its version if we get it; 0: another caller has it."""
     add = OnceStoreOp(Mode.ADD, (name,), (b"",), RAW_FLAGS, lock_s)
     yield add
     return add.versions[0]
 
 
 def lock_seconds(lock: bool | float | None) -> float:
-    """The seconds of a maker's lease; 0: none is wanted. ValueError for an invalid ``lock``."""
+    """The seconds of a maker's lock; 0: none is wanted. ValueError for an invalid ``lock``."""
     if not lock:
         return 0.0
     if lock is True:

@@ -307,7 +307,7 @@ class Api:
 
 
 def ends_at(ttl: float | None) -> float:
-    """The earliest time (monotonic seconds) at which a lease requested now may end. It runs from
+    """The earliest time (monotonic seconds) at which a lock requested now may end. It runs from
     its grant, and the answer may come late."""
     return FOREVER if ttl is None else monotonic() + ttl
 

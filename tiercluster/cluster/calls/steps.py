@@ -2,6 +2,9 @@
 
 A script is a generator: it yields steps and returns the result. It does no I/O, so `Client` and
 `AsyncClient` run the same ones.
+
+`by`, `run` and `run_async` are the same loop around ``yield``, a call and ``await``. A shared
+helper could not contain those, and would add a call to each step of every request.
 """
 
 from __future__ import annotations

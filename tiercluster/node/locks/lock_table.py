@@ -1,4 +1,4 @@
-"""The table of locks and `get_or_set` leases, including those of a slot's previous owner. Pure.
+"""The table of locks, including those of a slot's previous owner. Pure.
 
 They are in no tier: nothing evicts them, and a failed tier loses none. A slot is *clear* once all
 its locks are known. A newly gained slot is not: its last owner's locks may still be held.
@@ -65,7 +65,7 @@ class _Past(NamedTuple):
 
 
 def is_lock(key: bytes) -> bool:
-    """Whether this wire key belongs to a lock or to a `get_or_set` lease."""
+    """Whether this wire key belongs to a lock, of `lock` or of `get_or_set`."""
     return key.startswith(LOCKS_MARK, 1)
 
 

@@ -14,7 +14,7 @@ from tiercluster.node.settings import DetectorSettings
 
 QUIET_S = 5.0
 ROUNDED_S = 0.001  # leases travel as whole milliseconds
-LATE_S = 0.05  # a heartbeat this late means a busy host, where pings must not be rare
+LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet pace
 
 
 def _rarest(settings: DetectorSettings) -> int:
