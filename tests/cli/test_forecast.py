@@ -97,7 +97,7 @@ def test_a_dry_run_says_that_it_would_be_refused(run: Run) -> None:
     ran = run("tier", "drain", "n2/cold", "--dry-run")
     assert ran.code == 6
     assert "would refuse it: refused by the guard" in ran.out
-    assert "too few reads yet" in ran.out
+    assert "too few reads to predict" in ran.out
     assert run("tier", "drain", "n2/*", "--dry-run").code == 2
 
 

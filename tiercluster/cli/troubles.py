@@ -32,7 +32,7 @@ class Runbook(StrEnum):
 
 
 def new_voter_for(node: str) -> str:
-    """What to do about a voter that does not come back."""
+    """Advice for a voter that will not come back."""
     return f"`tiercluster voter replace {node} NODE`, or `voter remove {node}`"
 
 

@@ -78,7 +78,7 @@ class TierStatus:
 
 @dataclass(frozen=True, slots=True)
 class Stats:
-    """What this client has seen since it was created.
+    """This client's counters since it was created.
 
     - ``swallowed``: errors that ``on_error="miss"`` turned into misses, by type name
     - ``errors``: the sum of ``swallowed``

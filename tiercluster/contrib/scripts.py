@@ -1,6 +1,6 @@
 """Client calls as scripts that run in both threads and asyncio.
 
-A script yields `MethodCall`s, and numbers of seconds to wait; it gets what they return or raise.
+A script yields a `MethodCall` or seconds to wait, and receives the result or the exception.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""What will become of a node's hit ratio and load when one of its tiers is drained."""
+"""Predicts a node's hit ratio and load after one of its tiers is drained."""

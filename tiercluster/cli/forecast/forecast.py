@@ -1,4 +1,4 @@
-"""Foresees a drain: what moves and where to, the hit ratio and the load of the others. Pure."""
+"""Predicts the hit ratio and the load on the remaining tiers after a drain. Pure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PLACES = ("hot", "warm", "cold", "replicas")
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """The reads a second that each of PLACES answers, and those that miss."""
+    """The reads per second that each of PLACES answers, and those that miss."""
 
     answered: tuple[float, ...]
     missed: float
@@ -30,7 +30,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """``reads``: how many the forecast rests on."""
+    """``reads``: the number of reads that the forecast is based on."""
 
     now: Load
     after: Load
@@ -40,17 +40,17 @@ class Forecast:
 def forecast(
     said: Mapping[str, Any], usable: Sequence[Tier], drained: Tier, copies: int = 1
 ) -> Forecast | None:
-    """From a node's answer to READ_SAMPLE; None if it has seen too few reads yet. ``usable``: its
-    tiers that are in service now. ``copies``: how many nodes hold each entry.
+    """Predict from a node's answer to READ_SAMPLE; None if it has seen too few reads. ``usable``:
+    its tiers that are in service now. ``copies``: how many nodes hold each entry.
 
-    Of the misses only the change is simulated: what the node has counted is right already, and
-    holds what no sample shows, such as values that expire."""
+    Only the change in misses is simulated. The node's own count is exact, and includes effects that
+    no sample shows, such as expiry."""
     if not said.get("reads") or not sum(said["counts"]):
         return None
     earlier = [key for key in array("I", said.get("earlier", b"")) if key < said["share"] * ALL]
     reads, half = [*earlier, *array("I", said["reads"])], len(earlier) + int(said["half"])
     counts, seconds = said["counts"], max(float(said["seconds"]), 1e-9)
-    sampled = sum(counts) * said["share"]  # as many as there would be if all keys were alike
+    sampled = sum(counts) * said["share"]  # expected size of the sample if all keys were alike
     room = _room(said, usable, copies)
     left = replace(room, **{str(drained): 0.0})
     if drained is Tier.COLD and said["replicas"]:
@@ -64,15 +64,15 @@ def forecast(
 
 
 def _room(said: Mapping[str, Any], usable: Sequence[Tier], copies: int) -> Room:
-    """Replicas, which are not read here, soon leave hot, and share what is below."""
+    """The scaled capacities. Replicas are not read, so they share only warm and cold."""
     sizes = dict(zip(Tier, said["room"], strict=True))
     hot, warm, cold = (sizes[t] * said["share"] if t in usable else 0.0 for t in Tier)
     return Room(hot, warm / copies, cold / copies)
 
 
 def _played(room: Room, then: Room, reads: list[int], half: int, reads_per_s: float) -> list[int]:
-    """The first half fills the tiers as they are, the second is counted after the drain: what the
-    tiers hold by then decides for long which keys hit, above all where reads come in loops."""
+    """Warm up on the first half, then drain and count the second. The tiers' contents at the drain
+    determine the hits for a long time, especially if reads come in loops."""
     tiers = Miniature(room, reads_per_s)
     tiers.play(reads[:half])
     tiers.use(then)

@@ -3,10 +3,10 @@
     hot, by the real policy --evicted--> one log: its newest entries are in warm, older ones in cold
      ^------- read twice ----------------'                            those beyond on no tier
 
-A full disk has the real admission, and gives what was read a second chance.
+A full disk uses the real admission policy, and gives entries that were read a second chance.
 
-A sample of all reads of some keys behaves here as all reads do in tiers as much larger (Waldspurger
-et al., Cache Modeling and Optimization using Miniature Simulations, ATC 2017).
+A sample of the keys behaves in scaled-down tiers as all keys do in the real ones (Waldspurger et
+al., Cache Modeling and Optimization using Miniature Simulations, ATC 2017).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MISSED = REMOTE + 1
 @dataclass(frozen=True, slots=True)
 class Room:
     """How many entries fit into each tier; 0: it is out of service. ``replica``: how many older
-    ones other nodes still have, and are asked for."""
+    entries can still be fetched from replicas."""
 
     hot: float
     warm: float
@@ -35,7 +35,7 @@ class Room:
 
 @dataclass(slots=True)
 class Miniature:
-    """``reads_per_s``: of the sampled keys, for what is forgotten after a time."""
+    """``reads_per_s``: the read rate of the sampled keys, which converts seconds to reads."""
 
     room: Room
     reads_per_s: float
@@ -44,7 +44,7 @@ class Miniature:
     _hot: dict[int, int] = field(default_factory=dict)  # rows
     _log: dict[int, tuple[int, bool, int]] = field(default_factory=dict)  # place, was read, time
     _written: list[int] = field(default_factory=list)  # the keys of the log, in order
-    _hand: int = 0  # so many of them have left the disk
+    _hand: int = 0  # the number of them that have left the disk
     _admission: AdmissionFilter | None = None
     _reread: Ghosts = field(default_factory=Ghosts)
     _reads: int = 0
@@ -59,7 +59,7 @@ class Miniature:
         return self.counts
 
     def use(self, room: Room) -> None:
-        """From now on the tiers have this room; what no longer fits into hot moves down."""
+        """Resize the tiers; entries that no longer fit into hot move down."""
         self.room = room
         self._admission = self._admission if room.cold else None
         self._evict()
@@ -98,7 +98,7 @@ class Miniature:
                 self._append(key)
 
     def _place(self, age: int, since: int) -> int:
-        """Where the entry is before which so many others have left the log's end."""
+        """The location of an entry that has ``age`` newer ones after it in the log."""
         room = self.room
         if age < room.warm + room.cold:
             return WARM if age < room.warm else COLD
@@ -107,7 +107,7 @@ class Miniature:
         return REMOTE if is_there else MISSED
 
     def _store(self, key: int, *, is_proven: bool) -> None:
-        """What was missed is stored by the application."""
+        """Store a key that was promoted, or that the application wrote after a miss."""
         if not self.room.hot:
             self._append(key)
             return

@@ -1,4 +1,4 @@
-"""What became of a node's hit ratio after a drain, beside what was foreseen. Pure."""
+"""Compares a node's hit ratio after a drain with the forecast. Pure."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Any
 
 from tiercluster.tiermap import Event, TierState
 
-CLOCKS_S = 2.0  # by which the clocks of two machines may differ
+CLOCKS_S = 2.0  # allowed clock skew between two machines
 
 
 def outcome(history: Iterable[Event], said: Mapping[str, Any], now: float) -> dict[str, Any] | None:
-    """``history``: the events of a tier that is drained, ``said``: what its node tells now, at the
-    wall clock's ``now``. None if nothing was foreseen. ``since`` is None if nothing was read since,
-    or the node does not know, as it has been restarted."""
+    """``history``: the events of a drained tier; ``said``: its node's status at wall-clock time
+    ``now``. None if there was no forecast. ``since`` is None if nothing has been read since the
+    drain, or the node has restarted."""
     facts: dict[str, Any] = {}
     drained_at = now
     for event in history:
@@ -35,14 +35,14 @@ def outcome(history: Iterable[Event], said: Mapping[str, Any], now: float) -> di
 
 
 def _counts(said: Mapping[str, Any]) -> tuple[int, int]:
-    """Keys that a node has read, and found, since it started."""
+    """A node's reads and hits since it started."""
     counters = said.get("counters", {})
     hits = sum(tier["hits"] for tier in said.get("tiers", ())) + counters.get("remote_hits", 0)
     return hits + counters.get("misses", 0), hits
 
 
 def line(found: Mapping[str, Any]) -> str:
-    """It in a line."""
+    """The outcome as one line of text."""
     since, reads = found["since"], found["reads"]
     became = f"{since:.1%} in {reads:,} reads since" if reads else "no reads since"
     foreseen = f"{found['before']:.1%} before, {found['foreseen']:.1%} foreseen"

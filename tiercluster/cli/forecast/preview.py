@@ -35,7 +35,7 @@ BELOW = {Tier.HOT: (Tier.WARM, Tier.COLD), Tier.WARM: (Tier.COLD,), Tier.COLD: (
 @dataclass(frozen=True, slots=True)
 class Preview:
     """``refused``: why the cluster would not do it; empty if it would. ``goes_to``: the tier that
-    takes the entries, or what becomes of them."""
+    takes the entries, or a description of their fate."""
 
     ref: TierRef
     refused: str
@@ -70,7 +70,7 @@ def _rate(reads_per_s: float) -> float:
 
 
 def preview(admin: AdminLike, member: Member, drain: Drain) -> Preview:
-    """What this drain of one tier would do."""
+    """Preview the drain of one tier."""
     view, ref = look_through(admin), TierRef(drain.node, drain.tiers[0])
     held = next(tier for tier in tier_list_document(view) if tier["ref"] == str(ref))
     outcome = outcome_of(apply(MapState(view.map), drain), drain.id)
@@ -85,11 +85,11 @@ def _goes_to(view: View, member: Member, ref: TierRef) -> str:
     below = next((tier for tier in BELOW[ref.tier] if member.tier(tier).is_usable), None)
     if below is not None:
         return f"{member.id}/{below}"
-    return "other nodes, which have copies" if view.map.copies > 1 else "nowhere: it is lost"
+    return "other nodes, which have copies" if view.map.copies > 1 else "nowhere: they are lost"
 
 
 def foreseen(admin: AdminLike, tier_map: TierMap, ref: TierRef) -> Forecast | None:
-    """What the node's sample of its reads says; None if it has none, or does not answer."""
+    """The forecast from the node's read sample; None if it has none, or does not answer."""
     member = tier_map.member(ref.node)
     usable = [record.tier for record in member.tiers if record.is_usable] if member else []
     try:
@@ -107,7 +107,7 @@ def facts(found: Forecast | None) -> Evidence:
 
 
 def show(found: Preview, *, as_json: bool) -> None:
-    """Print it."""
+    """Print the preview."""
     if as_json:
         print_json(found.document())
         return
@@ -116,7 +116,7 @@ def show(found: Preview, *, as_json: bool) -> None:
     if found.refused:
         click.echo(f"the cluster would refuse it: {found.refused}")
     if found.forecast is None:
-        click.echo(f"{found.ref.node} has had too few reads yet to foresee its hit ratio")
+        click.echo(f"{found.ref.node} has had too few reads to predict its hit ratio")
         return
     click.echo()
     print_table((f"reads of {found.ref.node}", "#now", "#afterwards"), _rows(found.forecast))

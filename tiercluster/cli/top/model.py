@@ -168,7 +168,9 @@ def asks(kind: str, what: Callable[[Row], str]) -> Callable[[Model], Stepped]:
 
 def _drain_means(row: Row) -> str:
     held = (
-        f"Its {row.entries:,} entries ({short_size(row.bytes)}) are" if row.is_known else "All is"
+        f"Its {row.entries:,} entries ({short_size(row.bytes)}) are"
+        if row.is_known
+        else "Its data is"
     )
     return f"Drain {row.ref}? {held} moved, and nothing new is placed there until it is restored."
 

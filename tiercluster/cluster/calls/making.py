@@ -209,6 +209,6 @@ def lock_seconds(lock: bool | float | None) -> float:
         return MAKER_LOCK_S
     if not isinstance(lock, int | float) or not MIN_MAKER_LOCK_S <= lock <= MAX_MAKER_LOCK_S:
         raise ValueError(
-            f"lock is True or {MIN_MAKER_LOCK_S:g} to {MAX_MAKER_LOCK_S:g} s, not {lock!r}"
+            f"lock must be True or {MIN_MAKER_LOCK_S:g} to {MAX_MAKER_LOCK_S:g} s, not {lock!r}"
         )
     return float(lock)

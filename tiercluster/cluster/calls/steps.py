@@ -1,4 +1,4 @@
-"""What a script yields: an operation to carry out, a pause, or a function to call.
+"""The steps of a script: an operation to carry out, a pause, or a function to call.
 
 A script is a generator: it yields steps and returns the result. It does no I/O, so `Client` and
 `AsyncClient` run the same ones.

@@ -225,8 +225,8 @@ class LocksAsked(Fields):
 
 @message
 class Locks(Fields, Result):
-    """The locks that a node has granted. ``left_ms``: until each one ends; ``clear_ms``: for how
-    long the node has known of all locks there were, CLEAR_EVER: always; ``known`` False: it cannot
+    """The locks that a node has granted. ``left_ms``: until each one ends; ``clear_ms``: how long
+    the node's record of locks has been complete, CLEAR_EVER: always; ``known`` False: it cannot
     tell. This answers LocksAsked. A node that has lost slots, or stops, also sends it to all
     members. Then ``clear_ms`` has a number for each slot, and ``lost`` the ring version at which
     the node lost it: 0 if it never had it or cannot tell, -1 if it was the owner to the end."""
