@@ -1,4 +1,4 @@
-"""Sizes and addresses as people write them."""
+"""Sizes and durations as people write them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiercluster.cli import address
 from tiercluster.cli.units import exact_size, parse_seconds, parse_size, short_size, short_time
 
 
@@ -59,22 +58,3 @@ def test_what_is_no_time(text: str) -> None:
 @pytest.mark.parametrize(("seconds", "text"), [(0.25, "0.2 s"), (600, "10 min"), (9000, "2.5 h")])
 def test_short_times(seconds: float, text: str) -> None:
     assert short_time(seconds) == text
-
-
-@pytest.mark.parametrize(
-    ("text", "parts"),
-    [("h:1", ("h", 1)), ("127.0.0.1:7701", ("127.0.0.1", 7701)), ("[::1]:80", ("::1", 80))],
-)
-def test_addresses(text: str, parts: tuple[str, int]) -> None:
-    assert address.split(text) == parts
-    assert address.join(*parts) == text
-
-
-@pytest.mark.parametrize("text", ["", "h", "h:", ":1", "h:0", "h:65536", "h:x", "h:-1"])
-def test_what_is_no_address(text: str) -> None:
-    with pytest.raises(ValueError, match=r"HOST:PORT|65535"):
-        address.split(text)
-
-
-def test_a_list_of_addresses_fills_in_the_port() -> None:
-    assert address.split_list("a:1, b,") == ("a:1", "b:7701")

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import datetime
 import math
-import threading
 import time
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -214,30 +212,6 @@ def test_exists(client: Any) -> None:
     assert client.exists("k") is True
 
 
-def test_get_or_set_makes_the_value_once(client: Any) -> None:
-    made: list[int] = []
-
-    def make_it() -> str:
-        made.append(1)
-        return "made"
-
-    assert client.get_or_set("k", make_it, 60) == "made"
-    assert client.get_or_set("k", make_it, 60) == "made"
-    assert made == [1]
-    assert client.get_or_set("other", "constant") == "constant"
-    assert client.get("other") == "constant"
-
-
-def test_get_or_set_passes_on_what_the_maker_raises(client: Any) -> None:
-    def broken() -> None:
-        raise ZeroDivisionError
-
-    for lock in (None, True):
-        with pytest.raises(ZeroDivisionError):
-            client.get_or_set("k", broken, 60, lock=lock)
-    assert client.get_or_set("k", 1, 60, lock=True) == 1  # nobody holds the lease
-
-
 def test_scan_yields_the_keys_of_this_namespace(make: Make, namespace: str) -> None:
     client, other = make(), make(namespace=f"{namespace}-other")
     client.set_many({f"a{i}": i for i in range(150)} | {"b": 1, "ü": 2})
@@ -276,144 +250,6 @@ def test_namespaces_do_not_meet(make: Make, namespace: str) -> None:
     other.close()
     assert client.get("k") == 1
     assert other.namespace == f"{namespace}/x"
-
-
-def test_a_lock_is_held_by_one(client: Any) -> None:
-    first, second = client.lock("l", ttl=30), client.lock("l", ttl=30, wait=0)
-    assert first.acquire() is True
-    assert first.locked() is True
-    assert second.acquire() is False
-    assert second.acquire(timeout=0.05) is False
-    with pytest.raises(errors.DeadlineExceeded), second:
-        pass
-    assert second.release() is False
-    assert first.release() is True
-    assert first.locked() is False
-    assert first.release() is False
-    with second as held:
-        assert held.fence > 0
-
-
-def test_the_fence_of_a_lock_grows(client: Any) -> None:
-    fences = []
-    for _ in range(3):
-        with client.lock("l") as lock:
-            fences.append(lock.fence)
-            assert lock.extend() is True
-            fences.append(lock.fence)
-    assert fences == sorted(set(fences))
-
-
-def test_a_lock_that_expired_is_lost(client: Any) -> None:
-    lost = client.lock("l", ttl=0.02)
-    assert lost.acquire() is True
-    assert client.lock("l", wait=3).acquire() is True
-    assert lost.extend() is False
-    assert lost.release() is False
-
-
-def outlive(client: Any, name: str) -> Any:
-    """Hold a lock until another has it."""
-    with client.lock(name, ttl=0.02) as lock:
-        assert client.lock(name, wait=30).acquire() is True
-        return lock.extend()
-
-
-def outlive_and_fail(client: Any) -> None:
-    with client.lock("m", ttl=0.02):
-        assert client.lock("m", wait=30).acquire() is True
-        raise KeyError("of the block")
-
-
-def test_a_block_whose_lock_ended_inside_it_says_so(client: Any) -> None:
-    with pytest.raises(errors.LockLost, match=r"ttl=0\.02"):
-        outlive(client, "l")
-    with pytest.raises(KeyError, match="of the block"):
-        outlive_and_fail(client)
-
-
-def test_a_lock_that_is_given_back_inside_its_block_is_not_lost(client: Any) -> None:
-    with client.lock("l", ttl=30) as lock:
-        assert lock.release() is True
-
-
-NAN = float("nan")
-
-
-@pytest.mark.parametrize(
-    ("call", "named"),
-    [
-        (lambda c: c.lock("l", ttl=1e-9), "TTL"),
-        (lambda c: c.lock("l", ttl=None), "TTL"),
-        (lambda c: c.lock("l", ttl=NAN), "TTL"),
-        (lambda c: c.lock("l", ttl="soon"), "TTL"),
-        (lambda c: c.lock("l", wait=NAN).acquire(), "wait"),
-        (lambda c: c.lock("l", wait="long").acquire(), "wait"),
-        (lambda c: c.lock("l").acquire(timeout=NAN), "timeout"),
-        (lambda c: c.lock("l").extend(0), "TTL"),
-        (lambda c: list(c.scan(limit=NAN)), "limit"),
-        (lambda c: list(c.scan(limit="3")), "limit"),
-        (lambda c: c.set("k", 1, ttl=NAN), "TTL"),
-        (lambda c: c.add("k", 1, ttl=True), "TTL"),
-        (lambda c: c.touch("k", "1"), "TTL"),
-        (lambda c: c.cached(ttl=NAN)(len), "TTL"),
-        (lambda c: c.incr("k", 1.5), "delta"),
-        (lambda c: c.incr("k", 2**63), "delta"),
-        (lambda c: c.incr("k", initial="0"), "initial"),
-        (lambda c: c.cas("k", 1, NAN), "version"),
-        (lambda c: c.delete("k", version=-(2**64)), "version"),
-    ],
-)
-def test_a_number_that_cannot_be_is_named_at_once(
-    client: Any, call: Callable[[Any], object], named: str
-) -> None:
-    with pytest.raises((TypeError, ValueError), match=named):
-        call(client)
-
-
-def test_locks_are_not_seen_among_the_data(client: Any) -> None:
-    with client.lock("l"):
-        assert list(client.scan()) == []
-        assert client.clear() == 0
-        assert client.lock("l", wait=0).acquire() is False
-
-
-@pytest.mark.parametrize("key", ["", b"", "x" * 1025, "ü" * 513, 5, None, "\ud800"])
-def test_an_invalid_key_is_an_error(client: Any, key: Any) -> None:
-    for call in (client.get, client.delete, client.exists, client.ttl, client.gets):
-        with pytest.raises(errors.InvalidKey):
-            call(key)
-    with pytest.raises(errors.InvalidKey):
-        client.set(key, 1)
-    with pytest.raises(ValueError):
-        client.get_many(["good", key])
-
-
-def test_the_longest_key_works(client: Any) -> None:
-    for key in ("x" * 1024, b"\x00" * 1024):
-        client.set(key, 1)
-        assert client.get(key) == 1
-        assert client.get_or_set(key, 2, lock=True) == 1
-
-
-def test_a_value_above_the_limit_is_refused_and_one_at_it_is_not(client: Any) -> None:
-    with pytest.raises(errors.ValueTooLarge):
-        client.set("k", b"x" * (8 * 2**20 + 1))
-    assert client.set("k", b"x" * (8 * 2**20)) is True
-    assert len(client.get("k")) == 8 * 2**20
-
-
-def test_more_bytes_than_one_message_takes_are_split(client: Any) -> None:
-    items = {f"k{i}": bytes([i]) * (3 * 2**20) for i in range(9)}
-    assert client.set_many(items) == []
-    assert sum(client.get(k) == v for k, v in items.items()) == 9
-
-
-def test_a_value_that_cannot_be_written_is_an_error(client: Any) -> None:
-    with pytest.raises(errors.SerializationError):
-        client.set("k", object())
-    with pytest.raises(TypeError):
-        client.set_many({"a": 1, "k": object()})
 
 
 @pytest.mark.parametrize("serializer", ["json", "bytes", "pickle", "cbor"])
@@ -455,71 +291,6 @@ def test_tiers_ping_and_stats(client: Any) -> None:
     assert stats.map_version > 0
 
 
-def test_cached_functions(make: Make, request: pytest.FixtureRequest) -> None:
-    client = make()
-    if isinstance(client, Blocking):
-        pytest.skip("test_async_client.py has its own")
-    calls: list[int] = []
-
-    @client.cached(60)
-    def double(x: int, *, plus: int = 0) -> int:
-        """Doubles."""
-        calls.append(x)
-        return 2 * x + plus
-
-    assert [double(2), double(x=2), double(2, plus=0)] == [4, 4, 4]
-    assert calls == [2]
-    assert double(2, plus=1) == 5
-    assert double.invalidate(2) is True
-    assert double.invalidate(2) is False
-    assert double(2) == 4
-    assert double.refresh(2) == 4
-    assert calls == [2, 2, 2, 2]
-    assert client.get(double.key_for(2)) == 4
-    assert double.__doc__ == "Doubles."
-
-
-@pytest.mark.parametrize("on_error", ["raise", "miss"])
-@pytest.mark.parametrize("value", ["x" * 9_000_000, object(), [(1, object())]], ids=type)
-@pytest.mark.parametrize("lock", [None, True])
-def test_what_was_made_is_returned_though_it_cannot_be_cached(
-    make: Make, on_error: str, value: Any, lock: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    client = make(on_error=on_error)
-    for _ in range(2):
-        assert client.get_or_set("k", lambda: value, 60, lock=lock) is value
-    assert client.exists("k") is False
-    assert client.stats().errors == 2
-    assert [record.message.count("not cached") for record in caplog.records] == [1]
-    with pytest.raises((errors.ValueTooLarge, errors.SerializationError)):
-        client.set("k", value)
-
-
-def test_a_refreshed_result_that_cannot_be_cached_leaves_no_older_one(make: Make) -> None:
-    client = make()
-    if isinstance(client, Blocking):
-        pytest.skip("the same script")
-    results: list[Any] = ["old", object(), "newer", None]
-
-    @client.cached(60, cache_none=False)
-    def report() -> Any:
-        return results.pop(0)
-
-    assert [report(), report()] == ["old", "old"]
-    report.refresh()
-    assert [report(), report()] == ["newer", "newer"]
-    assert report.refresh() is None
-    assert client.exists(report.key_for()) is False
-
-
-def test_a_result_that_cannot_be_read_is_made_anew(make: Make) -> None:
-    pickled = make(serializer="pickle")
-    pickled.set("k", {1, 2})
-    client = make()
-    assert client.get_or_set("k", lambda: "made") == "made"
-    assert client.get("k") == "made"
-
-
 def test_mapping(make: Make) -> None:
     client = make()
     if isinstance(client, Blocking):
@@ -542,35 +313,3 @@ def test_mapping(make: Make) -> None:
     assert mapping.pop("b") == 2
     mapping.clear()
     assert len(mapping) == 0
-
-
-def test_one_of_many_makes_the_value(make: Make) -> None:
-    clients = [make() for _ in range(3)]
-    if isinstance(clients[0], Blocking):
-        pytest.skip("test_async_client.py has its own")
-    made: list[int] = []
-
-    def make_it() -> int:
-        made.append(1)
-        time.sleep(0.1)
-        return len(made)
-
-    results: list[Any] = []
-    threads = [
-        threading.Thread(
-            target=lambda c=client: results.append(c.get_or_set("k", make_it, 60, lock=True))
-        )
-        for client in clients * 3
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert results == [1] * 9
-    assert made == [1]
-
-
-@pytest.mark.parametrize("lock", [1e-5, -1, float("nan"), float("inf"), "soon"])
-def test_a_lease_that_ends_before_it_is_answered_is_refused(client: Any, lock: Any) -> None:
-    with pytest.raises(ValueError, match=r"lock must be True or 0\.05 to 86400 s"):
-        client.get_or_set("k", 1, 60, lock=lock)

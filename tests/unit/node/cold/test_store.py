@@ -14,38 +14,7 @@ from tiercluster.node.cold.store import ColdStore, Opened
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
 
-MiB = 2**20
-ROOM = 10 * MiB
-MARKER = ("n1#1", 4)
-
-
-@pytest.fixture
-def faults() -> Faults:
-    return Faults(lambda _: None)
-
-
-@pytest.fixture
-def store(tmp_path: Path, faults: Faults) -> Iterator[ColdStore]:
-    store = ColdStore(str(tmp_path / "cold"), faults)
-    assert store.open(wipe=False) == Opened()
-    yield store
-    store.close()
-
-
-def put(store: ColdStore, *numbers: int) -> None:
-    assert store.write([(n, b"%d" % n * 100) for n in numbers], ROOM) is None
-
-
-def get(store: ColdStore, number: int) -> bytes | None:
-    found = store.read([number])
-    assert not isinstance(found, Failure), found
-    return found[0][0]
-
-
-def kind_of(result: object) -> FailureKind:
-    assert isinstance(result, Failure), result
-    return result.kind
-
+from .store_calls import MARKER, ROOM, get, kind_of, put
 
 # --- open and close ---------------------------------------------------------------------------
 
@@ -126,20 +95,6 @@ def test_a_close_that_fails_leaves_no_marker(
 
 def _fail(*_: object) -> None:
     raise OSError("broken")
-
-
-def test_a_store_is_used_by_one_process_at_a_time(
-    store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The process of a node that was killed may still hang at the disk when the node is back."""
-    monkeypatch.setattr("tiercluster.node.cold.place.LOCK_PATIENCE_S", 0)
-    late = ColdStore(str(tmp_path / "cold"), Faults(lambda _: None))
-    put(store, 1)
-    assert kind_of(late.open(wipe=True)) is FailureKind.IO_ERROR
-    assert get(store, 1) is not None
-    store.close()
-    assert late.open(wipe=False) == Opened()
-    late.close()
 
 
 # --- failures ---------------------------------------------------------------------------------
@@ -232,58 +187,7 @@ def test_a_full_disk_is_no_space_and_the_reads_go_on(tmp_path: Path, faults: Fau
     store.close()
 
 
-# --- the directory ----------------------------------------------------------------------------
-
-
-def test_a_directory_that_is_moved_away_is_gone_and_back_when_it_is_back(
-    store: ColdStore, tmp_path: Path
-) -> None:
-    put(store, 1)
-    (tmp_path / "cold").rename(tmp_path / "away")
-    assert kind_of(store.check()) is FailureKind.GONE
-    assert kind_of(store.probe()) is FailureKind.GONE
-    assert kind_of(store.close(MARKER)) is FailureKind.GONE
-    assert not (tmp_path / "cold").exists(), "a probe made a place that is not the disk's"
-    (tmp_path / "away").rename(tmp_path / "cold")
-    assert store.probe() is None
-    assert store.check() is None
-    assert get(store, 1) is not None
-
-
-def test_a_directory_that_was_replaced_is_gone_until_a_probe_opens_it_empty(
-    store: ColdStore, tmp_path: Path
-) -> None:
-    put(store, 1)
-    (tmp_path / "cold").rename(tmp_path / "away")
-    (tmp_path / "cold").mkdir()
-    assert kind_of(store.check()) is FailureKind.GONE
-    assert store.probe() is None
-    assert store.check() is None
-    assert get(store, 1) is None
-
-
-def test_another_store_found_in_its_place_is_not_believed(
-    store: ColdStore, tmp_path: Path, faults: Faults
-) -> None:
-    other = ColdStore(str(tmp_path / "other"), faults)
-    other.open(wipe=True)
-    put(other, 1)
-    other.close(MARKER)
-    put(store, 1)
-    (tmp_path / "cold").rename(tmp_path / "away")
-    (tmp_path / "other").rename(tmp_path / "cold")
-    assert store.probe() is None
-    assert get(store, 1) is None
-
-
-def test_a_disk_that_should_be_mounted_and_is_not_is_never_opened_below_its_mount_point(
-    store: ColdStore, tmp_path: Path
-) -> None:
-    store.was_mounted = True  # as if another device had been mounted there
-    (tmp_path / "cold").rename(tmp_path / "away")
-    (tmp_path / "cold").mkdir()
-    assert kind_of(store.probe()) is FailureKind.GONE
-    assert not list((tmp_path / "cold").iterdir())
+# --- probes -----------------------------------------------------------------------------------
 
 
 def test_a_probe_opens_a_closed_store_as_it_was_and_takes_its_marker(store: ColdStore) -> None:

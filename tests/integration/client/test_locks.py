@@ -1,0 +1,75 @@
+"""Locks as the contract names them: the same tests for Client and AsyncClient."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tiercluster import errors
+
+
+def test_a_lock_is_held_by_one(client: Any) -> None:
+    first, second = client.lock("l", ttl=30), client.lock("l", ttl=30, wait=0)
+    assert first.acquire() is True
+    assert first.locked() is True
+    assert second.acquire() is False
+    assert second.acquire(timeout=0.05) is False
+    with pytest.raises(errors.DeadlineExceeded), second:
+        pass
+    assert second.release() is False
+    assert first.release() is True
+    assert first.locked() is False
+    assert first.release() is False
+    with second as held:
+        assert held.fence > 0
+
+
+def test_the_fence_of_a_lock_grows(client: Any) -> None:
+    fences = []
+    for _ in range(3):
+        with client.lock("l") as lock:
+            fences.append(lock.fence)
+            assert lock.extend() is True
+            fences.append(lock.fence)
+    assert fences == sorted(set(fences))
+
+
+def test_a_lock_that_expired_is_lost(client: Any) -> None:
+    lost = client.lock("l", ttl=0.02)
+    assert lost.acquire() is True
+    assert client.lock("l", wait=3).acquire() is True
+    assert lost.extend() is False
+    assert lost.release() is False
+
+
+def outlive(client: Any, name: str) -> Any:
+    """Hold a lock until another has it."""
+    with client.lock(name, ttl=0.02) as lock:
+        assert client.lock(name, wait=30).acquire() is True
+        return lock.extend()
+
+
+def outlive_and_fail(client: Any) -> None:
+    with client.lock("m", ttl=0.02):
+        assert client.lock("m", wait=30).acquire() is True
+        raise KeyError("of the block")
+
+
+def test_a_block_whose_lock_ended_inside_it_says_so(client: Any) -> None:
+    with pytest.raises(errors.LockLost, match=r"ttl=0\.02"):
+        outlive(client, "l")
+    with pytest.raises(KeyError, match="of the block"):
+        outlive_and_fail(client)
+
+
+def test_a_lock_that_is_given_back_inside_its_block_is_not_lost(client: Any) -> None:
+    with client.lock("l", ttl=30) as lock:
+        assert lock.release() is True
+
+
+def test_locks_are_not_seen_among_the_data(client: Any) -> None:
+    with client.lock("l"):
+        assert list(client.scan()) == []
+        assert client.clear() == 0
+        assert client.lock("l", wait=0).acquire() is False

@@ -1,0 +1,133 @@
+"""`get_or_set` and cached functions: the same tests for Client and AsyncClient."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import Any
+
+import pytest
+
+from tests.integration.both_clients import Blocking, Make
+from tiercluster import errors
+
+
+def test_get_or_set_makes_the_value_once(client: Any) -> None:
+    made: list[int] = []
+
+    def make_it() -> str:
+        made.append(1)
+        return "made"
+
+    assert client.get_or_set("k", make_it, 60) == "made"
+    assert client.get_or_set("k", make_it, 60) == "made"
+    assert made == [1]
+    assert client.get_or_set("other", "constant") == "constant"
+    assert client.get("other") == "constant"
+
+
+def test_get_or_set_passes_on_what_the_maker_raises(client: Any) -> None:
+    def broken() -> None:
+        raise ZeroDivisionError
+
+    for lock in (None, True):
+        with pytest.raises(ZeroDivisionError):
+            client.get_or_set("k", broken, 60, lock=lock)
+    assert client.get_or_set("k", 1, 60, lock=True) == 1  # nobody holds the lease
+
+
+def test_cached_functions(make: Make, request: pytest.FixtureRequest) -> None:
+    client = make()
+    if isinstance(client, Blocking):
+        pytest.skip("test_async_client.py has its own")
+    calls: list[int] = []
+
+    @client.cached(60)
+    def double(x: int, *, plus: int = 0) -> int:
+        """Doubles."""
+        calls.append(x)
+        return 2 * x + plus
+
+    assert [double(2), double(x=2), double(2, plus=0)] == [4, 4, 4]
+    assert calls == [2]
+    assert double(2, plus=1) == 5
+    assert double.invalidate(2) is True
+    assert double.invalidate(2) is False
+    assert double(2) == 4
+    assert double.refresh(2) == 4
+    assert calls == [2, 2, 2, 2]
+    assert client.get(double.key_for(2)) == 4
+    assert double.__doc__ == "Doubles."
+
+
+@pytest.mark.parametrize("on_error", ["raise", "miss"])
+@pytest.mark.parametrize("value", ["x" * 9_000_000, object(), [(1, object())]], ids=type)
+@pytest.mark.parametrize("lock", [None, True])
+def test_what_was_made_is_returned_though_it_cannot_be_cached(
+    make: Make, on_error: str, value: Any, lock: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = make(on_error=on_error)
+    for _ in range(2):
+        assert client.get_or_set("k", lambda: value, 60, lock=lock) is value
+    assert client.exists("k") is False
+    assert client.stats().errors == 2
+    assert [record.message.count("not cached") for record in caplog.records] == [1]
+    with pytest.raises((errors.ValueTooLarge, errors.SerializationError)):
+        client.set("k", value)
+
+
+def test_a_refreshed_result_that_cannot_be_cached_leaves_no_older_one(make: Make) -> None:
+    client = make()
+    if isinstance(client, Blocking):
+        pytest.skip("the same script")
+    results: list[Any] = ["old", object(), "newer", None]
+
+    @client.cached(60, cache_none=False)
+    def report() -> Any:
+        return results.pop(0)
+
+    assert [report(), report()] == ["old", "old"]
+    report.refresh()
+    assert [report(), report()] == ["newer", "newer"]
+    assert report.refresh() is None
+    assert client.exists(report.key_for()) is False
+
+
+def test_a_result_that_cannot_be_read_is_made_anew(make: Make) -> None:
+    pickled = make(serializer="pickle")
+    pickled.set("k", {1, 2})
+    client = make()
+    assert client.get_or_set("k", lambda: "made") == "made"
+    assert client.get("k") == "made"
+
+
+def test_one_of_many_makes_the_value(make: Make) -> None:
+    clients = [make() for _ in range(3)]
+    if isinstance(clients[0], Blocking):
+        pytest.skip("test_async_client.py has its own")
+    made: list[int] = []
+
+    def make_it() -> int:
+        made.append(1)
+        time.sleep(0.1)
+        return len(made)
+
+    results: list[Any] = []
+    threads = [
+        threading.Thread(
+            target=lambda c=client: results.append(c.get_or_set("k", make_it, 60, lock=True))
+        )
+        for client in clients * 3
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert results == [1] * 9
+    assert made == [1]
+
+
+@pytest.mark.parametrize("lock", [1e-5, -1, float("nan"), float("inf"), "soon"])
+def test_a_lease_that_ends_before_it_is_answered_is_refused(client: Any, lock: Any) -> None:
+    with pytest.raises(ValueError, match=r"lock must be True or 0\.05 to 86400 s"):
+        client.get_or_set("k", 1, 60, lock=lock)

@@ -1,0 +1,78 @@
+"""The directory of a cold store: locked, moved away, replaced or not mounted."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tiercluster.node.cold.store import ColdStore, Opened
+from tiercluster.node.failures import FailureKind
+from tiercluster.node.tiers.injected_faults import Faults
+
+from .store_calls import MARKER, get, kind_of, put
+
+
+def test_a_store_is_used_by_one_process_at_a_time(
+    store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The process of a node that was killed may still hang at the disk when the node is back."""
+    monkeypatch.setattr("tiercluster.node.cold.place.LOCK_PATIENCE_S", 0)
+    late = ColdStore(str(tmp_path / "cold"), Faults(lambda _: None))
+    put(store, 1)
+    assert kind_of(late.open(wipe=True)) is FailureKind.IO_ERROR
+    assert get(store, 1) is not None
+    store.close()
+    assert late.open(wipe=False) == Opened()
+    late.close()
+
+
+def test_a_directory_that_is_moved_away_is_gone_and_back_when_it_is_back(
+    store: ColdStore, tmp_path: Path
+) -> None:
+    put(store, 1)
+    (tmp_path / "cold").rename(tmp_path / "away")
+    assert kind_of(store.check()) is FailureKind.GONE
+    assert kind_of(store.probe()) is FailureKind.GONE
+    assert kind_of(store.close(MARKER)) is FailureKind.GONE
+    assert not (tmp_path / "cold").exists(), "a probe made a place that is not the disk's"
+    (tmp_path / "away").rename(tmp_path / "cold")
+    assert store.probe() is None
+    assert store.check() is None
+    assert get(store, 1) is not None
+
+
+def test_a_directory_that_was_replaced_is_gone_until_a_probe_opens_it_empty(
+    store: ColdStore, tmp_path: Path
+) -> None:
+    put(store, 1)
+    (tmp_path / "cold").rename(tmp_path / "away")
+    (tmp_path / "cold").mkdir()
+    assert kind_of(store.check()) is FailureKind.GONE
+    assert store.probe() is None
+    assert store.check() is None
+    assert get(store, 1) is None
+
+
+def test_another_store_found_in_its_place_is_not_believed(
+    store: ColdStore, tmp_path: Path, faults: Faults
+) -> None:
+    other = ColdStore(str(tmp_path / "other"), faults)
+    other.open(wipe=True)
+    put(other, 1)
+    other.close(MARKER)
+    put(store, 1)
+    (tmp_path / "cold").rename(tmp_path / "away")
+    (tmp_path / "other").rename(tmp_path / "cold")
+    assert store.probe() is None
+    assert get(store, 1) is None
+
+
+def test_a_disk_that_should_be_mounted_and_is_not_is_never_opened_below_its_mount_point(
+    store: ColdStore, tmp_path: Path
+) -> None:
+    store.was_mounted = True  # as if another device had been mounted there
+    (tmp_path / "cold").rename(tmp_path / "away")
+    (tmp_path / "cold").mkdir()
+    assert kind_of(store.probe()) is FailureKind.GONE
+    assert not list((tmp_path / "cold").iterdir())
