@@ -16,14 +16,13 @@ import cProfile
 import os
 import pstats
 import random
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from servers import READY_S, free_port, server
+from servers import READY_S, free_port, server, start_command
 
 from tiercluster import AsyncClient, Client
 
@@ -39,12 +38,9 @@ Call = Callable[[int], object]
 @contextmanager
 def node(directory: Path) -> Iterator[tuple[str, int]]:
     """The address and the pid of a node of its own."""
-    port, raft = free_port(), free_port()
-    address = f"127.0.0.1:{port}"
-    command = [sys.executable, "-m", "tiercluster", "start", "--data", str(directory)]
-    command += ["--listen", address, "--raft", f"127.0.0.1:{raft}"]
-    with server(command, port) as pid:
-        yield address, pid
+    port = free_port()
+    with server(start_command(directory, port), port) as pid:
+        yield f"127.0.0.1:{port}", pid
 
 
 def cpu_clock(pid: int) -> int:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import os
 import random
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -21,7 +20,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
 
-from servers import free_port, server
+from servers import free_port, resident, server, start_command
 
 from tiercluster import Client
 
@@ -36,19 +35,13 @@ MIB = 2**20
 @contextmanager
 def node(directory: Path, heaps: list[str]) -> Iterator[tuple[int, Client]]:
     """The pid, and a client of it."""
-    port, raft = free_port(), free_port()
-    start = [sys.executable, "-m", "tiercluster", "start", "--data", str(directory), *SIZES]
-    start += ["--listen", f"127.0.0.1:{port}", "--raft", f"127.0.0.1:{raft}"]
+    port = free_port()
+    start = start_command(directory, port, *SIZES)
     with (
         server(["env", "-u", "MALLOC_ARENA_MAX", *heaps, *start], port) as pid,
         Client(f"127.0.0.1:{port}", serializer="bytes") as client,
     ):
         yield pid, client
-
-
-def resident_mib(pid: int) -> float:
-    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    return pages * os.sysconf("SC_PAGE_SIZE") / MIB
 
 
 def turn(client: Client, rng: random.Random, took: dict[str, list[float]]) -> None:
@@ -84,10 +77,10 @@ def main() -> None:
             for name, (pid, client) in nodes.items():
                 turn(client, rng, took[name])
                 if name not in early and passed >= seconds / 5:
-                    early[name] = resident_mib(pid)
+                    early[name] = resident(pid) / MIB
         print(f"{'heaps':>6} {'MiB early':>10} {'MiB end':>8} {'set us':>7} {'get us':>7}")
         for name, (pid, _) in nodes.items():
-            end = resident_mib(pid)
+            end = resident(pid) / MIB
             sets, gets = median(took[name]["set"]), median(took[name]["get"])
             print(f"{name:>6} {early[name]:>10.1f} {end:>8.1f} {sets:>7.0f} {gets:>7.0f}")
     for call in ("set", "get"):

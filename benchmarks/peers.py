@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from servers import READY_S, free_port, server
+from servers import READY_S, free_port, server, start_command
 
 KEYS = 2000
 BULK = 100
@@ -81,8 +81,7 @@ def redis_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int
 
 def port_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
     port, door = free_port(), free_port()
-    command = [sys.executable, "-m", "tiercluster", "start", "--data", str(directory / "port")]
-    command += ["--listen", f"127.0.0.1:{port}", "--raft", f"127.0.0.1:{free_port()}"]
+    command = start_command(directory / "port", port)
     stack.enter_context(server([*command, "--redis", f"127.0.0.1:{door}"], door, cpu))
     return _redis_client(stack, PORT, door)
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import random
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 READY_S = 30.0
@@ -25,6 +28,18 @@ def free_port() -> int:
                 continue
             return port
     raise RuntimeError("no free port")
+
+
+def start_command(directory: Path, port: int, *flags: str) -> list[str]:
+    """The command line of a single node."""
+    ports = ["--listen", f"127.0.0.1:{port}", "--raft", f"127.0.0.1:{free_port()}"]
+    return [sys.executable, "-m", "tiercluster", "start", "--data", str(directory), *ports, *flags]
+
+
+def resident(pid: int) -> int:
+    """The resident memory of a process, in bytes."""
+    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    return pages * os.sysconf("SC_PAGE_SIZE")
 
 
 @contextmanager

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import random
-import resource
 import shutil
 import sqlite3
 import subprocess
@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import xxhash
+from servers import resident
 
 BATCH = 100
 READS = 5000
@@ -181,12 +182,12 @@ STORES: dict[str, Any] = {
 
 def measure(name: str, directory: Path, entries: int, size: int, capacity: int) -> dict[str, float]:
     store: Store = STORES[name](directory, capacity)
-    before, cpu = resident(), time.process_time()
+    before, cpu = resident(os.getpid()), time.process_time()
     took = ingest(store, entries, size)
     cpu = time.process_time() - cpu
     live = min(entries, capacity // size)
     gets = read(store, range(entries - live // 2, entries), size)
-    grown = resident() - before
+    grown = resident(os.getpid()) - before
     started = time.perf_counter()
     store.close()
     close_s = time.perf_counter() - started
@@ -223,11 +224,6 @@ def read(store: Store, numbers: range, size: int) -> list[float]:
         took.append((time.perf_counter() - started) * 1e6)
         assert value is not None and len(value) == size, number  # noqa: PT018
     return sorted(took)
-
-
-def resident() -> int:
-    pages = int(Path("/proc/self/statm").read_text().split()[1])
-    return pages * resource.getpagesize()
 
 
 def bytes_written() -> int:

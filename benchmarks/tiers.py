@@ -17,7 +17,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from array import array
@@ -28,7 +27,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
-from servers import free_port, server, stop
+from servers import free_port, resident, server, start_command, stop
 
 from tiercluster import Client
 from tiercluster.cluster.client.admin import Admin
@@ -44,10 +43,7 @@ class Node:
 
     def __init__(self, directory: Path, port: int, sizes: tuple[str, ...]) -> None:
         self.address = f"127.0.0.1:{port}"
-        command = [
-            sys.executable, "-m", "tiercluster", "start", "--listen", self.address, "--raft",
-            f"127.0.0.1:{free_port()}", "--data", str(directory), *sizes,
-        ]  # fmt: skip
+        command = start_command(directory, port, *sizes)
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
         assert self.process.stdout is not None
         if not self.process.stdout.readline():
@@ -77,11 +73,6 @@ class Node:
         tasks = Path(f"/proc/{pid}/task").iterdir()
         children += [c for task in tasks for c in (task / "children").read_text().split()]
         return int(children[0])
-
-
-def resident(pid: int) -> int:
-    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return int(next(line for line in lines if line.startswith("VmRSS")).split()[1]) * 1024
 
 
 @contextmanager
