@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import uuid
 from pathlib import Path
 
 import pytest
@@ -28,3 +29,8 @@ def _place(item: pytest.Item) -> int:
     """Of its kind; what is of none, as the tools, comes before all."""
     kind = item.path.relative_to(Path(__file__).parent).parts[0]
     return KINDS.index(kind) if kind in KINDS else -1
+
+
+@pytest.fixture
+def namespace() -> str:
+    return f"test-{uuid.uuid4().hex[:12]}"

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-from pathlib import Path
+
+from tests import ROOT
 
 
 def test_the_tools_have_no_complaint() -> None:
-    dev = Path(__file__).parents[1] / "dev"
+    dev = ROOT / "dev"
     done = subprocess.run([dev, "check"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

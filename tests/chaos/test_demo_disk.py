@@ -5,13 +5,11 @@ Each runs in a process of its own, because it moves into a mount namespace of it
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.harness.process import environment
+from tests.harness.process import python_output
 
 SCRIPT = """
 import sys
@@ -37,12 +35,7 @@ print("healed", store.probe())
 
 
 def run(where: Path, make: str) -> str:
-    command = [sys.executable, "-c", SCRIPT, str(where), make]
-    done = subprocess.run(
-        command, env=environment(), capture_output=True, text=True, timeout=120, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    return python_output("-c", SCRIPT, where, make)
 
 
 @pytest.mark.root

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import pickle
 import random
 import socket
@@ -14,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.bomb import Bomb
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.figures import report
 from tests.harness.ports import free_ports
@@ -86,16 +86,6 @@ def test_noise_on_every_port_harms_nobody(cluster: ClusterUnderTest) -> None:
 @pytest.mark.slow
 def test_thirty_seconds_of_noise_on_every_port_change_nothing(cluster: ClusterUnderTest) -> None:
     assert noisy(cluster, 30.0, 2.0, "noise") == 0
-
-
-class Bomb:
-    """Unpickling this writes a file."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-
-    def __reduce__(self) -> tuple[object, tuple[str]]:
-        return os.system, (f"touch {self.path}",)
 
 
 def framed(payload: bytes) -> list[bytes]:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests import ROOT
 from tiercluster.cli.node_settings import SETTINGS, ConfigError, exposed, from_env, from_toml, load
 from tiercluster.node.settings import NodeSettings
 
@@ -207,7 +208,7 @@ def test_what_config_check_prints_can_be_written_back(run: Run, tmp_path: Path) 
     assert load(None, {}, given).settings == load(tmp_path / "node.toml", {}).settings
 
 
-PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"
+PAGE = ROOT / "docs" / "configuration.md"
 
 
 @pytest.mark.parametrize("name", SETTINGS)

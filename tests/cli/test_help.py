@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
+from tests import ROOT
+from tests.harness.process import python_output
 from tiercluster.cli.docs_reference import commands, markdown
 from tiercluster.cli.lazy import load
 from tiercluster.cli.main import PLACES
 
 from .conftest import Run
 
-ROOT = Path(__file__).parents[2]
 ALL = list(commands())
 # What the contract promises, whatever else there may be.
 PROMISED = {
@@ -63,10 +61,8 @@ def test_pages_name_no_command_that_does_not_exist(file: str) -> None:
 def modules_after(statement: str) -> set[str]:
     """What a fresh interpreter has imported after this."""
     script = f"{statement}\nimport sys; print('\\n'.join(sys.modules))"
-    done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=120
-    )
-    return {name.partition(".")[0] for name in done.stdout.split()} | set(done.stdout.split())
+    names = python_output("-c", script).split()
+    return {name.partition(".")[0] for name in names} | set(names)
 
 
 def test_help_imports_neither_sockets_nor_tables() -> None:

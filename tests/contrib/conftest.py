@@ -1,8 +1,7 @@
-"""One real node for all tests of this folder, and a namespace for each."""
+"""One real node for all tests of this folder."""
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Iterator
 
 import pytest
@@ -14,8 +13,3 @@ from tests.harness.cluster import ClusterUnderTest
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with ClusterUnderTest(tmp_path_factory.mktemp("node"), nodes=1) as cluster:
         yield cluster.addresses
-
-
-@pytest.fixture
-def namespace() -> str:
-    return f"test-{uuid.uuid4().hex[:12]}"

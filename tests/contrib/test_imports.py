@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import importlib
 import re
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
+
+from tests import ROOT
+from tests.harness.process import python_output
 
 FRAMEWORKS = {
     "django", "dogpile", "flask", "flask_caching", "cachelib", "aiocache", "cashews", "requests",
@@ -18,22 +18,19 @@ MAX_IMPORT_S = 0.1
 TRIES = 3  # the fastest counts: caches may be cold, and processors shared
 
 
-def _said(code: str) -> str:
-    command = [sys.executable, "-c", code]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
-
-
 def test_the_clients_import_no_framework() -> None:
     code = (
         "import sys, tiercluster, tiercluster.contrib; tiercluster.Client, tiercluster.AsyncClient;"
         "print(*{name.partition('.')[0] for name in sys.modules})"
     )
-    assert not FRAMEWORKS & set(_said(code).split())
+    assert not FRAMEWORKS & set(python_output("-c", code).split())
 
 
 def test_the_blocking_client_needs_no_asyncio() -> None:
     assert (
-        _said("import sys, tiercluster; tiercluster.Client; print('asyncio' in sys.modules)")
+        python_output(
+            "-c", "import sys, tiercluster; tiercluster.Client; print('asyncio' in sys.modules)"
+        )
         == "False\n"
     )
 
@@ -43,10 +40,10 @@ def test_the_import_takes_less_than_a_tenth_of_a_second() -> None:
     code = (
         "import time; t = time.process_time(); import tiercluster; print(time.process_time() - t)"
     )
-    assert min(float(_said(code)) for _ in range(TRIES)) < MAX_IMPORT_S
+    assert min(float(python_output("-c", code)) for _ in range(TRIES)) < MAX_IMPORT_S
 
 
-PAGE = (Path(__file__).parents[2] / "docs" / "frameworks.md").read_text()
+PAGE = (ROOT / "docs" / "frameworks.md").read_text()
 
 
 @pytest.mark.parametrize("module", sorted(set(re.findall(r"tiercluster\.contrib\.(\w+)", PAGE))))

@@ -14,11 +14,11 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from tests import ROOT
 from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S, environment
 
-ROOT = Path(__file__).parents[2]
 BIN = Path(sys.executable).parent
 ANSWER_S = 5.0  # a server that has just begun may lose a request; then it is asked again
 

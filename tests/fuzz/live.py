@@ -47,7 +47,6 @@ class LivePorts:
         self._rng = random.Random(seed)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._requests, self._raft = seeds.requests(), seeds.raft_messages()
-        self._dealer: zmq.Socket[bytes] | None = None
         self._peer: zmq.Socket[bytes] | None = None
 
     def close(self) -> None:

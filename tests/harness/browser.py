@@ -7,7 +7,6 @@ with Browser(tmp_path) as browser:
 
 from __future__ import annotations
 
-import base64
 import fcntl
 import json
 import os
@@ -124,10 +123,3 @@ class Browser:
             assert time.monotonic() < until, f"{script} is {value!r}"
             time.sleep(0.1)
         return value
-
-    def screenshot(self, file: Path) -> None:
-        """The whole page, not only what is in view."""
-        size = self.call("Page.getLayoutMetrics")["cssContentSize"]
-        clip = {"x": 0, "y": 0, "width": size["width"], "height": size["height"], "scale": 1}
-        taken = self.call("Page.captureScreenshot", clip=clip, captureBeyondViewport=True)
-        file.write_bytes(base64.b64decode(taken["data"]))

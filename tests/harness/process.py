@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import time
 import weakref
 from collections.abc import Mapping, Sequence
@@ -121,3 +122,13 @@ def environment(**extra: str) -> dict[str, str]:
     """This process's environment without the settings of whoever runs the tests."""
     kept = {k: v for k, v in os.environ.items() if not k.startswith("TIERCLUSTER_")}
     return kept | {"PYTHONUNBUFFERED": "1"} | extra
+
+
+def python_output(*arguments: str | Path, timeout_s: float = PATIENCE_S, **env: str) -> str:
+    """The stdout of a new interpreter, which must exit with 0."""
+    done = subprocess.run(
+        [sys.executable, *arguments],
+        env=environment(**env), capture_output=True, text=True, timeout=timeout_s, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr[-3000:]
+    return done.stdout

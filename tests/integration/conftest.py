@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import uuid
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
+from tests.harness.cluster import ClusterUnderTest
 from tiercluster import AsyncClient, Client
 
 from .both_clients import Blocking, Make
@@ -48,11 +48,6 @@ def cluster_address() -> Iterator[str]:
     cluster.stop()
 
 
-@pytest.fixture
-def namespace() -> str:
-    return f"test-{uuid.uuid4().hex[:12]}"
-
-
 @pytest.fixture(params=["Client", "AsyncClient"])
 def make(request: pytest.FixtureRequest, cluster_address: str, namespace: str) -> Iterator[Make]:
     """Makes a client of the kind under test, in a namespace of this test."""
@@ -76,3 +71,11 @@ def make(request: pytest.FixtureRequest, cluster_address: str, namespace: str) -
 @pytest.fixture
 def client(make: Make) -> Any:
     return make()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    """Three real nodes that have settled, for the tests of one file."""
+    with ClusterUnderTest(tmp_path_factory.mktemp("cluster")) as cluster:
+        cluster.settled()
+        yield cluster

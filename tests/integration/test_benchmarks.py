@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import gzip
+import importlib
 import importlib.util
+import json
 import shutil
-import subprocess
-import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.harness.process import environment
+from tests import ROOT
+from tests.harness.process import python_output
 
-ROOT = Path(__file__).parents[2]
 BENCHMARKS = ROOT / "benchmarks"
 TRACES = ROOT / "tiercluster" / "cli" / "demo" / "traces"
+LOST_POINTS = 1.5
 SHORT: dict[str, tuple[str, ...]] = {
     "busy_host": ("--busy", "0", "--seconds", "9"),
     "cpu_cost": ("--rounds", "1"),
@@ -52,10 +55,43 @@ def test_a_benchmark_runs(name: str) -> None:
     programs, packages = (names.split() for names in NEEDS.get(name, ("", "")))
     if not all([*map(shutil.which, programs), *map(importlib.util.find_spec, packages)]):
         pytest.skip(f"needs the programs {programs} and the packages {packages}")
-    done = subprocess.run(
-        [sys.executable, str(BENCHMARKS / f"{name}.py"), *SHORT[name]],
-        env=environment(PYTHONPATH=str(ROOT)), capture_output=True, text=True, timeout=600,
-        check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr[-2000:]
-    assert done.stdout.strip()
+    program = BENCHMARKS / f"{name}.py"
+    assert python_output(program, *SHORT[name], timeout_s=600, PYTHONPATH=str(ROOT)).strip()
+
+
+@pytest.fixture
+def node_death(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Two runs without nodes, one of which had fewer hits."""
+    monkeypatch.syspath_prepend(str(BENCHMARKS))
+    module = importlib.import_module("node_death")
+
+    def play(keys: list[str], replicas: int, size: str, kills: bool) -> tuple[float, int, int]:
+        return 0.5 - kills * LOST_POINTS / 100, 10, 0
+
+    monkeypatch.setattr(module, "play", play)
+    return module
+
+
+@pytest.mark.parametrize(("allowed", "fails"), [((), False), (("2",), False), (("1",), True)])
+def test_more_points_lost_than_allowed_are_exit_code_1(
+    node_death: Any, allowed: tuple[str, ...], fails: bool, tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
+) -> None:  # fmt: skip
+    trace = tmp_path / "trace.gz"
+    trace.write_bytes(gzip.compress(b"a\nb\n"))
+    flags = [flag for points in allowed for flag in ("--assert-points", points)]
+    monkeypatch.setattr("sys.argv", ["node_death.py", str(trace), *flags])
+    if fails:
+        with pytest.raises(SystemExit) as ended:
+            node_death.main()
+        assert ended.value.code == 1
+    else:
+        node_death.main()
+    assert f"points lost  {LOST_POINTS:9.2f}" in capsys.readouterr().out
+
+
+def test_one_command_measures_us_and_the_peers_that_are_here() -> None:
+    document = json.loads(python_output(BENCHMARKS / "peers.py", *SHORT["peers"], "--json"))
+    ours = [f for f in document["figures"] if f["client"] == "tiercluster"]
+    assert [f["verb"] for f in ours] == ["get", "set", "get 100", "set 100"]
+    assert all(0 < f["p50_us"] <= f["p99_us"] for f in ours)

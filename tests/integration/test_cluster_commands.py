@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -26,13 +25,6 @@ TIER = {
 }
 EVENT = {"version", "time", "ref", "from", "to", "by", "reason", "evidence"}
 LOCATE = {"key", "owner", "preference", "tiers", "version"}
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with ClusterUnderTest(tmp_path_factory.mktemp("cluster")) as running:
-        running.settled()
-        yield running
 
 
 @pytest.mark.parametrize("at", ["n1", "n2", "n3"])

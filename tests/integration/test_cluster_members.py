@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,13 +13,6 @@ from tests.harness.decisions import wait_agreed
 from tests.harness.ports import free_ports
 from tests.harness.process import NodeProcess, environment
 from tests.harness.traffic import owned_by
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with ClusterUnderTest(tmp_path_factory.mktemp("members")) as cluster:
-        cluster.settled()
-        yield cluster
 
 
 def in_cold(cluster: ClusterUnderTest) -> int:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests import ROOT
 from tiercluster.cli.node_settings import load
 
 yaml = pytest.importorskip("yaml")
-COMPOSE = Path(__file__).parents[2] / "compose"
+COMPOSE = ROOT / "compose"
 SERVICES: dict[str, Any] = yaml.safe_load((COMPOSE / "compose.yaml").read_text())["services"]
 NODES, LATER = ("n1", "n2", "n3"), ("n4", "n5")
 

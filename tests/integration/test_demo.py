@@ -3,25 +3,18 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
 
-from tests.harness.process import environment
+from tests.harness.process import python_output
 
 
 def demo(tmp_path: Path, *flags: str) -> tuple[dict[str, object], float]:
     began = time.monotonic()
-    done = subprocess.run(
-        [sys.executable, "-m", "tiercluster", "demo", "--json", *flags],
-        env=environment(TMPDIR=str(tmp_path)),
-        capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout), time.monotonic() - began
+    out = python_output("-m", "tiercluster", "demo", "--json", *flags, TMPDIR=str(tmp_path))
+    return json.loads(out), time.monotonic() - began
 
 
 @pytest.mark.slow

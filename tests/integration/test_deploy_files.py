@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
+from tests import ROOT
 from tiercluster.cli.node_settings import load
 
-DEPLOY = Path(__file__).parents[2] / "deploy"
+DEPLOY = ROOT / "deploy"
 UNIT = (DEPLOY / "systemd" / "tiercluster.service").read_text()
 
 

@@ -10,30 +10,20 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
 from pathlib import Path
 from typing import Any
 
-import pytest
-
+from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.process import PATIENCE_S, environment
 
-ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"^```(python|sh|text)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 ROW = re.compile(r"^\| .*? \| `(.+?)`(?: \(.*\))? \| `(.+)` \|$", re.MULTILINE)
 # What has been done already: this program is installed, and its cluster runs.
 DONE = re.compile(
     r"^(python3 -m venv|\. venv/|pip install|tiercluster dev|\./dev) ?.*$", re.MULTILINE
 )
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with ClusterUnderTest(tmp_path_factory.mktemp("pages")) as cluster:
-        cluster.settled()
-        yield cluster
 
 
 def run(page: str, cluster: ClusterUnderTest) -> dict[str, Any]:

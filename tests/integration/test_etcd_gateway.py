@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from tests.harness.certificates import certify
 from tests.harness.cluster import wait_until
 from tests.harness.etcd import EtcdServer, needs_etcd
 from tests.harness.ports import free_ports
-from tests.integration.redis_port.test_cluster import certify
 from tiercluster.tiermap.etcd import EtcdError, EtcdPlace, Gateway, MapLog
 
 pytestmark = needs_etcd

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
 from tiercluster.cluster.wire import Status
 
-ROOT = Path(__file__).parents[2]
 COMPOSE = ROOT / "compose"
 RULES = (COMPOSE / "alerts.yaml").read_text()
 DASHBOARD: dict[str, Any] = json.loads(

@@ -2,20 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-import pytest
-
 from tests.harness.cluster import ClusterUnderTest
 
 VALUES = {f"k{i}": i for i in range(600)}
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    with ClusterUnderTest(tmp_path_factory.mktemp("planned")) as running:
-        running.settled()
-        yield running
 
 
 def test_drains_and_restores_right_after_each_other_lose_nothing(cluster: ClusterUnderTest) -> None:

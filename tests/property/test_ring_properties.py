@@ -21,7 +21,6 @@ from tiercluster.tiermap import (
     TierRef,
 )
 
-SAMPLE = range(0, SLOTS, 211)
 ids = st.sampled_from([f"n{i}" for i in range(1, 8)])
 weights = st.sampled_from([0.5, 1.0, 1.0, 2.0, 7.0])
 nodes = st.dictionaries(ids, weights, min_size=1, max_size=6)

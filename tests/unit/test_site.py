@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from tests import ROOT
+from tests.harness.process import python_output
 from tiercluster.cli.troubles import Runbook
 
-ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = sorted(DOCS.rglob("*.md"))
 FENCED = re.compile(r"^```.*?^```$", re.DOTALL | re.MULTILINE)
@@ -60,17 +59,7 @@ def test_the_readme_is_short() -> None:
 
 def test_the_site_is_built_without_a_warning(tmp_path: Path) -> None:
     pytest.importorskip("material")
-    command = [
-        sys.executable,
-        "-m",
-        "mkdocs",
-        "build",
-        "--quiet",
-        "--strict",
-        "--site-dir",
-        tmp_path,
-    ]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    places = ("--config-file", ROOT / "mkdocs.yml", "--site-dir", tmp_path)
+    python_output("-m", "mkdocs", "build", "--quiet", "--strict", *places)
     pages = [page.read_text() for page in tmp_path.rglob("*.html")]
     assert not re.findall(r'(?:src|rel="stylesheet" href)="?https?:.*', "".join(pages)), "loaded"

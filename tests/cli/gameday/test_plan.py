@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
+from tests import ROOT
 from tests.cli.conftest import Run
 from tests.cli.fakes import NODES, UNREACHABLE, FakeCluster, failed, stopped
 from tiercluster.cli.cluster_view import View
-from tiercluster.cli.gameday import run
 from tiercluster.cli.gameday.keys import keys_on, mixed_keys
 from tiercluster.cli.gameday.plan import SCENARIOS, make_plan
 from tiercluster.cluster.routing.router import Router
@@ -20,14 +19,6 @@ from tiercluster.cluster.wire import wire_key
 from .rehearsal import wish
 
 WITHOUT_QUORUM = {node: {"quorum": False} for node in NODES}
-
-
-@pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "BEFORE_S", 0.1)
-    monkeypatch.setattr(run, "AFTER_S", 0.1)
-    monkeypatch.setattr("tiercluster.cli.gameday.traffic.PACE_S", 0.001)
-    monkeypatch.setattr("tiercluster.cli.gameday.plan.FILL_MARGIN", 32 * 2**10)
 
 
 def refused(run: Run, *flags: str) -> str:
@@ -174,5 +165,5 @@ def test_keys_are_on_the_nodes_that_are_meant(cluster: FakeCluster) -> None:
 
 
 def test_its_page_names_every_scenario() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "gameday.md").read_text()
+    page = (ROOT / "docs" / "gameday.md").read_text()
     assert [name for name in SCENARIOS if f"`{name}`" not in page] == []

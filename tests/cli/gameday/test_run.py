@@ -13,21 +13,12 @@ from tests.cli.fakes import NODES
 from tiercluster.checks import INF, HistoryOp
 from tiercluster.cli.cluster_view import View
 from tiercluster.cli.demo.view import Teller
-from tiercluster.cli.gameday import run
 from tiercluster.cli.gameday.plan import Plan, make_plan
 from tiercluster.cli.gameday.report import DayReport, longest_refusal
 from tiercluster.cli.gameday.run import GameDay
 from tiercluster.cli.main import cli
 
 from .rehearsal import DURATION_S, Rehearsal, wish
-
-
-@pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "BEFORE_S", 0.1)
-    monkeypatch.setattr(run, "AFTER_S", 0.1)
-    monkeypatch.setattr("tiercluster.cli.gameday.traffic.PACE_S", 0.001)
-    monkeypatch.setattr("tiercluster.cli.gameday.plan.FILL_MARGIN", 32 * 2**10)
 
 
 def plan_of(world: Rehearsal, *names: str, target: str = "n2/hot") -> Plan:

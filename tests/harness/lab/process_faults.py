@@ -15,7 +15,6 @@ from .preload import WrongClock
 from .stage import Fault, Stage
 
 HOUR_S = 3600.0
-OFF_S = 3.0  # a node, before it is started again
 JOURNAL_BYTES = "512k"
 ROLL_S = 30.0
 NOBODY: frozenset[str] = frozenset()

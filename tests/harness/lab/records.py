@@ -14,8 +14,6 @@ import cbor2
 
 from tiercluster.checks.lincheck import HistoryOp
 
-OWN, SHARED = "own", "shared"  # keys with one writer each, keys that all write
-
 
 @dataclass(frozen=True, slots=True)
 class ClientPlan:

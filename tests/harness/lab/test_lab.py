@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.process import python_output
 from tiercluster.checks.lincheck import INF, HistoryOp
 
 from .emulator import Emulator, Link
@@ -72,11 +73,7 @@ print(os.fstat(fd).st_size)
 
 
 def touched(path: Path, env: dict[str, str]) -> list[str]:
-    done = subprocess.run(
-        [sys.executable, "-c", TOUCH, str(path)],
-        env=dict(os.environ) | env, capture_output=True, text=True, check=True,
-    )  # fmt: skip
-    return done.stdout.splitlines()
+    return python_output("-c", TOUCH, path, **env).splitlines()
 
 
 @pytest.fixture

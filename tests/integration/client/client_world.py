@@ -7,7 +7,8 @@ from typing import Any
 
 from tests.integration.fake_cluster import Answer, FakeCluster
 from tiercluster import Client
-from tiercluster.cluster.wire import Request
+from tiercluster.cluster.wire import Kind, NearGrant, Request, Status, Values, Watched, WatchGet
+from tiercluster.node.near_cache.requests import NEAR_LEASE_S
 
 
 def connect_to_all(fake: FakeCluster, client: Client) -> None:
@@ -19,3 +20,37 @@ def once(*answers: Answer | None, then: Callable[[Request], Answer | None]) -> A
     """A script: these answers first, then what ``then`` says."""
     left = list(answers)
     return lambda request: left.pop(0) if left else then(request)
+
+
+LEASE_MS = int(NEAR_LEASE_S * 1000)
+
+
+class Coherent:
+    """A fake node that grants leases, watches all it is asked for, and can lose its news."""
+
+    def __init__(self, cluster: FakeCluster, node: str = "n1") -> None:
+        self.node = cluster[node]
+        self.subscription, self.seq, self.is_silent = 1, 0, False
+        self.node.script(Kind.NEAR_LEASE, self._grant)
+        self.node.script(Kind.WATCH_GET, self._read)
+
+    def _grant(self, request: Request) -> Answer | None:
+        if self.is_silent:
+            return None
+        return Status.OK, NearGrant(self.subscription, self.seq, LEASE_MS), b""
+
+    def _read(self, request: Request) -> Answer:
+        asked = request.fields
+        assert isinstance(asked, WatchGet)
+        status, values, body = self.node._get(_AsGet(asked.keys), b"")
+        assert isinstance(values, Values)
+        watched = Watched(values.sizes, values.flags, values.versions, values.ttls,
+                          self.subscription, self.seq)  # fmt: skip
+        return status, watched, body
+
+
+class _AsGet:
+    meta = True
+
+    def __init__(self, keys: tuple[bytes, ...]) -> None:
+        self.keys = keys

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
+from tests.harness.process import python_output
 from tests.integration.fake_cluster import FakeCluster
 
 _PROGRAM = """
@@ -45,6 +43,4 @@ print("ended")
 
 @pytest.mark.parametrize("kind", ["cycle", "failed", "late", "asyncio", "loops"])
 def test_a_client_that_is_dropped_does_not_hang_the_process(single: FakeCluster, kind: str) -> None:
-    arguments = [sys.executable, "-c", _PROGRAM, single.address, kind]
-    done = subprocess.run(arguments, capture_output=True, text=True, timeout=120, check=False)
-    assert done.stdout == "ended\n", done.stderr
+    assert python_output("-c", _PROGRAM, single.address, kind) == "ended\n"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
 
 import cbor2
 import pytest
@@ -24,12 +23,6 @@ from tiercluster.cluster.wire import (
 from tiercluster.tiermap import PROTOCOL
 
 from .client_world import connect_to_all
-
-
-@pytest.fixture
-def client(fake: FakeCluster) -> Iterator[Client]:
-    with Client(fake.address, timeout=2.0) as client:
-        yield client
 
 
 def test_what_no_tier_takes_is_no_condition_that_did_not_hold(single: FakeCluster) -> None:

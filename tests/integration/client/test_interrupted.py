@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from tests.harness.process import python_output
 from tests.integration.fake_cluster import FakeCluster
 
-from .test_near_protocol import Coherent
+from .client_world import Coherent
 
 PROGRAM = Path(__file__).with_name("interrupting.py")
 
@@ -22,6 +21,4 @@ def test_a_client_is_whole_wherever_it_was_interrupted(
 ) -> None:
     """It answers, it can be closed, and no descriptor is left."""
     Coherent(single)
-    arguments = [sys.executable, str(PROGRAM), single.address, kind, str(every)]
-    done = subprocess.run(arguments, capture_output=True, text=True, timeout=300, check=False)
-    assert done.stdout == "True 0\n", done.stderr[-3000:]
+    assert python_output(PROGRAM, single.address, kind, str(every), timeout_s=300) == "True 0\n"

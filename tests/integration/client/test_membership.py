@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -17,40 +17,34 @@ from tiercluster.tiermap import Event, Health, NodeState, TierMap, TierRecord, e
 from .client_world import connect_to_all, once
 
 
-@pytest.fixture
-def client(fake: FakeCluster) -> Iterator[Client]:
-    with Client(fake.address, timeout=2.0) as client:
-        yield client
-
-
 def test_a_stale_map_is_replaced_and_the_request_planned_anew(
-    fake: FakeCluster, client: Client
+    fake: FakeCluster, caller: Client
 ) -> None:
-    connect_to_all(fake, client)
+    connect_to_all(fake, caller)
     key = fake.key_of("n2")
     fake.down("n1", push=False)
-    assert client.get(key) == "n2"
-    stats = client.stats()
+    assert caller.get(key) == "n2"
+    stats = caller.stats()
     assert stats.stale_maps >= 1
     assert stats.map_version == fake.map.version
 
 
 def test_a_write_that_waits_at_a_frozen_node_becomes_a_new_request_at_the_next_owner(
-    fake: FakeCluster, client: Client
+    fake: FakeCluster, caller: Client
 ) -> None:
-    connect_to_all(fake, client)
-    client.set(fake.key_of("n1"), 1)
+    connect_to_all(fake, caller)
+    caller.set(fake.key_of("n1"), 1)
     key = fake.key_of("n2")
     fake["n2"].script(Kind.INCR, lambda _: None)
     timer = threading.Timer(0.3, lambda: fake.down("n2"))
     timer.start()
-    assert client.incr(key, initial=5) == 6
+    assert caller.incr(key, initial=5) == 6
     timer.join()
     first = fake["n2"].asked(Kind.INCR)[0]
     last = fake[fake.owner(b"\0" + key.encode())].asked(Kind.INCR)[-1]
     assert last.rid != first.rid
     assert last.retry is False
-    assert client.stats().rerouted == 1
+    assert caller.stats().rerouted == 1
 
 
 def test_a_write_that_failed_while_the_node_was_away_is_not_delivered_later(
@@ -159,43 +153,43 @@ def test_a_whole_cluster_set_up_anew_is_accepted(fake: FakeCluster) -> None:
 
 
 def test_a_map_of_another_cluster_is_ignored_while_ours_lives(
-    fake: FakeCluster, client: Client
+    fake: FakeCluster, caller: Client
 ) -> None:
-    connect_to_all(fake, client)
+    connect_to_all(fake, caller)
     foreign = replace(fake.map, cluster="foreign", version=99, ring_version=99)
     node = fake["n1"]
     node.script(Kind.GET, once(
         (Status.STALE_MAP, MapUpdate(0, encode_map(foreign)), b""), then=node.apply_once
     ))  # fmt: skip
-    assert client.get(fake.key_of("n1")) == "n1"
-    assert client.stats().map_version == fake.map.version
+    assert caller.get(fake.key_of("n1")) == "n1"
+    assert caller.stats().map_version == fake.map.version
 
 
 def test_the_newest_map_is_fetched_when_an_answer_is_ahead(
-    fake: FakeCluster, client: Client
+    fake: FakeCluster, caller: Client
 ) -> None:
-    connect_to_all(fake, client)
+    connect_to_all(fake, caller)
     fake.change("n1", push=False, ring=False, reason="nothing that moves keys")
     key = fake.key_of("n2")
     until = time.monotonic() + 2
-    while client.stats().map_version < fake.map.version:
-        client.get(key)
+    while caller.stats().map_version < fake.map.version:
+        caller.get(key)
         assert time.monotonic() < until
 
 
-def test_a_degraded_answer_says_so(fake: FakeCluster, client: Client) -> None:
+def test_a_degraded_answer_says_so(fake: FakeCluster, caller: Client) -> None:
     key = fake.key_of("n1")
     fake.down("n1")
-    client.set(key, 1)
-    item = client.gets(key)
+    caller.set(key, 1)
+    item = caller.gets(key)
     assert item is not None
     assert item.degraded is True
-    placement = client.explain(key)
+    placement = caller.explain(key)
     assert placement.preference[0] == "n1"
     assert "n1" in placement.skipped
 
 
-def test_events_are_told_in_order(fake: FakeCluster, client: Client) -> None:
+def test_events_are_told_in_order(fake: FakeCluster, caller: Client) -> None:
     told: list[Event] = []
     arrived = threading.Event()
 
@@ -206,7 +200,7 @@ def test_events_are_told_in_order(fake: FakeCluster, client: Client) -> None:
         raise RuntimeError("a callback that raises is not the end")
 
     fake["n1"].do(lambda: None)
-    client.on_event(callback)
+    caller.on_event(callback)
     for version in (11, 12):
         event = Event(version, 0.0, "n3/cold", "UP", "DOWN", "n3", "sick")
         for node in fake.nodes.values():
@@ -219,19 +213,19 @@ def test_events_are_told_in_order(fake: FakeCluster, client: Client) -> None:
     assert [event.version for event in told] == [11, 12]
 
 
-def test_tiers_of_a_node_that_is_down_have_no_figures(fake: FakeCluster, client: Client) -> None:
+def test_tiers_of_a_node_that_is_down_have_no_figures(fake: FakeCluster, caller: Client) -> None:
     fake.change("n1", state=NodeState.DOWN)
-    tiers = {t.ref: t for t in client.tiers()}
+    tiers = {t.ref: t for t in caller.tiers()}
     assert tiers["n1/hot"].entries is None
     assert tiers["n2/hot"].entries == 0
     assert len(tiers) == 9
 
 
-def test_a_scan_goes_on_when_a_node_goes_down(fake: FakeCluster, client: Client) -> None:
-    client.set_many({f"k{i}": i for i in range(60)})
+def test_a_scan_goes_on_when_a_node_goes_down(fake: FakeCluster, caller: Client) -> None:
+    caller.set_many({f"k{i}": i for i in range(60)})
     fake["n2"].script(Kind.SCAN, lambda _: None)
     timer = threading.Timer(0.2, lambda: fake.down("n2"))
     timer.start()
-    left = [k for k in list(client.scan()) if fake.owner(b"\0" + k.encode()) != "n2"]
+    left = [k for k in list(caller.scan()) if fake.owner(b"\0" + k.encode()) != "n2"]
     timer.join()
     assert 0 < len(left) < 60

@@ -6,7 +6,6 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,10 +16,8 @@ from tiercluster import AsyncClient, Client
 
 
 @pytest.fixture(scope="module")
-def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with ClusterUnderTest(Path(tmp_path_factory.mktemp("near"))) as cluster:
-        cluster.settled()  # else it may not know what became of a write
-        yield cluster.addresses
+def addresses(cluster: ClusterUnderTest) -> str:
+    return cluster.addresses
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import asyncio
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -17,12 +17,6 @@ from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.wire import Count, Kind, Refusal, Request, Status, Values
 
 from .client_world import connect_to_all, once
-
-
-@pytest.fixture
-def client(fake: FakeCluster) -> Iterator[Client]:
-    with Client(fake.address, timeout=2.0) as client:
-        yield client
 
 
 def test_load_that_is_shed_three_times_is_given_up(single: FakeCluster) -> None:
@@ -100,8 +94,8 @@ def test_a_late_answer_is_ignored(single: FakeCluster) -> None:
         wait_until(lambda: client.stats().late_answers >= 1, "the late answer has come")
 
 
-def test_all_parts_are_sent_before_any_answer_is_awaited(fake: FakeCluster, client: Client) -> None:
-    connect_to_all(fake, client)
+def test_all_parts_are_sent_before_any_answer_is_awaited(fake: FakeCluster, caller: Client) -> None:
+    connect_to_all(fake, caller)
     barrier = threading.Barrier(3, timeout=2)
 
     def meet(node: Any) -> Callable[[Request], Answer]:
@@ -114,12 +108,12 @@ def test_all_parts_are_sent_before_any_answer_is_awaited(fake: FakeCluster, clie
     for node in fake.nodes.values():
         node.script(Kind.GET, meet(node))
     keys = [fake.key_of(node) for node in fake.nodes]
-    assert len(client.get_many(keys)) == 3
+    assert len(caller.get_many(keys)) == 3
 
 
-def test_many_keys_are_one_message_an_owner(fake: FakeCluster, client: Client) -> None:
-    client.set_many({f"k{i}": i for i in range(1000)})
-    assert len(client.get_many([f"k{i}" for i in range(1000)])) == 1000
+def test_many_keys_are_one_message_an_owner(fake: FakeCluster, caller: Client) -> None:
+    caller.set_many({f"k{i}": i for i in range(1000)})
+    assert len(caller.get_many([f"k{i}" for i in range(1000)])) == 1000
     for node in fake.nodes.values():
         assert len(node.asked(Kind.GET)) == len(node.asked(Kind.STORE)) == 1
 
@@ -135,16 +129,16 @@ def test_more_keys_than_a_message_takes_are_split(fake: FakeCluster) -> None:
     assert max(asked) <= 10_000
 
 
-def test_threads_share_a_client(fake: FakeCluster, client: Client) -> None:
+def test_threads_share_a_client(fake: FakeCluster, caller: Client) -> None:
     wrong: list[Any] = []
 
     def work(number: int) -> None:
         for i in range(40):
             key = f"k{number}-{i}"
-            client.set(key, i)
-            if client.get(key) != i:
+            caller.set(key, i)
+            if caller.get(key) != i:
                 wrong.append(key)
-            client.incr("shared", initial=0)
+            caller.incr("shared", initial=0)
 
     threads = [threading.Thread(target=work, args=(n,)) for n in range(6)]
     for thread in threads:
@@ -152,18 +146,18 @@ def test_threads_share_a_client(fake: FakeCluster, client: Client) -> None:
     for thread in threads:
         thread.join()
     assert wrong == []
-    assert client.get("shared") == 240
-    assert client.stats().calls >= 6 * 40 * 3
+    assert caller.get("shared") == 240
+    assert caller.stats().calls >= 6 * 40 * 3
 
 
-def test_a_client_works_on_both_sides_of_a_fork(fake: FakeCluster, client: Client) -> None:
-    client.set("k", "parent")
+def test_a_client_works_on_both_sides_of_a_fork(fake: FakeCluster, caller: Client) -> None:
+    caller.set("k", "parent")
     read, write = os.pipe()
     child = os.fork()
     if child == 0:
         try:
-            found = client.get("k")
-            client.set("child", found)
+            found = caller.get("k")
+            caller.set("child", found)
             os.write(write, b"ok" if found == "parent" else b"no")
         finally:
             os._exit(0)
@@ -173,7 +167,7 @@ def test_a_client_works_on_both_sides_of_a_fork(fake: FakeCluster, client: Clien
     finally:
         os.close(read)
         os.waitpid(child, 0)
-    assert client.get("child") == "parent"
+    assert caller.get("child") == "parent"
 
 
 def test_a_closed_client_says_so(fake: FakeCluster) -> None:

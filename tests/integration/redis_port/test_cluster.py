@@ -7,7 +7,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -20,21 +19,13 @@ from redis.backoff import ConstantBackoff
 from redis.cache import CacheConfig
 from redis.retry import Retry
 
+from tests.harness.certificates import certify
 from tests.harness.cluster import wait_until
 from tests.harness.redis_cluster import RedisClusterUnderTest
 
 PASSWORD = "open sesame"
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="it makes the certificate")
-
-
-def certify(directory: Path, name: str, kind: str = "CN") -> None:
-    """A certificate that is its own authority; ``name`` is a common name, or of another kind."""
-    files = ["-keyout", str(directory / "tls.key"), "-out", str(directory / "tls.crt")]
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
-    command += ["-nodes", "-days", "2", "-subj", f"/{kind}={name}", *files]
-    command += ["-addext", "subjectAltName=IP:127.0.0.1"]
-    subprocess.run(command, check=True, capture_output=True)
 
 
 @pytest.fixture(scope="module")

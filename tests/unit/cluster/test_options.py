@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.harness.process import python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cluster import keys
 from tiercluster.cluster.errors import InvalidKey
@@ -103,10 +102,7 @@ def test_importing_the_client_imports_little() -> None:
         "import sys; from tiercluster import AsyncClient, Client; "
         f"print([m for m in {heavy} if m in sys.modules])"
     )
-    found = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120
-    )
-    assert found.stdout.strip() == "[]"
+    assert python_output("-c", code).strip() == "[]"
 
 
 def test_the_errors_have_a_door_of_their_own() -> None:

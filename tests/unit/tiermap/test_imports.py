@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import tiercluster.tiermap
+from tests.harness.process import python_output
 
 
 def test_the_door_loads_no_consensus() -> None:
@@ -14,8 +12,7 @@ def test_the_door_loads_no_consensus() -> None:
         "heavy = ('pysyncobj', 'tiercluster.tiermap.raft', 'click', 'rich', 'structlog')\n"
         "print([name for name in heavy if name in sys.modules])"
     )
-    command = [sys.executable, "-c", program]
-    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "[]\n"
+    assert python_output("-c", program) == "[]\n"
 
 
 def test_everything_the_door_names_is_there() -> None:

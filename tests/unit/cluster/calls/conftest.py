@@ -1,4 +1,4 @@
-"""Entries in memory for the scripts of calls."""
+"""What the scripts of calls run against."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import random
 
 import pytest
 
-from tiercluster.cluster.calls import making, scripts
+from tiercluster.cluster.calls import locks, making, scripts
 
 from .memory import Memory
+from .owner import Owner
 
 
 @pytest.fixture
@@ -18,4 +19,13 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
     for module in (scripts, making):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     monkeypatch.setattr(random, "random", lambda: 0.5)
+    return made
+
+
+@pytest.fixture
+def owner(monkeypatch: pytest.MonkeyPatch) -> Owner:
+    """The clock of the scripts is the owner's."""
+    made = Owner()
+    for module in (scripts, making, locks):
+        monkeypatch.setattr(module, "monotonic", lambda: made.now)
     return made

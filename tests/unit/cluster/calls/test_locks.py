@@ -5,18 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.cluster.calls.owner import Owner, calls
-from tiercluster.cluster.calls import locks as locks_module
-from tiercluster.cluster.calls import scripts as api_module
 from tiercluster.cluster.calls.locks import MIN_LOCK_S, LockState
 from tiercluster.cluster.errors import DeadlineExceeded
-
-
-@pytest.fixture
-def owner(monkeypatch: pytest.MonkeyPatch) -> Owner:
-    owner = Owner()
-    for module in (api_module, locks_module):
-        monkeypatch.setattr(module, "monotonic", lambda: owner.now)
-    return owner
 
 
 def test_a_lock_that_ended_before_its_answer_came_is_not_held(owner: Owner) -> None:

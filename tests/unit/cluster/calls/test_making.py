@@ -7,19 +7,9 @@ from typing import Any
 import pytest
 
 from tests.unit.cluster.calls.owner import Outcome, Owner, Takes, calls
-from tiercluster.cluster.calls import making as making_module
-from tiercluster.cluster.calls import scripts as api_module
 from tiercluster.cluster.calls.making import MAKER_LOCK_S, get_or_set
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Make, Pause, Script
-
-
-@pytest.fixture
-def owner(monkeypatch: pytest.MonkeyPatch) -> Owner:
-    owner = Owner()
-    for module in (api_module, making_module):
-        monkeypatch.setattr(module, "monotonic", lambda: owner.now)
-    return owner
 
 
 def test_a_lease_whose_answer_came_after_its_end_makes_nothing(owner: Owner) -> None:

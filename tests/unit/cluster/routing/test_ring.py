@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from binascii import crc_hqx
 from collections import Counter
 from math import ceil
 
 import pytest
 
+from tests.harness.process import python_output
 from tiercluster.cluster.keys import Space
 from tiercluster.cluster.routing.ring import SLOTS, Ring, ring_of, slot_of, slots_of
 from tiercluster.tiermap import Member, NodeState, TierMap
@@ -62,13 +61,7 @@ def test_another_process_with_another_hash_seed_computes_the_same() -> None:
         "r = Ring([('n3', 2.0), ('n1', 1.0), ('n2', 1.0)])\n"
         "print([r.preference(s) for s in range(0, 1024, 97)])"
     )
-    printed = subprocess.run(
-        [sys.executable, "-c", program],
-        env={"PYTHONHASHSEED": "7"},
-        capture_output=True,
-        text=True,
-        check=True,
-    ).stdout
+    printed = python_output("-c", program, PYTHONHASHSEED="7")
     assert printed.strip() == str([UNEQUAL.preference(s) for s in range(0, SLOTS, 97)])
 
 

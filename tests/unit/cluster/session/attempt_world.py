@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tiercluster.cluster.errors import DeadlineExceeded
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.asking import Asking
 from tiercluster.cluster.session.attempt import Attempt
@@ -67,3 +68,8 @@ def incr() -> IncrOp:
 
 def owner_of(key: bytes, *down: str) -> str:
     return Router(map_of(*down)).owner_of(key) or ""
+
+
+def assert_unknown(world: World) -> None:
+    assert isinstance(world.attempt.error, DeadlineExceeded)
+    assert "not known" in str(world.attempt.error)

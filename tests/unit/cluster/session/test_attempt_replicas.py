@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from tests.unit.cluster.session.attempt_world import KEYS, World, incr, map_of, owner_of
-from tiercluster.cluster.errors import DeadlineExceeded
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.asking import Asking
 from tiercluster.cluster.session.attempt import Attempt
@@ -21,6 +20,8 @@ from tiercluster.cluster.session.operations import (
 )
 from tiercluster.cluster.wire import PRIOR_S, Count, Counter, Mode, Refusal, Status, Stored
 from tiercluster.tiermap import NodeState, TierMap
+
+from .attempt_world import assert_unknown
 
 KEY = KEYS[0]
 
@@ -45,11 +46,6 @@ def asked(world: World, now: float | None = None) -> Asking:
 
 def go_down(world: World, *nodes: str, version: int = 11) -> None:
     world.router = Router(copied(*nodes, version=version))
-
-
-def assert_unknown(world: World) -> None:
-    assert isinstance(world.attempt.error, DeadlineExceeded)
-    assert "not known" in str(world.attempt.error)
 
 
 def test_the_next_owner_is_told_under_which_id_the_one_that_went_was_asked() -> None:

@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from tests.unit.cluster.session.attempt_world import KEYS, World, incr, map_of, owner_of, world_of
-from tiercluster.cluster.errors import DeadlineExceeded
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, StoreOp
 from tiercluster.cluster.wire import MapUpdate, Mode, Refusal, Status
 from tiercluster.tiermap import TIERS, TierMap, TierRecord
+
+from .attempt_world import assert_unknown
 
 
 def test_a_node_that_is_down_in_the_map_is_replaced_by_a_new_request_elsewhere() -> None:
@@ -45,11 +46,6 @@ def test_a_node_that_started_anew_gets_a_new_request(operation: Any, keeps_cold:
     ((again, new_rid, is_retry, _),) = world.step(0.1)
     assert (again, is_retry) == (node, False)
     assert new_rid != rid
-
-
-def assert_unknown(world: World) -> None:
-    assert isinstance(world.attempt.error, DeadlineExceeded)
-    assert "not known" in str(world.attempt.error)
 
 
 @pytest.mark.parametrize("is_seen_down", [False, True])

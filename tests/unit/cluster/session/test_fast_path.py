@@ -3,8 +3,7 @@ nothing."""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -29,8 +28,10 @@ from tiercluster.cluster.wire import (
     Stored,
     Values,
 )
-from tiercluster.cluster.wire.codec import decode_reply, decode_request, encode_reply
+from tiercluster.cluster.wire.codec import encode_reply
 from tiercluster.tiermap import Member, TierMap, encode_map
+
+from .fake_connection import FakeConnection
 
 NODES = ("n1", "n2", "n3")
 KEYS = [b"\0key%d" % i for i in range(30)]
@@ -39,56 +40,6 @@ KEYS = [b"\0key%d" % i for i in range(30)]
 def map_of(version: int = 5) -> TierMap:
     members = tuple(Member(node, f"{node}:1", incarnation=f"{node}#1") for node in NODES)
     return TierMap("c", version, 5, members)
-
-
-class OneLink:
-    """A connection to one node. ``answers`` makes of a request the replies that arrive at once."""
-
-    def __init__(self, node: str, log: list[str]) -> None:
-        self.node, self.address, self.log = node, f"{node}:1", log
-        self.epoch, self.is_up, self.is_ready, self.cluster = 1, True, True, "c"
-        self.offset_ms: float | None = 0.0
-        self.silent_since = self.greeted_at = self.failed_at = 0.0
-        self.refusal = None
-        self.takes = True
-        self.answers: Callable[[Request], list[list[bytes]]] = answer
-        self.sent: list[Request] = []
-        self.offer, self.direct = ("", 0), None
-        self._arrived: deque[list[bytes]] = deque()
-
-    def stamp(self, deadline: float) -> int:
-        return int(deadline * 1000)
-
-    def send(self, frames: list[bytes]) -> bool:
-        if self.takes:
-            request = decode_request(frames)
-            self.log.append(f"ask {self.node}")
-            self.sent.append(request)
-            self._arrived.extend(self.answers(request))
-        return self.takes
-
-    def ask(self, frames: list[bytes]) -> OneLink | None:
-        return self if self.send(frames) else None
-
-    def frames(self) -> list[bytes] | None:
-        if not self._arrived:
-            return None
-        self.log.append(f"hear {self.node}")
-        return self._arrived.popleft()
-
-    def arrive(self, *messages: list[bytes]) -> None:
-        self._arrived.extend(messages)
-
-    def receive(self, now: float, *, only_directly: bool = False) -> Reply | None:
-        if not self._arrived:
-            return None
-        return decode_reply(self._arrived.popleft())
-
-    def heard(self, clock_ms: int, now: float) -> None:
-        self.silent_since = 0.0
-
-    def read_monitor(self, now: float) -> bool:
-        return False
 
 
 def answer(request: Request) -> list[list[bytes]]:
@@ -117,8 +68,9 @@ class World:
         self.router = Router(map_of())
         self.session = QuickSession(cast(Any, None), (), None, self.router)
         members = self.session._members
-        self.links = {node: OneLink(node, self.log) for node in NODES}
+        self.links = {node: FakeConnection(node, f"{node}:1") for node in NODES}
         for node, link in self.links.items():
+            link.log, link.answers = self.log, answer
             members.links[link.address] = members.by_node[node] = cast(Any, link)
         members.routed = self.router
         self.session.pump(10.0)  # subscribes; from now on single calls need no chores

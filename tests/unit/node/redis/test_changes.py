@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tiercluster.cluster.session.operation import Operation
 from tiercluster.node.redis.changes import NOTHING, BoundedRead, Current, TakeOp, remove
 
@@ -29,23 +31,16 @@ def removed(*versions: int) -> tuple[Current | None, list[int]]:
         return end.value, asked
 
 
-def test_what_is_there_is_given_once() -> None:
-    before, asked = removed(5)
+@pytest.mark.parametrize(
+    ("versions", "expected"),
+    [((5,), [5]), ((0, 5), [NOTHING, 5]), ((5, 6), [5, 6])],
+    ids=["there at once", "shows up after a miss", "written meanwhile"],
+)
+def test_the_newest_value_is_given_once(versions: tuple[int, ...], expected: list[int]) -> None:
+    before, asked = removed(*versions)
     assert before is not None
-    assert (before.version, asked) == (5, [5])
+    assert (before.version, asked) == (versions[-1], expected)
 
 
 def test_a_miss_is_believed_after_a_deletion_of_nothing() -> None:
     assert removed(0, 0) == (None, [NOTHING])
-
-
-def test_what_shows_up_after_a_miss_is_given() -> None:
-    before, asked = removed(0, 5)
-    assert before is not None
-    assert (before.version, asked) == (5, [NOTHING, 5])
-
-
-def test_a_value_that_was_written_meanwhile_is_given_instead() -> None:
-    before, asked = removed(5, 6)
-    assert before is not None
-    assert (before.version, asked) == (6, [5, 6])

@@ -207,45 +207,28 @@ def test_memory_is_forgotten_and_a_disk_kept_only_if_nobody_owned_the_keys_meanw
     assert tuple(t.generation for t in after.map.members[0].tiers) == expected
 
 
-def alone(*commands: Command) -> MapState:
+N1_STOPS = replace(COMMANDS["stopped"], id="stop")
+N2_JOINS = joined(id="other", node="n2", expected="", incarnation="k")
+N2_STOPS = NodeStopped(id="stop2", by="n2", node="n2", incarnation="k")
+N2_RETURNS = joined(id="back", node="n2", expected="k", incarnation="l")
+
+
+@pytest.mark.parametrize(
+    ("commands", "member", "generations"),
+    [
+        pytest.param((N1_STOPS, joined()), 0, [2, 2, 1], id="a cluster of one"),
+        pytest.param((N1_STOPS, N2_JOINS, N2_STOPS, joined()), 0, [2, 2, 2], id="another stood in"),
+        pytest.param((N2_JOINS, N1_STOPS, joined()), 0, [2, 2, 2], id="another serves"),
+        pytest.param((N2_JOINS, N1_STOPS, N2_STOPS, N2_RETURNS), 1, [2, 2, 1], id="last of two"),
+    ],
+)
+def test_a_stopped_node_keeps_its_cold_tier_only_if_nobody_has_served_since(
+    commands: tuple[Command, ...], member: int, generations: list[int]
+) -> None:
     state = apply(MapState(), joined(id="first", expected="", incarnation="i"))
     for command in commands:
         state = apply(state, command)
-    return state
-
-
-def test_a_cluster_of_one_that_stopped_keeps_its_cold_tier() -> None:
-    state = alone(replace(COMMANDS["stopped"], id="stop"), joined())
-    assert [t.generation for t in state.map.members[0].tiers] == [2, 2, 1]
-
-
-def test_a_node_that_another_stood_in_for_forgets_its_cold_tier() -> None:
-    state = alone(
-        replace(COMMANDS["stopped"], id="stop"),
-        joined(id="other", node="n2", expected="", incarnation="k"),
-        NodeStopped(id="stop2", by="n2", node="n2", incarnation="k"),
-        joined(),
-    )
-    assert [t.generation for t in state.map.members[0].tiers] == [2, 2, 2]
-
-
-def test_a_node_that_stopped_while_another_serves_forgets_its_cold_tier() -> None:
-    state = alone(
-        joined(id="other", node="n2", expected="", incarnation="k"),
-        replace(COMMANDS["stopped"], id="stop"),
-        joined(),
-    )
-    assert [t.generation for t in state.map.members[0].tiers] == [2, 2, 2]
-
-
-def test_of_two_that_stopped_the_last_one_keeps_its_cold_tier() -> None:
-    state = alone(
-        joined(id="other", node="n2", expected="", incarnation="k"),
-        replace(COMMANDS["stopped"], id="stop"),
-        NodeStopped(id="stop2", by="n2", node="n2", incarnation="k"),
-        joined(id="back", node="n2", expected="k", incarnation="l"),
-    )
-    assert [t.generation for t in state.map.members[1].tiers] == [2, 2, 1]
+    assert [t.generation for t in state.map.members[member].tiers] == generations
 
 
 HEALTH_AFTER_A_JOIN = [

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-import socket
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -12,6 +10,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
+from tests.harness.ports import free_ports
 from tiercluster.tiermap.raft import (
     Applied,
     BarrierDone,
@@ -34,18 +33,6 @@ MACHINE: Machine[Commands] = Machine(
     digest=lambda state: "|".join(state)[-200:],
     version=len,
 )
-
-
-def free_port() -> int:
-    """Below the ephemeral range, so that no outgoing connection takes it meanwhile."""
-    while True:
-        port = random.randrange(20_000, 32_000)
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return port
 
 
 class Ear:
@@ -88,7 +75,7 @@ class Loopback:
         self.path, self.options = path, options
         self.keys: dict[str, RaftKeys] = {}
         self.names = [f"n{i + 1}" for i in range(size)]
-        self.ports = {name: free_port() for name in self.names}
+        self.ports = dict(zip(self.names, free_ports(len(self.names)), strict=True))
         self.ears: dict[str, Ear] = {}
         self.machines: dict[str, Callable[[Commands, bytes], Commands]] = {}  # other than MACHINE
         self.replicas: dict[str, Replica[Commands]] = {}

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import pickle
+from pathlib import Path
 from typing import Any
 
 import cbor2
 import pytest
 
+from tests.harness.bomb import Bomb
 from tiercluster.tiermap.encoding import cbor
 from tiercluster.tiermap.raft import unpickle
 from tiercluster.tiermap.raft.messages import (
@@ -21,6 +23,8 @@ from tiercluster.tiermap.raft.messages import (
 )
 from tiercluster.tiermap.raft.pysyncobj_setup import is_append
 from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES
+
+BOMB = Bomb(Path("/tmp/the-bomb-went-off"))
 
 BODIES: list[dict[str, Any]] = [
     {"type": "request_vote", "term": 3, "last_log_index": 9, "last_log_term": 2},
@@ -104,14 +108,9 @@ def test_what_declares_too_much_is_refused_before_it_is_read(data: bytes) -> Non
         cbor.loads(data, 2**20)
 
 
-class Bomb:
-    def __reduce__(self) -> tuple[Any, ...]:
-        return os.mkdir, ("/tmp/the-bomb-went-off",)
-
-
 @pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
 def test_a_pickle_that_names_anything_is_not_loaded(protocol: int) -> None:
-    for bomb in (Bomb(), os.system, Exception, ValueError("x")):
+    for bomb in (BOMB, os.system, Exception, ValueError("x")):
         with pytest.raises(pickle.UnpicklingError, match="is not allowed"):
             unpickle.loads(pickle.dumps(bomb, protocol))
 
@@ -141,7 +140,7 @@ def test_the_library_itself_unpickles_through_the_tamed_one() -> None:
 
     assert pysyncobj.syncobj.pickle.loads is unpickle.loads
     with pytest.raises(pickle.UnpicklingError, match="is not allowed"):
-        pysyncobj.pickle.loads(pickle.dumps(Bomb(), 2))
+        pysyncobj.pickle.loads(pickle.dumps(BOMB, 2))
     assert pysyncobj.pickle.loads(pysyncobj.pickle.dumps((0, (b"\xff",)))) == (0, (b"\xff",))
 
 
@@ -151,6 +150,6 @@ def test_only_calls_of_append_get_into_the_log() -> None:
     assert not is_append(b"\x03" + unpickle.dumps(1))  # a change of code version
     assert not is_append(b"\x00" + unpickle.dumps((0, (b"frame",), {"callback": 1})))
     assert not is_append(b"\x00" + unpickle.dumps((0, ("text",))))
-    assert not is_append(b"\x00" + pickle.dumps(Bomb()))
+    assert not is_append(b"\x00" + pickle.dumps(BOMB))
     assert not is_append(b"\x00" + unpickle.dumps((0, (bytes(MAX_FRAME_BYTES + 100),))))
     assert not is_append(b"")

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import zmq
 
+from tests.harness.bomb import Bomb
 from tiercluster.tiermap.raft import MAX_FRAME_BYTES, Applied, BarrierDone, Counted, Healed, Sick
 from tiercluster.tiermap.raft.member import RaftMember
 
@@ -235,14 +236,6 @@ def test_an_entry_that_cannot_be_applied_is_counted_and_the_next_one_is(make: Ma
 
     assert ear.state == ("a", "b")
     assert ear.has(Counted, failed_frames=0)
-
-
-class Bomb:
-    def __init__(self, path: Path) -> None:
-        self.path = path
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return os.mkdir, (str(self.path),)
 
 
 def test_pickle_bombs_and_garbage_on_the_raft_port_do_nothing(

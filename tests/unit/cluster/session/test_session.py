@@ -1,4 +1,4 @@
-"""A look at the map: what it takes for an answer."""
+"""A session: which answers end a look at the map, and the deadline that a request carries."""
 
 from __future__ import annotations
 
@@ -6,45 +6,21 @@ from typing import Any, cast
 
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.operation import LookOp
+from tiercluster.cluster.session.operations import IncrOp
 from tiercluster.cluster.session.session import Session
-from tiercluster.cluster.wire import Kind, MapUpdate, Reply, Request, Status, Welcome
-from tiercluster.cluster.wire.codec import decode_request
+from tiercluster.cluster.wire import Incr, Kind, MapUpdate, Reply, Status, Welcome
 from tiercluster.tiermap import Member, TierMap, encode_map
+
+from .fake_connection import FakeConnection
 
 MEMBERS = (Member("n1", "a:1", incarnation="x#1"),)
 OLD, NEW = TierMap("c", 5, 5, MEMBERS), TierMap("c", 6, 5, MEMBERS)
 
 
-class OneLink:
-    """A connection to n1 that keeps what is sent."""
-
-    node, address, epoch, silent_since, cluster = "n1", "a:1", 1, 0.0, "c"
-    protocol = 1
-    is_ready, is_up, offset_ms, greeted_at, refusal = True, True, 0.0, 0.0, None
-    offer, direct = ("", 0), None
-
-    def __init__(self) -> None:
-        self.sent: list[Request] = []
-
-    def send(self, frames: list[bytes]) -> bool:
-        self.sent.append(decode_request(frames))
-        return True
-
-    def ask(self, frames: list[bytes]) -> OneLink:
-        self.send(frames)
-        return self
-
-    def read_monitor(self, now: float) -> bool:
-        return False
-
-    def receive(self, now: float, *, only_directly: bool = False) -> None:
-        return None
-
-
 def test_the_answer_to_an_earlier_question_ends_no_look() -> None:
     """The member may have applied a newer map since it answered."""
     session = Session(cast(Any, None), (), None, Router(OLD))
-    link = OneLink()
+    link = FakeConnection("n1", "a:1")
     session._members.links["a:1"] = cast(Any, link)
     session._members._greet(cast(Any, link), 9.0)
     attempt = session.begin(LookOp(), 10.0, 15.0)
@@ -67,7 +43,7 @@ def test_a_member_that_had_no_map_when_it_was_greeted_is_greeted_again() -> None
     """A cluster is set up anew at its old addresses. Its members listen before they have agreed on
     their first map, whose version is far below the one that this client knows."""
     session = Session(cast(Any, None), (), None, Router(OLD))
-    link = OneLink()
+    link = FakeConnection("n1", "a:1")
     members = session._members
     members.links["a:1"] = cast(Any, link)
     members._greet(cast(Any, link), 9.0)
@@ -87,3 +63,38 @@ def test_a_member_that_had_no_map_when_it_was_greeted_is_greeted_again() -> None
     greetings = len(link.sent)
     members.look_after(cast(Any, link), 10.5)
     assert len(link.sent) == greetings
+
+
+def test_a_retry_is_never_later_than_the_request_that_it_repeats() -> None:
+    """A client that was stopped for two seconds reads an answer late and takes the node's clock to
+    be two seconds behind. The node forgets the write at that early deadline; a retry that told the
+    true one would be counted again."""
+    tier_map = TierMap("c", 5, 5, (Member("n1", "a:1", incarnation="x#1"),))
+    session = Session(cast(Any, None), (), None, Router(tier_map))
+    link = FakeConnection("n1", "a:1")
+    session._members.links["a:1"] = session._members.by_node["n1"] = cast(Any, link)
+    session._members.routed = session.feed.router
+    link.offset_ms = -2000.0
+    attempt = session.begin(IncrOp(Incr(b"\0k", 1, None, None)), 10.0, 15.0, pumps=False)
+    session._step(10.0)
+    link.offset_ms, link.epoch = 0.0, 2
+    session._members.happened = True
+    session._step(13.5)
+    first, retry = link.sent
+    assert (first.rid, retry.rid, retry.retry) == (first.rid, first.rid, True)
+    assert retry.deadline_ms == first.deadline_ms == 13_000
+    session.end(attempt)
+
+
+def test_a_call_that_was_given_up_before_it_was_sent_is_not_sent() -> None:
+    """Its task was cancelled in the very turn of the loop in which it began."""
+    members = (Member("n1", "a:1", incarnation="x#1"),)
+    session = Session(cast(Any, None), (), None, Router(TierMap("c", 5, 5, members)))
+    link = FakeConnection("n1", "a:1")
+    session._members.links["a:1"] = session._members.by_node["n1"] = cast(Any, link)
+    session._members.routed = session.feed.router
+    session._members.happened, session._step_at = False, 100.0
+    attempt = session.begin(IncrOp(Incr(b"\0k", 1, None, None)), 10.0, 11.0, pumps=False)
+    session.end(attempt)
+    session._step(10.01)
+    assert not link.sent
