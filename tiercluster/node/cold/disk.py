@@ -33,11 +33,12 @@ def read_cached(fd: int, start: int, size: int) -> memoryview | None:
     """This range of a file, if it is in the page cache. Otherwise None, and readahead starts."""
     if sys.platform != "linux":
         return None
-    buffer = bytearray(size)
-    try:
-        if os.preadv(fd, (buffer,), start, os.RWF_NOWAIT) == size:
-            return memoryview(buffer)
-    except BlockingIOError:
-        pass
+    if hasattr(os, "RWF_NOWAIT"):  # missing if Python was built for an old glibc, as conda's is
+        buffer = bytearray(size)
+        try:
+            if os.preadv(fd, (buffer,), start, os.RWF_NOWAIT) == size:
+                return memoryview(buffer)
+        except BlockingIOError:
+            pass
     os.posix_fadvise(fd, start, size, os.POSIX_FADV_WILLNEED)
     return None

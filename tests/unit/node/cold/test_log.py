@@ -187,3 +187,11 @@ def test_a_table_takes_eight_bytes_a_block() -> None:
     segment.add([(number, b"") for number in range(100_000)])
     assert sum(column.itemsize for column in segment.columns) == 8
     assert segment.find(99_999) == (99_999 * HEADER.size, HEADER.size)
+
+
+def test_a_python_without_nonblocking_reads_finds_the_same_blocks(
+    log: BlockLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
+    log.append([(1, b"one"), (2, b"two")], ROOM)
+    assert log.read([2, 1]) == ([b"two", b"one"], "")
