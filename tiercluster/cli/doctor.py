@@ -7,6 +7,7 @@ import resource
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
@@ -105,6 +106,8 @@ def _etcd(settings: NodeSettings) -> Finding:
 def _data(directory: Path) -> Finding:
     existing = directory
     try:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            directory.stat()  # since Python 3.14, `exists` hides all other errors too
         existing = next(p for p in (directory, *directory.absolute().parents) if p.exists())
         if not existing.is_dir():
             return Finding(FAIL, "data", f"{existing} is not a directory", "give --data DIR")
