@@ -284,6 +284,9 @@ def test_expired_responses_leave_the_cluster(nodes: str, namespace: str) -> None
     assert cache.get_response("b").status_code == 200
     cache.clear()
     assert cache.get_response("b") is None
+    cache.responses["a"] = CachedResponse(status_code=200)
+    cache.responses["a"] = CachedResponse(status_code=200, content=bytes(9 * 2**20))
+    assert cache.get_response("a") is None, "too large to cache, and the older one is outdated"
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from tests import ROOT
 from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S, environment
+from tiercluster.cluster.wire import MAX_VALUE_BYTES
 
 BIN = Path(sys.executable).parent
 ANSWER_S = 5.0  # a server that has just begun may lose a request; then it is asked again
@@ -154,9 +155,18 @@ def shop(nodes: str, namespace: str) -> Any:
         response.headers["Cache-Control"] = "private"
         return page()
 
+    @router.get("/large")
+    def large() -> str:
+        return "x" * MAX_VALUE_BYTES
+
     app = fastapi.FastAPI()
     app.include_router(router)
     return app
+
+
+def test_a_response_too_large_to_cache_is_still_served(shop: Any) -> None:
+    status, body = asyncio.run(_get(shop, "/large", ticket="1"))
+    assert (status, len(body)) == (200, MAX_VALUE_BYTES + 2)
 
 
 def test_a_stored_response_is_given_only_to_whoever_may_see_it(shop: Any) -> None:

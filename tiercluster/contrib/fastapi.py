@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -22,6 +22,7 @@ from xxhash import xxh3_128_hexdigest
 
 from tiercluster import AsyncClient
 from tiercluster.cluster.serialization import TTL
+from tiercluster.errors import ValueTooLarge
 
 from .keys import fit
 from .settings import client_arguments
@@ -121,7 +122,8 @@ def _cached(handler: Handler, responses: AsyncClient, ttl: TTL, key: Key) -> Han
             if not _is_public(response, key):
                 return response
             response.headers.setdefault("etag", f'"{xxh3_128_hexdigest(response.body)}"')
-            await responses.set(fit(name), (response.body, response.raw_headers), ttl)
+            with suppress(ValueTooLarge):  # served, but not cached
+                await responses.set(fit(name), (response.body, response.raw_headers), ttl)
         return _not_modified(response) if _is_known(request, response) else response
 
     return handle

@@ -9,6 +9,7 @@ from requests_cache.backends.base import BaseCache, BaseStorage
 from requests_cache.serializers import pickle_serializer
 
 from tiercluster import Client
+from tiercluster.errors import ValueTooLarge
 
 from .settings import client_arguments
 
@@ -62,7 +63,10 @@ class TierclusterDict(BaseStorage[str, Any]):
         return self.deserialize(key, value)
 
     def __setitem__(self, key: str, value: Any) -> None:
-        self._client.set(key, self.serialize(value), self._ttl(value))
+        try:
+            self._client.set(key, self.serialize(value), self._ttl(value))
+        except ValueTooLarge:  # the download must not fail, nor an older response remain
+            self._client.delete(key)
 
     def _ttl(self, value: Any) -> float | None:
         expires_s = getattr(value, "expires_delta", None)
