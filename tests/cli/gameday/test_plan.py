@@ -167,3 +167,9 @@ def test_keys_are_on_the_nodes_that_are_meant(cluster: FakeCluster) -> None:
 def test_its_page_names_every_scenario() -> None:
     page = (ROOT / "docs" / "gameday.md").read_text()
     assert [name for name in SCENARIOS if f"`{name}`" not in page] == []
+
+
+def test_a_node_with_two_targets_is_filled_for_the_lower_one(cluster: FakeCluster) -> None:
+    view = View(cluster.map, {node: cluster.status_dict(node) for node in NODES})
+    both = make_plan(view, wish("corrupt", "n2/cold", "n2/warm"))
+    assert both.fill == make_plan(view, wish("corrupt", "n2/cold")).fill

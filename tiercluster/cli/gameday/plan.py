@@ -301,7 +301,8 @@ def _fill(view: View, steps: Iterable[Step], limit: int) -> tuple[tuple[str, int
     needed: dict[str, int] = {}
     for spot in (spot for step in steps for spot in step.spots):
         if spot.tier in (Tier.WARM, Tier.COLD):
-            needed[spot.node] = _free_above(view, spot) + FILL_MARGIN
+            size = _free_above(view, spot) + FILL_MARGIN
+            needed[spot.node] = max(size, needed.get(spot.node, 0))
     for node, size in needed.items():
         if size > limit:
             raise Stop(Code.REFUSED, _too_much(node, size, limit))
