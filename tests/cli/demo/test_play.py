@@ -77,6 +77,10 @@ def test_a_node_is_killed_and_started_by_the_same_key(play: Play, recorded: Reco
     play._kill(admin, HOT)
     assert recorded.done == ["break", "kill", "start n2"]
     assert play.broken == {REF}, "the process took its injected fault along, not the broken disk"
+    play.disk = None  # as with --inject
+    play._kill(admin, HOT)
+    play._kill(admin, HOT)
+    assert not play.broken
 
 
 def test_the_story_has_what_was_done_and_what_came_of_it() -> None:

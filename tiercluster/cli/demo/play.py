@@ -83,14 +83,15 @@ class Play:
             return self._did(f"{ref.node} killed")
         self.nodes.start(next(plan for plan in self.cluster if plan.id == ref.node))
         # Injected faults ended with the process; a broken disk did not.
-        self.broken -= {one for one in self.broken if one.node == ref.node and one != REF}
+        lasting = REF if self.disk is not None else None
+        self.broken -= {one for one in self.broken if one.node == ref.node and one != lasting}
         return self._did(f"{ref.node} started")
 
     def _did(self, what: str, more: str = "") -> Done:
         self.marks.append(Mark(time.monotonic(), what))
         return Done(what + more)
 
-    # --- output ------ ---------------------------------------------------------------------------
+    # --- output ---------------------------------------------------------------------------------
 
     def _facts(self) -> list[str]:
         """Status lines: the traffic since the last call, and the broken tiers."""
