@@ -130,7 +130,9 @@ def memcached_subject(stack: ExitStack, directory: Path, cpu: int | None, count:
     )
 
 
-def our_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
+def our_subject(
+    stack: ExitStack, directory: Path, cpu: int | None, count: int, checkout: Path | None = None
+) -> Subject:
     from tiercluster import Client
 
     nodes = {f"n{i + 1}": (free_port(), free_port()) for i in range(count)}
@@ -140,7 +142,8 @@ def our_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) 
         command += ["--listen", f"127.0.0.1:{port}", "--raft", f"127.0.0.1:{raft}"]
         for other, (_, other_raft) in nodes.items():
             command += ["--peer", f"{other}=127.0.0.1:{other_raft}"] if other != node else []
-        stack.enter_context(server(command, port, cpu))
+        prefix = ["env", "-C", str(checkout), "PYTHONPATH=."] if checkout else []
+        stack.enter_context(server([*prefix, *command], port, cpu))
     ports = [port for port, _ in nodes.values()]
     seeds = [f"127.0.0.1:{port}" for port in ports]
     client = Client(seeds, serializer="bytes", timeout=READY_S)
@@ -148,7 +151,7 @@ def our_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) 
     _wait_for_members(client, count)
     value = os.urandom(VALUE_BYTES)
     return Subject(
-        OURS,
+        "before" if checkout else OURS,
         ports[0],
         {
             "get": lambda keys: client.get(keys[0]),
@@ -303,6 +306,7 @@ def arguments() -> argparse.Namespace:
         help="servers on a CPU of their own (default), on the client's, or where they like",
     )  # fmt: skip
     parser.add_argument("--servers", type=int, choices=(1, 3), default=1, help="of each kind")
+    parser.add_argument("--before", type=Path, help="another checkout, whose nodes take part too")
     parser.add_argument("--json", action="store_true", help="one JSON document")
     return parser.parse_args()
 
@@ -314,6 +318,9 @@ def main() -> None:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         names = available(asked.servers)
         subjects = [MAKERS[name](stack, directory, cpu, asked.servers) for name in names]
+        if asked.before:
+            data = directory / "before"
+            subjects.append(our_subject(stack, data, cpu, asked.servers, asked.before))
         for subject in subjects:
             fill(subject)
         figures = measure(subjects, asked.rounds, asked.seconds)
