@@ -160,14 +160,14 @@ class Consensus:
             return
         if self._hears_leader(seat):
             seat.heard_at = self._loop.now
-            standing = LeaderStatus(leader, leader == voter.name, True, term)
+            status = LeaderStatus(leader, leader == voter.name, True, term)
         elif self._loop.now - seat.heard_at < self.fallback_s:
             return
         else:
-            standing = LeaderStatus(None, False, False, term)
-        if standing != seat.told:
-            seat.told = standing
-            voter.replica_says(standing)
+            status = LeaderStatus(None, False, False, term)
+        if status != seat.told:
+            seat.told = status
+            voter.replica_says(status)
 
     # --- proposals ------------------------------------------------------------------------------
 

@@ -76,9 +76,6 @@ class ReplicaState:
         kept_by = self.table[slot]
         return kept_by[0] if kept_by else ""
 
-    def keeps(self, slot: int) -> bool:
-        return self.floors[slot] != NOBODYS
-
     def wanted(self) -> dict[str, list[int]]:
         """The slots that lack entries, by the owner that has them."""
         by_owner: defaultdict[str, list[int]] = defaultdict(list)

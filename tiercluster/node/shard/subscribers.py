@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-LEASE_S = 15.0  # a subscriber renews every few seconds
+EXPIRY_S = 15.0  # a subscriber renews every few seconds
 LIMIT = 10_000
 
 
@@ -17,7 +17,7 @@ class Subscribers:
         """Add or renew a subscription; False at the limit, where the client polls instead."""
         if identity not in self._until and len(self._until) >= self._limit:
             return False
-        self._until[identity] = now + LEASE_S
+        self._until[identity] = now + EXPIRY_S
         return True
 
     def drop(self, identity: bytes) -> None:

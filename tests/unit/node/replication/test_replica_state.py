@@ -39,7 +39,11 @@ def without_tiers(who: Member, version: int, health: Health = Health.DOWN) -> Me
     return replace(who, tiers=tiers)
 
 
-def keeping_of(*maps: TierMap, node: str = "n3") -> ReplicaState:
+def keeps(state: ReplicaState, slot: int) -> bool:
+    return state.floors[slot] != NOBODYS
+
+
+def state_after(*maps: TierMap, node: str = "n3") -> ReplicaState:
     replica_state = ReplicaState(node, f"{node}-boot")
     for tier_map in maps:
         replica_state.use_map(tier_map)
@@ -61,15 +65,15 @@ def hidden(replica_state: ReplicaState, slots: list[int], born: int) -> set[int]
 
 
 def test_what_this_process_never_kept_has_no_floor_and_what_it_keeps_not_is_invisible() -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     kept = [s for s in range(SLOTS) if "n3" in replica_state.table[s]]
     assert {replica_state.floors[s] for s in kept} == {0}
     assert {replica_state.floors[s] for s in set(range(SLOTS)) - set(kept)} == {NOBODYS}
-    assert all(replica_state.keeps(s) == (s in set(kept)) for s in range(SLOTS))
+    assert all(keeps(replica_state, s) == (s in set(kept)) for s in range(SLOTS))
 
 
 def test_a_slot_that_came_back_has_the_floor_of_its_new_era() -> None:
-    replica_state = keeping_of(map_of(1, *ALL), map_of(2, N1, down(N2, 2), N3, N4))
+    replica_state = state_after(map_of(1, *ALL), map_of(2, N1, down(N2, 2), N3, N4))
     lent = slots_where(replica_state, "n1", "n3")
     era = replica_state.era
     replica_state.use_map(map_of(3, N1, joined(N2, 3), N3, N4))
@@ -81,14 +85,14 @@ def test_a_slot_that_came_back_has_the_floor_of_its_new_era() -> None:
 
 
 def test_what_is_kept_through_the_changes_of_others_stays_visible() -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     era, kept = replica_state.era, [s for s in range(SLOTS) if "n3" in replica_state.table[s]]
     replica_state.use_map(map_of(2, N1, N2, N3, down(N4, 2)))
     assert not hidden(replica_state, kept, era)
 
 
 def test_a_copy_that_becomes_the_owner_has_all_at_once() -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     copies = slots_where(replica_state, "n1", "n3")
     era = replica_state.era
     assert replica_state.missing
@@ -99,22 +103,22 @@ def test_a_copy_that_becomes_the_owner_has_all_at_once() -> None:
 
 
 def test_a_new_incarnation_begins_with_nothing() -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     era, kept = replica_state.era, [s for s in range(SLOTS) if "n3" in replica_state.table[s]]
     assert replica_state.use_map(map_of(2, N1, N2, joined(N3, 2), N4))
     assert hidden(replica_state, kept, era) == set(kept)
 
 
 def test_another_process_under_its_name_is_not_it() -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     assert replica_state.use_map(map_of(2, N1, N2, replace(N3, incarnation="other#1"), N4))
-    assert not any(replica_state.keeps(s) for s in range(SLOTS))
+    assert not any(keeps(replica_state, s) for s in range(SLOTS))
     assert replica_state.is_whole
 
 
 def test_a_member_that_fills_keeps_what_it_will_own_and_owns_nothing() -> None:
-    replica_state = keeping_of(map_of(1, N1, N2, replace(N3, filling=True), N4))
-    kept = [s for s in range(SLOTS) if replica_state.keeps(s)]
+    replica_state = state_after(map_of(1, N1, N2, replace(N3, filling=True), N4))
+    kept = [s for s in range(SLOTS) if keeps(replica_state, s)]
     ring = ring_of(map_of(1, *ALL))
     assert kept == [s for s in range(SLOTS) if "n3" in ring.preference(s)[:2]]
     assert not any(replica_state.owner_of(s) == "n3" for s in range(SLOTS))
@@ -126,7 +130,7 @@ def test_a_member_that_fills_keeps_what_it_will_own_and_owns_nothing() -> None:
 def test_two_copies_of_an_owner_that_is_gone_may_differ() -> None:
     """The last writes of n1 reached n2 and not n3, and n2 answers reads with them at once. So what
     n3 has is older, and must not be served when n2 goes, too."""
-    replica_state = keeping_of(map_of(1, *ALL, replicas=3))
+    replica_state = state_after(map_of(1, *ALL, replicas=3))
     both = [s for s in range(SLOTS) if replica_state.table[s][:1] == ("n1",)
             and replica_state.table[s][1:3] == ("n2", "n3")]  # fmt: skip
     era = replica_state.era
@@ -140,7 +144,7 @@ def test_two_copies_of_an_owner_that_is_gone_may_differ() -> None:
 def test_an_owner_that_keeps_a_copy_for_the_next_has_all_that_it_has() -> None:
     """n3 fills, serves, and owns what n4 had: n4 was the owner and knows no less."""
     filling = replace(N3, filling=True)
-    replica_state = keeping_of(map_of(1, N1, N2, filling, N4), node="n4")
+    replica_state = state_after(map_of(1, N1, N2, filling, N4), node="n4")
     owned = [s for s in range(SLOTS) if replica_state.owner_of(s) == "n4"]
     era = replica_state.era
     replica_state.use_map(map_of(2, *ALL))
@@ -154,7 +158,7 @@ def test_an_owner_that_keeps_a_copy_for_the_next_has_all_that_it_has() -> None:
 
 def test_after_a_gap_copies_are_worth_nothing() -> None:
     """Another may have owned them in between, and written to who kept them then."""
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     copies = [s for s in range(SLOTS) if "n3" in replica_state.table[s][1:]]
     era = replica_state.era
     assert replica_state.use_map(map_of(3, *ALL))
@@ -163,7 +167,7 @@ def test_after_a_gap_copies_are_worth_nothing() -> None:
 
 def test_an_owner_keeps_what_it_has_whatever_was_in_between() -> None:
     """Nobody else can have served before this node had confirmed the map that says so."""
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     owned = [s for s in range(SLOTS) if replica_state.owner_of(s) == "n3"]
     era = replica_state.era
     replica_state.use_map(map_of(9, N1, joined(N2, 8, 5), N3, joined(N4, 7, 4)))
@@ -171,7 +175,7 @@ def test_an_owner_keeps_what_it_has_whatever_was_in_between() -> None:
 
 
 def test_a_map_that_changes_nothing_here_changes_nothing() -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     before = replica_state.era, list(replica_state.floors)
     assert not replica_state.use_map(map_of(2, *ALL))
     assert (replica_state.era, replica_state.floors) == before
@@ -184,7 +188,7 @@ def test_a_map_that_changes_nothing_here_changes_nothing() -> None:
 
 
 def test_it_is_whole_when_each_owner_has_filled_what_it_owns() -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     wanted = replica_state.wanted()
     assert set(wanted) == {"n1", "n2", "n4"}
     for owner, slots in wanted.items():
@@ -197,11 +201,11 @@ def test_it_is_whole_when_each_owner_has_filled_what_it_owns() -> None:
 
 
 def test_where_the_thread_was_lost_what_came_before_is_hidden() -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     for owner, slots in replica_state.wanted().items():
         replica_state.filled(owner, tuple(slots))
     copies = [s for s in range(SLOTS) if replica_state.table[s] == ("n1", "n3")]
-    others = [s for s in range(SLOTS) if replica_state.keeps(s) and s not in set(copies)]
+    others = [s for s in range(SLOTS) if keeps(replica_state, s) and s not in set(copies)]
     era = replica_state.era
     replica_state.missed_writes("n1", 200.0)
     assert hidden(replica_state, copies, era) == set(copies)
@@ -213,7 +217,7 @@ def test_where_the_thread_was_lost_what_came_before_is_hidden() -> None:
 
 
 def test_what_is_kept_is_new_for_as_long_as_a_call_may_ask_that_began_before() -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     replica_state.note_time(100.0)
     slot = slots_where(replica_state, "n1", "n3")[0]
     assert replica_state.is_new([slot], 100.0 + NEW_S - 0.1)
@@ -222,7 +226,7 @@ def test_what_is_kept_is_new_for_as_long_as_a_call_may_ask_that_began_before() -
 
 @pytest.mark.parametrize("is_noted_at_once", [True, False])
 def test_what_began_anew_when_the_thread_was_lost_is_new(is_noted_at_once: bool) -> None:
-    replica_state = keeping_of(map_of(1, *ALL))
+    replica_state = state_after(map_of(1, *ALL))
     replica_state.note_time(100.0)
     slot = slots_where(replica_state, "n1", "n3")[0]
     replica_state.missed_writes("n1", 200.0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.node.shard.subscribers import LEASE_S, Subscribers
+from tiercluster.node.shard.subscribers import EXPIRY_S, Subscribers
 
 
 def test_who_does_not_renew_is_told_no_more() -> None:
@@ -10,7 +10,7 @@ def test_who_does_not_renew_is_told_no_more() -> None:
     subscribers.add(b"a", 1.0)
     subscribers.add(b"b", 1.0)
     subscribers.add(b"b", 10.0)
-    subscribers.expire(1.5 + LEASE_S)
+    subscribers.expire(1.5 + EXPIRY_S)
     assert subscribers.identities() == (b"b",)
 
 
