@@ -64,6 +64,7 @@ _REQUIRED = {cls: required(cls) for cls in _MESSAGES}
 _FLATTEN = {cls: flattener(cls) for cls in _MESSAGES}
 _STATUSES = {int(status): status for status in Status}
 _LAST_OP_KIND = max(OpKind)
+_new = tuple.__new__  # half the time of a named tuple's own constructor
 
 
 def _build(cls: type[Any], values: Any) -> Any:
@@ -167,7 +168,8 @@ def decode_request(frames: Sequence[bytes]) -> Request:
         _check_store(fields_, len(body))
     elif cls is Replicate:
         _check_replicate(fields_, len(body))
-    return Request(kind, rid, version, deadline, client, bool(retry), fields_, body, prior, began)
+    request = kind, rid, version, deadline, client, bool(retry), fields_, body, prior, began
+    return _new(Request, request)
 
 
 def _no_message(code: int) -> Any:
@@ -211,4 +213,4 @@ def decode_reply(frames: Sequence[bytes]) -> Reply:
     elif status is not Status.OK:
         cls = Refusal
     body = frames[1] if len(frames) == 2 else b""
-    return Reply(kind, rid, version, clock, status, _build(cls, values), body)
+    return _new(Reply, (kind, rid, version, clock, status, _build(cls, values), body))

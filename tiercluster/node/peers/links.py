@@ -3,7 +3,7 @@ nodes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import zmq
@@ -12,18 +12,16 @@ from tiercluster.cluster.wire import (
     CLIENT_ID_BYTES,
     Fields,
     Kind,
-    Reply,
     Request,
     WireError,
 )
 from tiercluster.cluster.wire.codec import decode_reply, encode_request
+from tiercluster.node.events import PeerReplied
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.raft import Dialer, Open
-from tiercluster.tiermap.sockets.frames import is_readable
+from tiercluster.tiermap.sockets.frames import receive_parts
 
 from .sockets import Curve, dealer, servers_of
-
-RECEIVE_TURN = 100  # replies read from one link before the others get their turn
 
 
 class _Link(NamedTuple):
@@ -107,25 +105,20 @@ class PeerLinks:
     def owns(self, socket: object) -> bool:
         return socket in self._by_socket
 
-    def receive(self, socket: zmq.Socket[bytes]) -> Iterator[tuple[str, Reply]]:
-        """The replies waiting on this link, each with the member that it came from."""
+    def receive(self, socket: zmq.Socket[bytes]) -> PeerReplied | None:
+        """The next reply on this link; None if there is none, or it is invalid."""
         node = self._by_socket[socket]
-        for count in range(RECEIVE_TURN):
-            # Handling a reply may have led to a send, and that to a new connection.
-            if socket.closed or (count and not is_readable(socket)):
-                return
-            try:
-                first = socket.recv(zmq.DONTWAIT, copy=False)
-            except zmq.Again:
-                return
-            rest = socket.recv_multipart() if first.more else []
-            if first.get("Identity") != node:
-                self._links[node].dialer.reconnect()
-                continue
-            try:
-                yield node, decode_reply([first.bytes, *rest])
-            except WireError:
-                self._on_bad_reply()
+        try:
+            parts = receive_parts(socket)
+            if parts[0].get("Identity") == node:
+                return PeerReplied(node, decode_reply([part.bytes for part in parts]))
+        except zmq.Again:
+            pass
+        except WireError:
+            self._on_bad_reply()
+        else:
+            self._links[node].dialer.reconnect()
+        return None
 
     def close(self) -> None:
         for node in list(self._links):

@@ -206,6 +206,11 @@ class ShardCore:
 
     def _serve_other(self, origin: Origin, request: Request, now: float) -> None:
         match KINDS[request.kind].route:
+            case Route.ENGINE:
+                answer = self._engine.handle(request, origin, now)
+                if answer is not None:
+                    self._replies.send(origin, *answer, now)
+                self._pipeline.carry_out(now)
             case Route.HEARTBEATS:
                 self._hear_peer(origin, request, now)
             case Route.SUBSCRIBERS:
@@ -214,11 +219,6 @@ class ShardCore:
                 self._pipeline.renew_near(origin, request, now)
             case Route.CONTROL:
                 self._ask_control(origin, request, now)
-            case Route.ENGINE:
-                answer = self._engine.handle(request, origin, now)
-                if answer is not None:
-                    self._replies.send(origin, *answer, now)
-                self._pipeline.carry_out(now)
             case _ if request.kind is Kind.STATUS:
                 report = self.reports.report(self._engine.stats(), *self._serving.state(now), now)
                 self._replies.send(origin, Status.OK, report, b"", now)

@@ -174,6 +174,8 @@ class ShardEngine:
         self._now = now
         asked = request.fields
         match asked:
+            case Replicate():
+                return self._receiver.replicate(request, now, self._stopping.is_closing)
             case Get() if request.kind is Kind.REPLICA_GET and not self._receiver.may_tell(request):
                 return _NO_REPLICA
             case Get(at_once=True):
@@ -183,10 +185,6 @@ class ShardEngine:
                 return self._read.get(asked, slots or slots_of(asked.keys), origin, now)
             case Store() | Delete() | Peek() if is_about_locks(asked):
                 return self.locks.handle(asked, slots, now)
-            case LocksAsked():
-                return self.locks.answer(asked, now)
-            case Locks():
-                return self.locks.hear(asked, now)
             case Store():
                 slots = slots or slots_of(asked.keys)
                 return self._write.store(asked, slots, request.body, origin, now)
@@ -202,8 +200,10 @@ class ShardEngine:
                 return self._scan.scan(asked, origin, now)
             case DeletePrefix():
                 return self._scan.delete_prefix(asked, origin, now)
-            case Replicate():
-                return self._receiver.replicate(request, now, self._stopping.is_closing)
+            case LocksAsked():
+                return self.locks.answer(asked, now)
+            case Locks():
+                return self.locks.hear(asked, now)
             case Fill():
                 return self._receiver.fill(request)
             case Fault():

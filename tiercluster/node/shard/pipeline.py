@@ -29,6 +29,9 @@ from tiercluster.node.effects import (
     Release,
     Remembered,
     SetKeys,
+    ToCold,
+    ToControl,
+    ToPeer,
 )
 from tiercluster.node.near_cache.requests import NearCacheRequests, watched
 from tiercluster.node.ownership.serving_lease import ServingLease
@@ -41,6 +44,7 @@ from .set_retries import SetRetries, is_set, rest_of, whole
 from .status import LONGEST_CALL_S, StatusReports
 
 CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
+_FOR_THE_SHELL = ToPeer, ToCold, ToControl
 _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _NOT_KNOWN = "the keys have another owner, or their copies were let go"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
@@ -275,7 +279,10 @@ class RequestPipeline:
         """Turn the engine's effects into those of the core, until it has none left."""
         while effects := self._engine.take_effects():
             for effect in effects:
-                self._carry_out_one(effect, now)
+                if isinstance(effect, _FOR_THE_SHELL):
+                    self._outbox.append(effect)
+                else:
+                    self._carry_out_one(effect, now)
 
     def _carry_out_one(self, effect: EngineEffect, now: float) -> None:
         match effect:
@@ -296,8 +303,6 @@ class RequestPipeline:
                     self._say_moved(origin, whole(fields, origin.done), now)
                 else:
                     self._answer(origin, status, whole(fields, origin.done), body, now)
-            case _:
-                self._outbox.append(effect)
 
     def _release(self, release: Release, now: float) -> None:
         if release.is_good:

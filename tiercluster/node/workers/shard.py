@@ -32,7 +32,6 @@ from tiercluster.node.descriptors import REMEDY, client_places, tcp_places
 from tiercluster.node.events import (
     Event,
     Intercepted,
-    PeerReplied,
     Requested,
     Revoked,
     Started,
@@ -68,6 +67,7 @@ from .redis_door import RedisDoor
 from .tcp_clients import TcpClient
 
 REQUEST_TURN = 64  # requests handled before timers and inboxes are checked again
+REPLY_TURN = 100  # replies read from one link before the others get their turn
 ORDERS_LIMIT = 10_000
 COLD_PATIENCE_S = 1.0  # for the cold process to end with the node
 FULL_EACH_S = 60.0  # between two warnings that there is no room for connections
@@ -301,10 +301,14 @@ class ShardWorker:
         drive(self._core, self, Requested(identity, request), now)
 
     def _read_peer(self, socket: zmq.Socket[bytes]) -> None:
-        for node, reply in self._peers.receive(socket):
-            now = time.monotonic()
-            if not self._faults.is_cut_off(now):
-                drive(self._core, self, PeerReplied(node, reply), now)
+        for _ in range(REPLY_TURN):
+            replied, now = self._peers.receive(socket), time.monotonic()
+            if replied is not None and not self._faults.is_cut_off(now):
+                drive(self._core, self, replied, now)
+            # Handling a reply may have led to a send, and that to a new connection.
+            if socket.closed or not is_readable(socket):
+                self._poller.used.discard(socket)  # its descriptor signals again
+                return
 
     # --- the core's effects ---------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tiercluster.cluster.wire import Kind, Refusal, Reply, Status, StatusQuery
 from tiercluster.cluster.wire.codec import encode_reply
+from tiercluster.node.events import PeerReplied
 from tiercluster.node.peers.links import PeerLinks
 from tiercluster.tiermap import Member, TierMap
 
@@ -39,8 +40,7 @@ def test_only_the_node_that_was_asked_is_heard(
     said = Reply(Kind.STATUS, 1, 1, 0, Status.SHED, Refusal("busy"))
     node.send_multipart([sender, *encode_reply(said)])
     [(socket, _)] = poller.poll(60_000)
-    heard = [name for name, _ in links.receive(socket)]
-    assert heard == (["n2"] if who == "n2" else [])
+    assert links.receive(socket) == (PeerReplied("n2", said) if who == "n2" else None)
     assert not bad
     links.close()
     node.close(0)
