@@ -225,13 +225,12 @@ def percentile(values: list[float], share: float) -> float:
 
 
 def measure(subjects: list[Subject], rounds: int, seconds: float) -> list[Figure]:
-    """Rounds in which all take turns, in an order that rotates."""
+    """Rounds in which all take turns, in random order, so that none always follows the same."""
     seen: dict[tuple[str, str], list[tuple[float, float]]] = {}
     rng = random.Random(1)
-    for number in range(rounds):
-        turn = number % len(subjects)
+    for _ in range(rounds):
         for verb in VERBS:
-            for subject in subjects[turn:] + subjects[:turn]:
+            for subject in rng.sample(subjects, len(subjects)):
                 size = BULK if verb.endswith("100") else 1
                 took = timed(subject.calls[verb], size, seconds, rng)
                 pair = (percentile(took, 0.5) * 1e6, percentile(took, 0.99) * 1e6)
