@@ -75,3 +75,4 @@ nav:
       - decisions/0021-map-on-etcd.md
       - decisions/0022-bulk-loads.md
       - decisions/0023-full-disk.md
+      - decisions/0024-events-and-effects.md
