@@ -15,9 +15,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tiercluster.node.entries.lost_blocks import REMEMBERED_S
+from tiercluster.node.entries.retention import Promotion
 from tiercluster.node.tiers.admission import AdmissionFilter
 from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, WARM
-from tiercluster.node.tiers.eviction import Ghosts, S3Fifo
+from tiercluster.node.tiers.eviction import S3Fifo
 
 MISSED = REMOTE + 1
 
@@ -46,7 +47,7 @@ class Miniature:
     _written: list[int] = field(default_factory=list)  # the keys of the log, in order
     _hand: int = 0  # the number of them that have left the disk
     _admission: AdmissionFilter | None = None
-    _reread: Ghosts = field(default_factory=Ghosts)
+    _promotion: Promotion = field(default_factory=Promotion)
     _reads: int = 0
 
     def play(self, keys: Iterable[int]) -> list[int]:
@@ -83,10 +84,8 @@ class Miniature:
         return place
 
     def _moves_up(self, key: int, place: int) -> bool:
-        if not self._admission or place != COLD or self._reread.take(key.to_bytes(4)):
-            return True
-        self._reread.remember(key.to_bytes(4), self.room.hot)
-        return False
+        name = key.to_bytes(4)
+        return not self._admission or self._promotion.note_reread(name, place, self.room.hot)
 
     def _give_second_chances(self) -> None:
         entries = int(self.room.warm + self.room.cold) + 1

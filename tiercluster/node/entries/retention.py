@@ -17,13 +17,28 @@ ROOMY_SHARE = 2 / 3  # below this usage, a disk no longer counts as full
 RESIZE_FACTOR = 2  # admission restarts when the entry count is off by this factor
 
 
+class Promotion:
+    """Which entries move up while the disk is full. One on disk would leave a dead copy behind, so
+    it takes a third read, so soon after the second that hot could have answered it."""
+
+    def __init__(self) -> None:
+        self._reread = Ghosts()  # keys on disk that were read again a short while ago
+
+    def note_reread(self, key: bytes, place: int, hot_entries: float) -> bool:
+        """Count a read of an entry that was read before; True if it should move up."""
+        if place != COLD or self._reread.take(key):
+            return True
+        self._reread.remember(key, hot_entries)
+        return False
+
+
 class Retention:
     """``admission`` is None while the disk has room, or takes no writes."""
 
     def __init__(self, store: EntryStore) -> None:
         self._store = store
         self._packed = store.packed
-        self._reread = Ghosts()  # keys on disk that were recently reread
+        self._promotion = Promotion()
         self.admission: AdmissionFilter | None = None
 
     @property
@@ -54,8 +69,7 @@ class Retention:
     def note_hit(self, key: bytes, found: Found) -> bool:
         """Count a read below hot; True if the entry should move up.
 
-        It moves on its second read, or at once if only a replica had it. On a full disk a promotion
-        leaves a dead copy behind, so it takes a third read, soon enough to have been a hit in hot.
+        It moves on its second read, or at once if only a replica had it. See also `Promotion`.
         """
         if found.place == REMOTE:
             return True
@@ -65,7 +79,5 @@ class Retention:
         self.admission.note_read(key, is_miss=False)
         if found.place == COLD and found.address // MOST_ENTRIES < self._packed.disk.hand:
             return True  # the hand has passed its block, which is about to be evicted
-        if not was_read or found.place != COLD or self._reread.take(key):
-            return was_read
-        self._reread.remember(key, self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES))
-        return False
+        hot_entries = self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES)
+        return was_read and self._promotion.note_reread(key, found.place, hot_entries)
