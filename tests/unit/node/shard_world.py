@@ -443,3 +443,7 @@ def fill(world: World, count: int) -> None:
 
 def inject(world: World, tier: Tier, kind: str = "eio", rate: float = 1.0) -> None:
     world.ask(Fault(str(tier), kind, 0.0, rate))
+
+
+def alone() -> World:
+    return World(is_alone=True)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import itertools
-import subprocess
-import sys
 from array import array
 from dataclasses import replace
 from functools import cache
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.harness.process import environment
+from tests import ROOT
+from tests.cli.conftest import Run
+from tests.cli.fakes import FakeCluster, drained
+from tests.harness.process import python_output
 from tiercluster.cli.bench.workload import zipf_keys, zipf_weights
 from tiercluster.cli.forecast.forecast import forecast
 from tiercluster.cli.forecast.miniature import Miniature, Room
@@ -21,10 +21,6 @@ from tiercluster.cli.forecast.outcome import outcome
 from tiercluster.cluster.errors import Unavailable
 from tiercluster.tiermap import TIERS, Event, Tier, TierState
 
-from .conftest import Run
-from .fakes import FakeCluster, drained
-
-ROOT = Path(__file__).parents[2]
 HALF = 4000
 ROOM = Room(100, 100, 300)
 NUMBERS = {f"key:{number}": number * 2_654_435_761 % 2**32 for number in range(2000)}
@@ -149,11 +145,8 @@ def test_a_drain_does_not_depend_on_the_forecast(
 @pytest.mark.slow
 def test_the_real_tiers_do_with_a_real_trace_what_was_foreseen() -> None:
     traces = ROOT / "tiercluster" / "cli" / "demo" / "traces"
-    done = subprocess.run(
-        [sys.executable, str(ROOT / "benchmarks" / "drains.py"), str(traces)],
-        env=environment(PYTHONPATH=str(ROOT)), capture_output=True, text=True, check=True,
-        timeout=3600,
-    )  # fmt: skip
-    points = [float(row.split()[-1]) for row in done.stdout.splitlines()[1:]]
+    program = ROOT / "benchmarks" / "drains.py"
+    out = python_output(program, traces, timeout_s=3600, PYTHONPATH=str(ROOT))
+    points = [float(row.split()[-1]) for row in out.splitlines()[1:]]
     assert len(points) == len(TIERS)
-    assert max(map(abs, points)) <= 2, done.stdout
+    assert max(map(abs, points)) <= 2, out
