@@ -1,6 +1,6 @@
 """The invariants of the cluster, checked at every step; `promises` judges what clients were told.
 
-Everything here only looks: at what the cores hold, and at what passes through their doors.
+Everything here only looks: at what the cores hold, and at what they receive and send.
 """
 
 from __future__ import annotations
@@ -193,7 +193,7 @@ class Checkers:
             self._masks[slots] = mask
         return mask
 
-    # --- what passes its doors ------------------------------------------------------------------
+    # --- what it receives and sends ---------------------------------------------------------------
 
     def _me(self, node: SimNode) -> tuple[TierMap, Member | None]:
         core: Any = node.core

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from tiercluster.node.tiers.injected_faults import FAULT_KINDS, FaultPlan
 
@@ -13,10 +13,10 @@ from .consensus_model import ETCD, USUAL_LAGS, Consensus
 from .loop import Loop
 from .network import Network
 from .node_model import SimNode
+from .partitions import Paths, around, halves, one_way, pair
 from .plan import PAUSES_S, PLANNED, Plan
 from .workload import TIMEOUTS_S, Operators
 
-Paths = list[tuple[str, str]]  # from whom, to whom
 MOMENTS = ("taken", "taken", "answered", "told")  # of a write
 KILL_S = 0.002  # after that
 DOUBT_S = 1.5  # until a member learns what became of its report
@@ -196,18 +196,13 @@ class Nemesis:
             others += [c.name for c in self._clients]
         self._cut_all([(name, o) for o in others] + [(o, name) for o in others])
 
-    def _pair(self) -> tuple[str, str]:
-        names = self._hosts
-        a, b = self._loop.random.sample(names, 2) if len(names) > 1 else (names[0], "c1")
-        return a, b
-
     def _cut(self) -> None:
-        a, b = self._pair()
+        a, b = pair(self._loop, self._hosts)
         self._cut_all([(a, b), (b, a)])
 
     def _flap(self) -> None:
         """A link that is cut and heals, and is cut again."""
-        a, b = self._pair()
+        a, b = pair(self._loop, self._hosts)
         at = 0.0
         for turn in range(self._loop.random.randint(3, 9)):
             change = self._network.heal if turn % 2 else self._network.cut
@@ -221,24 +216,15 @@ class Nemesis:
             change(b, a)
 
     def _one_way(self) -> None:
-        a, b = self._pair()
-        paths = [(a, b)]
-        if self._loop.chance(0.5):  # nobody hears it, or it hears nobody
-            others = [host for host in self._hosts if host != a]
-            outward = self._loop.chance(0.5)
-            paths = [(a, o) if outward else (o, a) for o in others]
-        self._cut_all(paths)
+        self._cut_all(one_way(self._loop, self._hosts))
 
     def _halves(self) -> None:
-        hosts = self._hosts + [c.name for c in self._clients]
-        left = [h for h in hosts if self._loop.chance(0.5)]
-        right = [h for h in hosts if h not in left]
-        self._cut_all([p for a in left for b in right for p in ((a, b), (b, a))])
+        self._cut_all(halves(self._loop, self._hosts + [c.name for c in self._clients]))
 
     def _cut_client(self) -> None:
         client, node = self._loop.random.choice(self._clients).name, self._node().name
-        one_way = self._loop.random.choice(([(client, node)], [(node, client)]))
-        self._cut_all(one_way if self._loop.chance(0.5) else [(client, node), (node, client)])
+        one_path = self._loop.random.choice(([(client, node)], [(node, client)]))
+        self._cut_all(one_path if self._loop.chance(0.5) else [(client, node), (node, client)])
 
     def _once(self, is_so: Callable[[], bool], action: Callable[[], None],
               longest_s: float = max(TIMEOUTS_S)) -> None:  # fmt: skip
@@ -251,7 +237,7 @@ class Nemesis:
     def _past(self) -> None:
         """A node is voted out and serves again while what clients have sent it is under way."""
         node = self._node()
-        let_back = self._cut_now(_around(node, self._nodes))
+        let_back = self._cut_now(around(node, self._nodes))
         let_through = self._cut_now([(client.name, node.name) for client in self._clients])
 
         def come_back() -> None:
@@ -268,7 +254,7 @@ class Nemesis:
             node.stop()
 
         def come_back() -> None:
-            heal = self._cut_now(_around(last, self._nodes))
+            heal = self._cut_now(around(last, self._nodes))
             for node in others:
                 if not node.is_up:
                     node.start()
@@ -290,14 +276,14 @@ class Nemesis:
             return member is not None and first.name in member.unreachable_by
 
         def cut_others() -> None:
-            heal = self._cut_now(_around(node, others))
+            heal = self._cut_now(around(node, others))
             self._once(lambda: not node.is_settled_member, lambda: self._heal_after(heal))
 
         self._once(is_reported, heal_first)
         self._loop.after(0.2, lambda: cut_others() if self._is_on else None)
 
     def _slow(self) -> None:
-        a, b = self._pair()
+        a, b = pair(self._loop, self._hosts)
         self._network.slow(a, b, self._loop.uniform(0.02, 0.6))
         self._heal_after(lambda: self._network.slow(a, b, 0.0))
 
@@ -352,9 +338,3 @@ class Nemesis:
 
     def _voters(self) -> None:
         self._operators.change_voters(self._consensus.state.map)
-
-
-def _around(node: SimNode, others: Sequence[SimNode]) -> Paths:
-    """The paths between this node and the others, both ways."""
-    names = [other.name for other in others if other is not node]
-    return [(node.name, name) for name in names] + [(name, node.name) for name in names]

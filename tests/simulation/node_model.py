@@ -1,6 +1,6 @@
 """One node of the simulated cluster: the real cores, in the place of their threads' shells.
 
-    shard thread:   `ShardCore`, driven as `node/workers/shard.py` drives it
+    shard thread:   `shard_seat`
     control thread: `control_seat`
     cold thread:    `cold_model`
 
@@ -15,35 +15,16 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from tiercluster.cluster.wire import (
-    CLIENT_ID_BYTES,
-    Fields,
-    Kind,
-    Reply,
-    Request,
-)
-from tiercluster.cluster.wire.codec import (
-    decode_reply,
-    decode_request,
-    encode_reply,
-    encode_request,
-)
-from tiercluster.node.cold_messages import ColdAnswer, ColdCommand
 from tiercluster.node.control.peer_health import may_wait
 from tiercluster.node.events import (
-    Event,
-    PeerReplied,
-    Requested,
     Started,
     TurnBegan,
-    TurnEnded,
 )
-from tiercluster.node.messages import ShardOrder, ShardReport, ShardStopped, UseMap
+from tiercluster.node.messages import ShardOrder, ShardReport
 from tiercluster.node.ownership.serving_lease import RELINK_S
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.driver import drive
-from tiercluster.tiermap import MapState, NodeState, TierMap
+from tiercluster.tiermap import MapState, NodeState
 from tiercluster.tiermap.raft.events import ReplicaEvent
 
 from .checkers import Checkers
@@ -51,21 +32,17 @@ from .cold_model import ColdModel, Disk
 from .consensus_model import Consensus
 from .control_seat import ControlSeat
 from .loop import Loop
-from .network import Connection, Network
+from .network import Network
 from .reads import watch_reads
+from .shard_seat import ShardSeat
 
 TICK_S = 0.02  # each thread looks so often whether anything is due
-REQUEST_TURN = 64
-PEER_TIMEOUT_S = 1.0  # HEARTBEAT_TIMEOUT_MS of node/peers/sockets.py
 HOP_S = 0.0005  # between two threads of a process, on average
 HEARD_S = 0.35  # of silence, after which a replica thinks that another is gone
-RING_S = 0.003  # of the processor, for a map by which keys have other owners
 BUSY = 0.01  # probability that a thread is late by up to BUSY_S
 BUSY_S = 0.15
 MID_TURN = 0.5  # probability that a stopped process goes on in the middle of a turn
 WALL = 1_700_000_000.0
-
-_NOBODY = bytes(CLIENT_ID_BYTES)
 
 
 class SimNode:
@@ -81,7 +58,6 @@ class SimNode:
         self.is_up = False
         self.is_running = False
         self.disk = Disk()
-        self.links: dict[str, Connection] = {}
         self._loop, self._network, self._consensus = loop, network, consensus
         self._checkers = checkers
         self._uses_wire = uses_wire
@@ -112,25 +88,23 @@ class SimNode:
         self._loop.note(self.name, f"starts, process {self.boot}")
         self.is_up = self.is_running = True
         self._is_asked_to_stop = False
-        self.running_since, self._is_in_mid_turn = self._loop.now - RELINK_S, False
+        self.running_since = self._loop.now - RELINK_S
         token, settings = self._token, self._consensus.settings_of(self.settings)
         now = self.clock()
-        self._orders: deque[ShardOrder] = deque()
-        self._cold_answers: deque[ColdAnswer] = deque()
-        self._replies: deque[tuple[str, Any]] = deque()
-        self._requests: deque[tuple[bytes, Any]] = deque()
         self._to_control: deque[ShardReport | ReplicaEvent[MapState]] = deque()
-        self._turn_due = self._control_due = self._is_shard_over = False
-        self._busy_until, self._ring_version, self._is_held_up = 0.0, 0, False
+        self._control_due = self._is_held_up = False
         self._control_at = 0.0
-        self.cold = ColdModel(self._loop, self.disk, self._bound(self._cold_says),
-                              lambda: self.is_running, self._slow_close_s)  # fmt: skip
         self.core = ShardCore(settings, token, now)
+        self.shard = ShardSeat(
+            self.core, self, self._loop, self._network, self._checkers, self._uses_wire
+        )
+        self.cold = ColdModel(self._loop, self.disk, self.bound(self.shard.cold_says),
+                              lambda: self.is_running, self._slow_close_s)  # fmt: skip
         self.core.reports.direct_port = self.direct_port
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
         self.control = ControlSeat(settings, token, self, now)
-        self.step(TurnBegan(self.wall()))
-        self.step(Started())
+        self.shard.step(TurnBegan(self.wall()))
+        self.shard.step(Started())
         self._consensus.restarted(self.name)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._tick, self.boot)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._control_tick, self.boot)
@@ -140,7 +114,7 @@ class SimNode:
         """Names this process."""
         return f"{self.name}-{self.boot}"
 
-    def _bound(self, tell: Callable[[Any], None]) -> Callable[[Any], None]:
+    def bound(self, tell: Callable[[Any], None]) -> Callable[[Any], None]:
         """``tell`` for messages to this process only."""
         boot = self.boot
         return lambda message: tell(message) if self.boot == boot and self.is_up else None
@@ -157,7 +131,6 @@ class SimNode:
         self.is_up = self.is_running = False
         self.cold.die()
         self.core = self.control = self.cold = None
-        self.links = {}
         self._network.died(self)
         self._checkers.process_ended(self)
 
@@ -197,14 +170,12 @@ class SimNode:
             return
         self._loop.note(self.name, "goes on")
         self.is_running, self._is_held_up = True, False
-        self._busy_until += self._loop.now - self._stopped_at
         if self._loop.now - self._stopped_at > self.settings.detector.stall_s * 1.001:
             self.running_since = self._loop.now
-        self._is_in_mid_turn = self._random.random() < MID_TURN
         assert self.cold is not None
-        self._turn_due = self._control_due = False
+        self._control_due = False
         self.cold.resume()
-        self._wake_shard(self._hop())
+        self.shard.resume(self._loop.now - self._stopped_at, self._random.random() < MID_TURN)
         self._wake_control()
         self._network.look()
 
@@ -224,7 +195,7 @@ class SimNode:
         if self.is_up and self.control is not None:
             self._loop.note(self.name, "is asked to stop")
             self._is_asked_to_stop = True
-            self._loop.after(self._hop(), self._begin_stop, self.boot)
+            self._loop.after(self.hop(), self._begin_stop, self.boot)
 
     def _begin_stop(self, boot: int) -> None:
         if self.boot != boot or not self.is_up:
@@ -242,7 +213,7 @@ class SimNode:
 
     # --- threads --------------------------------------------------------------------------------
 
-    def _hop(self) -> float:
+    def hop(self) -> float:
         if self._loop.chance(BUSY):
             return self._loop.uniform(0.0, BUSY_S)
         return HOP_S * 2 * self._loop.random.random()
@@ -252,7 +223,7 @@ class SimNode:
             return
         self._loop.after(TICK_S, self._tick, boot)
         if self.is_running and self.core is not None and self.clock() >= self.core.due:
-            self._turn(boot, ticks=True)
+            self.shard.turn(ticks=True)
 
     def _control_tick(self, boot: int) -> None:
         if self.boot != boot or not self.is_up:
@@ -261,65 +232,10 @@ class SimNode:
         if self.is_running and self.clock() >= self._control_at:
             self._control_turn(boot)
 
-    def _wake_shard(self, delay_s: float = 0.0) -> None:
-        if not self._turn_due:
-            self._turn_due = True
-            self._loop.after(delay_s, self._turn, self.boot)
-
-    def _turn(self, boot: int, ticks: bool = False) -> None:
-        """One turn of the shard's loop."""
-        if self.boot != boot or not self.is_running or self._is_shard_over:
-            return
-        if not ticks:
-            self._turn_due = False
-        if self._loop.now < self._busy_until:
-            self._wake_shard(self._busy_until - self._loop.now)
-            return
-        core = self.core
-        assert core is not None
-        if not self._is_in_mid_turn:
-            self.step(TurnBegan(self.wall()))
-        self._is_in_mid_turn = False
-        is_answered = bool(self._orders or self._cold_answers or self._replies)
-        while self._orders:
-            order = self._orders.popleft()
-            self.step(order)
-            if isinstance(order, UseMap) and order.state.map.ring_version != self._ring_version:
-                self._ring_version = order.state.map.ring_version
-                self._busy_until = max(self._busy_until, self._loop.now) + RING_S
-            self._checkers.node_changed(self)
-        while self._cold_answers:
-            self.step(self._cold_answers.popleft())
-        while self._replies:
-            self._take_reply(*self._replies.popleft())
-        for _ in range(min(REQUEST_TURN, len(self._requests))):
-            self._take_request(*self._requests.popleft())
-        if self._requests:
-            self._wake_shard()
-        self.step(TurnEnded(is_answered))
-        self._checkers.node_changed(self)
-        if core.is_stopped:  # the thread ends
-            self._is_shard_over = True
-            self.tell_control(ShardStopped("stopped"))
-
-    def step(self, event: Event) -> None:
-        assert self.core is not None
-        drive(self.core, self, event, self.clock())
-
-    def _take_reply(self, node: str, message: Any) -> None:
-        reply = message if isinstance(message, Reply) else decode_reply(message)
-        self.step(PeerReplied(node, reply))
-        self._checkers.node_changed(self)
-
-    def _take_request(self, identity: bytes, message: Any) -> None:
-        request = message if isinstance(message, Request) else decode_request(message)
-        self._checkers.request_taken(self, identity, request)
-        self.step(Requested(identity, request))
-
     def _wake_control(self) -> None:
         if not self._control_due:
             self._control_due = True
-            self._loop.after(self._hop(), self._control_woken, self.boot)
+            self._loop.after(self.hop(), self._control_woken, self.boot)
 
     def _control_woken(self, boot: int) -> None:
         if self.boot == boot and self.is_running:
@@ -338,20 +254,12 @@ class SimNode:
     # --- what arrives ---------------------------------------------------------------------------
 
     def arrived(self, identity: bytes, message: Any) -> None:
-        """Something for the ROUTER socket."""
-        self._requests.append((identity, message))
-        if self.is_running:
-            self._wake_shard()
+        self.shard.arrived(identity, message)
 
-    def _peer_says(self, node: str, message: Any) -> None:
-        self._replies.append((node, message))
-        if self.is_running:
-            self._wake_shard()
-
-    def _cold_says(self, answer: ColdAnswer) -> None:
-        self._cold_answers.append(answer)
-        if self.is_running:
-            self._wake_shard(self._hop())
+    def shard_says(self, report: ShardReport) -> None:
+        self._to_control.append(report)
+        if not may_wait(report):
+            self._wake_control()
 
     def replica_says(self, event: ReplicaEvent[MapState]) -> None:
         """From the replica's thread."""
@@ -359,50 +267,10 @@ class SimNode:
             self._to_control.append(event)
             self._wake_control()
 
-    # --- the doors of the core -----------------------------------------------------------------
-
-    def reply(self, identity: bytes, reply: Reply) -> bool:
-        self._checkers.replied(self, identity, reply)
-        plain = reply.kind >= Kind.PEER_PING and not self._uses_wire
-        self._network.reply(identity, reply if plain else encode_reply(reply))
-        return True
-
-    def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
-                  body: bytes) -> bool:  # fmt: skip
-        link = self.links.get(node)
-        if link is None:
-            return False
-        request = Request(kind, rid, version, 0, _NOBODY, False, fields, body)
-        self._checkers.peer_asked(self, node, request)
-        return link.send(encode_request(request) if self._uses_wire else request)
-
-    def link_peers(self, tier_map: TierMap) -> None:
-        wanted = {m.id: m.address for m in tier_map.members if m.id != self.name}
-        for node in [n for n in self.links if wanted.get(n) != self.links[n].address]:
-            self.links.pop(node).close()
-        for node, address in wanted.items():
-            if node not in self.links:
-                says = self._bound(lambda message, node=node: self._peer_says(node, message))
-                self.links[node] = Connection(self._network, self, address, PEER_TIMEOUT_S,
-                                              says, lambda state: None)  # fmt: skip
-
-    def tell_cold(self, command: ColdCommand) -> bool:
-        self._checkers.cold_asked(self, command)
-        assert self.cold is not None
-        return self.cold.command(command)
-
-    def tell_control(self, report: ShardReport) -> object:
-        self._checkers.reported(self, report)
-        self._to_control.append(report)
-        if not may_wait(report):
-            self._wake_control()
-        return None
-
-    # --- the doors of the control seat ----------------------------------------------------------
+    # --- the actions of the control seat ----------------------------------------------------------
 
     def order(self, order: ShardOrder) -> None:
-        self._orders.append(order)
-        self._wake_shard(self._hop())
+        self.shard.order(order)
 
     def propose(self, frame: bytes) -> None:
         self._consensus.propose(self.name, frame)

@@ -26,23 +26,21 @@ def test_one_after_the_other_and_anew() -> None:
     judged((0, 1, 1), (1, 2, 2), (3, 4, 1), (4, 5, 2))
 
 
-def test_a_count_that_nobody_made_is_found() -> None:
+@pytest.mark.parametrize(
+    "counts",
+    [
+        pytest.param([(1, 2, 3), (3, 4, 4)], id="a number is skipped"),
+        pytest.param([(2, 3, 3), (4, 9, 1)], id="a later call cannot have counted before"),
+        pytest.param([(2, 3, 3), (1, 9, 4)], id="an open call cannot have counted twice"),
+    ],
+)
+def test_a_count_that_nobody_made_is_found(counts: list[tuple[float, float, int]]) -> None:
     with pytest.raises(Violation, match="counted once"):
-        judged((0, 1, 1), (1, 2, 3), (3, 4, 4))
+        judged((0, 1, 1), *counts)
 
 
 def test_who_was_open_may_have_counted_before_the_counter_was_lost() -> None:
     judged((0, 1, 1), (2, 3, 3), (1, 9, 1))
-
-
-def test_who_began_later_cannot_have_counted_before() -> None:
-    with pytest.raises(Violation, match="counted once"):
-        judged((0, 1, 1), (2, 3, 3), (4, 9, 1))
-
-
-def test_nobody_counts_twice_where_the_counter_goes_on() -> None:
-    with pytest.raises(Violation, match="counted once"):
-        judged((0, 1, 1), (2, 3, 3), (1, 9, 4))
 
 
 def written_after_a_delete(deleted: int, written: int) -> None:

@@ -95,9 +95,6 @@ class Net:
             if x in self.ends:
                 self.ends[x]._onNodeDisconnected(Node(y))
 
-    def in_flight(self, a: str, b: str) -> list[dict[str, Any]]:
-        return [pickle.loads(raw) for raw in self.queues[a, b]]
-
 
 class Link(Transport):
     """One member's end of all its links."""
