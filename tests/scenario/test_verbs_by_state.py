@@ -13,7 +13,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.unit.node.shard_world import OTHER, World, key
+from tests.unit.node.fake_replica import OTHER
+from tests.unit.node.shard_world import World, key
 from tiercluster.cluster.wire import (
     UNSTORED,
     DeletePrefix,

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import hiredis
 
-from tests.unit.node.shard.test_core import ALONE, CoreWorld
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.operation import Operation
 from tiercluster.node.redis.lane import Lane, Run
 from tiercluster.node.redis.talk import Here, Talk
+
+from .core_world import ALONE, CoreWorld
 
 
 class RedisWorld:

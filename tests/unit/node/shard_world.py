@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from unittest.mock import patch
 
 from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.wire import (
-    MISS,
     Counter,
     Delete,
     Fault,
@@ -18,7 +17,6 @@ from tiercluster.cluster.wire import (
     Incr,
     Kind,
     Mode,
-    Reply,
     Request,
     Result,
     Status,
@@ -28,31 +26,13 @@ from tiercluster.cluster.wire import (
     wire_key,
 )
 from tiercluster.node.cold_messages import (
-    ColdAnswer,
-    ColdBlocks,
-    ColdClose,
     ColdCommand,
-    ColdDone,
-    ColdFailed,
-    ColdFault,
-    ColdOpen,
-    ColdOpened,
-    ColdProbe,
-    ColdRead,
-    ColdStop,
-    ColdWrite,
-    ColdWritten,
 )
 from tiercluster.node.effects import Answer, Origin, Recall, ToCold, ToControl, ToPeer
 from tiercluster.node.entries.sight import Below, Found
-from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import ShardReport
-from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
-from tiercluster.node.tiers.entry import COLD
-from tiercluster.node.write_names import NO_NAME
 from tiercluster.tiermap import (
     TIERS,
     AdminState,
@@ -64,7 +44,9 @@ from tiercluster.tiermap import (
     TierRecord,
 )
 
-ME, OTHER = "n1", "n2"
+from .fake_cold import FakeCold
+from .fake_replica import ME, OTHER, FakePeer, Replicas
+
 CLIENT = b"client-1"
 KINDS = {
     "Get": Kind.GET, "Store": Kind.STORE, "Delete": Kind.DELETE, "Incr": Kind.INCR,
@@ -75,154 +57,6 @@ KINDS = {
 
 def key(name: str | int) -> bytes:
     return wire_key(b"", str(name).encode())
-
-
-@dataclass
-class FakeCold:
-    """The cold process's contract on a dict. ``failing`` makes each operation fail (a disk that is
-    full or read-only can still be read unless ``unreadable``; what is damaged shows when it is
-    read), ``silent`` leaves it unanswered (but done, which is the worst case)."""
-
-    blocks: dict[int, bytes] = field(default_factory=dict)
-    failing: FailureKind | None = None
-    silent: bool = False
-    unreadable: bool = False
-    closed: bool = False
-    marker: tuple[str, int] | None = None
-    index: bytes = b""
-    log: list[ColdCommand] = field(default_factory=list)
-
-    def do(self, command: ColdCommand) -> ColdAnswer | None:
-        self.log.append(command)
-        answer = self._do(command)
-        return None if self.silent else answer
-
-    def _failure(self, command: ColdCommand) -> Failure | None:
-        is_read = isinstance(command, ColdRead)
-        is_closed = self.closed and not isinstance(command, ColdOpen | ColdProbe)
-        if is_closed:
-            return Failure(FailureKind.GONE)
-        if self.failing in (FailureKind.NO_SPACE, FailureKind.READ_ONLY):
-            return Failure(self.failing) if not is_read or self.unreadable else None
-        if self.failing is FailureKind.CORRUPT:
-            return Failure(self.failing) if isinstance(command, ColdProbe) else None
-        return Failure(self.failing) if self.failing else None
-
-    def _do(self, command: ColdCommand) -> ColdAnswer | None:
-        if isinstance(command, ColdFault | ColdStop):
-            return None
-        failure = self._failure(command)
-        if failure is not None:
-            return ColdFailed(command.token, failure, 0.001)
-        match command:
-            case ColdWrite(token, blocks, capacity):
-                self.blocks.update(blocks)
-                while self.size_bytes > capacity:
-                    del self.blocks[min(self.blocks)]
-                return ColdWritten(token, self.oldest, self.size_bytes, 0.001)
-            case ColdRead(token, numbers, ordinals):
-                if self.failing is FailureKind.CORRUPT and numbers:
-                    damaged = Failure(FailureKind.CORRUPT)
-                    return ColdBlocks(token, (None,) * len(numbers), 0.001, damaged)
-                parts = Packer().cut(map(self.blocks.get, numbers), ordinals)
-                return ColdBlocks(token, parts, 0.001)
-            case ColdProbe(token):
-                self.closed = False
-                return ColdDone(token, 0.001)
-            case ColdOpen(token, wipe):
-                if wipe:
-                    self.blocks.clear()
-                self.closed = False
-                return ColdOpened(token, None, b"", self.oldest, self.size_bytes)
-            case ColdClose(token, marker, index):
-                self.closed, self.marker, self.index = True, marker, index
-                return ColdDone(token, 0.001)
-        return None
-
-    @property
-    def oldest(self) -> int:
-        return min(self.blocks, default=0)
-
-    @property
-    def size_bytes(self) -> int:
-        return sum(map(len, self.blocks.values()))
-
-    def opened(self) -> ColdOpened:
-        """What the next process is told."""
-        self.closed = False
-        return ColdOpened(0, self.marker, self.index, self.oldest, self.size_bytes)
-
-
-def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> bytes | None:
-    """What this shard has of the key, in memory or on the disk."""
-    store, slot = shard._store, slot_of(name)
-    sight = store.find(name, slot, now)
-    if isinstance(sight, Below) and sight.place == COLD:
-        number, ordinal = divmod(sight.address, MOST_ENTRIES)
-        plain = store.packed.packer.unpack(cold.blocks.get(number, b""))
-        record = record_at(plain, ordinal) if isinstance(plain, bytes) else None
-        sight = store.find(name, slot, now, {sight.address: record})
-    return sight.value if isinstance(sight, Found) else None
-
-
-@dataclass
-class FakePeer:
-    """A replica of everything: version, flags, expiry and value by key."""
-
-    rows: dict[bytes, tuple[int, int, float, bytes]] = field(default_factory=dict)
-    is_dead: bool = False
-
-    def do(self, effect: ToPeer, now: float) -> Reply | None:
-        asked = effect.fields
-        if self.is_dead or not isinstance(asked, Get):
-            return None
-        rows = [self.rows.get(k) for k in asked.keys]
-        found = [row if row and row[2] > now else None for row in rows]
-        values = Values(
-            tuple(len(row[3]) if row else MISS for row in found),
-            bytes(row[1] if row else 0 for row in found),
-            tuple(row[0] if row else 0 for row in found),
-            tuple(row[2] - now if row and row[2] < float("inf") else None for row in found),
-            bytes(len(found)),
-        )
-        body = b"".join(row[3] for row in found if row)
-        return Reply(effect.kind, effect.token, 1, 0, Status.OK, values, body)
-
-
-class Replicas(ReplicationSender):
-    """Replicates to a FakePeer at once, which has confirmed everything."""
-
-    peer: FakePeer | None = None
-
-    @property
-    def is_on(self) -> bool:
-        return self.peer is not None
-
-    def replica_of(self, slot: int) -> str:
-        return OTHER if self.peer is not None else ""
-
-    def put(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
-            name: bytes = NO_NAME) -> None:  # fmt: skip
-        assert self.peer is not None
-        self.peer.rows[key] = version, flags, expires, value
-
-    def drop(self, slot: int, key: bytes, was_there: bool = False, name: bytes = NO_NAME) -> None:
-        assert self.peer is not None
-        self.peer.rows.pop(key, None)
-
-    def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
-        assert self.peer is not None
-        row = self.peer.rows.get(key)
-        if row is not None and row[0] == version:
-            self.peer.rows[key] = *row[:2], expires, row[3]
-
-    def clear(self, prefix: bytes, buckets: tuple[int, ...]) -> None:
-        if self.peer is None:
-            return
-        for name in [
-            k for k in self.peer.rows if k.startswith(prefix) and slot_of(k) >> 2 in buckets
-        ]:
-            del self.peer.rows[name]
 
 
 def settings(hot: int = MiB, warm: int = MiB, cold: int = 4 * MiB, **more: object) -> NodeSettings:
@@ -447,3 +281,12 @@ def inject(world: World, tier: Tier, kind: str = "eio", rate: float = 1.0) -> No
 
 def alone() -> World:
     return World(is_alone=True)
+
+
+def counter(world: World, name: str) -> int:
+    return dict(world.shard.stats().counters)[name]
+
+
+def put(name: bytes, value: bytes = b"v", mode: Mode = Mode.SET, *version: int) -> Store:
+    """The fields of a write of one key, without flags or time to live."""
+    return Store(int(mode), (name,), (len(value),), b"\0", (None,), version)

@@ -1,4 +1,4 @@
-"""The straight path: every owner is asked before any answer is awaited, and who leaves it loses
+"""The fast path: every owner is asked before any answer is awaited, and who leaves it loses
 nothing."""
 
 from __future__ import annotations

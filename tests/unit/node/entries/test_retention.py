@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from tests.unit.node.shard_world import World, fill, key, noise, settings
+from tests.unit.node.shard_world import World, counter, fill, key, noise, settings
 from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.wire import DeletePrefix
 from tiercluster.node.cold_messages import ColdRead
@@ -16,10 +16,6 @@ from tiercluster.node.tiers.blocks import MOST_ENTRIES
 from tiercluster.tiermap import Tier
 
 ROOM = 200  # about so many values of `noise` fit into all tiers, 139 of them onto the disk
-
-
-def counter(world: World, name: str) -> int:
-    return dict(world.shard.stats().counters)[name]
 
 
 def write(world: World, numbers: Iterable[int]) -> None:

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from tests.unit.node.shard_world import NOISE, World, fill, key, noise, only
+from tests.unit.node.shard_world import NOISE, World, fill, key, noise, only, put
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.routing.ring import SLOTS
-from tiercluster.cluster.wire import Get, Mode, Store, Stored
+from tiercluster.cluster.wire import Get, Mode, Stored
 from tiercluster.node.cold_messages import ColdRead, ColdWrite
 from tiercluster.node.entries.directory import VERSION_SHIFT
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import Tier
-
-
-def put(name: str, value: bytes, mode: Mode = Mode.SET) -> Store:
-    return Store(int(mode), (key(name),), (len(value),), b"\0", (None,))
 
 
 def take_away(world: World, ring: int) -> None:
@@ -112,12 +108,12 @@ def test_what_was_written_before_another_node_owned_the_slot_is_gone_in_every_ti
 def test_a_write_that_waits_while_another_node_owns_the_slot_is_neither_there_nor_stored() -> None:
     world = only(Tier.COLD)
     world.hold_cold = True
-    waiting = world.send(put("k", b"old"), b"old")
+    waiting = world.send(put(key("k"), b"old"), b"old")
     take_away(world, 5)
     world.release_cold()
     assert world.answers[waiting][1] == Stored((0,))
     assert world.place("k") is None
-    again = world.send(put("k", b"1"), b"1")
+    again = world.send(put(key("k"), b"1"), b"1")
     take_away(world, 6)
     world.hold_cold = False
     world.run()

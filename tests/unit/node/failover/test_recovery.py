@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.shard_world import NOISE, OTHER, World, inject, key, only
+from tests.unit.node.fake_replica import OTHER
+from tests.unit.node.shard_world import NOISE, World, counter, inject, key, only, put
 from tests.unit.node.shard_world import settings as node_settings
-from tiercluster.cluster.wire import Get, Incr, Status, Store
+from tiercluster.cluster.wire import Get, Incr, Status
 from tiercluster.node.cold_messages import ColdProbe, ColdWrite
 from tiercluster.node.failover.recovery import SHRINK_QUIET_S
 from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
@@ -28,13 +29,9 @@ def trips(world: World) -> list[FailureKind]:
     return [r.kind for r in world.reported(TierTripped) if isinstance(r, TierTripped)]
 
 
-def counter(world: World, name: str) -> int:
-    return dict(world.shard.stats().counters)[name]
-
-
 def set_(world: World, name: str | int, value: bytes = b"v") -> int:
     """The request's id: the answer may come later."""
-    return world.send(Store(0, (key(name),), (len(value),), b"\0", (None,)), value)
+    return world.send(put(key(name), value), value)
 
 
 def is_stored(world: World, rid: int) -> bool:

@@ -6,8 +6,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from tests.unit.node.shard.copies_world import World, put
-from tests.unit.node.shard_world import FakeCold, key, settings
+from tests.unit.node.fake_cold import FakeCold
+from tests.unit.node.replicas_world import World
+from tests.unit.node.shard_world import key, put, settings
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Confirmed, Kind, OpKind, Replicate, Request, Status, Values

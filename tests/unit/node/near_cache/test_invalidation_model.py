@@ -9,7 +9,8 @@ from __future__ import annotations
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import invariant, rule
 
-from tests.unit.node.shard.test_engine_model import KEYS, ShardAgainstHistories, several
+from tests.unit.node.engine_model import ShardAgainstHistories, several
+from tests.unit.node.key_histories import KEYS
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Get

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.shard.test_core import WITH_N2, CoreWorld
+from tests.unit.node.core_world import WITH_N2, CoreWorld
 from tests.unit.node.shard_world import CLIENT, key
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import (

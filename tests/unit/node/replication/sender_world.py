@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import SLOTS, slot_of
@@ -15,10 +16,6 @@ from tiercluster.tiermap import Member, TierMap
 
 N1, N2, N3 = (Member(f"n{i}", "a:1", incarnation=f"i{i}") for i in (1, 2, 3))
 DONE: Answered = (Status.OK, Ack(), b"")
-
-
-def map_of(version: int, *members: Member, replicas: int = 2) -> TierMap:
-    return TierMap("c", version, version, members, replicas=replicas)
 
 
 ALL = map_of(1, N1, N2, N3)

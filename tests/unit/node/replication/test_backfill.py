@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.unit.node.shard_world import CLIENT, FakeCold, key, settings
+from tests.unit.node.fake_cold import FakeCold
+from tests.unit.node.shard_world import CLIENT, key, settings
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Confirmed, Fill, Get, Kind, OpKind, Replicate, Request, Store
 from tiercluster.node.cold_messages import ColdCommand, ColdRead

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.replication.sender_world import ALL, N1, N2, N3, World, map_of
+from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import ring_of, slot_of
@@ -16,6 +16,8 @@ from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.replication.stream import RESEND_S
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState
+
+from .sender_world import ALL, N1, N2, N3, World
 
 
 def test_an_answer_waits_for_every_message_before_it_and_for_no_later_one() -> None:

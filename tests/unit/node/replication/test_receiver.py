@@ -7,7 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.shard_world import CLIENT, FakeCold, key, settings, value_in
+from tests.unit.node.fake_cold import FakeCold, value_in
+from tests.unit.node.maps import map_of
+from tests.unit.node.shard_world import CLIENT, key, settings
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import (
     NAME_BYTES,
@@ -32,10 +34,6 @@ from tiercluster.tiermap import Health, MapState, Member, NodeState, Tier, TierM
 
 N1, N2, N4 = (Member(f"n{i}", "a:1", incarnation=f"i{i}", since_version=1) for i in (1, 2, 4))
 N3 = Member("n3", "a:1", incarnation="boot#1", since_version=1)
-
-
-def map_of(version: int, *members: Member, replicas: int = 2) -> TierMap:
-    return TierMap("c", version, version, members, replicas=replicas)
 
 
 ALL = map_of(1, N1, N2, N3, N4)

@@ -6,10 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from tests.unit.node.maps import down, map_of
 from tiercluster.cluster.routing.ring import SLOTS, ring_of
 from tiercluster.node.entries.directory import NOBODYS
 from tiercluster.node.replication.replica_state import NEW_S, ReplicaState
-from tiercluster.tiermap import Health, Member, NodeState, TierMap
+from tiercluster.tiermap import Member, TierMap
 
 
 def member(node: str, **fields: object) -> Member:
@@ -21,22 +22,9 @@ N1, N2, N3, N4 = (member(f"n{i}") for i in (1, 2, 3, 4))
 ALL = (N1, N2, N3, N4)
 
 
-def map_of(version: int, *members: Member, replicas: int = 2) -> TierMap:
-    return TierMap("c", version, version, members, replicas=replicas)
-
-
 def joined(who: Member, version: int, incarnation: int = 2, **fields: object) -> Member:
     name = f"{who.process}#{incarnation}"
     return replace(who, incarnation=name, since_version=version, **fields)  # type: ignore[arg-type]
-
-
-def down(who: Member, version: int) -> Member:
-    return replace(who, state=NodeState.DOWN, since_version=version)
-
-
-def without_tiers(who: Member, version: int, health: Health = Health.DOWN) -> Member:
-    tiers = tuple(replace(t, health=health, since_version=version) for t in who.tiers)
-    return replace(who, tiers=tiers)
 
 
 def keeps(state: ReplicaState, slot: int) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.unit.node.replication.sender_world import N1, N2, N3, World, map_of
+from tests.unit.node.maps import map_of
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.wire import Confirmed
@@ -16,6 +16,8 @@ from tiercluster.node.replication.stream import (
     RESEND_S,
 )
 from tiercluster.node.tiers.entry import NEVER
+
+from .sender_world import N1, N2, N3, World
 
 
 def test_what_another_owns_by_now_is_not_filled() -> None:

@@ -3,23 +3,41 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
-from tests.unit.node.kept import ALL, down, map_of, member, replica_state
+from tests.unit.node.maps import down, map_of
 from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.node.control.replica_health import ReplicaHealth
 from tiercluster.node.effects import Effects
 from tiercluster.node.messages import ShardTurn
+from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.tiermap import CopiesApart, NodeFilled, TierMap
+from tiercluster.tiermap import CopiesApart, Member, NodeFilled, TierMap
+
+with_3_replicas = partial(map_of, replicas=3)
+
+
+def member(node: str, incarnation: int = 1) -> Member:
+    return Member(node, f"{node}:1", incarnation=f"{node}#{incarnation}")
+
+
+ALL = tuple(map(member, ("n1", "n2", "n3")))
+
+
+def replica_state(node: str, *maps: TierMap) -> ReplicaState:
+    made = ReplicaState(node, node)
+    for tier_map in maps:
+        made.use_map(tier_map)
+    return made
 
 
 @pytest.mark.parametrize("version", [5, 6])
 def test_that_a_node_has_all_counts_only_by_the_map_in_which_it_fills(version: int) -> None:
     """Before, it misses nothing, for it keeps nothing."""
     watch = ReplicaHealth("n2")
-    tier_map = map_of(6, ALL[0], replace(ALL[1], filling=True), ALL[2])
+    tier_map = with_3_replicas(6, ALL[0], replace(ALL[1], filling=True), ALL[2])
     watch.shard_turned(ShardTurn(1.0, frozenset(), version, whole=True))
     wanted = [desire.command for desire in watch.desires(tier_map, "n2#1", 1.0)]
     assert [type(command) for command in wanted] == [NodeFilled] * (version == 6)
@@ -29,9 +47,9 @@ def test_who_is_silent_counts_only_by_a_map_of_this_incarnation() -> None:
     watch = ReplicaHealth("n2")
     silent = frozenset({"n1"})
     watch.shard_turned(ShardTurn(1.0, frozenset(), 5, True, silent))
-    assert not watch.desires(map_of(6, *ALL), "n2#1", 1.0)
+    assert not watch.desires(with_3_replicas(6, *ALL), "n2#1", 1.0)
     watch.shard_turned(ShardTurn(1.1, frozenset(), 6, True, silent))
-    wanted = [desire.command for desire in watch.desires(map_of(6, *ALL), "n2#1", 1.1)]
+    wanted = [desire.command for desire in watch.desires(with_3_replicas(6, *ALL), "n2#1", 1.1)]
     assert [type(command) for command in wanted] == [CopiesApart]
 
 
@@ -42,7 +60,7 @@ def streams_of(tier_map: TierMap) -> ReplicationSender:
 
 
 def test_a_peer_is_silent_only_since_this_node_has_pinged_it() -> None:
-    tier_map = map_of(5, *ALL)
+    tier_map = with_3_replicas(5, *ALL)
     streams = ReplicationSender("n2", Effects())
     streams.use_map(tier_map, "", [()] * SLOTS, 1.0)
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)
@@ -51,14 +69,14 @@ def test_a_peer_is_silent_only_since_this_node_has_pinged_it() -> None:
 
 
 def test_a_new_incarnation_is_not_silent_because_the_one_before_it_was() -> None:
-    streams = streams_of(map_of(5, *ALL))
+    streams = streams_of(with_3_replicas(5, *ALL))
     streams.contact.heard("n1", 8.9)
     again = replace(member("n3", 2), since_version=6)
-    tier_map = map_of(6, *ALL[:2], again)
+    tier_map = with_3_replicas(6, *ALL[:2], again)
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)
     assert not streams.unreachable(9.1, 0.5)
     watch = ReplicaHealth("n2")
-    watch.desires(map_of(5, *ALL), "n2#1", 8.0)
+    watch.desires(with_3_replicas(5, *ALL), "n2#1", 8.0)
     watch.shard_turned(ShardTurn(9.0, frozenset(), 5, True, frozenset({"n3"})))
     assert not watch.desires(tier_map, "n2#1", 9.0)
 
@@ -67,9 +85,9 @@ def test_who_is_apart_from_an_owner_that_serves_does_not_have_all() -> None:
     watch = ReplicaHealth("n2")
     filling = replace(ALL[1], filling=True, apart=("n1",))
     watch.shard_turned(ShardTurn(1.0, frozenset(), 6, True))
-    assert not watch.desires(map_of(6, ALL[0], filling, ALL[2]), "n2#1", 1.0)
-    assert watch.desires(map_of(6, down(ALL[0], 6), filling, ALL[2]), "n2#1", 1.0)
+    assert not watch.desires(with_3_replicas(6, ALL[0], filling, ALL[2]), "n2#1", 1.0)
+    assert watch.desires(with_3_replicas(6, down(ALL[0], 6), filling, ALL[2]), "n2#1", 1.0)
     together = replace(filling, apart=())
-    assert not watch.desires(map_of(7, ALL[0], together, ALL[2]), "n2#1", 1.0)
+    assert not watch.desires(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.0)
     watch.shard_turned(ShardTurn(1.1, frozenset(), 7, True))
-    assert watch.desires(map_of(7, ALL[0], together, ALL[2]), "n2#1", 1.1)
+    assert watch.desires(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.1)

@@ -7,17 +7,16 @@ from unittest import mock
 
 import pytest
 
-from tests.unit.node.shard_world import CLIENT, KINDS, key, settings
+from tests.unit.node.core_world import WITH_N2, CoreWorld
+from tests.unit.node.shard_world import CLIENT, key, put
 from tiercluster.cluster.wire import (
     CLIENT_ID_BYTES,
     Counter,
     DeletePrefix,
-    Fields,
     Get,
     Incr,
     Kind,
     MapUpdate,
-    Mode,
     Peek,
     Pong,
     Propose,
@@ -28,111 +27,20 @@ from tiercluster.cluster.wire import (
     Store,
     Subscribe,
 )
-from tiercluster.node.cold_messages import ColdCommand
 from tiercluster.node.events import (
-    Event,
     PeerReplied,
     Requested,
     TurnBegan,
     TurnEnded,
 )
-from tiercluster.node.messages import ServingChanged, ShardReport, UseMap, Withhold
+from tiercluster.node.messages import ServingChanged
 from tiercluster.node.shard import pending_admin
-from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.dedup import RequestDedup, SavedAnswer
-from tiercluster.node.shard.driver import drive
-from tiercluster.tiermap import MapState, Member, TierMap, decode_delta, decode_map, patch
-
-TOKEN = "boot"
-ALONE = TierMap("c", 1, 1, (Member("n1", "a:1", incarnation=f"{TOKEN}#1"),))
-WITH_N2 = replace(
-    ALONE, version=2, ring_version=2, members=(*ALONE.members, Member("n2", "a:2", incarnation="x"))
-)
-
-
-class CoreWorld:
-    """n1 with a lease from n2 for as long as `granted` was called not long ago."""
-
-    def __init__(
-        self,
-        tier_map: TierMap = WITH_N2,
-        on_quorum_loss: str = "fence",
-        peers: tuple[tuple[str, str], ...] = (("n2", "b:2"),),
-    ) -> None:
-        self.now = 100.0
-        self.replies: dict[tuple[bytes, int], Reply] = {}
-        self.reports: list[ShardReport] = []
-        config = replace(settings(), on_quorum_loss=on_quorum_loss, peers=peers)
-        self.core = ShardCore(config, TOKEN, self.now)
-        self.step(Withhold(frozenset(), True))
-        self.use(tier_map)
-        self.granted()
-
-    def step(self, event: Event) -> None:
-        drive(self.core, self, event, self.now)
-
-    def tick(self) -> None:
-        """End a turn in which the timers are due."""
-        self.core.due = self.now
-        self.step(TurnEnded(False))
-
-    def flush(self) -> None:
-        """End a turn before any timer is due."""
-        self.core.due = max(self.core.due, self.now + 1e-6)
-        self.step(TurnEnded(False))
-
-    def use(self, tier_map: TierMap) -> None:
-        self.map = tier_map
-        self.step(UseMap(MapState(tier_map)))
-
-    def granted(self) -> None:
-        self.tick()
-        version, sent_ms = self.map.version, int(self.now * 1000)
-        pong = Pong("n2", "x", sent_ms, version, "", 400)
-        self.step(PeerReplied("n2", Reply(Kind.PEER_PING, 0, version, 0, Status.OK, pong)))
-
-    def pass_by(self, seconds: float) -> None:
-        self.now += seconds
-        self.tick()
-
-    # --- doors ----------------------------------------------------------------------------------
-
-    def reply(self, identity: bytes, reply: Reply) -> bool:
-        self.replies[identity, reply.rid] = reply
-        return True
-
-    def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
-                  body: bytes) -> bool:  # fmt: skip
-        return True
-
-    def link_peers(self, tier_map: TierMap) -> None:
-        pass
-
-    def tell_cold(self, command: ColdCommand) -> bool:
-        return True
-
-    def tell_control(self, report: ShardReport) -> None:
-        self.reports.append(report)
-
-    # --- requests -------------------------------------------------------------------------------
-
-    def ask(self, rid: int, fields: Fields, body: bytes = b"", *, client: bytes = CLIENT,
-            retry: bool = False, version: int | None = None, deadline: float = 200.0,
-            connection: bytes = b"new") -> Reply:  # fmt: skip
-        kind, version = (
-            KINDS[type(fields).__name__],
-            self.map.version if version is None else version,
-        )
-        request = Request(kind, rid, version, int(deadline * 1000), client, retry, fields, body)
-        self.step(Requested(connection, request))
-        return self.replies[connection, rid]
-
-    def value(self, name: str) -> bytes:
-        return self.ask(1000, Get((key(name),), False), client=b"reader--").body
+from tiercluster.tiermap import Member, TierMap, decode_delta, decode_map, patch
 
 
 def store(value: bytes) -> Store:
-    return Store(int(Mode.SET), (key("k"),), (len(value),), b"\0", (None,), ())
+    return put(key("k"), value)
 
 
 def test_who_subscribed_is_told_what_changes_in_the_map() -> None:

@@ -7,8 +7,9 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.unit.node.shard.copies_world import N1, N2, N3, World, down, key_of, map_of, put, status
-from tests.unit.node.shard_world import settings
+from tests.unit.node.maps import down, map_of
+from tests.unit.node.replicas_world import N1, N2, N3, World, key_of, status
+from tests.unit.node.shard_world import put, settings
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import (
     Count,

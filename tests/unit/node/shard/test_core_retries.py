@@ -6,8 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.shard.copies_world import N1, N2, N3, World, down, key_of, map_of, put, status
-from tests.unit.node.shard_world import CLIENT, key
+from tests.unit.node.maps import down, map_of
+from tests.unit.node.replicas_world import (
+    N1,
+    N2,
+    N3,
+    World,
+    key_of,
+    named,
+    replicated,
+    status,
+    taken_over,
+)
+from tests.unit.node.shard_world import CLIENT, key, put
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import (
@@ -27,7 +38,6 @@ from tiercluster.node.events import (
     Requested,
 )
 from tiercluster.node.replication.replica_state import NEW_S
-from tiercluster.node.write_names import COUNTED
 from tiercluster.tiermap import NodeState
 
 
@@ -141,29 +151,6 @@ def test_a_write_that_this_node_was_told_of_and_has_dropped_since_is_not_said_to
         assert (status(answer), found.body) == (Status.UNKNOWN_OUTCOME, b"5")
     else:
         assert (status(answer), found.body) == (Status.OK, b"6")
-
-
-def replicated(world: World, name: bytes, value: bytes, names: bytes, seq: int = 1) -> None:
-    message = Replicate(
-        "n3", "i3", "boot#1", 1, seq, False, b"\0", (name,), (7,), (len(value),), b"\0", (None,),
-        names, b"", (), (),
-    )  # fmt: skip
-    request = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-n3-", False, message, value)
-    world.step(Requested(b"n3", request))
-    reply = world.replies[b"n3", seq]
-    assert isinstance(reply.fields, Confirmed)
-    assert reply.fields.applied == seq
-
-
-def named(rid: int, counts: bool = False) -> bytes:
-    number = rid | (COUNTED << 56 if counts else 0)
-    return CLIENT + number.to_bytes(8, "big") + (5000).to_bytes(4, "big")
-
-
-def taken_over(world: World) -> None:
-    world.use(map_of(2, N1, N2, down(N3, 2)))
-    world.now += 0.1
-    world.granted()
 
 
 def test_the_next_owner_answers_the_retry_of_what_it_has_a_copy_of() -> None:

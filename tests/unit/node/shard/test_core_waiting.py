@@ -6,7 +6,21 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.shard.copies_world import N1, N2, N3, World, down, key_of, map_of, put, status
+from tests.unit.node.maps import down, map_of
+from tests.unit.node.replicas_world import (
+    EARLIER,
+    FILLING,
+    LARGE,
+    LATER,
+    N1,
+    N2,
+    N3,
+    World,
+    key_of,
+    settle,
+    status,
+)
+from tests.unit.node.shard_world import put
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import (
     Confirmed,
@@ -28,11 +42,6 @@ from tiercluster.node.events import (
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.tiermap import Health, Member, NodeState, Tier
 
-LARGE = bytes(200_000)  # for memory
-FILLING = replace(N2, filling=True)
-EARLIER = map_of(1, N1, FILLING, N3)  # n1 owns what is n2's
-LATER = map_of(2, N1, N2, N3)
-
 
 def memory(member: Member, health: Health) -> Member:
     tiers = (t if t.tier is Tier.COLD else replace(t, health=health) for t in member.tiers)
@@ -40,7 +49,7 @@ def memory(member: Member, health: Health) -> Member:
 
 
 def cas(name: bytes, value: bytes, version: int) -> Store:
-    return Store(int(Mode.CAS), (name,), (len(value),), b"\0", (None,), (version,))
+    return put(name, value, Mode.CAS, version)
 
 
 def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "boot#1") -> str:
@@ -54,13 +63,6 @@ def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "bo
     fields = world.replies[b"n2", 1].fields
     assert isinstance(fields, Confirmed)
     return fields.why
-
-
-def settle(world: World) -> None:
-    for _ in range(6):
-        world.now += 0.15
-        world.granted()
-        world.confirm()
 
 
 def version_of(world: World, name: bytes, value: bytes) -> int:

@@ -6,9 +6,23 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.shard.copies_world import N1, N2, N3, World, down, key_of, map_of, put, status
-from tests.unit.node.shard.test_core_retries import named, replicated, taken_over
-from tests.unit.node.shard.test_core_waiting import EARLIER, LARGE, LATER, settle
+from tests.unit.node.maps import down, map_of
+from tests.unit.node.replicas_world import (
+    EARLIER,
+    LARGE,
+    LATER,
+    N1,
+    N2,
+    N3,
+    World,
+    key_of,
+    named,
+    replicated,
+    settle,
+    status,
+    taken_over,
+)
+from tests.unit.node.shard_world import put
 from tiercluster.cluster.wire import NAME_BYTES, Delete, Mode, Replicate, Status, Store, Stored
 from tiercluster.node.shard import set_retries
 from tiercluster.node.write_names import BY_KEY

@@ -10,7 +10,7 @@ import pytest
 
 import tiercluster
 from tests.unit.node.control.coordinator_world import World
-from tests.unit.node.shard.test_core import CoreWorld
+from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.shard_world import key, only
 from tiercluster.cluster.wire import Store
 from tiercluster.node.events import (

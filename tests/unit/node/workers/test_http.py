@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.node.shard.test_core import CoreWorld
+from tests.unit.node.core_world import CoreWorld
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.latency import IDLE, Pace
 from tiercluster.node.messages import PeerHeard, ServingChanged, ShardStats, TierStats

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from tests.unit.node.shard.test_core import CoreWorld
+from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.shard_world import CLIENT, KINDS, key, settings
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import slot_of
@@ -14,13 +14,11 @@ from tiercluster.cluster.wire import (
     Fields,
     Get,
     Kind,
-    Mode,
     Pong,
     Replicate,
     Reply,
     Request,
     Status,
-    Store,
 )
 from tiercluster.node.cold_messages import ColdCommand, ColdWrite, ColdWritten
 from tiercluster.node.events import (
@@ -29,14 +27,13 @@ from tiercluster.node.events import (
 )
 from tiercluster.node.messages import ShardReport, ShardTurn, Withhold
 from tiercluster.node.shard.core import ShardCore
+from tiercluster.node.write_names import COUNTED
 from tiercluster.tiermap import Member, NodeState, TierMap
+
+from .maps import down, map_of
 
 N1 = Member("n1", "a:1", incarnation="boot#1", since_version=1)
 N2, N3 = (Member(f"n{i}", "a:1", incarnation=f"i{i}", since_version=1) for i in (2, 3))
-
-
-def map_of(version: int, *members: Member) -> TierMap:
-    return TierMap("c", version, version, members, replicas=2)
 
 
 ALL = map_of(1, N1, N2, N3)
@@ -46,14 +43,6 @@ TABLE = holders(ALL)
 def key_of(owner: str, copy: str, number: int = 0) -> bytes:
     names = (key(f"k{i}") for i in range(1000))
     return [k for k in names if TABLE[slot_of(k)] == (owner, copy)][number]
-
-
-def down(who: Member, version: int) -> Member:
-    return replace(who, state=NodeState.DOWN, since_version=version)
-
-
-def put(name: bytes, value: bytes = b"v", mode: Mode = Mode.SET) -> Store:
-    return Store(int(mode), (name,), (len(value),), b"\0", (None,), ())
 
 
 class World(CoreWorld):
@@ -138,3 +127,39 @@ class World(CoreWorld):
 def status(answer: Callable[[], Reply | None]) -> Status | None:
     reply = answer()
     return None if reply is None else reply.status
+
+
+def replicated(world: World, name: bytes, value: bytes, names: bytes, seq: int = 1) -> None:
+    message = Replicate(
+        "n3", "i3", "boot#1", 1, seq, False, b"\0", (name,), (7,), (len(value),), b"\0", (None,),
+        names, b"", (), (),
+    )  # fmt: skip
+    request = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-n3-", False, message, value)
+    world.step(Requested(b"n3", request))
+    reply = world.replies[b"n3", seq]
+    assert isinstance(reply.fields, Confirmed)
+    assert reply.fields.applied == seq
+
+
+def named(rid: int, counts: bool = False) -> bytes:
+    number = rid | (COUNTED << 56 if counts else 0)
+    return CLIENT + number.to_bytes(8, "big") + (5000).to_bytes(4, "big")
+
+
+def taken_over(world: World) -> None:
+    world.use(map_of(2, N1, N2, down(N3, 2)))
+    world.now += 0.1
+    world.granted()
+
+
+LARGE = bytes(200_000)  # for memory
+FILLING = replace(N2, filling=True)
+EARLIER = map_of(1, N1, FILLING, N3)  # n1 owns what is n2's
+LATER = map_of(2, N1, N2, N3)
+
+
+def settle(world: World) -> None:
+    for _ in range(6):
+        world.now += 0.15
+        world.granted()
+        world.confirm()

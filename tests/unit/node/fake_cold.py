@@ -1,0 +1,116 @@
+"""The cold process on a dict."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.node.cold_messages import (
+    ColdAnswer,
+    ColdBlocks,
+    ColdClose,
+    ColdCommand,
+    ColdDone,
+    ColdFailed,
+    ColdFault,
+    ColdOpen,
+    ColdOpened,
+    ColdProbe,
+    ColdRead,
+    ColdStop,
+    ColdWrite,
+    ColdWritten,
+)
+from tiercluster.node.entries.sight import Below, Found
+from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.shard.engine import ShardEngine
+from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
+from tiercluster.node.tiers.entry import COLD
+
+
+@dataclass
+class FakeCold:
+    """The cold process's contract on a dict. ``failing`` makes each operation fail (a disk that is
+    full or read-only can still be read unless ``unreadable``; what is damaged shows when it is
+    read), ``silent`` leaves it unanswered (but done, which is the worst case)."""
+
+    blocks: dict[int, bytes] = field(default_factory=dict)
+    failing: FailureKind | None = None
+    silent: bool = False
+    unreadable: bool = False
+    closed: bool = False
+    marker: tuple[str, int] | None = None
+    index: bytes = b""
+    log: list[ColdCommand] = field(default_factory=list)
+
+    def do(self, command: ColdCommand) -> ColdAnswer | None:
+        self.log.append(command)
+        answer = self._do(command)
+        return None if self.silent else answer
+
+    def _failure(self, command: ColdCommand) -> Failure | None:
+        is_read = isinstance(command, ColdRead)
+        is_closed = self.closed and not isinstance(command, ColdOpen | ColdProbe)
+        if is_closed:
+            return Failure(FailureKind.GONE)
+        if self.failing in (FailureKind.NO_SPACE, FailureKind.READ_ONLY):
+            return Failure(self.failing) if not is_read or self.unreadable else None
+        if self.failing is FailureKind.CORRUPT:
+            return Failure(self.failing) if isinstance(command, ColdProbe) else None
+        return Failure(self.failing) if self.failing else None
+
+    def _do(self, command: ColdCommand) -> ColdAnswer | None:
+        if isinstance(command, ColdFault | ColdStop):
+            return None
+        failure = self._failure(command)
+        if failure is not None:
+            return ColdFailed(command.token, failure, 0.001)
+        match command:
+            case ColdWrite(token, blocks, capacity):
+                self.blocks.update(blocks)
+                while self.size_bytes > capacity:
+                    del self.blocks[min(self.blocks)]
+                return ColdWritten(token, self.oldest, self.size_bytes, 0.001)
+            case ColdRead(token, numbers, ordinals):
+                if self.failing is FailureKind.CORRUPT and numbers:
+                    damaged = Failure(FailureKind.CORRUPT)
+                    return ColdBlocks(token, (None,) * len(numbers), 0.001, damaged)
+                parts = Packer().cut(map(self.blocks.get, numbers), ordinals)
+                return ColdBlocks(token, parts, 0.001)
+            case ColdProbe(token):
+                self.closed = False
+                return ColdDone(token, 0.001)
+            case ColdOpen(token, wipe):
+                if wipe:
+                    self.blocks.clear()
+                self.closed = False
+                return ColdOpened(token, None, b"", self.oldest, self.size_bytes)
+            case ColdClose(token, marker, index):
+                self.closed, self.marker, self.index = True, marker, index
+                return ColdDone(token, 0.001)
+        return None
+
+    @property
+    def oldest(self) -> int:
+        return min(self.blocks, default=0)
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(map(len, self.blocks.values()))
+
+    def opened(self) -> ColdOpened:
+        """What the next process is told."""
+        self.closed = False
+        return ColdOpened(0, self.marker, self.index, self.oldest, self.size_bytes)
+
+
+def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> bytes | None:
+    """What this shard has of the key, in memory or on the disk."""
+    store, slot = shard._store, slot_of(name)
+    sight = store.find(name, slot, now)
+    if isinstance(sight, Below) and sight.place == COLD:
+        number, ordinal = divmod(sight.address, MOST_ENTRIES)
+        plain = store.packed.packer.unpack(cold.blocks.get(number, b""))
+        record = record_at(plain, ordinal) if isinstance(plain, bytes) else None
+        sight = store.find(name, slot, now, {sight.address: record})
+    return sight.value if isinstance(sight, Found) else None
