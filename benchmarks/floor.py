@@ -1,5 +1,6 @@
-"""The least that two calls can cost over ZeroMQ in Python: `python benchmarks/floor.py`.
+"""The least that three calls can cost in Python: `python benchmarks/floor.py`.
 
+    get              the server's CPU time, over plain TCP with a header in CBOR, beside a node's
     get of 100       beside pymemcache with memcached; server and client have a CPU each
     replicated set   client -TCP-> owner -ZeroMQ-> replica and back, beside redis-py with `WAIT 1`
                      on a Redis with one replica; nothing is pinned to a CPU
@@ -16,6 +17,7 @@ from __future__ import annotations
 import io
 import os
 import random
+import selectors
 import statistics
 import struct
 import tempfile
@@ -27,10 +29,14 @@ from pathlib import Path
 from socket import IPPROTO_TCP, MSG_WAITALL, TCP_NODELAY, create_connection, create_server
 from socket import socket as tcp_socket
 
+import cbor2
+import cpu_cost
 import zmq
 from crowd import VALUE, redis_with_replica, repeated
 from peers import BULK, KEYS, VALUE_BYTES, memcached_subject
-from servers import free_port
+from servers import READY_S, free_port
+
+from tiercluster import Client
 
 ROUNDS = 7
 CALLS = 1000
@@ -41,11 +47,14 @@ SET, DONE = b"key0" + BETWEEN + VALUE, b"+"
 Get = Callable[[list[str]], object]
 
 
-def start(stack: ExitStack, target: Callable[..., None], *args: object) -> None:
+def start(stack: ExitStack, target: Callable[..., None], *args: object) -> int:
+    """Run it in a process of its own, and return the pid."""
     server = get_context("spawn").Process(target=target, args=args, daemon=True)
     server.start()
     stack.callback(server.join)
     stack.callback(server.terminate)
+    assert server.pid is not None
+    return server.pid
 
 
 def serve(port: int, cpu: int) -> None:
@@ -156,6 +165,43 @@ def replicated_set() -> None:
           f"floor / its time {floor / theirs:.2f}")  # fmt: skip
 
 
+def serve_gets(listener: tcp_socket) -> None:
+    client, _ = listener.accept()
+    client.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
+    values, selector = {b"key0": VALUE}, selectors.DefaultSelector()
+    selector.register(client, selectors.EVENT_READ)
+    while selector.select(READY_S) and (asked := client.recv(2**16)):
+        *head, (key,) = cbor2.loads(asked)
+        client.sendall(cbor2.dumps((*head, (len(values[key]),))) + values[key])
+
+
+def single_get() -> None:
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        address, node = stack.enter_context(cpu_cost.node(Path(directory)))
+        client = stack.enter_context(Client(address, serializer="bytes", timeout=READY_S))
+        client.set("key0", VALUE)
+        with create_server(("127.0.0.1", 0)) as listener:
+            server = start(stack, serve_gets, listener)
+            connection = stack.enter_context(create_connection(listener.getsockname()))
+
+        def bare(rid: int) -> None:
+            connection.sendall(cbor2.dumps((1, 1, rid, 1, 0, bytes(8), False, (b"key0",))))
+            connection.recv(2**16)
+
+        def cpu_us(call: cpu_cost.Call, pid: int) -> float:
+            return cpu_cost.cost(call, CALLS, cpu_cost.cpu_clock(pid), 0.0)[1]
+
+        pairs = [
+            (cpu_us(bare, server), cpu_us(lambda _: client.get("key0"), node))
+            for _ in range(ROUNDS)
+        ]
+    floor, ours = (statistics.median(column) for column in zip(*pairs, strict=True))
+    print(
+        f"get: floor {floor:.0f} us of CPU, a node {ours:.0f} us, ours / floor {ours / floor:.2f}"
+    )
+
+
 if __name__ == "__main__":
+    single_get()
     bulk_get()
     replicated_set()
