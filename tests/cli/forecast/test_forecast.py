@@ -16,9 +16,10 @@ from tests.cli.fakes import FakeCluster, drained
 from tests.harness.process import python_output
 from tiercluster.cli.bench.workload import zipf_keys, zipf_weights
 from tiercluster.cli.forecast.forecast import forecast
-from tiercluster.cli.forecast.miniature import Miniature, Room
+from tiercluster.cli.forecast.miniature import MISSED, Miniature, Room
 from tiercluster.cli.forecast.outcome import outcome
 from tiercluster.cluster.errors import Unavailable
+from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.tiermap import TIERS, Event, Tier, TierState
 
 HALF = 4000
@@ -33,7 +34,8 @@ def played(then: Room) -> list[int]:
     tiers = Miniature(ROOM, reads_per_s=1000.0)
     tiers.play(KEYS[:HALF])
     tiers.use(then)
-    return tiers.play(KEYS[HALF:])
+    places = tiers.play(KEYS[HALF:])
+    return [places.count(place) for place in range(MISSED + 1)]
 
 
 def told(share: float = 1.0, **more: object) -> dict[str, Any]:
@@ -68,6 +70,48 @@ def test_replicas_answer_for_a_drained_disk_as_long_as_they_are_asked() -> None:
     assert helped is not None
     assert helped.after.answered[3] > 100
     assert helped.after.hit_ratio > alone.after.hit_ratio + 0.05
+
+
+@pytest.mark.parametrize("more_hits", [-300, 300])
+def test_a_drained_disk_costs_the_hits_that_the_node_counted_there(more_hits: int) -> None:
+    """Unlike the miniature's disk, a real one has values that expire or predate the sample."""
+    hot, warm, cold, remote, missed = played(ROOM)
+    counts = hot, warm, cold + more_hits, remote, missed - more_hits
+    found = forecast(told(counts=counts), TIERS, Tier.COLD)
+    assert found is not None
+    expected = 1 - played(replace(ROOM, cold=0))[-1] / HALF
+    assert found.after.hit_ratio == pytest.approx(expected, abs=0.02)
+
+
+@pytest.mark.parametrize(
+    ("tier", "replicas", "answered"),
+    [
+        (Tier.HOT, False, (0, 300, 700, 0)),
+        (Tier.WARM, False, (100, 0, 900, 0)),
+        (Tier.COLD, False, (100, 200, 0, 0)),
+        (Tier.COLD, True, (100, 200, 0, 700)),
+    ],
+)
+def test_hits_that_the_sample_does_not_explain_go_to_the_next_place(
+    tier: Tier, replicas: bool, answered: tuple[int, ...]
+) -> None:
+    each_once = array("I", range(2 * HALF)).tobytes()
+    said = told(reads=each_once, counts=(100, 200, 700, 0, 0), seconds=1, replicas=replicas)
+    found = forecast(said, TIERS, tier)
+    assert found is not None
+    assert found.after.answered == answered
+
+
+def test_the_miniature_keeps_room_free_in_warm_only_if_it_has_a_disk() -> None:
+    keys = [*range(8), 0]
+    assert Miniature(Room(0, 8, 64), 1.0).play(keys)[-1] == COLD
+    assert Miniature(Room(0, 8, 0), 1.0).play(keys)[-1] == WARM
+
+
+def test_the_miniature_promotes_at_once_what_is_about_to_leave_the_disk() -> None:
+    tiers = Miniature(Room(4, 0, 64), 1.0)
+    tiers.play(range(4 + 64))
+    assert tiers.play([0, 0, 30, 30]) == [COLD, HOT, COLD, COLD]
 
 
 def test_nothing_is_foreseen_from_too_few_reads() -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from array import array
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from tiercluster.node.entries.read_sample import ALL
+from tiercluster.node.tiers.entry import REMOTE
 from tiercluster.tiermap import Tier
 
 from .miniature import MISSED, Miniature, Room
@@ -43,8 +45,8 @@ def forecast(
     """Predict from a node's answer to READ_SAMPLE; None if it has seen too few reads. ``usable``:
     its tiers that are in service now. ``copies``: how many nodes hold each entry.
 
-    Only the change in misses is simulated. The node's own count is exact, and includes effects that
-    no sample shows, such as expiry."""
+    The simulation only tells where the reads of each place go. How many there are is the node's own
+    count, which is exact and includes effects that no sample shows, such as expiry."""
     if not said.get("reads") or not sum(said["counts"]):
         return None
     earlier = [key for key in array("I", said.get("earlier", b"")) if key < said["share"] * ALL]
@@ -56,10 +58,7 @@ def forecast(
     if drained is Tier.COLD and said["replicas"]:
         left = replace(left, replica=room.cold)
     before, after = (_played(room, then, reads, half, sampled / seconds) for then in (room, left))
-    more_missed = (after[MISSED] - before[MISSED]) * sum(counts) / sampled
-    missed = min(max(0.0, counts[MISSED] + more_missed), sum(counts))
-    each = (sum(counts) - missed) / max(1, sum(after[:MISSED]))
-    expected = [each * hits for hits in after[:MISSED]] + [missed]
+    expected = _redistributed(counts, before, after, left)
     return Forecast(_load(counts, seconds), _load(expected, seconds), sum(counts))
 
 
@@ -71,12 +70,32 @@ def _room(said: Mapping[str, Any], usable: Sequence[Tier], copies: int) -> Room:
 
 
 def _played(room: Room, then: Room, reads: list[int], half: int, reads_per_s: float) -> list[int]:
-    """Warm up on the first half, then drain and count the second. The tiers' contents at the drain
+    """Warm up on the first half, then drain and play the second. The tiers' contents at the drain
     determine the hits for a long time, especially if reads come in loops."""
     tiers = Miniature(room, reads_per_s)
     tiers.play(reads[:half])
     tiers.use(then)
     return tiers.play(reads[half:])
+
+
+def _redistributed(
+    counts: Sequence[int], before: list[int], after: list[int], left: Room
+) -> list[float]:
+    """Split each place's count as the drain splits its simulated reads (post-stratification).
+    ``before`` and ``after``: the places that answer the same reads without and with the drain."""
+    expected = [0.0] * len(counts)
+    for place, count in enumerate(counts):
+        moves = Counter(new for old, new in zip(before, after, strict=True) if old == place)
+        moves = moves or Counter([_first_in_service(place, left)])
+        for new, reads in moves.items():
+            expected[new] += count * reads / moves.total()
+    return expected
+
+
+def _first_in_service(start: int, room: Room) -> int:
+    """Where the reads of a place go if the simulation has none there. Replicas keep theirs."""
+    in_service = room.hot, room.warm, room.cold, room.replica or start == REMOTE
+    return next((place for place in range(start, MISSED) if in_service[place]), MISSED)
 
 
 def _load(counts: Sequence[float], seconds: float) -> Load:

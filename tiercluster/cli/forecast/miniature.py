@@ -1,9 +1,10 @@
-"""A node's tiers in miniature: they hold keys without values, and count where reads are answered.
+"""A node's tiers in miniature: they hold keys without values, and tell where reads are answered.
 
-    hot, by the real policy --evicted--> one log: its newest entries are in warm, older ones in cold
-     ^------- read twice ----------------'                            those beyond on no tier
+    hot, by the real policy --evicted--> warm --the oldest--> the log of cold --> on no tier
+     ^------- read again -----------------'--------------------'
 
 A full disk uses the real admission policy, and gives entries that were read a second chance.
+An entry that moves up leaves a dead copy in cold, but none in warm, as if it had its own block.
 
 A sample of the keys behaves in scaled-down tiers as all keys do in the real ones (Waldspurger et
 al., Cache Modeling and Optimization using Miniature Simulations, ATC 2017).
@@ -11,11 +12,14 @@ al., Cache Modeling and Optimization using Miniature Simulations, ATC 2017).
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from tiercluster.node.entries.cold_disk import DUE_SHARE
 from tiercluster.node.entries.lost_blocks import REMEMBERED_S
 from tiercluster.node.entries.retention import Promotion
+from tiercluster.node.entries.tiering import LEAVING_SHARE
 from tiercluster.node.tiers.admission import AdmissionFilter
 from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, WARM
 from tiercluster.node.tiers.eviction import S3Fifo
@@ -40,70 +44,78 @@ class Miniature:
 
     room: Room
     reads_per_s: float
-    counts: list[int] = field(default_factory=lambda: [0] * (MISSED + 1))
     _policy: S3Fifo = field(default_factory=S3Fifo)
     _hot: dict[int, int] = field(default_factory=dict)  # rows
-    _log: dict[int, tuple[int, bool, int]] = field(default_factory=dict)  # place, was read, time
+    _warm: OrderedDict[int, None] = field(default_factory=OrderedDict)  # oldest first
+    _log: dict[int, tuple[int, int]] = field(default_factory=dict)  # position, time
     _written: list[int] = field(default_factory=list)  # the keys of the log, in order
-    _hand: int = 0  # the number of them that have left the disk
+    _hand: int = 0  # the number of them that have had their second chance
+    _marked: set[int] = field(default_factory=set)  # read since they left hot
     _admission: AdmissionFilter | None = None
     _promotion: Promotion = field(default_factory=Promotion)
     _reads: int = 0
 
     def play(self, keys: Iterable[int]) -> list[int]:
-        """Read these keys; return how many reads each place has answered, and the misses."""
-        self.counts = [0] * (MISSED + 1)
+        """Read these keys; return the place that answered each, or MISSED."""
+        places = []
         for key in keys:
             self._reads += 1
-            self.counts[self._read(key)] += 1
+            places.append(self._read(key))
             self._give_second_chances()
-        return self.counts
+        return places
 
     def use(self, room: Room) -> None:
-        """Resize the tiers; entries that no longer fit into hot move down."""
+        """Take the tiers without room out of service; their entries move down."""
         self.room = room
         self._admission = self._admission if room.cold else None
-        self._evict()
+        if not room.hot:
+            for key in [int.from_bytes(name) for name in self._policy.hottest_first()]:
+                self._policy.remove(self._hot.pop(key))
+                self._append(key)
+        self._spill()
+        self._give_second_chances()
 
     def _read(self, key: int) -> int:
         if key in self._hot:
             self._policy.hit(self._hot[key])
             return HOT
-        at, was_read, since = self._log.get(key, (0, False, 0))
-        place = self._place(len(self._written) - at, since) if at else MISSED
+        place = self._place(key)
         if self._admission:
             self._admission.note_read(key.to_bytes(4), is_miss=place == MISSED)
-        if place == MISSED:
-            self._log.pop(key, None)
-            self._store(key, is_proven=False)
-        elif self.room.hot and (place == REMOTE or (was_read and self._moves_up(key, place))):
-            del self._log[key]
-            self._store(key, is_proven=True)
+        if place == MISSED or (self.room.hot and self._moves_up(key, place)):
+            self._forget(key)
+            self._store(key, is_proven=place != MISSED)
         else:
-            self._log[key] = at, True, since
+            self._marked.add(key)
         return place
 
     def _moves_up(self, key: int, place: int) -> bool:
-        name = key.to_bytes(4)
-        return not self._admission or self._promotion.note_reread(name, place, self.room.hot)
+        if place == REMOTE or (place == COLD and self._log[key][0] < self._hand):
+            return True
+        if key in self._marked and self._admission:
+            return self._promotion.note_reread(key.to_bytes(4), place, self.room.hot)
+        return key in self._marked
 
     def _give_second_chances(self) -> None:
-        entries = int(self.room.warm + self.room.cold) + 1
-        while self.room.cold and len(self._written) - self._hand > entries:
-            self._admission = self._admission or AdmissionFilter(entries)
+        warm, cold = self.room.warm, self.room.cold
+        while cold and len(self._written) - self._hand > cold - cold / DUE_SHARE:
+            self._admission = self._admission or AdmissionFilter(int(warm + cold) + 1)
             key = self._written[self._hand]
-            self._hand += 1
-            if self._log.get(key, ())[:2] == (self._hand, True):
+            if key in self._marked and key in self._log and self._log[key][0] == self._hand:
+                self._forget(key)
                 self._append(key)
+            self._hand += 1
 
-    def _place(self, age: int, since: int) -> int:
-        """The location of an entry that has ``age`` newer ones after it in the log."""
-        room = self.room
-        if age < room.warm + room.cold:
-            return WARM if age < room.warm else COLD
+    def _place(self, key: int) -> int:
+        """The location of a key that is not in hot."""
+        if key not in self._log:
+            return WARM if key in self._warm else MISSED
+        position, since = self._log[key]
+        age = len(self._written) - position
+        if age <= self.room.cold:
+            return COLD
         is_remembered = self._reads - since < REMEMBERED_S * self.reads_per_s
-        is_there = is_remembered and age < room.warm + room.cold + room.replica
-        return REMOTE if is_there else MISSED
+        return REMOTE if is_remembered and age <= self.room.cold + self.room.replica else MISSED
 
     def _store(self, key: int, *, is_proven: bool) -> None:
         """Store a key that was promoted, or that the application wrote after a miss."""
@@ -121,5 +133,18 @@ class Miniature:
                 self._append(int.from_bytes(name))
 
     def _append(self, key: int) -> None:
-        self._written.append(key)
-        self._log[key] = len(self._written), False, self._reads
+        self._warm[key] = None
+        self._spill()
+
+    def _spill(self) -> None:
+        """With a disk to write to, warm keeps some of its room free."""
+        free = self.room.warm / LEAVING_SHARE if self.room.cold else 0
+        while len(self._warm) > self.room.warm - free:
+            key, _ = self._warm.popitem(last=False)
+            self._log[key] = len(self._written), self._reads
+            self._written.append(key)
+
+    def _forget(self, key: int) -> None:
+        self._warm.pop(key, None)
+        self._log.pop(key, None)
+        self._marked.discard(key)
