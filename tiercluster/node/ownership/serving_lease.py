@@ -41,9 +41,10 @@ class ServingLease:
     """The lease of one node: updated by the peers' answers, checked before every batch of
     requests.
 
-    If the map is on etcd, all members count as voters, but who reaches etcd can change the map
-    without a majority. A node that does not reach it may have an outdated map; it needs the grants
-    of all others: then none of them has helped to remove it."""
+    If the map is on etcd, all members count as voters, but any node that reaches etcd can change
+    the map without a majority. A node cut off from etcd may have an outdated map, so it needs
+    grants from all others: they prove that none has helped to remove it.
+    """
 
     def __init__(self, settings: DetectorSettings, is_voter: bool = True) -> None:
         self._settings = settings
@@ -88,14 +89,14 @@ class ServingLease:
 
     def joined(self, node: str, version: int) -> None:
         """The member began a new incarnation in the map of ``version``; call this before `use_map`.
-        It does not remember what it granted before, and may report this node while that lasts."""
+        It has forgotten its earlier grants, and may report this node before they expire."""
         self._joined_at[node] = version
         self._granted.pop(node, None)
         if node in self._early and self._early[node][0] < version:
             del self._early[node]
 
     def use_quorum(self, has_quorum: bool) -> None:
-        """``has_quorum``: this node hears of every new map."""
+        """``has_quorum``: this node receives every new map."""
         self._has_quorum = has_quorum
         if self._is_on_etcd:
             self._recompute()
@@ -133,15 +134,15 @@ class ServingLease:
                    _newest(times, self._others & self._voters, voters))  # fmt: skip
 
     def pinged(self, now: float) -> None:
-        """The pings due have been sent. If this is late, their silence since the last time does not
-        count."""
+        """Record that the due pings were sent. If they were late, the peers' silence since the
+        previous round does not count."""
         if now - self._pinged_at > self._settings.stall_s:
             self._waiting_since = max(now, self._waiting_since)
         self._pinged_at = now
 
     def stalled(self, now: float) -> None:
-        """This process was paused: the silence of the others says nothing yet, nor until the
-        connections that they dropped meanwhile are restored."""
+        """This process was paused: ignore the peers' silence until they have had time to
+        reconnect."""
         self._waiting_since = now + RELINK_S
 
     def state(self, now: float) -> LeaseState:

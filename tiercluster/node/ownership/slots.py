@@ -101,16 +101,18 @@ class SlotOwnership:
         return me.process == self._token
 
     def _may_be_leased(self, old: TierMap, new: TierMap) -> bool:
-        """Whether a member that is out now may still hold a lease when all others have confirmed.
-        It may if it was removed while UP, went together with a member that may have granted to it,
-        had not applied the map of those who voted it out, or if another process joined under its
-        name elsewhere. Such a lease also rests on grants of members that were behind; those grants
-        end when these members confirm."""
+        """Whether a member that is now out may still hold a lease after all others have confirmed.
+        - It was removed while UP.
+        - It went out together with a member that may have granted to it.
+        - It had not applied a map that includes all members that voted it out.
+        - Another process joined under its id elsewhere.
+        Such a lease also needs grants from lagging members, which stop granting when they
+        confirm."""
         if _somebody_moved(old, new):
             return True
         was = old.member(self._node)
         if was is None or was.state is not NodeState.UP or not self._is_ours(was):
-            # A newcomer cannot tell when they went, nor whether those that LEFT were UP then.
+            # A newcomer cannot tell when members went out, or whether LEFT ones were UP then.
             return any(m.state is not NodeState.UP and m.id != self._node for m in new.members)
         up = {m.id for m in new.members if m.state is NodeState.UP}
         gone = [m for m in old.members if m.state is NodeState.UP and m.id not in up]
@@ -143,7 +145,7 @@ class SlotOwnership:
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
         """The shard of ``node`` has applied the map of ``version``. A map newer than ours counts
-        once we have applied it, too: it may give the peer back what we are about to serve."""
+        only once we have applied it too: it may return our settling slots to that peer."""
         known = self._confirmed.get(node)
         if known is not None and known[0] == incarnation and known[1] >= version:
             return
@@ -160,7 +162,7 @@ class SlotOwnership:
                 self._confirmed[node] = (incarnation, version)
 
     def tick(self, now: float) -> None:
-        """Finish settling if only time was missing."""
+        """Finish settling once the fence has expired."""
         self._settle(now)
 
     def _settle(self, now: float) -> None:
@@ -183,8 +185,8 @@ class SlotOwnership:
 
 
 def _somebody_moved(old: TierMap, new: TierMap) -> bool:
-    """Whether an earlier process of a member may still run. It cannot at the same IP address, where
-    the port was free; a name may lead to another machine by now."""
+    """Whether a member's previous process may still be running. At the same IP address it cannot
+    be, as the port was free; a host name may now point to another machine."""
     now = {m.id: m for m in new.members if m.state is NodeState.UP}
     return any(
         m.state is NodeState.UP and _may_be_elsewhere(m, now.get(m.id, m)) for m in old.members

@@ -23,7 +23,7 @@ FILL_BYTES_PER_S = 32 * 2**20
 MOST_AHEAD_BYTES = 2 * 2**20  # unconfirmed in the stream, so that writes do not wait long
 MOST_READING = 64  # entries on disk at one time, in addition to clients' reads
 BURST_S = 0.05  # the most time that a late tick makes up for
-ENTRY_BYTES = 1600  # added for each entry: its overhead takes as long as so many bytes
+ENTRY_BYTES = 1600  # the fixed cost of sending an entry, in bytes
 
 
 @dataclass(slots=True)
@@ -58,9 +58,9 @@ class Backfill:
         self.entries = self.bytes = 0
 
     def begin(self, node: str, slots: tuple[int, ...], version: int) -> None:
-        """Send these slots to a node; slots that are already being sent are sent only once.
-        ``version`` is that of the map under which the node asks. Under a newer map it may have
-        started again, without what it got before."""
+        """Send these slots to a node, skipping those already in progress. ``version``: the map
+        version of its request. A newer one restarts the current bucket, as the node may have
+        discarded the entries sent so far."""
         epoch = self._streams.epoch(node)
         fill = self._fills.get(node)
         if fill is None or fill.epoch != epoch:
@@ -83,7 +83,7 @@ class Backfill:
         elapsed, self._last = min(now - self._last, BURST_S), now
         for node, fill in list(self._fills.items()):
             if not fill.epoch or self._streams.epoch(node) != fill.epoch:
-                del self._fills[node]  # it will ask again, whoever is the owner then
+                del self._fills[node]  # the node will ask the current owner again
                 continue
             allowance = self._bytes_per_s * elapsed
             while allowance > 0 and self._streams.backlog(node) < MOST_AHEAD_BYTES:
@@ -132,7 +132,7 @@ class Backfill:
         return ENTRY_BYTES
 
     def _send_packed(self, node: str, fill: _Fill, address: int, now: float) -> int:
-        """The block says whose entry it is. Perhaps it has moved up since."""
+        """Send a packed entry. Its key comes from the block; it may have been promoted since."""
         record = self._store.packed.look_at(address, now)
         if isinstance(record, Below):
             return self._read(node, fill, record, now)

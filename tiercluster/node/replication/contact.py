@@ -29,7 +29,7 @@ class Contact:
         self._offsets = {n: s for n, s in self._offsets.items() if known[n] == incarnations.get(n)}
 
     def clear(self) -> None:
-        """This node is another incarnation, which has pinged nobody yet."""
+        """Reset for a new incarnation of this node, which has pinged nobody yet."""
         self._heard.clear()
 
     def heard(self, node: str, now: float, map_version: int = 0) -> None:
@@ -54,9 +54,9 @@ class Contact:
         return 0 if offset is None else max(math.ceil((now + offset) * 1000), 0)
 
     def is_overdue(self, node: str, sent_at: float, now: float, after_s: float) -> bool:
-        """Whether the member should have confirmed what was sent at ``sent_at``. It cannot while
-        its map differs from ours. Replacing it for that makes another map, which sets more members
-        behind. So it has more time while either map changes, or ours is the older one."""
+        """Whether the member should have confirmed a message sent at ``sent_at``. It cannot while
+        its map differs from ours, and replacing it would create another map that more members lag
+        behind. So it gets more time while either map is changing, or ours is older."""
         version, version_at = self._maps.get(node, _NO_MAP)
         is_catching_up = (
             now - max(version_at, self._version_at) < after_s or version > self._version
@@ -68,5 +68,5 @@ class Contact:
         self._heard = dict.fromkeys(self._heard, now)
 
     def silent(self, now: float, after_s: float) -> set[str]:
-        """The members that have not answered for so long."""
+        """The members that have not answered for ``after_s``."""
         return {node for node, at in self._heard.items() if now - at > after_s}

@@ -69,13 +69,13 @@ class PendingAcks:
                 self._effects.waiting.append(Release(held.origin, held.answered, True))
 
     def give_up(self, is_lost: Callable[[PendingAnswer], bool]) -> None:
-        """Release the lost answers as unknown: nobody can tell any more whether they are true."""
+        """Release the answers that match ``is_lost`` with an unknown outcome."""
         for held in list(self._held):
             if is_lost(held):
                 del self._held[held]
                 self._effects.waiting.append(Release(held.origin, held.answered, False))
 
     def fail_all(self) -> None:
-        """Give up all answers and changes: nobody knows what became of earlier requests."""
+        """Give up all answers and changes: their outcomes are unknown."""
         self.give_up(lambda held: True)
         self._dirty.clear()

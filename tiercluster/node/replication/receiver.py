@@ -1,8 +1,8 @@
 """The receiving side of replication: this node's replicas of keys that others own.
 
-An owner's messages are applied in order, each once (`sender`), and only if the sender owns the
-slots by a map that is as new as its own. The changes go into the directory like this node's own
-entries, but nobody reads them until this node owns the slot.
+An owner's messages are applied in order, each once (`sender`), and only if our map is at least as
+new as the sender's and shows it as the owner. The changes go into the directory like this node's
+own entries, but clients cannot read them until this node owns the slot.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ ASKED_SLOTS = 4096  # per message
 
 _PUT, _DROP = int(OpKind.PUT), int(OpKind.DROP)
 _BEHIND = "this node has not applied that map yet"
-_OLD_MAP = "who keeps what has changed since that was sent"
-_OTHER_INCARNATION = "that was meant for another incarnation, or comes from one"
+_OLD_MAP = "the slot assignment has changed since this was sent"
+_OTHER_INCARNATION = "the message is from or for another incarnation"
 _CLOSING = "this node is stopping, and its store is closed"
 _GAP = "messages before this one are missing"
 _ACK = Status.OK, Ack(), b""
@@ -127,7 +127,7 @@ class ReplicationReceiver:
         return Status.OK, Confirmed(mine, asked.epoch, applied, why), b""
 
     def may_tell(self, request: Request) -> bool:
-        """Whether this node has all writes that the sender, their owner, has answered."""
+        """Whether this node may answer an owner's read: it has all of its acknowledged writes."""
         asked = request.fields
         assert isinstance(asked, Get)
         table = self._replica_state.table
@@ -215,7 +215,7 @@ class ReplicationReceiver:
         elif is_incr:
             total = integer_of(value)
             if total is None:
-                return  # no INCR returned that
+                return  # not a valid INCR result
             fields = Counter(True, True, total, version)
         else:
             fields = Stored((version,))
@@ -257,7 +257,7 @@ class ReplicationReceiver:
         return any(place < COLD for place in self._store.tier_health.writable)
 
     def fill(self, request: Request) -> Answered:
-        """Begin to fill a node that asks for slots of this one."""
+        """Start a backfill for a replica that asks for slots owned by this node."""
         asked = request.fields
         assert isinstance(asked, Fill)
         me, sender = self._view.me, self._view.map.member(asked.node)

@@ -29,7 +29,7 @@ from tiercluster.tiermap import NodeState, TierMap
 
 from .witness import Witness
 
-NEW_S = PRIOR_S + 2.0  # no call from before that is still being retried
+NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
 
 
 class ReplicaState:
@@ -112,7 +112,7 @@ class ReplicaState:
         return had_any
 
     def _compare(self, before: Choices, has_gap: bool) -> None:
-        """Begin and end the keeping of slots. ``has_gap``: this node has skipped maps, under which
+        """Start and stop keeping slots. ``has_gap``: this node has skipped maps, under which
         another node may have owned the slots that it replicates."""
         if self.table is before and not has_gap:
             return
@@ -157,18 +157,18 @@ class ReplicaState:
             self._began[self.era] = now
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
-        """Whether any of these slots has been kept for so short a time that a write from before may
-        still be retried, whose name this node was not told."""
+        """Whether any of these slots was gained so recently that an earlier write, unknown to this
+        node, may still be retried."""
         return any(now - self._began.get(self._since[slot], -math.inf) < NEW_S for slot in slots)
 
     # --- the writes of the owners ---------------------------------------------------------------
 
     def filled(self, owner: str, slots: tuple[int, ...]) -> None:
-        """The owner has sent all entries that it has of these slots."""
+        """The owner has sent all its entries in these slots."""
         self._missing -= {s for s in self._missing.intersection(slots) if self.owner_of(s) == owner}
 
     def lost_some(self) -> None:
-        """A tier is gone, and replicas with it. The entries still here are as good as before."""
+        """A tier was lost, so replicated slots need a backfill. Other entries stay valid."""
         node = self._node
         self._missing.update(s for s, kept_by in enumerate(self.table) if node in kept_by[1:])
 

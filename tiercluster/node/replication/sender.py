@@ -9,9 +9,9 @@ message n + 1 only after n, so at any time it has exactly what this node had at 
 An answer about a key waits (`pending_acks`) until every stream has confirmed what was queued for
 that key. That includes reads: a value that was read must not be lost with this node.
 
-A peer that confirms nothing does not block answers for ever: the map shows it DOWN, or apart from
-this node. In a minority no map can say so. Then this node stops replicating (`suspend`), and later
-starts again, which makes the peer forget what it has of this node (`ReplicaState.missed_writes`).
+A peer that confirms nothing does not block answers forever: the map will show it DOWN, or apart
+from this node. In a minority the map cannot change, so this node stops replicating (`suspend`).
+When it resumes, the peer discards its copies of our entries (`ReplicaState.missed_writes`).
 
 A pure core. Times are monotonic seconds.
 """
@@ -80,7 +80,7 @@ class ReplicationSender:
             member = up.get(node)
             if member is None or member.incarnation != stream.to:
                 self._end(stream)
-                self._lost.discard(node)  # what it had is gone, or invisible to its new incarnation
+                self._lost.discard(node)  # its copies are gone, or invisible to its new incarnation
         for node in [node for node in self._streams if node not in self.owned.peers]:
             self._end(self._streams[node])
         for node in self.owned.peers:
@@ -125,8 +125,7 @@ class ReplicationSender:
         return bool(self._streams) and not self.is_suspended
 
     def replica_of(self, slot: int) -> str:
-        """A node that has confirmed to replicate the slot; "" for none. It misses no write that was
-        answered."""
+        """A replica of the slot that is not known to have missed writes; "" if there is none."""
         if self.is_suspended:
             return ""
         others = self.owned.replicas.get(slot, ())
@@ -188,7 +187,7 @@ class ReplicationSender:
 
     def fill(self, node: str, slot: int, key: bytes, version: int, flags: int, expires: float,
              value: bytes) -> None:  # fmt: skip
-        """Send one node an entry that has existed for longer."""
+        """Send an existing entry to one node, as part of a backfill."""
         self._spread()
         stream = self._streams.get(node)
         if stream is not None and self.owned.is_kept_by(node, slot):
@@ -227,8 +226,7 @@ class ReplicationSender:
 
     @property
     def _is_forgotten(self) -> bool:
-        """Whether a peer has older values than those that this node served while it did not
-        replicate."""
+        """Whether a peer still has stale values from before replication was suspended."""
         return (
             bool(self._lost) and not self.is_suspended and not self._lost.isdisjoint(self._streams)
         )
@@ -317,8 +315,7 @@ class ReplicationSender:
         return frozenset(self.contact.silent(now, after_s) | behind)
 
     def suspend(self) -> None:
-        """In a minority: answer without replicas. What the peers have of ours is worthless from now
-        on."""
+        """In a minority: answer without replicas. Their copies are invalid from now on."""
         self._spread()
         if self.is_suspended or not self._streams:
             return

@@ -1,4 +1,4 @@
-"""Since when this node has seen every write that counts in a slot, with its name."""
+"""Tracks, per slot, since when this node has seen every visible write and its name."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from tiercluster.cluster.routing.ring import SLOTS, Choices
 
 
 class Witness:
-    """``since``: monotonic seconds, by slot. A write that was first sent later either came to this
-    node or was never shown to anybody.
+    """``since``: monotonic seconds, by slot. A write first sent after that either reached this node
+    or was never visible to any client.
 
     A new replica counts from the owner's first message, not from the map: the owner may apply that
-    map later, and what it wrote before comes without names. And a node vouches for the last change
-    of owner only: an owner that gets a slot back may show writes that it never got to send."""
+    map later, and its earlier writes arrive without names. Only the last change of owner is
+    covered: an owner that regains a slot may expose writes that it never replicated.
+    """
 
     def __init__(self, node: str) -> None:
         self._node = node
@@ -23,7 +24,7 @@ class Witness:
         self._heard: set[str] = set()  # owners whose next message would change nothing
 
     def begin(self, slot: int) -> None:
-        """The slot is kept anew."""
+        """Reset a slot that this node starts keeping from scratch."""
         self.since[slot] = math.inf
         self._heard.clear()
 
@@ -38,7 +39,7 @@ class Witness:
         self.heard(self._node, now)
 
     def heard(self, owner: str, now: float) -> None:
-        """A message of this owner was taken, so it goes by the same table."""
+        """A message from this owner was accepted, so it uses the same table."""
         if owner in self._heard:
             return
         self._heard.add(owner)

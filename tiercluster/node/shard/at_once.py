@@ -1,4 +1,4 @@
-"""A GET of several clients' keys, merged by a client: no key may wait for another one's tier."""
+"""A GET that a client merged from several calls: no key may wait for another key's slow tier."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def read_at_once(
     if not some:
         return Status.OK, Values((LEFT_OUT,) * len(near), bytes(len(near))), b""
     answered = read.get(Get(keys), [slots[index] for index in some], origin, now)
-    assert answered is not None  # nothing of that is below
+    assert answered is not None  # none of these keys needs the disk or a replica
     status, values, body = answered
     assert isinstance(values, Values)
     sizes, flags = [LEFT_OUT] * len(near), bytearray(len(near))
@@ -36,7 +36,7 @@ def read_at_once(
 
 
 def _is_near(store: EntryStore, key: bytes, slot: int, now: float) -> bool:
-    """Whether memory has the key's value, or it is known that there is none."""
+    """Whether the key's value is in memory, or the key is known to be absent."""
     entry, packed = store.directory.get(key, slot), store.packed
     if entry is not None:
         return store.is_visible(entry, slot, now) or store.is_garbage(entry, slot, now)

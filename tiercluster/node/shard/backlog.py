@@ -1,7 +1,7 @@
-"""Bulk requests that wait for a later turn, so that pings and small requests need not.
+"""Defers bulk requests to a later turn, so that pings and small requests are not held up.
 
 Sixteen requests of 2,000 keys take a second. A ping behind them would get this node voted out. To
-the protocol this is a slow network: deadline, lease and owner are checked when the turn has come.
+the protocol the delay looks like a slow network: deadline, lease and owner are checked afterwards.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from .pipeline import keys_of
 
 TURN_S = 0.01  # after this much of a turn, bulk requests wait
 BULK_KEYS, BULK_BYTES = 64, 2**18  # a request with more is a bulk request
-MOST_BYTES = 256 * 2**20  # of all that wait; above it the oldest are served at once
-KEY_BYTES = 100  # that a decoded key takes beside its length
+MOST_BYTES = 256 * 2**20  # total size of the backlog; above it the oldest are served at once
+KEY_BYTES = 100  # memory overhead of a decoded key
 
 
 class Backlog:
-    """``serve`` gets the id of a connection, its request, and the time by ``clock``."""
+    """``serve`` gets the id of a connection, its request, and the time from ``clock``."""
 
     def __init__(
         self, serve: Callable[[bytes, Request, float], None], clock: Callable[[], float]
@@ -32,8 +32,8 @@ class Backlog:
         self.waiting: OrderedDict[tuple[bytes, bytes, int], Request] = OrderedDict()
 
     def takes(self, identity: bytes, request: Request) -> bool:
-        """Keep a bulk request for later; False for any other. A repeat of one that waits is
-        dropped: one answer does for both."""
+        """Queue a bulk request; False for any other. A duplicate of a queued request is dropped, as
+        one answer serves both."""
         if request.kind not in DATA:
             return False
         if len(keys_of(request)) <= BULK_KEYS and len(request.body) <= BULK_BYTES:

@@ -120,7 +120,7 @@ class ShardCore:
     # --- time -----------------------------------------------------------------------------------
 
     def _was_suspended(self, gap_s: float, now: float) -> None:
-        """This process did not run for so long: that silence is not the disk's, nor a peer's."""
+        """This process was paused for ``gap_s``: do not blame the disk or peers for the silence."""
         self._engine.held_up(gap_s - LONG_TURN_S)
         if gap_s > self._stall_s:
             self._lease.stalled(now)
@@ -166,8 +166,8 @@ class ShardCore:
         self._flush(now)
 
     def _flush(self, now: float) -> None:
-        """Send the writes of this turn to the replicas, one message to each. The other members
-        wait for a ping that confirms new owners; one does for all maps of the turn."""
+        """Send the writes of this turn to the replicas, one message to each. If the ring changed,
+        confirm it to the other members; one ping covers all maps of the turn."""
         if self._has_new_ring:
             self._has_new_ring = False
             self._heartbeats.ping_all(now, self._engine.replica_state.is_whole)
@@ -318,7 +318,7 @@ class ShardCore:
 
     def _stop(self, grace_s: float, now: float) -> None:
         self._heartbeats.is_leaving = True
-        self._serving.open_gate()  # shuts it, so no lease is granted after the farewell
+        self._serving.open_gate()  # shuts it, so no lock is granted after the farewell
         self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.farewell(now, is_last=True))
         self._engine.begin_stop(now, grace_s)
         self._heartbeats.ping_all(now, self._engine.replica_state.is_whole)

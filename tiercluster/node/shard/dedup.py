@@ -72,7 +72,7 @@ def _keys_in(answer: SavedAnswer) -> int:
 
 
 def _compact(answer: SavedAnswer) -> SavedAnswer:
-    """The same, without an object for each version of a bulk write. Most follow each other."""
+    """The answer with a bulk write's versions as a range (the usual case) or an array."""
     if type(answer.fields) is not Stored or len(versions := answer.fields.versions) < 2:
         return answer
     run = range(versions[0], versions[0] + len(versions))

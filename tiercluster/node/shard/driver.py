@@ -30,8 +30,8 @@ class Outbound(Protocol):
 
 
 def drive(core: ShardCore, outbound: Outbound, event: Event, now: float) -> None:
-    """Give the core an event, and carry out the effects in order. One that is not taken goes back
-    as `NotSent`; the effects of that follow all earlier ones."""
+    """Give the core an event, and carry out the effects in order. A rejected effect is fed back as
+    `NotSent`, and any resulting effects are queued last."""
     effects = core.step(event, now)
     for effect in effects:
         is_taken = True

@@ -74,8 +74,8 @@ from .fault_injection import inject
 from .tier_stats import sampled, shard_stats
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
-_NOT_OURS = Status.BAD_REQUEST, Refusal("no request for the shard core"), b""
-_NO_REPLICA = Status.REFUSED, Refusal("this node has no replica of that"), b""
+_NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
+_NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
 _NOTHING: list[EngineEffect] = []
 
 
@@ -237,7 +237,7 @@ class ShardEngine:
 
     @property
     def is_working(self) -> bool:
-        """True while work is under way that an answer may let `tick` continue at once."""
+        """True while there is background work that `tick` can continue when an answer arrives."""
         is_idle = (
             (self._queue.is_idle and self._peers.is_idle)
             and (self._writer.is_idle and self._tiering.backpressure.is_idle)
@@ -249,7 +249,7 @@ class ShardEngine:
 
     @property
     def is_still(self) -> bool:
-        """True if a read that was answered at once has led to nothing else."""
+        """True if no I/O or effect is pending, so an answered read needs no follow-up."""
         is_idle = self._queue.is_idle and self._writer.is_idle and self._peers.is_idle
         return is_idle and not self._effects.waiting
 
@@ -282,12 +282,12 @@ class ShardEngine:
     # --- start and stop -------------------------------------------------------------------------
 
     def adopt_cold(self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float) -> None:
-        """Take over what a clean stop left in cold, for the slots that this node owns, if the map
-        still has its generation."""
+        """Adopt the entries that a clean stop left in cold, for the slots that this node owns. The
+        caller has checked their generation."""
         self._restart.adopt(opened, is_mine, now, self._stopping.wall_offset_s)
 
     def wipe_cold(self, now: float) -> None:
-        """Empty the cold store, because what it holds cannot be trusted."""
+        """Empty the cold store, because its content cannot be trusted."""
         self._restart.wipe(now)
 
     def begin_stop(self, now: float, grace_s: float) -> None:

@@ -34,7 +34,7 @@ _LATE = Admission(Status.DEADLINE, "the request came after its deadline")
 _CLOSED = Admission(Status.RETRY, "this node is not serving (starting, stopping, or voted out)")
 _NO_LEASE = Admission(Status.RETRY, "this node has no lease from its peers at the moment")
 _BEHIND = Admission(Status.RETRY, "this node has not applied that map yet")
-_SETTLING = Admission(Status.RETRY, "this node takes these keys over and waits for its peers")
+_SETTLING = Admission(Status.RETRY, "this node is taking over these keys and awaits its peers")
 _STALE = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
 _FENCED = Admission(Status.RETRY, "quorum is lost and on_quorum_loss is fence")
 _READ_ONLY = Admission(Status.READ_ONLY, "quorum is lost and on_quorum_loss is read_only")
@@ -50,11 +50,11 @@ class Gate:
         self._ownership = ownership
         self._lease = lease
         self._on_quorum_loss = on_quorum_loss
-        self.open = False  # the shell opens it when this incarnation may serve
+        self.open = False  # set by `Serving` when this incarnation may serve
 
     def is_clear(self, slot: int, request: Request, now: float) -> bool:
-        """True if nothing speaks against a request for one key in this slot; `check` says what
-        does."""
+        """The fast check for a request with one key in this slot. If it is False, `check` gives the
+        full verdict."""
         version, ownership = request.map_version, self._ownership
         return (
             self.open

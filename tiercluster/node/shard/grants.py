@@ -21,7 +21,7 @@ class Grants:
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._usual_s = settings.lease_s
-        self._told_since = 0.0  # when it began to announce longer leases; 0: it does not
+        self._told_since = 0.0  # when it began to announce longer leases; 0: not announcing
         self._know: set[str] = set()
         self.patience = 1.0
         self.long_until = 0.0
@@ -37,7 +37,7 @@ class Grants:
         return max(0, int((self.long_until - now) * 1000) + 1) if self.long_until > now else 0
 
     def heard(self, long_ms: int, now: float) -> None:
-        """Take over the `long_ms` that another member has sent."""
+        """Record the `long_ms` that another member has sent."""
         self.long_until = max(self.long_until, now + long_ms / 1000)
 
     def answered(self, node: str, sent_at: float) -> None:

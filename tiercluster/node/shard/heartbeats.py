@@ -1,4 +1,4 @@
-"""Communication with the other members: pings both ways, lease grants, paces, other messages."""
+"""Communication with the other members: pings, lease grants, latency reports, broadcasts."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ from .pulse import Renewals
 
 
 class Heartbeats:
-    """Pings the other members and grants them leases. What they send goes to the lease, the slot
-    ownership and the control worker. ``withheld``: members that get no grant; ``grants`` False:
-    nobody does."""
+    """Pings the other members and grants them leases. Their messages update the lease, the slot
+    ownership and the control worker. ``withheld``: members that get no grant; if ``grants`` is
+    False, none does."""
 
     def __init__(self, settings: NodeSettings, view: MapView, outbox: list[Effect],
                  lease: ServingLease, ownership: SlotOwnership,
@@ -116,7 +116,7 @@ class Heartbeats:
         self._renewals.asked(node, -math.inf)
 
     def tell_paces(self, stats: ShardStats) -> None:
-        """Send the paces of our tiers to the other members, for comparison with theirs."""
+        """Send our tiers' latencies to the other members, for comparison with theirs."""
         me = self._ownership.incarnation
         for paced in told(self._settings.id, me, stats, self._settings.slowness.samples):
             self.tell_all(Kind.PEER_PACE, paced)
@@ -155,7 +155,7 @@ class Heartbeats:
         self._streams.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def paced(self, paced: Paced) -> tuple[Status, Result]:
-        """Pass on a peer's paces, unless they make no sense."""
+        """Forward a peer's latency report to control, unless it is invalid."""
         try:
             self._outbox.append(ToControl(heard(paced)))
         except ValueError as error:

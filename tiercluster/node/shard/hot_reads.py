@@ -1,7 +1,7 @@
-"""The short way of most reads: one key, whose value is in hot, and nothing to wait for.
+"""The fast path of most reads: one key, whose value is in hot, and nothing to wait for.
 
-All that could stand in the way is looked at here, at once. Whatever does, the request takes the
-long way (`pipeline`), which knows what to do about it.
+All preconditions are checked here at once. If any fails, the request takes the slow path
+(`pipeline`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class HotReads:
         self._replies = replies
 
     def answer(self, identity: bytes, request: Request, now: float) -> bool:
-        """Answer a GET; False: it must take the long way, and nothing has happened yet."""
+        """Answer a GET; False, with no side effects, if it needs the slow path."""
         asked, streams = request.fields, self._streams
         assert type(asked) is Get
         if len(asked.keys) != 1 or asked.meta or streams.is_suspended or streams.is_busy:

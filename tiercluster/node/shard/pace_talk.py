@@ -1,4 +1,4 @@
-"""How members exchange the paces of their tiers: figures to messages and back."""
+"""Converts tier latencies to and from the messages that members exchange."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ def told(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[P
 
 
 def heard(said: Paced) -> PeerPaced:
-    """Decode a peer's message; ValueError if it names no tier."""
+    """Decode a peer's message; ValueError if its tier is invalid."""
     read, write = Pace(said.read_us / 1e6, said.reads), Pace(said.write_us / 1e6, said.writes)
     return PeerPaced(said.node, said.incarnation, Tier(said.tier), (read, write))

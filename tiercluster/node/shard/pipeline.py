@@ -46,7 +46,7 @@ from .status import LONGEST_CALL_S, StatusReports
 CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
 _FOR_THE_SHELL = ToPeer, ToCold, ToControl
 _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
-_NOT_KNOWN = "the keys have another owner, or their copies were let go"
+_NOT_KNOWN = "the keys have another owner, or their replication was interrupted"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
 NO_ROOM = "it has as many connections as its limit of open files allows"
 _NO_ROOM = Admission(Status.SHED, NO_ROOM)
@@ -128,7 +128,7 @@ class RequestPipeline:
         is_write = request.kind in WRITES
         if is_write and self._streams.is_full(slots):
             self._reports.count_refused(Status.SHED)
-            self._turn_down(origin, request, Status.SHED, "the copies of these keys lag", now)
+            self._turn_down(origin, request, Status.SHED, "these keys' replicas lag", now)
             return
         if is_write:
             self._writes.begin(request.client, request.rid, deadline, now)
@@ -140,16 +140,16 @@ class RequestPipeline:
             self.carry_out(now)  # the recalls go before the answer
         if answer is not None:
             self._answer(origin, answer[0], whole(answer[1], origin.done), answer[2], now)
-            return  # whatever else it led to can wait for the end of the turn
+            return  # other effects can wait for the end of the turn
         self.carry_out(now)
 
     def _is_answered(self, origin: Origin, request: Request, slots: Sequence[int],
                      deadline: float, now: float) -> bool:  # fmt: skip
-        """Answer a write that a lost owner may have applied; False if it must be handled as a new
-        one. If that owner told this node of the write, its answer is repeated, unless our copy of
-        the key was replaced since. If the owner may have applied it without our knowledge, the
-        outcome is unknown. A refusal by this process, or the loss of the key while the write
-        waited, does not show what another node did. A SET goes by `SetRetries`."""
+        """Answer a write that a lost owner may have applied; False if it must be handled as new. If
+        that owner replicated the write here, its answer is repeated, unless our copy of the key was
+        replaced since. If it may have applied the write without our knowledge, the outcome is
+        unknown. A refusal by this process, or losing the key while the write waited, proves nothing
+        about other nodes. SETs are decided by `SetRetries`."""
         known = self._writes.answer(request.client, request.prior)
         if is_set(request):
             done = self._sets.done(request, slots, known, now)
@@ -171,7 +171,7 @@ class RequestPipeline:
             has_moved or self._engine.replica_state.is_new(slots, now)
         ):
             return False
-        text = "this node keeps the key since too short a time to know"
+        text = "this node took the key over too recently to know"
         self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, text, now)
         return True
 
@@ -218,7 +218,7 @@ class RequestPipeline:
 
     def renew_near(self, origin: Origin, request: Request, now: float) -> None:
         grant = self._near.renew(request, origin.identity, now)
-        self.carry_out(now)  # first the invalidations that the grant's number counts
+        self.carry_out(now)  # first send the invalidations that the grant's number covers
         self._replies.send(origin, Status.OK, grant, b"", now)
 
     # --- answers --------------------------------------------------------------------------------
@@ -227,11 +227,11 @@ class RequestPipeline:
         """Replicate again after a minority, in which answers did not wait for the replicas."""
         if self._streams.is_suspended and now < self._lease.held_until:
             self._streams.resume(now)
-            self._streams.flush(now)  # a read waits for them, and nothing else may come soon
+            self._streams.flush(now)  # a read may wait for these, and no other flush is due
 
     def _answer(self, origin: Origin, status: Status, fields: Result, body: bytes,
                 now: float) -> None:  # fmt: skip
-        """Answer once the replicas have what the answer shows: it must hold if this node dies."""
+        """Answer once the replicas have the data, so that the answer holds if this node dies."""
         self.resume(now)
         if self._streams.is_busy and self._streams.concerns(origin):
             self._streams.hold(origin, (status, fields, body))
@@ -239,9 +239,9 @@ class RequestPipeline:
             self._finish(origin, status, fields, body, now)
 
     def _has_moved(self, origin: Origin) -> bool:
-        """True if the keys changed owner while the request waited for the disk or a replica. That
-        owner may never have seen a write that is to be confirmed, or that a read has found here.
-        If there were no replicas all the while, the next owner begins empty."""
+        """True if the keys changed owner while the request waited for the disk or a replica. The
+        new owner may lack the value that we would confirm or return. False if there were no
+        replicas during the wait, as the new owner then starts empty."""
         if origin.under > self._view.last_replicated:
             return False
         slots = slots_of(origin.keys)
@@ -254,7 +254,7 @@ class RequestPipeline:
             stayed = [not self._has_moved(origin._replace(keys=(key,))) for key in origin.keys]
             stored = SetKeys(origin.client, rid, left_s, origin.keys, fields.versions)
             self._sets.moved(stored, stayed, now)
-        text = "the keys went to another owner before it was known to have this"
+        text = "the keys changed owner before the new owner confirmed this value"
         if origin.client:
             self._finish(origin, Status.MOVED, Refusal(text), b"", now)
         else:

@@ -48,15 +48,15 @@ class Pulse:
 
 
 class Renewals:
-    """Which members a heartbeat pings. A lease of four times the usual length is renewed a quarter
-    as often. So the pings, which grow with the square of the members, give way on a busy host.
-    Among more than MANY, each member is pinged with every second heartbeat at most: a majority
-    grants even if some pings are late."""
+    """Chooses the members to ping at each heartbeat. A lease four times the usual length is renewed
+    a quarter as often, so the pings, quadratic in the number of members, back off on a busy host.
+    With more than MANY peers, each is pinged at most every second heartbeat: a majority grants even
+    if some pings are late."""
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
         self._asked_at: dict[str, float] = {}
-        self._factors: dict[str, int] = {}  # each member's last grant, in usual leases
+        self._factors: dict[str, int] = {}  # each member's last grant, in multiples of lease_s
 
     def keep(self, nodes: set[str]) -> None:
         """Forget all other members."""
@@ -70,9 +70,9 @@ class Renewals:
         self._factors[node] = int((lease_s + ROUNDED_S) / self._settings.lease_s)
 
     def due(self, nodes: list[str], patience: float, next_beat: float) -> list[str]:
-        """The members that cannot wait for the next heartbeat. This node's own ``patience`` is a
-        limit too, because it expects answers that often. Pauses between pings count as silences, so
-        they stay far below the wait that they would otherwise keep long."""
+        """The members that cannot wait for the next heartbeat. Our own ``patience`` also caps the
+        interval, because we expect answers that often. Gaps between pings count as silences, so
+        they must stay well below the timeout, or patience would never fall again."""
         quarter = self._settings.down_after_s / 4 / self._settings.heartbeat_s
         most = int(patience * min(1.0, quarter))
         least = _rarest(self._settings) if len(nodes) > MANY else 1

@@ -26,7 +26,7 @@ from tiercluster.tiermap import diff, encode_delta
 
 from .subscribers import Subscribers
 
-KEPT_CHANGES = 1024  # of the map; a death takes one for each report, by half of all members
+KEPT_CHANGES = 1024  # map versions; a node's death adds one per report, from half the members
 REPLAYED_CHANGES = 64  # for one request; they must fit into the connection's send queue
 
 
@@ -43,7 +43,7 @@ class Replies:
 
     def say(self, identity: bytes, rid: int, kind: Kind, status: Status, fields: Result,
             body: bytes, now: float) -> None:  # fmt: skip
-        """`send`, where there is no Origin."""
+        """Like `send`, but without an Origin."""
         reply = Reply(kind, rid, self._view.version, int(now * 1000), status, fields, body)
         self._outbox.append(ToClient(identity, reply))
 
@@ -66,7 +66,7 @@ class Replies:
         self.send(origin, Status.OK, answer, b"", now)
 
     def _changes_since(self, version: int) -> list[MapUpdate]:
-        """Empty if the first of them is not kept."""
+        """The map changes after ``version``; empty if the first one is no longer kept."""
         if not 0 < version < self._view.version:
             return []
         return list(dropwhile(lambda change: change.base != version, self._changes))

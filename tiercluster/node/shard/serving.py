@@ -17,7 +17,7 @@ from .heartbeats import Heartbeats
 
 
 class Serving:
-    """Opens and shuts the gate, and tells the control worker of every change."""
+    """Opens and shuts the gate, and reports every change to the control worker."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Serving:
         """Whether this node serves, and the reason in words."""
         me = self._view.me
         if self._gate.open and me is not None and not me.serves:
-            what = "syncing: it takes the keys that it will own" if me.filling else "drained"
+            what = "syncing: receiving the keys that it will own" if me.filling else "drained"
             return False, what
         if not self._gate.open:
             return False, "stopping" if self._heartbeats.is_leaving else self._awaited()

@@ -1,11 +1,11 @@
-"""Decides, key by key, what becomes of a SET whose earlier attempt may have been applied.
+"""Decides, key by key, how to retry a SET whose earlier attempt may have been applied.
 
     this node saw it stored, and has kept the key since          done
-    it saw no such thing, and has seen all since that attempt    store it
+    it did not, and has seen every write since that attempt      store it
     it saw it stored, and the key holds nothing newer than that  store it, unless it is there
     anything else                                                unknown
 
-Stored in the last case, the value might replace one that was written after it.
+In the last case, storing the value might overwrite a later write.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .dedup import SavedAnswer
 from .engine import ShardEngine
 
 KEYS_LIMIT = 1_000_000  # 16 MB
-RUN_KEYS = 40  # as many keys take the memory of an empty run
+RUN_KEYS = 40  # the memory overhead of a run, in keys
 NO_ERA = -1  # below every floor: the key's next owner may not have got the write
 
 
@@ -40,14 +40,14 @@ class _Run(NamedTuple):
 
 
 class SetRetries:
-    """The keys of recent SETs that `RequestDedup` has no whole answer for."""
+    """The keys of recent SETs for which `RequestDedup` has no complete answer."""
 
     def __init__(self, engine: ShardEngine) -> None:
         self._engine = engine
         self._state = engine.replica_state
         self._runs: OrderedDict[tuple[bytes, int], list[_Run]] = OrderedDict()
         self._keys = 0
-        self._forgotten_at = -math.inf  # when the newest run came that was dropped for lack of room
+        self._forgotten_at = -math.inf  # the time of the newest run evicted for lack of room
 
     def remember(self, stored: SetKeys, era: int, now: float) -> None:
         hashes, versions = array("q", map(hash, stored.keys)), array("q", stored.versions)

@@ -1,4 +1,4 @@
-"""The rows that a clean stop left in the cold store: adopted if known to be fresh, else wiped."""
+"""The entries that a clean stop left in cold: adopted if known to be fresh, else wiped."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OPEN_TOKEN = 0  # of the first ColdOpen; the engine's own tokens begin at 1
 
 
 class Startup:
-    """Opens the cold store and decides about its rows."""
+    """Opens the cold store and decides whether to keep its entries."""
 
     def __init__(self, engine: ShardEngine, ownership: SlotOwnership, outbox: list[Effect]) -> None:
         self._view = engine.view
@@ -28,7 +28,7 @@ class Startup:
         self._opened: ColdOpened | None = None
 
     def ask(self) -> None:
-        """Open the cold store and ask for its rows."""
+        """Open the cold store, which returns its marker and saved index."""
         self._outbox.append(ToCold(ColdOpen(OPEN_TOKEN, wipe=False)))
 
     def takes(self, answer: ColdAnswer, now: float) -> bool:
@@ -46,7 +46,7 @@ class Startup:
         return True
 
     def decide(self, now: float) -> None:
-        """Adopt or wipe the rows, once this incarnation is in the map. They are adopted if this
+        """Adopt or wipe the entries, once this incarnation is in the map. They are adopted if this
         node's previous process left them and the map still has their generation."""
         opened, me = self._opened, self._view.me
         if opened is None or me is None or me.incarnation != self._ownership.incarnation:

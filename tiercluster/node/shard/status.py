@@ -106,7 +106,7 @@ class StatusReports:
         }))  # fmt: skip
 
     def _absent(self) -> list[str]:
-        """The first voters that have never joined."""
+        """The initially configured voters that have never joined."""
         tier_map = self._view.map
         if not tier_map.members or tier_map.voters_since:
             return []

@@ -1,4 +1,4 @@
-"""What the shard reports about its tiers: entries, bytes, hits, breaker, pace; sampled reads."""
+"""The shard's tier statistics: entries, bytes, hits, breaker, latency, and sampled reads."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def shard_stats(
 def sampled(
     sample: ReadSample, store: EntryStore, tiering: Tiering, has_replicas: bool
 ) -> Answered:
-    """The newest whole sample, if there is one, and how many entries fit into each tier."""
+    """The newest complete sample, if there is one, and how many entries fit into each tier."""
     last = sample.last
     found = {"room": _room(store, *tiering.room_bytes), "replicas": has_replicas}
     if last is not None:
@@ -66,7 +66,7 @@ def sampled(
 
 
 def _room(store: EntryStore, hot_bytes: int, warm_bytes: int) -> tuple[float, float, float]:
-    """Entries of the size that they have now. Those on the disk are packed as in warm."""
+    """Each tier's capacity in entries of the current average size. Cold packs like warm."""
     hot, warm, disk = store.hot, store.packed.warm, store.packed.disk
     in_hot = hot.size_bytes / hot.policy.count if hot.policy.count else 0.0
     count = warm.blocks.count

@@ -71,7 +71,7 @@ REPLY_TURN = 100  # replies read from one link before the others get their turn
 ORDERS_LIMIT = 10_000
 COLD_PATIENCE_S = 1.0  # for the cold process to end with the node
 FULL_EACH_S = 60.0  # between two warnings that there is no room for connections
-LOOK_AT_ALL_S = 0.1  # between two looks at every ZeroMQ socket, used or not
+LOOK_AT_ALL_S = 0.1  # between checks of all ZeroMQ sockets, used or not
 _CLIENTS = frozenset((TcpClient,))
 
 log = structlog.get_logger("tiercluster.shard")
@@ -190,7 +190,7 @@ class ShardWorker:
             drive(core, self, TurnEnded(len(ready) > requests), time.monotonic())
 
     def _hear(self, ready: dict[Any, int], now: float) -> int:
-        """Handle everything but clients over plain TCP. Return how much of it were requests."""
+        """Handle all but plain TCP clients. Return 1 if the request socket was ready, else 0."""
         core = self._core
         if self.orders.fileno() in ready:
             self._poller.has_used_zmq = True
@@ -207,14 +207,14 @@ class ShardWorker:
         if self._router in ready:
             self._serve_requests()
         self._port.mend()
-        if now >= self._look_at_all_at:  # binding a port anew uses its socket, too
+        if now >= self._look_at_all_at:  # rebinding a port also uses its socket
             self._look_at_all_at, self._poller.has_used_zmq = now + LOOK_AT_ALL_S, True
         self._faults.tick(now)
         return int(self._router in ready)
 
     def _count_connections(self, now: float) -> None:
         self._connections.read_monitor()
-        # Whoever is to be turned away must not come in at the other port.
+        # Clients over the limit must not get in through the direct port.
         self._core.reports.direct_port = 0 if self._connections.without_room else self._direct_port
         self._core.reports.counters["hung_up"] = self._connections.hung_up
         if self._connections.without_room and now >= self._full_said_at + FULL_EACH_S:
@@ -283,7 +283,7 @@ class ShardWorker:
         event: Event
         if role < KINDS[request.kind].role:
             self._core.reports.count("forbidden")
-            why = Refusal(f"{request.kind.name} needs another key than a {role.name.lower()}'s")
+            why = Refusal(f"{request.kind.name} is not allowed for {role.name.lower()} keys")
             event = Intercepted(identity, request.rid, request.kind, Status.FORBIDDEN, why)
         elif isinstance(request.fields, NodeFault):
             answer = self._faults.answer(request.fields, now)
@@ -313,7 +313,7 @@ class ShardWorker:
     # --- the core's effects ---------------------------------------------------------------------
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
-        if not identity:  # ZeroMQ gives no connection an empty one
+        if not identity:  # the Redis port; ZeroMQ identities are never empty
             return self._redis is not None and self._redis.answered(reply)
         if len(identity) == ID_BYTES:
             return self._direct is not None and self._direct.reply(identity, encode_reply(reply))
@@ -330,7 +330,7 @@ class ShardWorker:
     def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
                   body: bytes) -> bool:  # fmt: skip
         if self._faults.is_cut_off(time.monotonic()):
-            return True  # lost on the way: no sender is told
+            return True  # dropped silently, as in a real partition
         self._poller.used.update(self._peers.sockets_to(node))
         return self._peers.send(node, kind, rid, version, fields, body)
 
