@@ -96,7 +96,7 @@ def _no_hold_down(original: Any) -> Any:
 
 
 def _any_map(original: Any) -> Any:
-    return lambda self, slots, version: original(self, slots, self.map_version)
+    return lambda self, slots, version: original(self, slots, self._view.version)
 
 
 def _kept_unseen(self: SecondChance, record: Any, address: int, now: float) -> None:

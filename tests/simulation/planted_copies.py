@@ -8,7 +8,7 @@ from tiercluster.node.control.replica_health import ReplicaHealth
 from tiercluster.node.entries.writes import WriteVerbs
 from tiercluster.node.replication import replica_state
 from tiercluster.node.replication.backfill import Backfill
-from tiercluster.node.replication.receiver import ReplicationReceiver, _Source
+from tiercluster.node.replication.receiver import _OLD_MAP, ReplicationReceiver, _Source
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.tiermap import CopiesApart
@@ -43,7 +43,7 @@ def _only_says_filled(self: Backfill, node: str, slots: tuple[int, ...], version
 def _from_anybody(original: Any) -> Any:
     def refusal(self: ReplicationReceiver, asked: Any, version: int, mine: str) -> str:
         why: str = original(self, asked, version, mine)
-        return "" if "has changed since" in why else why
+        return "" if why == _OLD_MAP else why
 
     return refusal
 
@@ -112,9 +112,8 @@ COPY_BUGS: dict[str, Bug] = {
     "copies taken out of order": Bug(
         wrapped(ReplicationReceiver, "replicate", _in_any_order), 3, only(OLDER), CUTS),
     "copies taken from who owns no more": Bug(
-        wrapped(ReplicationReceiver, "_refusal", _from_anybody), 1, only(OLDER), ("crash", "kill",
-        "past"),
-        every_s=1.0, replicas=3, spikes=0.2),
+        wrapped(ReplicationReceiver, "_refusal", _from_anybody), 36, only(OLDER),
+        ("crash", "kill", "past"), every_s=1.0, replicas=3, spikes=0.2),
     "eras that do not rise": Bug(wrapped(ReplicaState, "_begin", _same_era), 1, only(OLDER),
         OWNERS_GO),
     "who is apart keeps its copies": Bug(

@@ -84,6 +84,7 @@ class Bug(NamedTuple):
     mute: tuple[str, ...] = ()
     voters: int = 0  # at first, and operators change them
     is_full: bool = False
+    clients: int = 3
 
     def plan(self, seed: int) -> Plan:
         plan = rough_plan(seed, *self.faults, victims=self.victims)
@@ -91,7 +92,7 @@ class Bug(NamedTuple):
                        on_quorum_loss=self.on_quorum_loss, ends_apart=self.ends_apart,
                        counts=self.counts, touches=self.touches,
                        slow_close_s=self.slow_close_s, memory_bytes=self.memory_bytes,
-                       snapshots=self.snapshots)  # fmt: skip
+                       snapshots=self.snapshots, clients=self.clients)  # fmt: skip
         if self.is_full:
             plan = full_plan(plan)
         if self.spikes is not None:

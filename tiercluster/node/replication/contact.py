@@ -43,7 +43,7 @@ class Contact:
         self, node: str, incarnation: str, clock: float, asked_at: float, now: float
     ) -> None:
         """The member's clock showed ``clock`` between ``asked_at`` and ``now`` (Cristian, 1989).
-        The estimate moves only as far as these bounds force it, so a late answer does no harm."""
+        The estimate moves only as far as these bounds force it, so quick answers prevail."""
         if self._incarnations.get(node) == incarnation:
             least, most = clock - now, clock - asked_at
             self._offsets[node] = min(max(self._offsets.get(node, most), least), most)
