@@ -67,7 +67,7 @@ class Near:
         self.misses = 0
         self._own = _Own(limit, decoder)
 
-    def _begin_anew(self) -> _Own:
+    def _restart(self) -> _Own:
         past, self._own = self._own, _Own(self._limit, self._decoder)
         if past.process == process():
             past.leave()
@@ -79,7 +79,7 @@ class Near:
         """The state of this process. After a fork several threads may each create one; the last one
         stays."""
         own = self._own
-        return own if own.process == process() else self._begin_anew()
+        return own if own.process == process() else self._restart()
 
     def _alone(self, work: Callable[[_Own], None]) -> None:
         """Do the work under the lock; repeat it if the state was replaced meanwhile."""
@@ -87,12 +87,12 @@ class Near:
         while own is not self._own:
             own = self._ours()
             if own.lock._is_owned():  # type: ignore[attr-defined]
-                own = self._begin_anew()
+                own = self._restart()
             try:
                 with own.lock:
                     work(own)
             except BaseException:
-                self._begin_anew()
+                self._restart()
                 raise
             if own is not self._own:
                 own.leave()

@@ -93,8 +93,8 @@ class Asking:
         if self.doubt is None or member is None:
             return False
         doubted, incarnation, cold = self.doubt
-        is_anew = doubted == node and incarnation != member.incarnation
-        return is_anew and cold == member.tier(Tier.COLD).generation
+        has_rejoined = doubted == node and incarnation != member.incarnation
+        return has_rejoined and cold == member.tier(Tier.COLD).generation
 
     def why_late(self) -> str:
         return f"{self.node} got the request after its deadline (overloaded node or slow network)"

@@ -249,7 +249,7 @@ class Replicate(Fields):
     ``keys``, ``versions``, ``sizes`` (of the values in the body), ``flags`` and ``ttls`` have one
     element per op; ``names`` has 20 bytes per op (client, request id, ms left) or is empty. After
     these ops, entries with ``prefix`` in the ``cleared`` buckets are gone, and the ``filled`` slots
-    have been sent completely. ``anew``: the receiver must discard its entries from this owner.
+    have been sent completely. ``resync``: the receiver must discard its entries from this owner.
     ``sent_ms``: the time of sending on the receiver's clock, from which ``ttls`` count; 0 if
     unknown."""
 
@@ -258,7 +258,7 @@ class Replicate(Fields):
     to: str
     epoch: int
     seq: int
-    anew: bool
+    resync: bool
     kinds: bytes
     keys: tuple[bytes, ...]
     versions: tuple[int, ...]

@@ -250,13 +250,13 @@ class LockTable:
         self._incarnation = me.incarnation if me is not None else ""
         has_lost = bool(incarnation) and self._incarnation != incarnation
         is_founder = bool(self._incarnation) and new.founded == self._incarnation
-        anew, by_slot = set[int](), defaultdict[int, dict[bytes, Held]](dict)
+        fresh, by_slot = set[int](), defaultdict[int, dict[bytes, Held]](dict)
         for key, one in self._held.items():
             by_slot[one.slot][key] = one
         for slot in range(SLOTS):
             is_mine, was_mine = slots[slot] != SlotState.NOT_MINE, self._mine[slot]
             if is_mine and not (was_mine and gained[slot] == self._gained[slot]):
-                anew.add(slot)
+                fresh.add(slot)
                 if self._lost[slot]:
                     held = by_slot.get(slot, {})
                     self._past[slot] = _Past(self._lost[slot], self._since[slot], held)
@@ -266,8 +266,8 @@ class LockTable:
                 self._lost[slot] = new.ring_version
                 has_lost = True
             self._mine[slot] = is_mine
-        if anew:
-            self._held = {k: held for k, held in self._held.items() if held.slot not in anew}
+        if fresh:
+            self._held = {k: held for k, held in self._held.items() if held.slot not in fresh}
             self._unsettled = True
         members = (Owner(m.id, m.process) for m in new.members)
         self._owners = frozenset((*members, *self._before.values()))

@@ -155,7 +155,7 @@ class ReplicationReceiver:
         source = self._sources.get(asked.node)
         if source is None or source.epoch != asked.epoch:
             source = self._sources[asked.node] = _Source(asked.incarnation, asked.epoch)
-            if asked.anew:
+            if asked.resync:
                 self._replica_state.missed_writes(asked.node, now)
                 self._store.set_floors(self._replica_state.floors, self._replica_state.era)
                 self._ask_at = 0.0

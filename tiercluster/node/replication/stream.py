@@ -71,15 +71,15 @@ class Message:
 
 
 class Stream:
-    """A stream to one incarnation of one peer. ``anew``: the peer lacks writes that were
+    """A stream to one incarnation of one peer. ``resync``: the peer lacks writes that were
     acknowledged."""
 
-    __slots__ = ("anew", "epoch", "first_at", "node", "open", "ops", "paused_until",
+    __slots__ = ("resync", "epoch", "first_at", "node", "open", "ops", "paused_until",
                  "resends", "seq", "size", "to", "unconfirmed")  # fmt: skip
 
-    def __init__(self, node: str, to: str, epoch: int, now: float, anew: bool) -> None:
+    def __init__(self, node: str, to: str, epoch: int, now: float, resync: bool) -> None:
         self.node, self.to, self.epoch = node, to, epoch
-        self.anew = anew
+        self.resync = resync
         self.seq = 0
         self.open: Message | None = None
         self.unconfirmed: deque[Message] = deque()
@@ -217,7 +217,7 @@ def packed(stream: Stream, message: Message, node: str, incarnation: str,
     columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
     kinds, _, keys, versions, flags, expiries, values, names = columns
     fields = Replicate(
-        node, incarnation, stream.to, stream.epoch, message.seq, stream.anew,
+        node, incarnation, stream.to, stream.epoch, message.seq, stream.resync,
         bytes(kinds), keys, versions, tuple(map(len, values)), bytes(flags),
         tuple([None if expires == NEVER else expires - now for expires in expiries]),
         b"" if names.count(NO_NAME) == len(names) else b"".join(names),

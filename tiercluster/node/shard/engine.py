@@ -143,9 +143,9 @@ class ShardEngine:
         from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
         tier_map, replica_state = self.view.map, self.replica_state
         self._receiver.forget_departed()
-        is_kept_anew = replica_state.use_map(tier_map)
+        is_new_table = replica_state.use_map(tier_map)
         replica_state.note_time(now)
-        if changed or is_kept_anew:
+        if changed or is_new_table:
             mine = (self._settings.id,)
             owned = bytes([kept_by[:1] == mine for kept_by in replica_state.table])
             self.set_incarnation(

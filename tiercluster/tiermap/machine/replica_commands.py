@@ -139,11 +139,11 @@ def settle(before: TierMap, after: TierMap, version: int) -> TierMap:
     """Update ``filling`` and ``apart`` of all members, and the ring by which keys are placed. If
     nobody serves, the filling members serve. ``version`` is that of ``after``."""
     earlier = {m.id: m for m in before.members}
-    anew = {m.id for m in after.members if _is_anew(earlier.get(m.id), m)}
-    back = tuple(_back(earlier.get(m.id), m, anew) for m in after.members)
+    joined = {m.id for m in after.members if _has_joined(earlier.get(m.id), m)}
+    back = tuple(_back(earlier.get(m.id), m, joined) for m in after.members)
     if after.copies == 1:
         return replace(after, members=tuple(map(_plain, back)), old_ring=())
-    members = tuple(_one(earlier.get(m.id), m, anew, version) for m in back)
+    members = tuple(_one(earlier.get(m.id), m, joined, version) for m in back)
     if not any(m.serves for m in members):
         members = tuple(replace(m, filling=False) for m in members)
     return replace(after, members=members, old_ring=_old_ring(before, after, members))
@@ -160,10 +160,10 @@ def _old_ring(
     return ring if is_served and ring != after.new_ring else ()
 
 
-def _back(was: Member | None, member: Member, anew: set[str]) -> Member:
+def _back(was: Member | None, member: Member, joined: set[str]) -> Member:
     """Clear ``handed_over`` after a restart, or once one of the member's tiers is usable again."""
     is_back = member.has_usable and not (was is not None and was.has_usable)
-    if member.handed_over and (member.id in anew or is_back):
+    if member.handed_over and (member.id in joined or is_back):
         return replace(member, handed_over=False)
     return member
 
@@ -177,14 +177,14 @@ def _plain(member: Member) -> Member:
     return replace(member, filling=False, apart=(), handed_over=gone)
 
 
-def _is_anew(was: Member | None, member: Member) -> bool:
+def _has_joined(was: Member | None, member: Member) -> bool:
     is_same = was is not None and was.incarnation == member.incarnation
     return not is_same or member.state is NodeState.LEFT
 
 
-def _one(was: Member | None, member: Member, anew: set[str], version: int) -> Member:
-    begins = member.has_tier and (member.id in anew or was is None or not was.has_tier)
-    apart = () if member.id in anew else tuple(a for a in member.apart if a not in anew)
+def _one(was: Member | None, member: Member, joined: set[str], version: int) -> Member:
+    begins = member.has_tier and (member.id in joined or was is None or not was.has_tier)
+    apart = () if member.id in joined else tuple(a for a in member.apart if a not in joined)
     is_further = bool(set(apart) - set(was.apart if was is not None else ()))
     return replace(
         member,

@@ -32,7 +32,7 @@ class Way(NamedTuple):
 Open = Callable[[Way], Socket]
 
 LEAVING_S = 1.0  # messages on the old connection may still arrive
-ANEW_S = 1.0  # minimum time between reconnects while the wrong node answers
+REDIAL_S = 1.0  # minimum time between reconnects while the wrong node answers
 
 
 def _nothing(socket: Socket) -> None:
@@ -78,7 +78,7 @@ class Dialer:
         """Reconnect, because the wrong node answers: it may have taken our peer's old address."""
         now = time.monotonic()
         if self._socket is not None and now >= self._reconnect_at:
-            self._reconnect_at = now + ANEW_S
+            self._reconnect_at = now + REDIAL_S
             self.renew(self._open, self._keys)
 
     def send(self, frames: Sequence[bytes]) -> bool:

@@ -113,7 +113,7 @@ def test_let_go_answers_at_once_and_taken_up_again_the_peers_must_forget_first()
     assert world.tick(5.0) == []
     world.streams.resume(world.now)
     messages = world.flush()
-    assert {(node, m.anew, m.seq, m.keys) for node, m in messages} == {
+    assert {(node, m.resync, m.seq, m.keys) for node, m in messages} == {
         ("n2", True, 1, ()),
         ("n3", True, 1, ()),
     }
@@ -137,7 +137,7 @@ def test_a_peer_that_lacks_writes_is_told_even_if_nothing_is_written(
         world.use(map_of(2, N1, N2, replace(N3, apart=("n1",))))
         world.use(map_of(3, N1, N2, N3))
     world.streams.resume(world.now)
-    assert {node: m.anew for node, m in world.flush()} == {"n2": True, "n3": True}
+    assert {node: m.resync for node, m in world.flush()} == {"n2": True, "n3": True}
 
 
 def test_a_write_that_is_not_let_go_of_twice_is_lost_to_nobody() -> None:

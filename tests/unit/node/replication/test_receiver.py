@@ -66,7 +66,7 @@ class World:
         size = 0 if kind is not OpKind.PUT else len(value)
         count = len(keys)
         message = Replicate(
-            node="n1", incarnation="i1", to="boot#1", epoch=1, seq=seq, anew=False,
+            node="n1", incarnation="i1", to="boot#1", epoch=1, seq=seq, resync=False,
             kinds=bytes([kind] * count), keys=tuple(keys), versions=(seq,) * count,
             sizes=(size,) * count, flags=bytes(count), ttls=(None,) * count, names=b"", prefix=b"",
             cleared=(), filled=(),
@@ -210,9 +210,9 @@ def test_a_stream_that_begins_anew_hides_what_came_before() -> None:
     a, b = world.key_of("n1", "n3"), world.key_of("n2", "n3")
     world.take(1, [a])
     world.take(1, [b], node="n2", incarnation="i2")
-    assert world.take(1, epoch=2, anew=True).applied == 1
+    assert world.take(1, epoch=2, resync=True).applied == 1
     assert (world.value(a), world.value(b)) == (None, b"v")
-    world.take(2, [a], b"new", epoch=2, anew=True)
+    world.take(2, [a], b"new", epoch=2, resync=True)
     assert world.value(a) == b"new"
 
 

@@ -150,7 +150,7 @@ def test_in_a_minority_answers_wait_for_nobody_and_afterwards_the_peers_forget()
     world.pass_by(0.1)
     told = [f for _, f in world.sent if isinstance(f, Replicate)]
     assert {f.to for f in told} == {"i2", "i3"}
-    assert all(f.anew for f in told)
+    assert all(f.resync for f in told)
     read = world.get(3, name)
     assert read() is None
     world.confirm()
