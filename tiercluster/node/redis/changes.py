@@ -128,6 +128,12 @@ def text_in(before: Current | None) -> bytes:
     return before.text if before is not None else b""
 
 
+def require_text(before: Current | None) -> bool:
+    """True, or WRONGTYPE. A command that returns the old value checks before it changes it."""
+    text_in(before)
+    return True
+
+
 def current(key: bytes) -> Steps[Current | None]:
     """The value of a wire key, with its version and time to live."""
     operation = BoundedRead((key,), meta=True)
@@ -168,7 +174,7 @@ def store_if(mode: Mode, key: bytes, new: New, version: int = 0) -> Steps[bool]:
 
 
 def remove(key: bytes) -> Steps[Current | None]:
-    """Delete the key and return its value.
+    """Delete the key and return its value, which must be a string.
 
     A temporarily unreadable value looks like a miss, but could reappear. So a miss is confirmed by
     deleting version NOTHING, which is refused while such a value may exist.
@@ -178,6 +184,7 @@ def remove(key: bytes) -> Steps[Current | None]:
         before = yield from current(key)
         if before is None and is_sure:
             return None
+        require_text(before)
         operation = TakeOp((key,), before.version if before is not None else NOTHING)
         yield operation
         if operation.found[0]:

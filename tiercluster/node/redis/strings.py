@@ -29,6 +29,7 @@ from .changes import (
     current,
     not_stored,
     remove,
+    require_text,
     retime,
     store_if,
     text_in,
@@ -105,6 +106,8 @@ def _set_after_reading(key: bytes, value: bytes, given: SetOptions) -> Script:
         return before is None if b"NX" in given.words else before is not None
 
     def decide(before: Current | None) -> New | None:
+        if b"GET" in given.words:
+            require_text(before)
         is_conditional = bool(given.words & {b"NX", b"XX"})
         return New(value, given.ttl) if not is_conditional or is_meant(before) else None
 
@@ -154,15 +157,14 @@ def _set_for(talk: Talk, args: list[bytes], unit: bytes, command: str) -> Script
 
 
 def getset(talk: Talk, args: list[bytes]) -> Script:
-    before = yield from change(wire(args[0]), lambda _: New(args[1], None))
-    return before.text if before else None
+    return set_(talk, [*args, b"GET"])
 
 
 def getex(talk: Talk, args: list[bytes]) -> Script:
     key = wire(args[0])
     given = options(args[1:], (), (b"PERSIST", None), talk.here.wall, "getex")
     if given.is_timed:
-        found = yield from retime(key, given.ttl)
+        found = yield from retime(key, given.ttl, require_text)
     else:
         found = yield from current(key)
     return found.text if found else None

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.unit.node.redis_world import RedisWorld
+from tiercluster.cluster.serialization import ValueCodec
 from tiercluster.cluster.session.operation import Operation
+from tiercluster.cluster.wire import Mode, Store
 from tiercluster.node.redis.changes import NOTHING, BoundedRead, Current, TakeOp, remove
+from tiercluster.node.redis.values import wire
 
 KEY = b"\0k"
 
@@ -44,3 +48,11 @@ def test_the_newest_value_is_given_once(versions: tuple[int, ...], expected: lis
 
 def test_a_miss_is_believed_after_a_deletion_of_nothing() -> None:
     assert removed(0, 0) == (None, [NOTHING])
+
+
+@pytest.mark.parametrize("command", ["GETDEL k", "GETSET k v", "SET k v GET", "GETEX k EX 9"])
+def test_a_command_that_fails_for_the_type_of_a_value_changes_nothing(command: str) -> None:
+    world, (empty_list, flags) = RedisWorld(), ValueCodec("cbor").encode([])
+    world.core.ask(99, Store(Mode.SET, (wire(b"k"),), (1,), bytes((flags,)), (None,)), empty_list)
+    assert "WRONGTYPE" in str(world.play(command))
+    assert (world.play("TYPE k"), world.play("TTL k")) == ("object", -1)
