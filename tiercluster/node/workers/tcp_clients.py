@@ -70,7 +70,7 @@ class Speaker(Protocol):
 
 class TcpClient:
     """``events``: the events polled for; ``held``: the bytes buffered for the client at the last
-    count; ``moved_at``: when it last accepted output."""
+    count; ``moved_at``: when it connected or, once authenticated, last accepted output."""
 
     __slots__ = ("address", "events", "held", "home", "is_gone", "moved_at", "socket", "speaker",
                  "unsent")  # fmt: skip
@@ -132,7 +132,7 @@ class TcpClient:
             del unsent[:sent]
         elif sent < len(output):
             unsent += output[sent:]
-        if sent:
+        if sent and self.speaker.is_known:
             self.moved_at = now
         return True
 
