@@ -101,16 +101,18 @@ class PackedEntries:
         self, record: Record, slot: int, address: int, place: int, now: float
     ) -> Found | None:
         key, version, flags, expires, value = record
-        if self.clocks:
-            expires += self._shift(address // MOST_ENTRIES)
-        if self.retimed and (retimed := self.retimed.get(key)) and retimed[0] == version:
-            expires = retimed[1]
+        if self.clocks or self.retimed:
+            expires = self.expiry(record, address)
         if expires <= now or (self.clears and self.clears.covers(key, slot, address)):
             return None
         return _new(Found, (version, flags, expires, value, place, address))
 
-    def _shift(self, number: int) -> float:
-        return next((shift for last, shift in self.clocks if number <= last), 0.0)
+    def expiry(self, record: Record, address: int) -> float:
+        """When the entry expires on this process's clock, after any touch since it was packed."""
+        if (retimed := self.retimed.get(record.key)) and retimed[0] == record.version:
+            return retimed[1]
+        number = address // MOST_ENTRIES
+        return record.expires + next((shift for last, shift in self.clocks if number <= last), 0.0)
 
     def address(self, word: int) -> int:
         """The full address in a word; the missing high bits are inferred from the newest block."""
@@ -208,10 +210,12 @@ class PackedEntries:
         """Override an entry's expiry without reading it. If there are too many overrides, forget
         the entry instead."""
         index = self.indexes.get(key[: 1 + key[0]])
-        if index is None or not index.find(slot, tag_of(key)):
+        if index is None or not (words := index.find(slot, tag_of(key))):
             return
         if len(self.retimed) < MAX_RETIMED or key in self.retimed:
             self.retimed[key] = version, expires
+            for word in words:
+                self.warm.blocks.extend(self.address(word) // MOST_ENTRIES, expires)
         else:
             self.forget(key, slot)
 

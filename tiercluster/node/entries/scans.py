@@ -173,8 +173,8 @@ class ScanVerbs:
                 if record.key.startswith(asked.prefix):
                     slot = slot_of(record.key)
                     if packed.is_hidden(record, slot, address):
+                        found += packed.expiry(record, address) > now
                         packed.forget(record.key, slot)
-                        found += record.expires > now
             after = step.after + BUCKETS if step.after else END
             return Status.OK, Count(found, after), b""
 

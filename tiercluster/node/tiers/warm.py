@@ -98,6 +98,13 @@ class Blocks:
         else:
             self.count -= len(records)
 
+    def extend(self, number: int, expires: float) -> None:
+        """An entry of this block now lives until ``expires``, if the block is here."""
+        if number == self._number:
+            self.seal()
+        if (block := self._sealed.get(number)) is not None:
+            block.expires = max(block.expires, expires)
+
     def __contains__(self, number: int) -> bool:
         return number in self._sealed or (number == self._number and bool(self._open))
 

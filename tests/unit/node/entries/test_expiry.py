@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from tests.unit.node.shard_world import World, fill, noise, only
+import pytest
+
+from tests.unit.node.shard_world import World, fill, key, noise, only
+from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.wire import DeletePrefix
+from tiercluster.node.entries.scans import END
 from tiercluster.tiermap import Tier
 
 
@@ -37,3 +42,31 @@ def test_what_ticks_have_missed_is_swept_by_the_next_but_never_all_at_once() -> 
     assert 0 < swept < 100
     world.tick(0.1, 60)
     assert world.shard._sweep.swept == 500
+
+
+def touched_in_warm(later: int) -> World:
+    """Only "kept" is alive, by a touch as a replica applies it. ``later`` entries followed it."""
+    world = only(Tier.WARM, Tier.COLD)
+    version = world.store("kept", b"v", ttl=1.0)
+    for number in range(later):
+        world.store(number, noise(number), ttl=1.0)
+    world.shard._store.packed.retime(key("kept"), slot_of(key("kept")), version, world.now + 99)
+    world.now += 2
+    return world
+
+
+@pytest.mark.parametrize("later", [0, 20], ids=["open block", "sealed block"])
+def test_a_touched_entry_outlives_the_expiry_of_its_block(later: int) -> None:
+    world = touched_in_warm(later)
+    world.shard._store.packed.warm.blocks.seal()
+    fill(world, 60)
+    world.tick(times=2)
+    assert world.place("kept") == "cold"
+
+
+def test_a_touched_entry_counts_when_its_prefix_is_deleted() -> None:
+    world = touched_in_warm(0)
+    steps = [world.ask(DeletePrefix(key("ke"), 0))]
+    while steps[-1].cursor != END:
+        steps.append(world.ask(DeletePrefix(key("ke"), steps[-1].cursor)))
+    assert sum(step.count for step in steps) == 1
