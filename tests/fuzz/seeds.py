@@ -96,7 +96,7 @@ def _store() -> list[bytes]:
 def _replicate() -> list[bytes]:
     asked = Replicate(
         "n1", "a#1", "b#1", 1, 1, False, b"\x00\x01", (b"\x00a", b"\x00b"), (5, 0), (3, 0),
-        b"\x00\x01", (1.5, None), bytes(40), b"\x00", (3,), (1, 2),
+        b"\x00\x01", (1.5, None), bytes(40), 0, b"\x00", (3,), (1, 2),
     )  # fmt: skip
     client = bytes(CLIENT_ID_BYTES)
     return encode_request(

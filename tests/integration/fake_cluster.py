@@ -146,7 +146,7 @@ class FakeNode(FakeEntries):
 
     def send(self, identity: bytes, reply: Reply) -> None:
         clock = int(time.monotonic() * 1000) + self.skew_ms
-        stamped = reply._replace(clock_ms=clock, map_version=self.map.version)
+        stamped = replace(reply, clock_ms=clock, map_version=self.map.version)
         self._socket.send_multipart([identity, *encode_reply(stamped)])
 
     def _serve(self, identity: bytes, request: Request) -> None:

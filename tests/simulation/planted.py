@@ -77,7 +77,7 @@ def _grants_all(original: Any) -> Any:
 
 
 def _no_deadline(original: Any) -> Any:
-    return lambda self, request, *args: original(self, request._replace(deadline_ms=0), *args)
+    return lambda self, request, *args: original(self, replace(request, deadline_ms=0), *args)
 
 
 def _keeps_generation(original: Any) -> Any:

@@ -132,7 +132,7 @@ def status(answer: Callable[[], Reply | None]) -> Status | None:
 def replicated(world: World, name: bytes, value: bytes, names: bytes, seq: int = 1) -> None:
     message = Replicate(
         "n3", "i3", "boot#1", 1, seq, False, b"\0", (name,), (7,), (len(value),), b"\0", (None,),
-        names, b"", (), (),
+        names, 0,
     )  # fmt: skip
     request = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-n3-", False, message, value)
     world.step(Requested(b"n3", request))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from tiercluster.cluster.errors import ProtocolError, SerializationError
@@ -157,7 +158,7 @@ class WatchOp(GetOp):
         assert isinstance(fields, Watched)
         told = zip(part, fields.versions, fields.ttls, strict=False)
         check(len(fields.versions) == len(fields.ttls) == len(part), "meta")
-        left = super().take(part, reply._replace(fields=Values(fields.sizes, fields.flags)))
+        left = super().take(part, replace(reply, fields=Values(fields.sizes, fields.flags)))
         node, datas = self.answered_by, self.datas
         subscription, seq = fields.subscription, fields.seq
         if subscription:

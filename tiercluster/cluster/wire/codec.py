@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from io import BytesIO
-from operator import call
 from typing import Any
 
 import cbor2
@@ -50,28 +49,20 @@ from . import (
     Store,
     WireError,
 )
-from .field_codes import Check, check_of, flattener, required
+from .field_codes import builder, flattener
 
-_REQUEST_KINDS = {int(kind): (kind, spec.request) for kind, spec in KINDS.items()}
-_REPLY_KINDS = {int(kind) + REPLY: (kind, cls) for kind, cls in REPLIES.items()}
-_MESSAGES: set[type[Any]] = {
-    Refusal, *REPLIES.values(), *(spec.request for spec in KINDS.values()),
-}  # fmt: skip
-_CHECKS: dict[type, tuple[Check, ...]] = {
-    cls: tuple(map(check_of, cls.shape.split())) for cls in _MESSAGES
+_REQUEST_KINDS = {int(kind): (kind, builder(spec.request)) for kind, spec in KINDS.items()}
+_REPLY_KINDS = {int(kind) + REPLY: (kind, builder(cls)) for kind, cls in REPLIES.items()}
+# With the builder of its fields, unless they depend on the kind.
+_STATUSES: dict[int, tuple[Status, Callable[[Any], Any] | None]] = {
+    **{int(status): (status, builder(Refusal)) for status in Status},
+    Status.OK: (Status.OK, None),
+    Status.STALE_MAP: (Status.STALE_MAP, builder(MapUpdate)),
 }
-_REQUIRED = {cls: required(cls) for cls in _MESSAGES}
+_MESSAGES: set[type[Any]] = {Refusal, *REPLIES.values(), *(spec.request for spec in KINDS.values())}
 _FLATTEN = {cls: flattener(cls) for cls in _MESSAGES}
-_STATUSES = {int(status): status for status in Status}
 _LAST_OP_KIND = max(OpKind)
-_new = tuple.__new__  # half the time of a named tuple's own constructor
-
-
-def _build(cls: type[Any], values: Any) -> Any:
-    checks = _CHECKS[cls]
-    if type(values) is not tuple or not _REQUIRED[cls] <= len(values) <= len(checks):
-        raise WireError(f"{cls.__name__} takes {len(checks)} fields")
-    return cls(*map(call, checks, values))
+_CAS = int(Mode.CAS)
 
 
 def encode_request(r: Request) -> list[bytes]:
@@ -85,8 +76,7 @@ def encode_request(r: Request) -> list[bytes]:
 def encode_reply(r: Reply) -> list[bytes]:
     """A reply as frames."""
     said = _FLATTEN[type(r.fields)](r.fields)
-    kind, status = int(r.kind) + REPLY, int(r.status)
-    head = (PROTOCOL, kind, r.rid, r.map_version, r.clock_ms, status, said)
+    head = (PROTOCOL, r.kind + REPLY, r.rid, r.map_version, r.clock_ms, int(r.status), said)
     return [cbor2.dumps(head), r.body] if r.body else [cbor2.dumps(head)]
 
 
@@ -99,7 +89,7 @@ def _refuse(*_: object) -> Any:
 _TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004,
          43000, 55799)  # fmt: skip
 _DECODERS: dict[int, Callable[..., Any]] = dict.fromkeys(_TAGS, _refuse)
-_NO_INTEGER = 2**63
+_REQUEST_FIELDS, _REPLY_FIELDS = 8, 7  # of a header
 _DEPTH = 3  # header, fields, list
 _PLAIN_DEPTH = 8
 
@@ -109,7 +99,8 @@ def values_of(body: bytes, sizes: Sequence[int]) -> list[bytes]:
     return [body] if len(sizes) == 1 else list(map(BytesIO(body).read, sizes))
 
 
-def _header(frames: Sequence[bytes], length: int, them: str, us: str) -> tuple[Any, ...]:
+def _header(frames: Sequence[bytes], length: int) -> tuple[Any, ...]:
+    """The header of a request or a reply, with its common fields checked."""
     if not 0 < len(frames) <= 2:
         raise WireError(f"{len(frames)} frames instead of 1 or 2")
     if len(frames[0]) > MAX_HEADER_BYTES or len(frames[-1]) > MAX_BODY_BYTES:
@@ -121,13 +112,27 @@ def _header(frames: Sequence[bytes], length: int, them: str, us: str) -> tuple[A
         )  # fmt: skip
     except (cbor2.CBORError, ValueError, TypeError, OverflowError, MemoryError) as error:
         raise WireError(f"invalid header: {error}") from None
+    if type(header) is tuple and len(header) == length:
+        protocol, kind, rid, version, clock = header[:5]
+        if (
+            type(protocol) is type(kind) is type(rid) is type(version) is type(clock) is int
+            and protocol == PROTOCOL
+            and not (rid | version | clock) >> 63
+        ):
+            return header
+    raise _invalid(header, length)
+
+
+def _invalid(header: Any, length: int) -> WireError:
     if type(header) is not tuple or not header or type(header[0]) is not int or header[0] < 1:
-        raise WireError("not a header of this protocol")
+        return WireError("not a header of this protocol")
     if header[0] != PROTOCOL:
-        raise OtherProtocol(them, header[0], us)
+        if length == _REQUEST_FIELDS:
+            return OtherProtocol("the client", header[0], "this node")
+        return OtherProtocol("the node", header[0], "this client")
     if len(header) != length:
-        raise WireError(f"a header of {len(header)} fields")
-    return header
+        return WireError(f"a header of {len(header)} fields")
+    return WireError("a header field is not an integer in range")
 
 
 def decode_plain(data: bytes) -> Any:
@@ -141,48 +146,43 @@ def decode_plain(data: bytes) -> Any:
         raise WireError(f"invalid plain data: {error}") from None
 
 
-def _integers(*values: Any) -> None:
-    for value in values:
-        if type(value) is not int or not 0 <= value < _NO_INTEGER:
-            raise WireError("a header field is not an integer in range")
-
-
 def decode_request(frames: Sequence[bytes]) -> Request:
     """Decode frames to a Request; WireError for anything else."""
-    _, code, rid, version, deadline, client, retry, values = _header(
-        frames, 8, "the client", "this node"
-    )
-    _integers(code, rid, version, deadline)
+    _, code, rid, version, deadline, client, retry, values = _header(frames, _REQUEST_FIELDS)
     if type(client) is not bytes or len(client) != CLIENT_ID_BYTES:
         raise WireError("invalid client id")
-    prior = began = 0
-    if type(retry) is not bool:
-        if type(retry) is not tuple or len(retry) != 2 or not retry[0]:
-            raise WireError("invalid retry field")
-        prior, began = retry
-        _integers(prior, began)
-    kind, cls = _REQUEST_KINDS.get(code) or _no_message(code)
-    fields_ = _build(cls, values)
-    body = frames[1] if len(frames) == 2 else b""
-    if cls is Store:
-        _check_store(fields_, len(body))
-    elif cls is Replicate:
-        _check_replicate(fields_, len(body))
-    request = kind, rid, version, deadline, client, bool(retry), fields_, body, prior, began
-    return _new(Request, request)
+    kind, build = _REQUEST_KINDS.get(code) or _no_message(code)
+    asked, body = build(values), frames[1] if len(frames) == 2 else b""
+    if type(asked) is Store:
+        _check_store(asked, len(body))
+    elif type(asked) is Replicate:
+        _check_replicate(asked, len(body))
+    if type(retry) is bool:
+        return Request(kind, rid, version, deadline, client, retry, asked, body)
+    is_pair = type(retry) is tuple and len(retry) == 2 and retry[0]
+    if not is_pair or any(type(number) is not int or number >> 63 for number in retry):
+        raise WireError("invalid retry field")
+    return Request(kind, rid, version, deadline, client, True, asked, body, *retry)
 
 
 def _no_message(code: int) -> Any:
     raise WireError(f"unknown message kind {code}")
 
 
+def _fill(sizes: tuple[int, ...], body: int) -> bool:
+    """Whether values of these sizes are valid, and make up a body of this size."""
+    if len(sizes) == 1:
+        return sizes[0] == body <= MAX_VALUE_BYTES
+    return sum(sizes) == body and (not sizes or 0 <= min(sizes) <= max(sizes) <= MAX_VALUE_BYTES)
+
+
 def _check_store(s: Store, body: int) -> None:
     n, sizes = len(s.keys), s.sizes
     if len(sizes) != n or len(s.flags) != n or not s.ttls or len(s.ttls) not in (1, n):
         raise WireError("a store whose lists differ in length")
-    if sum(sizes) != body or (sizes and not 0 <= min(sizes) <= max(sizes) <= MAX_VALUE_BYTES):
+    if not _fill(sizes, body):
         raise WireError("a store whose sizes do not match its body")
-    if s.mode not in (0, 1, 2, 3) or len(s.versions) != (n if s.mode == Mode.CAS else 0):
+    if s.mode not in (0, 1, 2, 3) or len(s.versions) != (n if s.mode == _CAS else 0):
         raise WireError("a store with an unknown mode or missing versions")
 
 
@@ -190,7 +190,7 @@ def _check_replicate(r: Replicate, body: int) -> None:
     n = len(r.keys)
     if not n == len(r.kinds) == len(r.versions) == len(r.sizes) == len(r.flags) == len(r.ttls):
         raise WireError("a replicate whose lists differ in length")
-    if sum(r.sizes) != body or (n and not 0 <= min(r.sizes) <= max(r.sizes) <= MAX_VALUE_BYTES):
+    if not _fill(r.sizes, body):
         raise WireError("a replicate whose sizes do not match its body")
     if n and (max(r.kinds) > _LAST_OP_KIND or min(r.versions) < 0):
         raise WireError("a replicate with an unknown kind or invalid version")
@@ -200,17 +200,10 @@ def _check_replicate(r: Replicate, body: int) -> None:
 
 def decode_reply(frames: Sequence[bytes]) -> Reply:
     """Decode frames to a Reply; WireError for anything else."""
-    _, code, rid, version, clock, status_code, values = _header(
-        frames, 7, "the node", "this client"
-    )
-    _integers(code, rid, version, clock, status_code)
-    kind, cls = _REPLY_KINDS.get(code) or _no_message(code)
-    status = _STATUSES.get(status_code)
-    if status is None:
-        raise WireError(f"unknown status {status_code}")
-    if status is Status.STALE_MAP:
-        cls = MapUpdate
-    elif status is not Status.OK:
-        cls = Refusal
+    _, code, rid, version, clock, status_code, values = _header(frames, _REPLY_FIELDS)
+    kind, build_result = _REPLY_KINDS.get(code) or _no_message(code)
+    if type(status_code) is not int or status_code not in _STATUSES:
+        raise WireError(f"unknown status {status_code!r:.20}")
+    status, build = _STATUSES[status_code]
     body = frames[1] if len(frames) == 2 else b""
-    return _new(Reply, (kind, rid, version, clock, status, _build(cls, values), body))
+    return Reply(kind, rid, version, clock, status, (build or build_result)(values), body)

@@ -13,25 +13,27 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from dataclasses import MISSING, fields
-from operator import attrgetter
+from functools import partial
+from operator import attrgetter, call
 from typing import Any
 
 from . import MAX_KEYS, MAX_WIRE_KEY_BYTES, WireError
 
 _CODES: dict[str, tuple[type, ...]] = {
-    "i": (int,), "u": (int,), "f": (float, int), "b": (bool,), "s": (str,), "y": (bytes,),
-    "k": (bytes,),
+    "i": (int,), "f": (float, int), "b": (bool,), "y": (bytes,), "k": (bytes,),
 }  # fmt: skip
 _NONE = type(None)
 Check = Callable[[Any], Any]
+_unchanged: Check = partial({}.get, None)  # the identity, without the cost of a Python call
 
 
-def check_of(code: str) -> Check:
-    """The function that checks a field of this code: it returns the value, or raises WireError."""
+def _check_of(code: str) -> Check:
+    """The function that checks a field of this code: it returns the value, or raises WireError or
+    TypeError."""
     if code in _UNPACK:
         return _UNPACK[code]
     types = frozenset(_CODES[code[0]] + ((_NONE,) if "?" in code else ()))
-    is_good = {"k": _is_key, "f": _is_number, "u": _is_stored}.get(code[0])
+    is_good = {"k": _is_key, "f": _is_number}.get(code[0])
     return (_many if "*" in code else _one)(code, types, is_good)
 
 
@@ -43,8 +45,10 @@ def _is_number(value: Any) -> bool:
     return value is None or value == value  # false for NaN
 
 
-def _is_stored(value: int) -> bool:
-    return 0 <= value < 2**63  # the range that the cold store takes
+def _unsigned(value: Any) -> int:
+    if type(value) is not int or value >> 63:
+        raise WireError("invalid value in a field of code u")
+    return value
 
 
 def _one(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | None) -> Check:
@@ -58,6 +62,8 @@ def _one(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | Non
 
 def _many(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | None) -> Check:
     def check(values: Any) -> Any:
+        if values == (None,) and _NONE in types:  # the usual TTL
+            return values
         if type(values) is not tuple or len(values) > MAX_KEYS:
             raise WireError("a field is not a list, or is too long")
         if not types.issuperset(map(type, values)):
@@ -117,55 +123,56 @@ def _unpacker(code: str) -> Check:
     width = one.size
 
     def unpack(value: Any) -> tuple[int, ...]:
+        if type(value) is bytes and len(value) == width:
+            return one.unpack(value)
         if type(value) is not bytes or len(value) % width or len(value) > MAX_KEYS * width:
             raise WireError("invalid field of packed numbers")
-        if len(value) == width:
-            return one.unpack(value)
         return struct.unpack(f"<{len(value) // width}{code}", value) if value else ()
 
     return unpack
 
 
-_PACK: dict[str, Callable[[Any], Any]] = {"K": _pack_keys, "N": _packer("i"), "V": _packer("q")}
-_UNPACK: dict[str, Check] = {"K": _unpack_keys, "N": _unpacker("i"), "V": _unpacker("q")}
+_PACK: dict[str, Check] = {"K": _pack_keys, "N": _packer("i"), "V": _packer("q")}
+_UNPACK: dict[str, Check] = {
+    "K": _unpack_keys, "N": _unpacker("i"), "V": _unpacker("q"), "u": _unsigned,
+    "s": str.__str__, "y": bytes.__bytes__,  # these raise TypeError for any other type
+}  # fmt: skip
 
 
-def required(cls: type[Any]) -> int:
+# --- whole messages -----------------------------------------------------------------------------
+
+
+def _required(cls: type[Any]) -> int:
     """How many fields of a message have no default; they come first."""
     return sum(f.default is MISSING for f in fields(cls))
 
 
+def builder(cls: type[Any]) -> Callable[[Any], Any]:
+    """The function that makes a message from its plain fields; it raises only WireError."""
+    checks = tuple(map(_check_of, cls.shape.split()))
+    counts = frozenset(range(_required(cls), len(checks) + 1))
+
+    def build(values: Any) -> Any:
+        if type(values) is not tuple or len(values) not in counts:
+            raise WireError(f"{cls.__name__} takes {len(checks)} fields")
+        try:
+            return cls(*map(call, checks, values))
+        except TypeError:
+            raise WireError(f"a field of {cls.__name__} has the wrong type") from None
+
+    return build
+
+
 def flattener(cls: type[Any]) -> Callable[[Any], tuple[Any, ...]]:
     """The function that turns a message into its plain fields, in their order."""
-    names, count = tuple(f.name for f in fields(cls)), required(cls)
-    flatten_all = _flattener_of(cls, names)
-    if count == len(names):
-        return flatten_all
-    flatten_some, get_last = _flattener_of(cls, names[:count]), _plain_getter(names[count:])
+    get, count = _plain_getter(tuple(f.name for f in fields(cls))), _required(cls)
     defaults = tuple(f.default for f in fields(cls)[count:])
+    packs = tuple(_PACK.get(code, _unchanged) for code in cls.shape.split())
+    required_packs = packs[:count]
 
-    def flatten(value: Any) -> tuple[Any, ...]:
-        return flatten_some(value) if get_last(value) == defaults else flatten_all(value)
-
-    return flatten
-
-
-def _flattener_of(cls: type[Any], names: tuple[str, ...]) -> Callable[[Any], tuple[Any, ...]]:
-    """Like `flattener`, for the leading fields ``names``."""
-    codes = cls.shape.split()[: len(names)]
-    packs = [(at, _PACK[code]) for at, code in enumerate(codes) if code in _PACK]
-    get = _plain_getter(names)
-    if not packs:
-        return get
-    if len(names) == 1:
-        get_one, (_, pack_one) = attrgetter(*names), packs[0]
-        return lambda value: (pack_one(get_one(value)),)
-
-    def flatten(value: Any) -> tuple[Any, ...]:
-        plain = list(get(value))
-        for at, pack in packs:
-            plain[at] = pack(plain[at])
-        return tuple(plain)
+    def flatten(message: Any) -> tuple[Any, ...]:
+        values = get(message)
+        return tuple(map(call, required_packs if values[count:] == defaults else packs, values))
 
     return flatten
 

@@ -43,6 +43,11 @@ class FrameReader:
                 return []
             data = bytes(self._kept)
             self._kept.clear()
+        elif len(data) > _PREFIX:  # usually exactly one small message
+            header, body = _SIZES.unpack_from(data)
+            middle = _PREFIX + header
+            if middle + body == len(data) <= MAX_HEADER_BYTES and header:
+                return [[data[_PREFIX:middle], data[middle:]] if body else [data[_PREFIX:]]]
         messages: list[list[bytes]] = []
         at, size, needed = 0, len(data), _PREFIX
         while size - at >= _PREFIX:

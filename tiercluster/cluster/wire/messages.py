@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from . import replies, requests
 from .protocol import Kind, Status
-from .replies import Result
+from .replies import Result, message
 from .requests import Fields
 
 
@@ -84,7 +84,8 @@ def kinds_for(*routes: Route) -> frozenset[Kind]:
     return frozenset(kind for kind, spec in KINDS.items() if spec.route in routes)
 
 
-class Request(NamedTuple):
+@message
+class Request:
     """``prior``: the id of an earlier request for this SET, or other write of one key, which a node
     may have applied. It is sent in place of ``retry``, together with ``began_ms``: when the first
     such request was sent, on the receiver's clock, or earlier."""
@@ -101,7 +102,8 @@ class Request(NamedTuple):
     began_ms: int = 0
 
 
-class Reply(NamedTuple):
+@message
+class Reply:
     """``fields``: of the kind's class if the status is OK, MapUpdate for STALE_MAP, otherwise
     Refusal."""
 

@@ -266,11 +266,11 @@ class Replicate(Fields):
     flags: bytes
     ttls: tuple[float | None, ...]
     names: bytes
-    prefix: bytes
-    cleared: tuple[int, ...]
-    filled: tuple[int, ...]
-    sent_ms: int = 0
-    shape: ClassVar[str] = "s s s u u b y K V N y f?* y y N N u"
+    sent_ms: int
+    prefix: bytes = b""
+    cleared: tuple[int, ...] = ()
+    filled: tuple[int, ...] = ()
+    shape: ClassVar[str] = "s s s u u b y K V N y f?* y u y N N"
 
 
 @message

@@ -9,6 +9,7 @@ A value fetched from another node is invalidated at once.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from heapq import heappop, heappush
 from math import inf
 
@@ -71,7 +72,7 @@ class Tracker:
         if asked.meta:
             places = bytes(len(asked.keys))
             values = Values(fields.sizes, fields.flags, fields.versions, fields.ttls, places)
-        return reply._replace(fields=values)
+        return replace(reply, fields=values)
 
     def refuse(self, number: int, keys: Iterable[bytes]) -> None:
         """Send a connection an invalidation for these keys."""

@@ -221,6 +221,6 @@ def packed(stream: Stream, message: Message, node: str, incarnation: str,
         bytes(kinds), keys, versions, tuple(map(len, values)), bytes(flags),
         tuple([None if expires == NEVER else expires - now for expires in expiries]),
         b"" if names.count(NO_NAME) == len(names) else b"".join(names),
-        prefix, cleared, message.filled, sent_ms,
+        sent_ms, prefix, cleared, message.filled,
     )  # fmt: skip
     return fields, values[0] if len(values) == 1 else b"".join(values)

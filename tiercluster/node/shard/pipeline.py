@@ -6,6 +6,7 @@ Its answer may wait there for the replicas, and is remembered by `RequestDedup` 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tiercluster.cluster.routing.ring import slot_of, slots_of
 from tiercluster.cluster.wire import (
@@ -209,7 +210,7 @@ class RequestPipeline:
             return
         watching = self._near.watch(asked, slots)
         origin = origin._replace(keys=asked.keys, watching=watching)
-        read = request._replace(kind=Kind.GET, fields=Get(asked.keys, True))
+        read = replace(request, kind=Kind.GET, fields=Get(asked.keys, True))
         answer = self._engine.handle(read, origin, now, slots)
         if answer is not None:
             self._near.found(asked, watching, answer[1])

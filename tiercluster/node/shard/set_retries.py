@@ -14,6 +14,7 @@ import math
 from array import array
 from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import compress
 from typing import NamedTuple
 
@@ -131,7 +132,7 @@ def rest_of(request: Request, done: Sequence[int]) -> Request:
     keys, sizes = tuple(compress(asked.keys, left)), tuple(compress(asked.sizes, left))
     fields = Store(asked.mode, keys, sizes, bytes(compress(asked.flags, left)), ttls)
     body = b"".join(compress(values_of(request.body, asked.sizes), left))
-    return request._replace(fields=fields, body=body)
+    return replace(request, fields=fields, body=body)
 
 
 def whole(rest: Result, done: Sequence[int]) -> Result:

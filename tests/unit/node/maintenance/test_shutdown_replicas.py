@@ -101,7 +101,7 @@ class Shutdown(World):
         """By n3, which owns the key."""
         message = Replicate(
             "n3", "i3", "boot#1", 1, seq, False, bytes((OpKind.PUT,)), (name,), (version,),
-            (len(value),), b"\0", (None,), b"", b"", (), (slot_of(name),),
+            (len(value),), b"\0", (None,), b"", 0, filled=(slot_of(name),),
         )  # fmt: skip
         asked = Request(Kind.REPLICATE, seq, self.map.version, 0, bytes(8), False, message, value)
         self.step(Requested(b"n3", asked))

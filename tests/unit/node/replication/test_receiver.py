@@ -68,8 +68,7 @@ class World:
         message = Replicate(
             node="n1", incarnation="i1", to="boot#1", epoch=1, seq=seq, resync=False,
             kinds=bytes([kind] * count), keys=tuple(keys), versions=(seq,) * count,
-            sizes=(size,) * count, flags=bytes(count), ttls=(None,) * count, names=b"", prefix=b"",
-            cleared=(), filled=(),
+            sizes=(size,) * count, flags=bytes(count), ttls=(None,) * count, names=b"", sent_ms=0,
         )  # fmt: skip
         message = replace(message, **fields)  # type: ignore[arg-type]
         version = self.map.version if version is None else version

@@ -158,7 +158,7 @@ def test_admin_requests_that_were_lost_on_the_way_leave_room_for_others() -> Non
     world = CoreWorld()
     request = Request(Kind.PROPOSE, 0, 2, 0, CLIENT, False, Propose(b"x"))
     for rid in range(1, pending_admin.MOST + 2):
-        world.step(Requested(b"new", request._replace(rid=rid)))
+        world.step(Requested(b"new", replace(request, rid=rid)))
     assert [r.status for r in world.replies.values()] == [Status.SHED]
     world.pass_by(pending_admin.LONGEST_S)
     world.replies.clear()
@@ -173,7 +173,7 @@ def test_that_this_process_refused_a_write_is_no_answer_to_who_asks_on_for_it() 
     assert world.ask(7, store(b"1"), b"1", retry=True).status is Status.RETRY
     world.granted()
     again = Request(Kind.STORE, 8, world.map.version, 200_000, CLIENT, False, store(b"1"), b"1")
-    world.step(Requested(b"new", again._replace(prior=7, began_ms=101_000)))
+    world.step(Requested(b"new", replace(again, prior=7, began_ms=101_000)))
     assert world.replies[b"new", 8].status is Status.OK
     assert world.value("k") == b"1"
 
@@ -185,7 +185,7 @@ def test_that_the_keys_had_moved_is_said_once() -> None:
     world.core._pipeline._writes.finish(CLIENT, 7, SavedAnswer(Status.MOVED, Refusal("moved"), b""))
     clear = DeletePrefix(b"", 0)
     again = Request(Kind.DELETE_PREFIX, 8, world.map.version, 200_000, CLIENT, False, clear, b"")
-    world.step(Requested(b"new", again._replace(prior=7)))
+    world.step(Requested(b"new", replace(again, prior=7)))
     assert world.replies[b"new", 8].status is Status.OK
 
 

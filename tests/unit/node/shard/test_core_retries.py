@@ -111,7 +111,7 @@ def told_by(world: World, node: str, seq: int, name: bytes, value: bytes,
     """An owner says that this is all of its slot."""
     message = Replicate(
         node, "i" + node[1:], "boot#1", 1, seq, False, b"\0", (name,), (version,), (len(value),),
-        b"\0", (None,), names, b"", (), (slot_of(name),),
+        b"\0", (None,), names, 0, filled=(slot_of(name),),
     )  # fmt: skip
     asked = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-xx-", False, message, value)
     world.step(Requested(node.encode(), asked))

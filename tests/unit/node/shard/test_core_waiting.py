@@ -56,7 +56,7 @@ def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "bo
     """n2, which owns the key, tells n1 that this is all of its slot; why n1 refuses."""
     message = Replicate(
         "n2", "i2", to, 1, 1, False, bytes((OpKind.PUT,)), (name,), (version,), (len(value),),
-        b"\0", (None,), b"", b"", (), (slot_of(name),),
+        b"\0", (None,), b"", 0, filled=(slot_of(name),),
     )  # fmt: skip
     peer = Request(Kind.REPLICATE, 1, world.map.version, 0, bytes(8), False, message, value)
     world.step(Requested(b"n2", peer))
