@@ -75,6 +75,8 @@ class Space:
         self._prefix_text = _text_or_none(self.prefix)
 
     def wire(self, key: Key) -> bytes:
+        if type(key) is str and key.isascii() and 0 < len(key) <= MAX_KEY_BYTES:
+            return self.prefix + key.encode()
         return self.prefix + encode_key(key)
 
     def wires(self, keys: Sequence[Key]) -> list[bytes]:

@@ -191,7 +191,12 @@ class Api:
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
     ) -> Script[bool]:
         if not tags:
-            return (yield from self.put(key, value, ttl, NO_NOTES))
+            return self.put(key, value, ttl, NO_NOTES)
+        return self._set_tagged(key, value, ttl, tags)
+
+    def _set_tagged(
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
+    ) -> Script[bool]:
         until = self.end_of_call()
         notes = yield from self.tags.notes(tags, until)
         return notes is not None and (yield from by(until, self.put(key, value, ttl, notes)))

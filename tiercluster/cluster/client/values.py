@@ -191,16 +191,9 @@ class ValueCalls(Handle[Pool]):
         return run(script, self._carry_out)
 
     def _carry_out(self, step: Operation | Pause | Make) -> Any:
-        match step:
-            case Operation():
-                if self._near is None:
-                    call(self._connection, step, self._options.timeout)
-                else:
-                    with self._near.around(step):
-                        call(self._connection, step, self._options.timeout)
-                return None
-            case Pause(seconds):
-                time.sleep(seconds)
-                return None
-            case Make(function):
-                return function()
+        if not isinstance(step, Operation):
+            return time.sleep(step.seconds) if isinstance(step, Pause) else step.function()
+        if self._near is None:
+            return call(self._connection, step, self._options.timeout)
+        with self._near.around(step):
+            return call(self._connection, step, self._options.timeout)

@@ -19,7 +19,7 @@ from array import array
 from binascii import crc_hqx
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from itertools import islice
+from itertools import islice, repeat
 from math import ceil, log
 
 from xxhash import xxh3_64_intdigest
@@ -48,12 +48,13 @@ def slot_of(key: bytes) -> int:
     return crc_hqx(_tag_of(key) if _BRACE in key else key, 0) >> NEIGHBOURS & SLOT_MASK
 
 
-def slots_of(keys: Iterable[bytes]) -> list[int]:
+def slots_of(keys: Sequence[bytes]) -> list[int]:
     """`slot_of` for each key."""
-    mask = SLOT_MASK
-    return [
-        crc_hqx(key if _BRACE not in key else _tag_of(key), 0) >> NEIGHBOURS & mask for key in keys
-    ]
+    if len(keys) == 1:
+        return [slot_of(keys[0])]
+    if _BRACE in b"".join(keys):
+        return list(map(slot_of, keys))
+    return [crc >> NEIGHBOURS & SLOT_MASK for crc in map(crc_hqx, keys, repeat(0))]
 
 
 def _tag_of(key: bytes) -> bytes:

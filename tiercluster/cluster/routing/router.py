@@ -111,20 +111,17 @@ class Router:
     """The routing of one map, prepared for many keys. Immutable, so safe to share between
     threads."""
 
-    __slots__ = ("_owners", "_serving", "ring", "tier_map")
+    __slots__ = ("_owners", "_serving", "ring", "tier_map", "version")
 
     def __init__(self, tier_map: TierMap) -> None:
         self.tier_map = tier_map
+        self.version = tier_map.version
         self.ring: Ring = ring_of(tier_map)
         self._serving = serving_nodes(tier_map)
         self._owners = self.ring.owners(self._serving)
 
     def __repr__(self) -> str:
         return f"Router(version={self.version}, serving={sorted(self._serving)})"
-
-    @property
-    def version(self) -> int:
-        return self.tier_map.version
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -148,9 +145,10 @@ class Router:
         return found.pop() if len(found) == 1 else None
 
     def by_owner(self, keys: Sequence[bytes], part: Sequence[int]) -> dict[str | None, list[int]]:
-        """Group the indices in ``part`` by the owner of their key, in order."""
+        """Group the ascending indices in ``part`` by the owner of their key."""
         owners, found = self._owners, defaultdict[str | None, list[int]](list)
-        for index, slot in zip(part, slots_of([keys[index] for index in part]), strict=True):
+        some = keys if len(part) == len(keys) else [keys[index] for index in part]
+        for index, slot in zip(part, slots_of(some), strict=True):
             found[owners[slot]].append(index)
         return dict(found)
 

@@ -41,7 +41,8 @@ def outcome(session: QuickSession, operation: Operation, timeout: float) -> Tier
     """Run the operation and return its error; None: it succeeded. If this raises, the state of the
     session is unknown."""
     now = time.monotonic()
-    operation.until = min(now + timeout, operation.until)
+    if now + timeout < operation.until:
+        operation.until = now + timeout
     try:
         if is_shared():
             attempt: Attempt | None = session.begin(operation, now, operation.until)

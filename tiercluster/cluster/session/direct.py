@@ -21,7 +21,7 @@ from tiercluster.cluster.wire.codec import decode_reply, encode_request
 from tiercluster.cluster.wire.framing import FrameReader, joined
 from tiercluster.tiermap import process_of
 
-READ_BYTES = 256 * 1024
+READ_BYTES = 127 * 1024  # glibc maps and unmaps a buffer of 128 KiB, which takes 25 us
 MAX_SEND_BYTES = 256 * 1024  # a larger message could block the sender
 WAIT_MS = 5  # the longest wait in one call
 GREETING_S = 3.0  # for the member to be reached and to answer

@@ -6,12 +6,13 @@ that is not OK or does not come at once) ends the path, and the call continues a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from tiercluster.cluster.errors import ProtocolError
 from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.wire import Kind, Reply, Request, Status, WireError
+from tiercluster.cluster.wire import OK, Reply, Request, WireError
 from tiercluster.cluster.wire.codec import decode_reply, encode_request
 from tiercluster.tiermap import Member
 
@@ -19,15 +20,17 @@ from .attempt import Attempt
 from .connection import Link
 from .dealer import QUICK_WAIT_MS
 from .direct import Direct
-from .operation import Operation, Part, fits_one_message
+from .operation import LookOp, Operation, Part, fits_one_message
 from .session import Session
 
 # Time to allow for each owner, so that the path can be left before the deadline.
 _LEAST_TIME_S = 2 * QUICK_WAIT_MS / 1000
 _ONE: Part = (0,)
+Ways = Sequence[tuple[Link, Part]]
 
 
-class Question(NamedTuple):
+@dataclass(slots=True)
+class Question:
     """A part that was sent. ``way``: the connection that delivers the answer; ``link_epoch``: that
     connection's epoch; ``stamp``: the deadline on the member's clock."""
 
@@ -60,34 +63,33 @@ class QuickSession(Session):
         if now >= self._chores_at and not self._attempts:
             self.pump(now)
         members, router = self._members, self.feed.router
-        ways: list[tuple[Link, Part]] = []
-        if router is not None and router is members.routed and not self._attempts:
-            ways = _ways_of(operation, router, members.by_node, deadline - now)
-        if not ways:
+        if router is None or router is not members.routed or self._attempts:
             return self.begin(operation, now, deadline)
-        assert router is not None
+        ways = _ways_of(operation, router, members.by_node)
+        if not ways or deadline - now < len(ways) * _LEAST_TIME_S:
+            return self.begin(operation, now, deadline)
         questions: list[Question] = []
         for link, part in ways:
-            members.last_rid += 1
-            question = _ask(link, operation, part, members.last_rid, router.version, self.client,
-                            deadline)  # fmt: skip
-            if question is None:
+            members.last_rid = rid = members.last_rid + 1
+            epoch, stamp = link.epoch, link.stamp(deadline)
+            asked, body = operation.ask(part)
+            request = Request(operation.kind, rid, router.version, stamp, self.client, False, asked,
+                              body)  # fmt: skip
+            way = link.ask(encode_request(request))
+            if way is None:
                 break
-            questions.append(question)
-        unsent = [part for _, part in ways[len(questions) :]]
-        for at, question in enumerate(questions):
-            answer = self._answer_to(question, operation, clock)
-            if answer is not None:
-                waiting = questions[at:]
-                if answer.left:
-                    unsent, waiting = [answer.left, *unsent], waiting[1:]
-                attempt = self._attempt(operation, now, deadline, unsent)
-                return self._leave_fast_path(attempt, waiting, answer, clock())
-        if unsent:
-            attempt = self._attempt(operation, now, deadline, unsent)
-            return self._leave_fast_path(attempt, [], NOTHING, clock())
-        self._count(operation)
-        return None
+            questions.append(Question(way, link, part, rid, epoch, stamp))
+        unsent, answer = ways[len(questions) :], None
+        while questions and (answer := self._answer_to(questions[0], operation, clock)) is None:
+            del questions[0]
+        if answer is None and not unsent:
+            self._count(operation)
+            return None
+        parts, answer = [part for _, part in unsent], answer or NOTHING
+        if answer.left:
+            parts, questions = [answer.left, *parts], questions[1:]
+        attempt = self._attempt(operation, now, deadline, parts)
+        return self._leave_fast_path(attempt, questions, answer, clock())
 
     def _answer_to(
         self, question: Question, operation: Operation, clock: Callable[[], float]
@@ -103,8 +105,7 @@ class QuickSession(Session):
         link.heard(reply.clock_ms, clock())
         if self._outages:
             self._heard(link)
-        is_good = reply.status is Status.OK and reply.kind is operation.kind
-        if reply.rid != question.rid or not is_good:
+        if reply.rid != question.rid or reply.status is not OK or reply.kind is not operation.kind:
             return Received(reply)
         operation.answered_by, operation.router = link.node, self.feed.router
         try:
@@ -123,9 +124,10 @@ class QuickSession(Session):
     ) -> Attempt:
         """Continue with an attempt for the unanswered parts. ``answer``: the outcome of the first
         of ``waiting``."""
-        for _, link, part, rid, link_epoch, stamp in waiting:
-            member = self._member_of(link)
-            asking = attempt.resume(part, link.node, member, rid, link_epoch, stamp, now)
+        for question in waiting:
+            link, rid = question.link, question.rid
+            asking = attempt.resume(question.part, link.node, self._member_of(link), rid,
+                                    question.link_epoch, question.stamp, now)  # fmt: skip
             link.silent_since = link.silent_since or now
             self._asked[rid] = (attempt, asking)
         self._add(attempt)
@@ -141,37 +143,23 @@ class QuickSession(Session):
         return router.tier_map.member(link.node) if router else None
 
 
-def _ways_of(
-    operation: Operation, router: Router, links: Mapping[str, Link], time_left_s: float
-) -> list[tuple[Link, Part]]:
+def _ways_of(operation: Operation, router: Router, links: Mapping[str, Link]) -> Ways:
     """The part of each owner with the connection to it. Empty if the fast path cannot be tried: a
-    connection is missing, the keys do not fit in one message, or there is no time to wait for each
-    owner in turn."""
+    connection is missing, or the keys do not fit in one message."""
     keys = operation.keys
-    count = len(keys)
-    fits = count == 1 or (count > 1 and fits_one_message(operation))
-    if not fits or operation.kind is Kind.SUBSCRIBE:
-        return []
-    node = operation.node or router.sole_owner(keys)
-    parts: dict[str | None, Part]
-    if node:
-        parts = {node: _ONE if count == 1 else tuple(range(count))}
-    else:
-        parts = {node: tuple(part) for node, part in router.by_owner(keys, range(count)).items()}
-    ways: list[tuple[Link, Part]] = []
-    for node, part in parts.items():
-        link = links.get(node) if node else None
+    if len(keys) == 1:
+        link = links.get(operation.node or router.owner_of(keys[0]) or "")
+        if link is None or link.offset_ms is None or type(operation) is LookOp:
+            return ()
+        return ((link, _ONE),)
+    if not keys or not fits_one_message(operation):
+        return ()
+    node, every = operation.node or router.sole_owner(keys), range(len(keys))
+    parts = {node: every} if node else router.by_owner(keys, every)
+    ways = []
+    for owner, part in parts.items():
+        link = links.get(owner or "")
         if link is None or link.offset_ms is None:
-            return []
-        ways.append((link, part))
-    return ways if time_left_s >= len(ways) * _LEAST_TIME_S else []
-
-
-def _ask(link: Link, operation: Operation, part: Part, rid: int, map_version: int, client: bytes,
-         deadline: float) -> Question | None:  # fmt: skip
-    """Send one part; None if it could not be sent."""
-    link_epoch, stamp = link.epoch, link.stamp(deadline)
-    asked, body = operation.ask(part)
-    request = Request(operation.kind, rid, map_version, stamp, client, False, asked, body)
-    way = link.ask(encode_request(request))
-    return Question(way, link, part, rid, link_epoch, stamp) if way is not None else None
+            return ()
+        ways.append((link, tuple(part)))
+    return ways

@@ -7,7 +7,7 @@ answer for that part (`take`). `attempt` decides which node gets which part, and
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import ClassVar
+from typing import ClassVar, TypeVar
 
 from tiercluster.cluster.errors import ProtocolError, TierclusterError
 from tiercluster.cluster.routing.router import Router
@@ -17,6 +17,7 @@ MAX_REQUEST_BYTES = 16 * 2**20  # of values in one message; a larger value goes 
 MAX_REQUEST_KEY_BYTES = 2 * 2**20  # of keys in one message: half of what a header may hold
 KEY_EXTRA_BYTES = 32  # header bytes for a key besides the key itself, at most
 
+T = TypeVar("T")
 Part = tuple[int, ...]  # indices of keys
 
 
@@ -61,6 +62,11 @@ class Operation:
     def hits_and_misses(self) -> tuple[int, int]:
         """How many of the keys were found and how many not, if values were read."""
         return 0, 0
+
+
+def picked(items: Sequence[T], part: Part) -> tuple[T, ...]:
+    """The items of a part. Parts are in order, so one of full length is all of them."""
+    return tuple(items if len(part) == len(items) else map(items.__getitem__, part))
 
 
 def fits_one_message(operation: Operation) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tiercluster.cluster.errors import ProtocolError, SerializationError
 from tiercluster.cluster.wire import (
@@ -34,20 +34,15 @@ from tiercluster.cluster.wire import (
 )
 from tiercluster.cluster.wire.codec import values_of
 
-from .operation import Operation, Part
+from .operation import Operation, Part, picked
 
-T = TypeVar("T")
+_CAS = Mode.CAS
 
 
 def check(good: bool, what: str) -> None:
     """Raise ProtocolError unless ``good``."""
     if not good:
         raise ProtocolError(f"the reply does not match the request: {what}")
-
-
-def _picked(items: Sequence[T], part: Part) -> tuple[T, ...]:
-    """The items of a part. Parts are in order, so one of full length is all of them."""
-    return tuple(items) if len(part) == len(items) else tuple([items[i] for i in part])
 
 
 def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
@@ -97,15 +92,16 @@ class GetOp(Operation):
         return len(self.datas) - misses, misses
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
-        return Get(_picked(self.keys, part), self.meta), b""
+        return Get(picked(self.keys, part), self.meta), b""
 
     def take(self, part: Part, reply: Reply) -> Part:
-        fields, n = reply.fields, len(part)
+        fields = reply.fields
         assert type(fields) is Values
-        if fields.sizes == (len(reply.body),) and n == len(self.keys) and not self.meta:
-            check(len(fields.flags) == n == 1, "sizes of values")
+        is_one = len(self.keys) == len(fields.flags) == 1 and not self.meta
+        if is_one and fields.sizes == (len(reply.body),):
             self.datas, self.flags = [reply.body], bytearray(fields.flags)
             return ()
+        n = len(part)
         told = n if self.meta else 0
         lengths = [*map(len, (fields.sizes, fields.flags, fields.versions, fields.ttls))]
         check(lengths == [n, n, told, told] and len(fields.places) == told, "sizes of values")
@@ -151,7 +147,7 @@ class WatchOp(GetOp):
         self.kept: list[Kept] = []
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
-        return WatchGet(_picked(self.keys, part), self.watcher), b""
+        return WatchGet(picked(self.keys, part), self.watcher), b""
 
     def take(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
@@ -198,10 +194,11 @@ class StoreOp(Operation):
         return sum(map(len, self.datas))
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
-        keys, datas, flags = _picked(self.keys, part), _picked(self.datas, part), self.flags
-        if len(part) != len(flags):
-            flags = bytes([flags[i] for i in part])
-        expected = (self.expected,) if self.mode is Mode.CAS else ()
+        keys, datas, flags = tuple(self.keys), self.datas, self.flags
+        if len(part) != len(keys):
+            keys, datas = picked(keys, part), picked(datas, part)
+            flags = bytes(picked(flags, part))
+        expected = (self.expected,) if self.mode is _CAS else ()
         fields = Store(self.mode, keys, tuple(map(len, datas)), flags, (self.ttl,), expected)
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
@@ -246,7 +243,7 @@ class DeleteOp(_FlagsOp):
         self.version = version
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
-        return Delete(_picked(self.keys, part), self.version), b""
+        return Delete(picked(self.keys, part), self.version), b""
 
 
 class TouchOp(_FlagsOp):
@@ -257,7 +254,7 @@ class TouchOp(_FlagsOp):
         self.ttl = ttl
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
-        return Touch(_picked(self.keys, part), self.ttl), b""
+        return Touch(picked(self.keys, part), self.ttl), b""
 
 
 class IncrOp(Operation):
@@ -294,7 +291,7 @@ class PeekOp(Operation):
         self.flags = bytearray(len(keys))
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
-        return Peek(_picked(self.keys, part)), b""
+        return Peek(picked(self.keys, part)), b""
 
     def take(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields

@@ -35,6 +35,7 @@ from . import (
     MAX_HEADER_BYTES,
     MAX_VALUE_BYTES,
     NAME_BYTES,
+    OK,
     REPLIES,
     REPLY,
     MapUpdate,
@@ -56,7 +57,7 @@ _REPLY_KINDS = {int(kind) + REPLY: (kind, builder(cls)) for kind, cls in REPLIES
 # With the builder of its fields, unless they depend on the kind.
 _STATUSES: dict[int, tuple[Status, Callable[[Any], Any] | None]] = {
     **{int(status): (status, builder(Refusal)) for status in Status},
-    Status.OK: (Status.OK, None),
+    OK: (OK, None),
     Status.STALE_MAP: (Status.STALE_MAP, builder(MapUpdate)),
 }
 _MESSAGES: set[type[Any]] = {Refusal, *REPLIES.values(), *(spec.request for spec in KINDS.values())}

@@ -92,6 +92,9 @@ class Status(IntEnum):
     MOVED = 12  # applied, but the key moved before its new owner confirmed the write
 
 
+OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
+
+
 class Mode(IntEnum):
     SET = 0
     ADD = 1
