@@ -3,9 +3,21 @@ in their near cache (`invalidation_table`)."""
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
 
 from .write_names import NO_NAME
+
+
+class Batch(NamedTuple):
+    """The new entries of a bulk write, as columns. ``expiries`` are in monotonic seconds."""
+
+    slots: Sequence[int]
+    keys: Sequence[bytes]
+    versions: Sequence[int]
+    flags: Sequence[int]
+    expiries: Sequence[float]
+    values: Sequence[bytes]
 
 
 class Replication(Protocol):
@@ -17,6 +29,8 @@ class Replication(Protocol):
 
     def put(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
             name: bytes = NO_NAME) -> None: ...  # fmt: skip
+
+    def put_all(self, batch: Batch, name: bytes) -> None: ...
 
     def drop(
         self, slot: int, key: bytes, was_there: bool = False, name: bytes = NO_NAME

@@ -30,7 +30,8 @@ class Watching:
     added: frozenset[bytes] = frozenset()
 
 
-class Origin(NamedTuple):
+@dataclass(slots=True)
+class Origin:
     """The origin of a request, opaque to the core. ``deadline`` is in monotonic seconds, 0: none.
     ``client`` is set only for writes, whose answers are remembered under it. ``keys`` are those
     that the request concerns. ``watching`` is set only for reads whose values the client caches.

@@ -18,6 +18,7 @@ COUNTED = 0x80  # flag: the write was an INCR
 BY_KEY = 0x40  # flag: a SET whose name other keys may share
 MOST_MS = 2**32 - 1
 
+_INCR = Kind.INCR
 _NAME = Struct(f">{CLIENT_ID_BYTES}sQI")
 _COUNTED, _BY_KEY = COUNTED << 56, BY_KEY << 56
 
@@ -28,7 +29,7 @@ def name_of(origin: Origin, now: float) -> bytes:
     if origin.prior or (len(origin.keys) > 1 and origin.kind is Kind.STORE):
         rid = (origin.prior or origin.rid) | _BY_KEY
     elif len(origin.keys) == 1:
-        rid = origin.rid | (_COUNTED if origin.kind is Kind.INCR else 0)
+        rid = origin.rid | (_COUNTED if origin.kind is _INCR else 0)
     else:
         return NO_NAME
     left_ms = min(max(int((origin.deadline - now) * 1000), 0), MOST_MS)
@@ -43,8 +44,6 @@ def read_name(name: bytes) -> tuple[bytes, int, float, bool]:
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
     """The SETs in this message whose names have the BY_KEY flag."""
-    if BY_KEY not in message.names[CLIENT_ID_BYTES::NAME_BYTES]:
-        return
     end = 0
     for (name,), run in groupby(iter_unpack(f"{NAME_BYTES}s", message.names)):
         client, rid, left_ms = _NAME.unpack(name)

@@ -88,7 +88,7 @@ class ColdQueue:
         self._recovery = recovery
         self._effects = effects
         self._wanted: deque[_Wanted] = deque()
-        self._waiting = 0  # blocks or entries in _wanted
+        self.waiting = 0  # blocks or entries that `flush` has yet to send
         self._in_flight: dict[int, _Sent] = {}
         self._reading = 0  # messages
         self._token = 0  # 0 is the shell's
@@ -105,10 +105,10 @@ class ColdQueue:
         them or a Failure. False, without calling ``take``, if the queue is full. While the disk
         responds, the read may stay queued up to ``until``, but at least for one operation's
         deadline."""
-        if self._waiting + len(numbers) > MAX_WAITING:
+        if self.waiting + len(numbers) > MAX_WAITING:
             self.sheds += len(numbers)
             return False
-        self._waiting += len(numbers)
+        self.waiting += len(numbers)
         self._wanted.append(_Wanted(numbers, ordinals, take, max(until, now + self._deadline_s)))
         return True
 
@@ -153,7 +153,7 @@ class ColdQueue:
                 batch.append(wanted := self._wanted.popleft())
                 numbers += wanted.numbers
                 ordinals += wanted.ordinals
-            self._waiting -= len(numbers)
+            self.waiting -= len(numbers)
             self._reading += 1
             token = self._begin(partial(self._hand_out, batch), now + self._deadline_s, _READS)
             self._effects.cold(ColdRead(token, tuple(numbers), tuple(ordinals)))
@@ -250,7 +250,7 @@ class ColdQueue:
         self._wanted = deque([wanted for wanted in waited if wanted.until >= before])
         for wanted in waited:
             if wanted.until < before:
-                self._waiting -= len(wanted.numbers)
+                self.waiting -= len(wanted.numbers)
                 self.sheds += len(wanted.numbers)
                 wanted.take(why, now)
 

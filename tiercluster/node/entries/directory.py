@@ -54,6 +54,11 @@ class Directory:
         self.version += 1
         return self.version
 
+    def next_versions(self, count: int) -> range:
+        """`next_version` for each of so many entries."""
+        self.version += count
+        return range(self.version - count + 1, self.version + 1)
+
     def get(self, key: bytes, slot: int) -> Entry | None:
         row = self.buckets[slot >> BUCKET_SHIFT].get(key)
         return self._hot.entry(row) if row else None

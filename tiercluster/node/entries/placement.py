@@ -7,9 +7,9 @@ The old value is gone from the moment the write is handled, whatever happens to 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from tiercluster.node.changes import Replication
+from tiercluster.node.changes import Batch, Replication
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
@@ -82,13 +82,37 @@ class Placer:
         if store.invalidation.count:
             store.invalidation.fire(key, slot)
         version = version or directory.next_version()
+        stamp = hot.stamp(directory.era, live[HOT])
         if row is not None:
-            hot.put(row, key, version, flags, expires, value, directory.era, live[HOT])
+            hot.put(row, key, version, flags, expires, value, stamp)
             return version
         if store.packed.indexes:
             store.packed.forget(key, slot)
-        bucket[key] = hot.put(0, key, version, flags, expires, value, directory.era, live[HOT])
+        bucket[key] = hot.put(0, key, version, flags, expires, value, stamp)
         return version
+
+    def takes_in_hot(self, values: Sequence[bytes]) -> bool:
+        """Whether `put_all_in_hot` may be called with these values."""
+        store, hot = self._store, self._store.hot
+        is_open = HOT in store.tier_health.writable and not hot.faults.is_on and not store.writing
+        return is_open and max(map(len, values)) <= hot.largest
+
+    def put_all_in_hot(self, batch: Batch) -> None:
+        """`put_in_hot` for a bulk write."""
+        store = self._store
+        hot, buckets, packed = store.hot, store.directory.buckets, store.packed
+        if store.invalidation.count:
+            for key, slot in zip(batch.keys, batch.slots, strict=True):
+                store.invalidation.fire(key, slot)
+        put, stamp = hot.put, hot.stamp(store.directory.era, store.tier_health.live[HOT])
+        for slot, key, version, flags, expires, value in zip(*batch, strict=True):
+            bucket = buckets[slot >> BUCKET_SHIFT]
+            if row := bucket.get(key):
+                put(row, key, version, flags, expires, value, stamp)
+                continue
+            if packed.indexes:
+                packed.forget(key, slot)
+            bucket[key] = put(0, key, version, flags, expires, value, stamp)
 
     def keep(self, key: bytes, slot: int, value: bytes, flags: int, expires: float,
              version: int, now: float) -> None:  # fmt: skip

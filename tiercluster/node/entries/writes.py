@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import (
+    OK,
     UNSTORED,
     Counter,
     Delete,
@@ -20,7 +21,7 @@ from tiercluster.cluster.wire import (
     Touch,
 )
 from tiercluster.cluster.wire.codec import values_of
-from tiercluster.node.changes import Replication
+from tiercluster.node.changes import Batch, Replication
 from tiercluster.node.effects import Answered, Effects, Origin
 from tiercluster.node.tiers.entry import HOT, NEVER
 from tiercluster.node.write_names import NO_NAME, name_of
@@ -31,16 +32,17 @@ from .sight import Found
 from .store import EntryStore
 from .tiering import Tiering
 
-ROOM_EACH = 32  # keys of one STORE between two checks of the tiers' limits
+ROOM_EACH = 128  # keys of one STORE between two checks of the tiers' limits
 INT64 = range(-(2**63), 2**63)
 COUNTER_FLAGS = 0  # used by integers only (cluster/serialization.py)
+_SET = int(Mode.SET)
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 
 _OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b""
 _NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
 # Not RETRY: the client would wait for a tier that does not come back within its deadline.
 _NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
-_ABSENT = Status.OK, Counter(False, True, 0, 0), b""
+_ABSENT = OK, Counter(False, True, 0, 0), b""
 
 
 def expires_at(ttl: float | None, now: float) -> float:
@@ -70,7 +72,7 @@ class _Storing:
         self.waiting = 0
 
     def answer(self) -> Answered:
-        return Status.OK, Stored(tuple(self.versions)), b""
+        return OK, Stored(tuple(self.versions)), b""
 
 
 class WriteVerbs:
@@ -101,7 +103,7 @@ class WriteVerbs:
     def store(
         self, asked: Store, slots: Sequence[int], body: bytes, origin: Origin, now: float
     ) -> Answered | None:
-        if asked.mode == Mode.SET:
+        if asked.mode == _SET:
             if len(slots) == 1 and (version := self._set(asked, slots[0], body, origin, now)):
                 return self._answered(version, origin, now)
             return self._store_all(asked, slots, body, origin, None, now)
@@ -125,7 +127,7 @@ class WriteVerbs:
 
     def _answered(self, version: int, origin: Origin, now: float) -> Answered | None:
         if not self._tiering.make_room(now):
-            return Status.OK, Stored((version,)), b""
+            return OK, Stored((version,)), b""
         storing = _Storing(origin, 1, NOT_STORED)
         storing.versions[0] = version
         self._wait_for_room(storing, now)
@@ -137,30 +139,33 @@ class WriteVerbs:
     ) -> Answered | None:  # fmt: skip
         """``found``: the current entries, for a conditional write."""
         storing = _Storing(origin, len(asked.keys), NOT_STORED if found is None else UNSTORED)
-        replication = self._replication
-        is_copied = replication.is_on
-        name = self._name(origin, now)
-        versions, put_in_hot = storing.versions, self._placer.put_in_hot
-        expires = expires_at(asked.ttls[0], now)
-        for index, (key, slot, value, flags) in enumerate(
-            zip(asked.keys, slots, values_of(body, asked.sizes), asked.flags, strict=True)
-        ):
-            if index and len(asked.ttls) > 1:
-                expires = expires_at(asked.ttls[index], now)
-            if found is not None and not _is_allowed(asked, index, found[index]):
-                self.not_stored += 1
-            elif version := put_in_hot(key, slot, value, flags, expires):
-                versions[index] = version
-                self.stored += 1
-                if is_copied:
-                    replication.put(slot, key, version, flags, expires, value, name)
-            else:
-                self._store_one(storing, index, key, slot, value, flags, expires, name, now)
-            if index % ROOM_EACH == ROOM_EACH - 1:
+        name, count = self._name(origin, now), len(slots)
+        values = values_of(body, asked.sizes)
+        expiries = [expires_at(ttl, now) for ttl in asked.ttls] * (count // len(asked.ttls))
+        for start in range(0, count, ROOM_EACH):
+            part = slice(start, start + ROOM_EACH)
+            if start:
                 self._tiering.make_room(now)
-        if self._tiering.make_room(now) and any(version > 0 for version in versions):
+            if found is None and self._placer.takes_in_hot(some := values[part]):
+                storing.versions[part] = versions = self._store.directory.next_versions(len(some))
+                keys, flags = asked.keys[part], asked.flags[part]
+                self._set_all(Batch(slots[part], keys, versions, flags, expiries[part], some), name)
+                continue
+            for at in range(count)[part]:
+                if found is None or _is_allowed(asked, at, found[at]):
+                    self._store_one(storing, at, asked.keys[at], slots[at], values[at],
+                                    asked.flags[at], expiries[at], name, now)  # fmt: skip
+                else:
+                    self.not_stored += 1
+        if self._tiering.make_room(now) and max(storing.versions, default=0) > 0:
             self._wait_for_room(storing, now)
         return None if storing.waiting else storing.answer()
+
+    def _set_all(self, batch: Batch, name: bytes) -> None:
+        self._placer.put_all_in_hot(batch)
+        self.stored += len(batch.keys)
+        if self._replication.is_on:
+            self._replication.put_all(batch, name)
 
     def _wait_for_room(self, storing: _Storing, now: float) -> None:
         """Hold back the answer, and so the client's next write, until the disk has caught up."""
@@ -235,7 +240,7 @@ class WriteVerbs:
                 if key not in deleted:
                     deleted[key] = self._delete(key, slot, asked.version, one, name)
             first = [deleted.pop(key, False) for key in asked.keys]
-            return Status.OK, Flags(tuple(first)), b""
+            return OK, Flags(tuple(first)), b""
 
         return self._lookup.change(keys, change, origin, now, is_blind=asked.version is None)
 
@@ -262,7 +267,7 @@ class WriteVerbs:
             for (key, slot), one in zip(keys, found, strict=True):
                 if one is not None:
                     self._touch(key, slot, one, expires, now)
-            return Status.OK, Flags(tuple([one is not None for one in found])), b""
+            return OK, Flags(tuple([one is not None for one in found])), b""
 
         return self._lookup.change(keys, change, origin, now)
 
@@ -300,7 +305,7 @@ class WriteVerbs:
             total = asked.initial + asked.delta
             return self._put_counter(asked, slot, total, expires_at(asked.ttl, now), origin, now)
         if found.flags != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
-            return Status.OK, Counter(True, False, 0, found.version), b""
+            return OK, Counter(True, False, 0, found.version), b""
         self._store.directory.hit(asked.key, slot)
         total = int(found.value) + asked.delta
         return self._put_counter(asked, slot, total, found.expires, origin, now)
@@ -326,7 +331,7 @@ class WriteVerbs:
 
     def _counted(self, total: int, version: int) -> Answered:
         if version:
-            return Status.OK, Counter(True, True, total, version), b""
+            return OK, Counter(True, True, total, version), b""
         return _NO_TIER if self._store.tier_health.is_emergency else _NOT_KEPT
 
 

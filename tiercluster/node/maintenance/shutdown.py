@@ -36,6 +36,9 @@ class _Phase(Enum):
     OVER = auto()
 
 
+_SERVING, _CLOSING, _OVER = _Phase.SERVING, _Phase.CLOSING, _Phase.OVER  # asked for in each turn
+
+
 class Shutdown:
     """``wall_offset_s``: the wall clock minus the monotonic one."""
 
@@ -57,11 +60,11 @@ class Shutdown:
 
     @property
     def is_begun(self) -> bool:
-        return self._phase is not _Phase.SERVING
+        return self._phase is not _SERVING
 
     @property
     def is_over(self) -> bool:
-        return self._phase is _Phase.OVER
+        return self._phase is _OVER
 
     @property
     def _cold_is_usable(self) -> bool:
@@ -70,7 +73,7 @@ class Shutdown:
     @property
     def is_closing(self) -> bool:
         """Whether the store's content is final, for the next process to take over."""
-        return self._phase in (_Phase.CLOSING, _Phase.OVER)
+        return self._phase in (_CLOSING, _OVER)
 
     def begin(self, now: float, grace_s: float) -> None:
         if self._phase is _Phase.SERVING:

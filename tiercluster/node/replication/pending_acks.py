@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from tiercluster.node.effects import Answered, Effects, Origin, Release
 
@@ -36,13 +36,13 @@ class PendingAcks:
         """Whether any of these keys has unconfirmed changes."""
         return not self._dirty.keys().isdisjoint(keys)
 
-    def queued(self, keys: Sequence[bytes]) -> None:
+    def queued(self, keys: Iterable[bytes]) -> None:
         """Count one more unconfirmed change for each of these keys."""
         dirty = self._dirty
         for key in keys:
             dirty[key] = dirty.get(key, 0) + 1
 
-    def arrived(self, keys: Sequence[bytes]) -> None:
+    def arrived(self, keys: Iterable[bytes]) -> None:
         """Count one unconfirmed change less for each of these keys."""
         dirty = self._dirty
         for key in keys:

@@ -14,6 +14,7 @@ from tiercluster.cluster.routing.ring import slot_of, slots_of
 from tiercluster.cluster.wire import (
     CLIENT_ID_BYTES,
     NAME_BYTES,
+    OK,
     Ack,
     Confirmed,
     Counter,
@@ -30,6 +31,7 @@ from tiercluster.cluster.wire import (
     Stored,
 )
 from tiercluster.cluster.wire.codec import values_of
+from tiercluster.node.changes import Batch
 from tiercluster.node.effects import Answered, Effects, Remembered, ToPeer
 from tiercluster.node.entries.directory import slots_in
 from tiercluster.node.entries.placement import Placer
@@ -55,7 +57,7 @@ _OLD_MAP = "the slot assignment has changed since this was sent"
 _OTHER_INCARNATION = "the message is from or for another incarnation"
 _CLOSING = "this node is stopping, and its store is closed"
 _GAP = "messages before this one are missing"
-_ACK = Status.OK, Ack(), b""
+_ACK = OK, Ack(), b""
 _STALE_FILL = Status.REFUSED, Refusal(_OTHER_INCARNATION), b""
 
 
@@ -124,7 +126,7 @@ class ReplicationReceiver:
                 why = _GAP
         if why:
             self.refused += 1
-        return Status.OK, Confirmed(mine, asked.epoch, applied, why), b""
+        return OK, Confirmed(mine, asked.epoch, applied, why), b""
 
     def may_tell(self, request: Request) -> bool:
         """Whether this node may answer an owner's read: it has all of its acknowledged writes."""
@@ -163,7 +165,6 @@ class ReplicationReceiver:
         self.messages += 1
         self._replica_state.witness.heard(asked.node, now)
         self._take_ops(asked, body, now)
-        self._effects.waiting += sets_in(asked)
         for bucket in asked.cleared:
             self._clear(asked.node, asked.prefix, bucket)
         if asked.filled:
@@ -171,24 +172,33 @@ class ReplicationReceiver:
         self._tiering.make_room(now)
 
     def _take_ops(self, asked: Replicate, body: bytes, now: float) -> None:
-        keep, marks = self._placer.keep, asked.names[CLIENT_ID_BYTES::NAME_BYTES]
+        placer, slots, values = self._placer, slots_of(asked.keys), values_of(body, asked.sizes)
         sent_at = min(asked.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
-        self.taken += len(asked.keys)
-        for index, (kind, key, slot, version, flags, ttl, value) in enumerate(
-            zip(asked.kinds, asked.keys, slots_of(asked.keys), asked.versions, asked.flags,
-                asked.ttls, values_of(body, asked.sizes), strict=True)
-        ):  # fmt: skip
-            expires = NEVER if ttl is None else sent_at + ttl
-            if kind == _PUT:
-                keep(key, slot, value, flags, expires, version, now)
-            elif kind == _DROP:
-                self._store.forget(key, slot)
-            else:
-                self._touch(key, slot, version, expires)
-            if marks and marks[index] != BY_KEY:
-                name = asked.names[index * NAME_BYTES : (index + 1) * NAME_BYTES]
-                if name != NO_NAME:
-                    self._remember(name, slot, kind, version, flags, value)
+        expiries = [NEVER if ttl is None else sent_at + ttl for ttl in asked.ttls]
+        columns = slots, asked.keys, asked.versions, asked.flags, expiries, values
+        self.taken += len(slots)
+        if len(slots) > 1 and not any(asked.kinds) and placer.takes_in_hot(values):  # only PUTs
+            placer.put_all_in_hot(Batch(*columns))
+        else:
+            for kind, slot, key, version, flags, expires, value in zip(
+                asked.kinds, *columns, strict=True
+            ):
+                if kind == _PUT:
+                    placer.keep(key, slot, value, flags, expires, version, now)
+                elif kind == _DROP:
+                    self._store.forget(key, slot)
+                else:
+                    self._touch(key, slot, version, expires)
+        marks = asked.names[CLIENT_ID_BYTES::NAME_BYTES]
+        if BY_KEY in marks:
+            self._effects.waiting += sets_in(asked)
+        for at, mark in enumerate(marks):
+            if mark == BY_KEY:
+                continue
+            name = asked.names[at * NAME_BYTES : (at + 1) * NAME_BYTES]
+            if name != NO_NAME:
+                self._remember(name, slots[at], asked.kinds[at], asked.versions[at],
+                               asked.flags[at], values[at])  # fmt: skip
 
     def _touch(self, key: bytes, slot: int, version: int, expires: float) -> None:
         entry = self._store.directory.get(key, slot)
@@ -219,9 +229,7 @@ class ReplicationReceiver:
             fields = Counter(True, True, total, version)
         else:
             fields = Stored((version,))
-        self._effects.waiting.append(
-            Remembered(client, rid, left_s, (Status.OK, fields, b""), slot)
-        )
+        self._effects.waiting.append(Remembered(client, rid, left_s, (OK, fields, b""), slot))
 
     # --- missing entries ------------------------------------------------------------------------
 

@@ -18,11 +18,14 @@ A pure core. Times are monotonic seconds.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
+from itertools import repeat
 
 from tiercluster.cluster.routing.ring import Choices
 from tiercluster.cluster.wire import Confirmed, Kind, OpKind
+from tiercluster.node.changes import Batch
 from tiercluster.node.effects import Answered, Effects, Origin, ToPeer
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.write_names import NO_NAME
@@ -31,9 +34,10 @@ from tiercluster.tiermap import NodeState, TierMap
 from .contact import Contact
 from .owned_slots import OwnedSlots
 from .pending_acks import PendingAcks
-from .stream import Message, Op, Stream, packed
+from .stream import Message, Op, Stream, key_of, packed
 
 _PUT, _DROP, _TOUCH = map(int, (OpKind.PUT, OpKind.DROP, OpKind.TOUCH))
+_op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
 
 
 class ReplicationSender:
@@ -53,7 +57,6 @@ class ReplicationSender:
         self._lost: set[str] = set()  # peers that lack writes of ours and do not know it yet
         self.contact = Contact()
         self._answers = PendingAcks(effects)
-        self._fresh: list[Op] = []  # changes that are in no stream yet
         self.now = 0.0
         self.sent = self.resent = self.refused = 0
 
@@ -62,7 +65,6 @@ class ReplicationSender:
     def use_map(self, tier_map: TierMap, incarnation: str, table: Choices, now: float) -> None:
         """Take a new map. ``table``: the owner and replicas of each slot; ``incarnation``: that of
         this node, "" for none."""
-        self._spread()
         self.now = now
         if incarnation != self._incarnation:
             self._answers.fail_all()
@@ -115,7 +117,7 @@ class ReplicationSender:
         messages keep their numbers."""
         for node, stream in self._streams.items():
             gone = stream.forget(partial(self.owned.is_kept_by, node))
-            self._answers.arrived([op.key for op in gone])
+            self._answers.arrived(map(key_of, gone))
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -133,12 +135,10 @@ class ReplicationSender:
 
     def is_behind(self, key: bytes) -> bool:
         """Whether a replica has not confirmed the key's last change yet."""
-        self._spread()
         return self._answers.is_dirty((key,))
 
     def is_full(self, slots: Sequence[int]) -> bool:
         """Whether a replica of one of these slots is too far behind to take more."""
-        self._spread()
         for stream in self._streams.values():
             if stream.is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
                 return True
@@ -147,39 +147,37 @@ class ReplicationSender:
     def put(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
             name: bytes = NO_NAME) -> None:  # fmt: skip
         """Replicate the key's new value."""
-        self._fresh.append(Op(_PUT, slot, key, version, flags, expires, value, name))
+        self._queue(_op((_PUT, slot, key, version, flags, expires, value, name)))
+
+    def put_all(self, batch: Batch, name: bytes) -> None:
+        """Replicate the new values of a bulk write: one part of it to each replica."""
+        if self.is_suspended:
+            return
+        replicas, parts = self.owned.replicas, defaultdict[tuple[str, ...], list[Op]](list)
+        for op in map(_op, zip(repeat(_PUT), *batch, repeat(name))):
+            parts[replicas.get(op.slot, ())].append(op)
+        for nodes, ops in parts.items():
+            for node in nodes:
+                self._streams[node].put_all(ops, self.now)
+                self._answers.queued(map(key_of, ops))
 
     def drop(self, slot: int, key: bytes, was_there: bool = False, name: bytes = NO_NAME) -> None:
         """Replicate the removal of the key."""
-        self._fresh.append(Op(_DROP, slot, key, 0, was_there, NEVER, b"", name))
+        self._queue(_op((_DROP, slot, key, 0, was_there, NEVER, b"", name)))
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
         """Replicate a new expiry for this version of the key's value."""
-        self._fresh.append(Op(_TOUCH, slot, key, version, 0, expires, b"", NO_NAME))
+        self._queue(_op((_TOUCH, slot, key, version, 0, expires, b"", NO_NAME)))
 
-    def _spread(self) -> None:
-        """Queue the fresh changes in the streams to the nodes that replicate their slots. Every
-        method that looks at a stream calls this first."""
-        if not self._fresh:
-            return
-        ops, self._fresh = self._fresh, []
-        replicas = self.owned.replicas
-        parts: dict[tuple[str, ...], list[Op]] = {}
-        for op in ops:
-            parts.setdefault(replicas.get(op.slot, ()), []).append(op)
-        for nodes, part in parts.items():
-            for node in nodes:
-                self._queue(self._streams[node], part)
-
-    def _queue(self, stream: Stream, ops: list[Op]) -> None:
-        if self.is_suspended:
-            return
-        stream.put(ops, self.now)
-        self._answers.queued([op.key for op in ops])
+    def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
+        """Queue a change for these nodes; by default for all replicas of its slot."""
+        if not self.is_suspended:
+            for node in nodes or self.owned.replicas.get(op.slot, ()):
+                self._streams[node].put(op, self.now)
+                self._answers.queued((op.key,))
 
     def clear(self, prefix: bytes, buckets: tuple[int, ...]) -> None:
         """Replicate the removal of all entries with this prefix from our slots in these buckets."""
-        self._spread()
         if self.is_suspended:
             return
         for stream in self._streams.values():
@@ -188,14 +186,11 @@ class ReplicationSender:
     def fill(self, node: str, slot: int, key: bytes, version: int, flags: int, expires: float,
              value: bytes) -> None:  # fmt: skip
         """Send an existing entry to one node, as part of a backfill."""
-        self._spread()
-        stream = self._streams.get(node)
-        if stream is not None and self.owned.is_kept_by(node, slot):
-            self._queue(stream, [Op(_PUT, slot, key, version, flags, expires, value, NO_NAME)])
+        if node in self._streams and self.owned.is_kept_by(node, slot):
+            self._queue(Op(_PUT, slot, key, version, flags, expires, value, NO_NAME), (node,))
 
     def filled(self, node: str, slots: tuple[int, ...]) -> None:
         """Tell the node that it has been sent all entries of these slots."""
-        self._spread()
         stream = self._streams.get(node)
         good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
         if stream is not None and good and not self.is_suspended:
@@ -203,7 +198,6 @@ class ReplicationSender:
 
     def backlog(self, node: str) -> int:
         """Unconfirmed bytes; -1 if there is no stream to the node."""
-        self._spread()
         stream = self._streams.get(node)
         return stream.size if stream is not None and not self.is_suspended else -1
 
@@ -217,24 +211,21 @@ class ReplicationSender:
     def concerns(self, origin: Origin) -> bool:
         """Whether the answer to this request must wait. That holds for a PEEK even with ``waits``
         False: replicas use it to check that they are up to date."""
-        self._spread()
         if not self._waits and origin.kind is not Kind.PEEK:
             return False
-        if not origin.keys or self._is_forgotten:
+        if not origin.keys or (self._lost and self._is_forgotten):
             return any(stream.unconfirmed for stream in self._streams.values())
         return self._answers.is_dirty(origin.keys)
 
     @property
     def _is_forgotten(self) -> bool:
         """Whether a peer still has stale values from before replication was suspended."""
-        return (
-            bool(self._lost) and not self.is_suspended and not self._lost.isdisjoint(self._streams)
-        )
+        return not self.is_suspended and not self._lost.isdisjoint(self._streams)
 
     @property
     def is_busy(self) -> bool:
         """Whether anything is unconfirmed."""
-        if self._fresh or self._answers.has_dirty:
+        if self._answers.has_dirty:
             return True
         for stream in self._streams.values():  # noqa: SIM110 - asked for each request
             if stream.unconfirmed:
@@ -243,7 +234,6 @@ class ReplicationSender:
 
     def hold(self, origin: Origin, answered: Answered) -> None:
         """Hold the answer until everything queued so far has been confirmed."""
-        self._spread()
         newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
         self._answers.hold(origin, answered, newest)
 
@@ -252,9 +242,8 @@ class ReplicationSender:
     def flush(self, now: float) -> None:
         """Send what was queued since the last flush, as far as the window allows."""
         self.now = now
-        self._spread()
         for stream in self._streams.values():
-            for message in stream.to_send(now):
+            for message in stream.to_send(now) if stream.unconfirmed else ():
                 self._send(stream, message, now)
 
     def _send(self, stream: Stream, message: Message, now: float) -> None:
@@ -284,7 +273,7 @@ class ReplicationSender:
     def _settle(self, messages: list[Message]) -> None:
         """Settle messages that the peer has confirmed, or no longer needs."""
         for message in messages:
-            self._answers.arrived([op.key for op in message.ops])
+            self._answers.arrived(map(key_of, message.ops))
             self._answers.settle(message.held)
 
     def tick(self, now: float) -> None:
@@ -316,7 +305,6 @@ class ReplicationSender:
 
     def suspend(self) -> None:
         """In a minority: answer without replicas. Their copies are invalid from now on."""
-        self._spread()
         if self.is_suspended or not self._streams:
             return
         self.is_suspended = True
@@ -330,7 +318,6 @@ class ReplicationSender:
         """Start new streams to all peers, if this node had stopped replicating."""
         if not self.is_suspended:
             return
-        self._spread()
         self.is_suspended = False
         for node, stream in list(self._streams.items()):
             self._begin(node, stream.to, now)

@@ -10,8 +10,9 @@ Times are monotonic seconds.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import islice
+from operator import attrgetter
 from typing import NamedTuple
 
 from tiercluster.cluster.wire import Replicate
@@ -46,9 +47,14 @@ class Op(NamedTuple):
     name: bytes
 
 
-def cost_of(ops: list[Op]) -> int:
+key_of, _value_of = attrgetter("key"), attrgetter("value")
+
+
+def cost_of(ops: Sequence[Op]) -> int:
     """The bytes that these changes count for."""
-    return sum([len(op.key) + len(op.value) for op in ops]) + OP_BYTES * len(ops)
+    return (
+        sum(map(len, map(key_of, ops))) + sum(map(len, map(_value_of, ops))) + OP_BYTES * len(ops)
+    )
 
 
 class Message:
@@ -109,13 +115,20 @@ class Stream:
             self.unconfirmed.append(self.open)
         return self.open
 
-    def put(self, ops: list[Op], now: float) -> None:
+    def put(self, op: Op, now: float) -> None:
+        """Queue one change."""
+        message, cost = self.message(now), len(op.key) + len(op.value) + OP_BYTES
+        message.ops.append(op)
+        message.size += cost
+        self.size += cost
+        self.ops += 1
+
+    def put_all(self, ops: list[Op], now: float) -> None:
         """Queue these changes, together if they fit in one message."""
         message, cost = self.message(now), cost_of(ops)
-        is_large = message.size + cost > MESSAGE_BYTES or len(message.ops) + len(ops) > MESSAGE_OPS
-        if is_large and len(ops) > 1:
+        if message.size + cost > MESSAGE_BYTES or len(message.ops) + len(ops) > MESSAGE_OPS:
             for op in ops:
-                self.put([op], now)
+                self.put(op, now)
             return
         message.ops += ops
         message.size += cost
@@ -142,7 +155,7 @@ class Stream:
     def to_send(self, now: float) -> list[Message]:
         """The messages queued since the last call, as far as the window allows."""
         self.open = None
-        if not self.unconfirmed or now < self.paused_until:
+        if now < self.paused_until:
             return []
         return [m for m in islice(self.unconfirmed, WINDOW) if not m.sent_at]
 
@@ -219,8 +232,14 @@ def packed(stream: Stream, message: Message, node: str, incarnation: str,
     fields = Replicate(
         node, incarnation, stream.to, stream.epoch, message.seq, stream.resync,
         bytes(kinds), keys, versions, tuple(map(len, values)), bytes(flags),
-        tuple([None if expires == NEVER else expires - now for expires in expiries]),
+        _ttls(expiries, now),
         b"" if names.count(NO_NAME) == len(names) else b"".join(names),
         sent_ms, prefix, cleared, message.filled,
     )  # fmt: skip
     return fields, values[0] if len(values) == 1 else b"".join(values)
+
+
+def _ttls(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:
+    if expiries.count(NEVER) == len(expiries):
+        return (None,) * len(expiries)
+    return tuple([None if expires == NEVER else expires - now for expires in expiries])

@@ -50,7 +50,7 @@ from .gate import DATA, Gate
 from .heartbeats import Heartbeats
 from .hot_reads import HotReads
 from .pending_admin import PendingAdmin
-from .pipeline import NO_ROOM, RequestPipeline, keys_of
+from .pipeline import RequestPipeline, keys_of
 from .pulse import Pulse
 from .replies import Replies
 from .serving import Serving
@@ -61,6 +61,7 @@ STATS_PERIOD_S = 1.0
 TICK_S = 0.01  # while the shard has work under way
 TIDY_S = 0.25  # otherwise, for expiries
 LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of the disk
+_GET = Kind.GET
 
 
 class ShardCore:
@@ -89,7 +90,7 @@ class ShardCore:
         self._pulse = Pulse(detector, now)
         self._next_stats = self._next_tidy = self._ticked_at = 0.0
         self._has_new_ring = False
-        self._has_work = False  # whether more happened in this turn than reads from hot
+        self.has_work = False  # more than reads from hot happened in this turn, so it needs its end
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
 
@@ -106,12 +107,12 @@ class ShardCore:
         if type(event) is events.Requested:
             self._request(event.identity, event.request, now, event.has_room)
         elif type(event) is events.TurnEnded:
-            if now >= self.due or self._has_work:
+            if now >= self.due or self.has_work:
                 self._end_turn(now, event.is_answered)
         elif type(event) is events.TurnBegan:
             self._engine.use_wall(event.wall - now)
         else:
-            self._has_work = True
+            self.has_work = True
             self._handle(event, now)
         effects = self._outbox.copy()
         self._outbox.clear()
@@ -128,7 +129,7 @@ class ShardCore:
 
     def _end_turn(self, now: float, is_answered: bool) -> None:
         """Answers may let background work continue; requests alone leave little to do."""
-        self._has_work = False
+        self.has_work = False
         if now >= self.due or (is_answered and self._is_working):
             self._tick(now)
         else:
@@ -185,7 +186,8 @@ class ShardCore:
     # --- requests -------------------------------------------------------------------------------
 
     def _request(self, identity: bytes, request: Request, now: float, has_room: bool) -> None:
-        if request.kind is Kind.GET and has_room and self._hot.answer(identity, request, now):
+        is_get = request.kind is _GET
+        if is_get and has_room and self._hot.answer(identity, request, now):
             self._pulse.hurried_at = now
             return
         is_data = request.kind in DATA
@@ -194,17 +196,13 @@ class ShardCore:
         if is_data:
             self._pulse.hurried_at = now
             self._pipeline.serve(origin, request, now, has_room)
-            if request.kind is Kind.GET and self._engine.is_still:
+            if is_get and self._engine.is_still:
                 return
-        elif request.kind is Kind.WATCH_GET and not has_room:
-            self._replies.refuse(origin, Status.SHED, NO_ROOM, now)
-        elif request.kind is Kind.WATCH_GET:
-            self._pipeline.serve_watched(origin, request, now)
         else:
-            self._serve_other(origin, request, now)
-        self._has_work = True
+            self._serve_other(origin, request, now, has_room)
+        self.has_work = True
 
-    def _serve_other(self, origin: Origin, request: Request, now: float) -> None:
+    def _serve_other(self, origin: Origin, request: Request, now: float, has_room: bool) -> None:
         match KINDS[request.kind].route:
             case Route.ENGINE:
                 answer = self._engine.handle(request, origin, now)
@@ -215,8 +213,10 @@ class ShardCore:
                 self._hear_peer(origin, request, now)
             case Route.SUBSCRIBERS:
                 self._replies.subscribe(origin, request, now)
-            case Route.NEAR_CACHE:
+            case Route.NEAR_CACHE if request.kind is Kind.NEAR_LEASE:
                 self._pipeline.renew_near(origin, request, now)
+            case Route.NEAR_CACHE:
+                self._pipeline.serve_watched(origin, request, now, has_room)
             case Route.CONTROL:
                 self._ask_control(origin, request, now)
             case _ if request.kind is Kind.STATUS:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from array import array
 from collections import OrderedDict
-from typing import NamedTuple
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 from tiercluster.cluster.wire import Flags, Result, Status, Stored
 
@@ -13,7 +14,8 @@ KEYS_LIMIT = 1_000_000  # in the answers of each kind; 8 MB
 LONG_S = 10.0  # writes with a later deadline are kept separately
 
 
-class SavedAnswer(NamedTuple):
+@dataclass(slots=True)
+class SavedAnswer:
     """An answer to remember. ``slot``: the slot of a write of one key, else -1; ``era``: the era of
     this process when the answer was recorded."""
 
@@ -24,12 +26,13 @@ class SavedAnswer(NamedTuple):
     era: int = 0
 
 
-_Write = tuple[float, SavedAnswer | None, float]
+_Write = tuple[float, SavedAnswer | None, float, int]
 
 
 class _Writes:
-    """Writes in order of arrival, with deadline, answer and time of arrival. ``forgotten_until``,
-    ``forgotten_at``: the last deadline and arrival of those dropped for lack of room; 0: none."""
+    """Writes in order of arrival, each with its deadline, answer, time of arrival and number of
+    keys. ``forgotten_until``, ``forgotten_at``: the last deadline and arrival of those dropped for
+    lack of room; 0: none."""
 
     def __init__(self, limit: int, keys_limit: int) -> None:
         self.by_name: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
@@ -41,42 +44,36 @@ class _Writes:
         self, name: tuple[bytes, int], deadline: float, answer: SavedAnswer | None, at: float
     ) -> None:
         """Add or update a write."""
-        known = self.by_name.get(name)
-        if known is not None and known[1] is not None:
-            self._keys -= _keys_in(known[1])
+        by_name, keys = self.by_name, 0
         if answer is not None:
-            self._keys += _keys_in(answer)
-        self.by_name[name] = deadline, answer, at
-        while len(self.by_name) > self._limit or self._keys > self._keys_limit:
-            dropped, _, self.forgotten_at = self._drop(next(iter(self.by_name)))
+            fields = answer.fields
+            if type(fields) is Flags:
+                keys = len(fields.found)
+            elif type(fields) is Stored and (keys := len(fields.versions)) > 1:
+                answer = replace(answer, fields=Stored(_compact(fields.versions)))
+        self._keys += keys - by_name[name][3] if name in by_name else keys
+        by_name[name] = deadline, answer, at, keys
+        while len(by_name) > self._limit or self._keys > self._keys_limit:
+            dropped, _, self.forgotten_at, _ = self._drop_oldest()
             self.forgotten_until = max(self.forgotten_until, dropped)
 
     def expire(self, now: float, most: int) -> None:
         for _ in range(most):
-            oldest = next(iter(self.by_name), None)
-            if oldest is None or self.by_name[oldest][0] >= now:
+            oldest = next(iter(self.by_name.values()), None)
+            if oldest is None or oldest[0] >= now:
                 return
-            self._drop(oldest)
+            self._drop_oldest()
 
-    def _drop(self, name: tuple[bytes, int]) -> _Write:
-        _, answer, _ = write = self.by_name.pop(name)
-        self._keys -= _keys_in(answer) if answer is not None else 0
+    def _drop_oldest(self) -> _Write:
+        _, write = self.by_name.popitem(last=False)
+        self._keys -= write[3]
         return write
 
 
-def _keys_in(answer: SavedAnswer) -> int:
-    fields = answer.fields
-    if type(fields) is Stored:
-        return len(fields.versions)
-    return len(fields.found) if type(fields) is Flags else 0
-
-
-def _compact(answer: SavedAnswer) -> SavedAnswer:
-    """The answer with a bulk write's versions as a range (the usual case) or an array."""
-    if type(answer.fields) is not Stored or len(versions := answer.fields.versions) < 2:
-        return answer
+def _compact(versions: Sequence[int]) -> Sequence[int]:
+    """A bulk write's versions as a range (the usual case) or an array."""
     run = range(versions[0], versions[0] + len(versions))
-    return answer._replace(fields=Stored(run if versions == tuple(run) else array("q", versions)))
+    return run if versions == tuple(run) else array("q", versions)
 
 
 class RequestDedup:
@@ -94,17 +91,24 @@ class RequestDedup:
     def __len__(self) -> int:
         return len(self._soon.by_name) + len(self._late.by_name)
 
-    def begin(self, client: bytes, rid: int, deadline: float, now: float) -> None:
-        """Record a write that is about to be handled; ``deadline`` in monotonic seconds."""
+    def begin(
+        self,
+        client: bytes,
+        rid: int,
+        deadline: float,
+        now: float,
+        answer: SavedAnswer | None = None,
+    ) -> None:
+        """Record a write, with its answer if that is known; ``deadline`` in monotonic seconds."""
         writes = self._soon if deadline <= now + LONG_S else self._late
-        writes.put((client, rid), deadline, None, now)
+        writes.put((client, rid), deadline, answer, now)
 
     def finish(self, client: bytes, rid: int, answer: SavedAnswer) -> None:
         name = client, rid
         writes = self._soon if name in self._soon.by_name else self._late
         known = writes.by_name.get(name)
         if known is not None:
-            writes.put(name, known[0], _compact(answer), known[2])
+            writes.put(name, known[0], answer, known[2])
 
     def knows(self, client: bytes, rid: int) -> bool:
         """True if this write was begun, even if it has no answer yet."""
@@ -116,7 +120,7 @@ class RequestDedup:
         writes = self._soon if name in self._soon.by_name else self._late
         answer = writes.by_name.get(name, (0.0, None))[1]
         if answer is not None and type(answer.fields) is Stored:
-            return answer._replace(fields=Stored(tuple(answer.fields.versions)))
+            return replace(answer, fields=Stored(tuple(answer.fields.versions)))
         return answer
 
     def may_have_forgotten(self, deadline: float) -> bool:

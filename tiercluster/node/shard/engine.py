@@ -176,6 +176,9 @@ class ShardEngine:
         match asked:
             case Replicate():
                 return self._receiver.replicate(request, now, self._stopping.is_closing)
+            case Store() if not is_about_locks(asked):
+                slots = slots or slots_of(asked.keys)
+                return self._write.store(asked, slots, request.body, origin, now)
             case Get() if request.kind is Kind.REPLICA_GET and not self._receiver.may_tell(request):
                 return _NO_REPLICA
             case Get(at_once=True):
@@ -185,9 +188,6 @@ class ShardEngine:
                 return self._read.get(asked, slots or slots_of(asked.keys), origin, now)
             case Store() | Delete() | Peek() if is_about_locks(asked):
                 return self.locks.handle(asked, slots, now)
-            case Store():
-                slots = slots or slots_of(asked.keys)
-                return self._write.store(asked, slots, request.body, origin, now)
             case Delete():
                 return self._write.delete(asked, slots or slots_of(asked.keys), origin, now)
             case Incr():
@@ -305,7 +305,8 @@ class ShardEngine:
     def take_effects(self) -> list[EngineEffect]:
         """Return the effects since the last call, in order: recalls precede the answers to the
         writes that caused them. An empty list must not be modified."""
-        self._queue.flush(self._now)
+        if self._queue.waiting:
+            self._queue.flush(self._now)
         if self.watches.has_news:
             self._effects.waiting[:0] = self.watches.take()
         waiting = self._effects.waiting

@@ -103,7 +103,7 @@ class Gate:
         slots, gained = self._ownership.slots, self._ownership.gained
         # A request sent before this incarnation began may be a write from before an outage.
         checks_gain = version < self._ownership.newest_gain
-        if not checks_gain and {slots[slot] for slot in asked} <= {_SERVED}:
+        if not checks_gain and set(map(slots.__getitem__, asked)) <= {_SERVED}:
             return PASS
         for slot in asked:
             state = slots[slot]

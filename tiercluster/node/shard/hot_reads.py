@@ -7,7 +7,7 @@ All preconditions are checked here at once. If any fails, the request takes the 
 from __future__ import annotations
 
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Get, Request, Status, Values
+from tiercluster.cluster.wire import OK, Get, Request, Values
 
 from .engine import ShardEngine
 from .gate import Gate
@@ -34,5 +34,5 @@ class HotReads:
             return False
         value = entry.value
         values = Values((len(value),), bytes((entry.flags,)))
-        self._replies.say(identity, request.rid, request.kind, Status.OK, values, value, now)
+        self._replies.say(identity, request.rid, request.kind, OK, values, value, now)
         return True

@@ -23,6 +23,7 @@ from tiercluster.cluster.wire import (
 )
 from tiercluster.node.effects import (
     Answer,
+    Answered,
     Effect,
     EngineEffect,
     Origin,
@@ -39,7 +40,7 @@ from tiercluster.node.ownership.serving_lease import ServingLease
 
 from .dedup import RequestDedup, SavedAnswer
 from .engine import ShardEngine
-from .gate import WHOLE_NODE, WRITES, Admission, Gate, is_repeatable
+from .gate import PASS, WHOLE_NODE, WRITES, Admission, Gate, is_repeatable
 from .replies import Replies
 from .set_retries import SetRetries, is_set, rest_of, whole
 from .status import LONGEST_CALL_S, StatusReports
@@ -49,8 +50,7 @@ _FOR_THE_SHELL = ToPeer, ToCold, ToControl
 _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _NOT_KNOWN = "the keys have another owner, or their replication was interrupted"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
-NO_ROOM = "it has as many connections as its limit of open files allows"
-_NO_ROOM = Admission(Status.SHED, NO_ROOM)
+_NO_ROOM = Admission(Status.SHED, "it has as many connections as its limit of open files allows")
 _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a copy of this request was refused"), b"")
 
 
@@ -106,12 +106,13 @@ class RequestPipeline:
             return
         slots = slots_of(origin.keys)
         admission = self._gate.check(request, slots, now) if has_room else _NO_ROOM
-        if admission.status is not Status.OK:
+        if admission is not PASS:
             self._reports.count_refused(admission.status)
             self._turn_down(origin, request, admission.status, admission.text, now)
             return
-        self.resume(now)
-        if request.kind is Kind.PEEK and self._streams.is_suspended and request.client == _NOBODY:
+        if self._streams.is_suspended:
+            self.resume(now)
+        if self._streams.is_suspended and request.kind is Kind.PEEK and request.client == _NOBODY:
             # A replica audits its entries, but in a minority this node does not replicate.
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
@@ -126,21 +127,18 @@ class RequestPipeline:
 
     def _apply(self, origin: Origin, request: Request, slots: Sequence[int], deadline: float,
                now: float) -> None:  # fmt: skip
-        is_write = request.kind in WRITES
-        if is_write and self._streams.is_full(slots):
-            self._reports.count_refused(Status.SHED)
-            self._turn_down(origin, request, Status.SHED, "these keys' replicas lag", now)
-            return
-        if is_write:
+        if request.kind in WRITES:
+            if self._streams.is_full(slots):
+                self._reports.count_refused(Status.SHED)
+                self._turn_down(origin, request, Status.SHED, "these keys' replicas lag", now)
+                return
             self._writes.begin(request.client, request.rid, deadline, now)
-            origin = Origin(origin.identity, origin.rid, origin.kind, deadline, request.client,
-                            origin.keys, None, self._view.version, origin.prior,
-                            origin.done)  # fmt: skip
+            origin.deadline, origin.client = deadline, request.client
         answer = self._engine.handle(request, origin, now, slots)
         if self._watches.has_news:
             self.carry_out(now)  # the recalls go before the answer
         if answer is not None:
-            self._answer(origin, answer[0], whole(answer[1], origin.done), answer[2], now)
+            self._answer(origin, answer, now)
             return  # other effects can wait for the end of the turn
         self.carry_out(now)
 
@@ -157,13 +155,12 @@ class RequestPipeline:
             if done is None:
                 self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, _UNSEEN, now)
             else:
-                origin = origin._replace(prior=request.prior, done=done)
+                origin.prior, origin.done = request.prior, done
                 rest = rest_of(request, done)
                 self._apply(origin, rest, slots_of(keys_of(rest)), deadline, now)
             return True
         if known is not None and known.status is Status.OK and self._holds(known):
-            self._writes.begin(request.client, request.rid, deadline, now)
-            self._writes.finish(request.client, request.rid, known)
+            self._writes.begin(request.client, request.rid, deadline, now, known)
             self._say(origin, known, now)
             return True
         # This node knows the write, but its keys changed owner since, or had several owners.
@@ -190,31 +187,30 @@ class RequestPipeline:
         connection that was given up, or a retry sent before the refusal reached the client."""
         if request.kind in WRITES:
             deadline = origin.deadline or now + LONGEST_CALL_S
-            self._writes.begin(request.client, request.rid, deadline, now)
             is_known = status is not Status.UNKNOWN_OUTCOME
             answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text), b"")
-            self._writes.finish(request.client, request.rid, answer)
+            self._writes.begin(request.client, request.rid, deadline, now, answer)
         self._replies.refuse(origin, status, text, now)
 
     # --- near cache -----------------------------------------------------------------------------
 
-    def serve_watched(self, origin: Origin, request: Request, now: float) -> None:
+    def serve_watched(self, origin: Origin, request: Request, now: float, has_room: bool) -> None:
         """Handle a GET of a client with a near cache, which will be told when the keys change."""
         asked = request.fields
         assert isinstance(asked, WatchGet)
         slots = slots_of(asked.keys)
-        admission = self._gate.check(request, slots, now)
-        if admission.status is not Status.OK:
+        admission = self._gate.check(request, slots, now) if has_room else _NO_ROOM
+        if admission is not PASS:
             self._reports.count_refused(admission.status)
             self._replies.refuse(origin, admission.status, admission.text, now)
             return
         watching = self._near.watch(asked, slots)
-        origin = origin._replace(keys=asked.keys, watching=watching)
+        origin.keys, origin.watching = asked.keys, watching
         read = replace(request, kind=Kind.GET, fields=Get(asked.keys, True))
         answer = self._engine.handle(read, origin, now, slots)
         if answer is not None:
             self._near.found(asked, watching, answer[1])
-            self._answer(origin, *answer, now)
+            self._answer(origin, answer, now)
         self.carry_out(now)
 
     def renew_near(self, origin: Origin, request: Request, now: float) -> None:
@@ -230,14 +226,16 @@ class RequestPipeline:
             self._streams.resume(now)
             self._streams.flush(now)  # a read may wait for these, and no other flush is due
 
-    def _answer(self, origin: Origin, status: Status, fields: Result, body: bytes,
-                now: float) -> None:  # fmt: skip
+    def _answer(self, origin: Origin, answered: Answered, now: float) -> None:
         """Answer once the replicas have the data, so that the answer holds if this node dies."""
-        self.resume(now)
-        if self._streams.is_busy and self._streams.concerns(origin):
-            self._streams.hold(origin, (status, fields, body))
+        if origin.done:
+            answered = answered[0], whole(answered[1], origin.done), answered[2]
+        if self._streams.is_suspended:
+            self.resume(now)
+        if self._streams.concerns(origin):
+            self._streams.hold(origin, answered)
         else:
-            self._finish(origin, status, fields, body, now)
+            self._finish(origin, *answered, now)
 
     def _has_moved(self, origin: Origin) -> bool:
         """True if the keys changed owner while the request waited for the disk or a replica. The
@@ -252,7 +250,7 @@ class RequestPipeline:
     def _say_moved(self, origin: Origin, fields: Result, now: float) -> None:
         if origin.client and isinstance(fields, Stored):
             rid, left_s = origin.prior or origin.rid, origin.deadline - now
-            stayed = [not self._has_moved(origin._replace(keys=(key,))) for key in origin.keys]
+            stayed = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
             stored = SetKeys(origin.client, rid, left_s, origin.keys, fields.versions)
             self._sets.moved(stored, stayed, now)
         text = "the keys changed owner before the new owner confirmed this value"
@@ -267,12 +265,12 @@ class RequestPipeline:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
             answered = SavedAnswer(status, fields, body, slot, self._engine.replica_state.era)
             self._writes.finish(origin.client, origin.rid, answered)
-            again = self._again.pop((origin.client, origin.rid), None)
+            again = self._again.pop((origin.client, origin.rid), None) if self._again else None
             if again is not None and again.identity != origin.identity:
                 self._say(again, answered, now)
         if origin.watching is not None:
             fields = watched(fields, origin.watching)
-        self._replies.send(origin, status, fields, body, now)
+        self._replies.say(origin.identity, origin.rid, origin.kind, status, fields, body, now)
 
     # --- the engine's effects -------------------------------------------------------------------
 
@@ -293,8 +291,7 @@ class RequestPipeline:
                 answered = SavedAnswer(
                     *effect.answered, effect.slot, self._engine.replica_state.era
                 )
-                self._writes.begin(effect.client, effect.rid, now + effect.left_s, now)
-                self._writes.finish(effect.client, effect.rid, answered)
+                self._writes.begin(effect.client, effect.rid, now + effect.left_s, now, answered)
             case SetKeys():
                 self._sets.remember(effect, self._engine.replica_state.era, now)
             case Recall(identity, news):
@@ -303,7 +300,7 @@ class RequestPipeline:
                 if status is Status.OK and self._has_moved(origin):
                     self._say_moved(origin, whole(fields, origin.done), now)
                 else:
-                    self._answer(origin, status, whole(fields, origin.done), body, now)
+                    self._answer(origin, (status, fields, body), now)
 
     def _release(self, release: Release, now: float) -> None:
         if release.is_good:
@@ -319,4 +316,4 @@ def keys_of(request: Request) -> Sequence[bytes]:
     fields = request.fields
     if request.kind in WHOLE_NODE:
         return ()
-    return (fields.key,) if isinstance(fields, Incr) else fields.keys  # type: ignore[attr-defined]
+    return (fields.key,) if type(fields) is Incr else fields.keys  # type: ignore[attr-defined]

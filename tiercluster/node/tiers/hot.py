@@ -19,6 +19,7 @@ from .warm import LARGEST_SHARE
 ROW_BYTES = 70  # stay allocated after an entry is removed
 FREE_ROWS = 1024  # this many unused rows are not charged
 
+Stamp = tuple[int, int]
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
 
@@ -38,7 +39,7 @@ class HotTier:
         self.faults = MemoryFaults(settings.deadline_s)
         self.values: list[bytes] = []
         self.versions, self.flags, self.expires = array("Q"), bytearray(), array("d")
-        self.stamps: list[tuple[int, int]] = []
+        self.stamps: list[Stamp] = []
         self._stamp = 0, 0  # the latest
 
     @property
@@ -62,10 +63,17 @@ class HotTier:
         if len(entry.value) > self.largest:
             return _TOO_LARGE
         failure = self.faults.on_write() if self.faults.is_on else None
-        return failure or self.put(0, *entry, proven)
+        stamp = self.stamp(entry.born, entry.generation)
+        return failure or self.put(0, *entry[:5], stamp, proven)
+
+    def stamp(self, born: int, generation: int) -> Stamp:
+        """The pair for new entries, shared with the latest ones if it is theirs."""
+        if (born, generation) != self._stamp:
+            self._stamp = born, generation
+        return self._stamp
 
     def put(self, row: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
-            born: int, generation: int, proven: bool = False) -> int:  # fmt: skip
+            stamp: Stamp, proven: bool = False) -> int:  # fmt: skip
         """Overwrite the key's row, or fill a new one if ``row`` is 0; return it."""
         values = self.values
         if not row:
@@ -76,9 +84,7 @@ class HotTier:
             self.policy.resize(row, more_bytes)
         values[row] = value
         self.versions[row], self.flags[row], self.expires[row] = version, flags, expires
-        if born != self._stamp[0] or generation != self._stamp[1]:
-            self._stamp = born, generation
-        self.stamps[row] = self._stamp
+        self.stamps[row] = stamp
         return row
 
     def _grow(self, rows: int) -> None:

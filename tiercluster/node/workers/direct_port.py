@@ -25,16 +25,9 @@ class DirectPort:
 
     def __init__(self, poller: Poller, serve: Serve, limit: int, counters: Counter[str]) -> None:
         self._serve = serve
-        self._clients = TcpClients("direct", poller, limit, self._greet, counters)
+        self.clients = TcpClients("direct", poller, limit, self._greet, counters)
         self._speakers: dict[bytes, _Speaker] = {}
         self._last_client = 0
-        self.listen = self._clients.listen
-        self.turn = self._clients.turn
-        self.close = self._clients.close
-
-    @property
-    def due(self) -> float:
-        return self._clients.due
 
     def reply(self, identity: bytes, frames: list[bytes]) -> bool:
         """Answer; False if the client has hung up."""
@@ -43,7 +36,7 @@ class DirectPort:
             return False
         speaker.output.append(joined(frames))
         if not speaker.is_heard:
-            self._clients.flush(speaker.client)
+            self.clients.flush(speaker.client)
         return True
 
     def _greet(self, client: TcpClient) -> _Speaker:

@@ -8,13 +8,18 @@ with three.
 
 from __future__ import annotations
 
-import selectors
+import contextlib
+import select
 from typing import Any
 
 import zmq
 
 from tiercluster.cluster.session.sockets import Socket
 from tiercluster.tiermap.sockets.frames import is_readable
+
+READ, WRITE = int(zmq.POLLIN), int(zmq.POLLOUT)
+_MASKS = {READ: select.POLLIN, WRITE: select.POLLOUT, READ | WRITE: select.POLLIN | select.POLLOUT}
+_EVENTS = {mask: events for events, mask in _MASKS.items()}
 
 
 class Poller(zmq.Poller):
@@ -24,7 +29,11 @@ class Poller(zmq.Poller):
 
     def __init__(self) -> None:
         super().__init__()
-        self._selector = selectors.DefaultSelector()
+        # Not `selectors`, which would double the cost of a wait. macOS has no epoll.
+        has_epoll = hasattr(select, "epoll")
+        self._poll: Any = select.epoll() if has_epoll else select.poll()
+        self._second = 1 if has_epoll else 1000  # in the unit of its timeout
+        self._watched: dict[int, tuple[object, int]] = {}  # by descriptor: data and events
         self._of_zmq: dict[Socket, int] = {}
         self.used: set[Socket] = set()
         self.has_used_zmq = True
@@ -45,33 +54,36 @@ class Poller(zmq.Poller):
 
     def watch(self, descriptor: int, events: int, data: object) -> None:
         """Watch a descriptor for these events; 0 stops watching it."""
-        is_watched = descriptor in self._selector.get_map()
-        if events and is_watched:
-            self._selector.modify(descriptor, events, data)
-        elif events:
-            self._selector.register(descriptor, events, data)
-        elif is_watched:
-            self._selector.unregister(descriptor)
+        if events:
+            change = self._poll.modify if descriptor in self._watched else self._poll.register
+            change(descriptor, _MASKS[events])
+            self._watched[descriptor] = data, events
+        elif self._watched.pop(descriptor, None) is not None:
+            with contextlib.suppress(OSError):  # it is closed already
+                self._poll.unregister(descriptor)
 
     def wait(self, seconds: float) -> dict[Any, int]:
         """The ready sources and their events: ZeroMQ sockets, descriptors, and the ``data`` of
-        everything else. Empty on a timeout."""
+        everything else. Empty on a timeout. A ZeroMQ socket is also ready if only its state has
+        changed: reading it tells, and costs less than asking first."""
         ready: dict[Any, int] = {}
         of_zmq, used = self._of_zmq, self.used
         if used or self.has_used_zmq:
             for socket in of_zmq if self.has_used_zmq else used:
                 if socket in of_zmq and is_readable(socket):
-                    ready[socket] = zmq.POLLIN
+                    ready[socket] = READ
             used.clear()
             used.update(ready)
             self.has_used_zmq = False
-        for key, events in self._selector.select(0 if ready else max(seconds, 0.0)):
-            if key.data not in of_zmq:
-                ready[key.data] = events
-            elif is_readable(key.data):
-                ready[key.data] = events
-                used.add(key.data)
+        timeout = 0 if ready or seconds < 0 else seconds * self._second
+        for descriptor, mask in self._poll.poll(timeout):
+            data, wanted = self._watched[descriptor]
+            ready[data] = _EVENTS.get(mask, wanted)  # an error ends whatever was waited for
+            if data in of_zmq:
+                used.add(data)
         return ready
 
     def close(self) -> None:
-        self._selector.close()
+        self._watched.clear()
+        if hasattr(self._poll, "close"):
+            self._poll.close()

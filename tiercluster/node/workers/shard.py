@@ -58,13 +58,12 @@ from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.driver import drive
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.raft import Connections, Listener, hang_up, source_of
-from tiercluster.tiermap.sockets.frames import is_readable, receive_parts, send_frames
+from tiercluster.tiermap.sockets.frames import is_readable, receive_parts, send_frames, user_of
 
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
 from .poller import Poller
 from .redis_door import RedisDoor
-from .tcp_clients import TcpClient
 
 REQUEST_TURN = 64  # requests handled before timers and inboxes are checked again
 REPLY_TURN = 100  # replies read from one link before the others get their turn
@@ -72,7 +71,7 @@ ORDERS_LIMIT = 10_000
 COLD_PATIENCE_S = 1.0  # for the cold process to end with the node
 FULL_EACH_S = 60.0  # between two warnings that there is no room for connections
 LOOK_AT_ALL_S = 0.1  # between checks of all ZeroMQ sockets, used or not
-_CLIENTS = frozenset((TcpClient,))
+_NODE = Role.NODE
 
 log = structlog.get_logger("tiercluster.shard")
 
@@ -132,7 +131,7 @@ class ShardWorker:
         """Bind the ports; zmq.ZMQError or OSError if that fails."""
         self._port.bind()
         if self._direct is not None:
-            self._direct_port = self._direct.listen(self._address, 0)
+            self._direct_port = self._direct.clients.listen(self._address, 0)
             self._core.reports.direct_port = self._direct_port
         if self._redis is not None:
             self._redis.bind()
@@ -154,9 +153,10 @@ class ShardWorker:
             log.critical("shard worker ended", error=reason, exc_info=error)
         finally:
             self._connections.close()
-            for port in (self._redis, self._direct):
-                if port is not None:
-                    port.close()
+            if self._redis is not None:
+                self._redis.close()
+            if self._direct is not None:
+                self._direct.clients.close()
             self._peers.close()
             self._router.close(0)
             if self._authenticator is not None:
@@ -169,48 +169,56 @@ class ShardWorker:
         core = self._core
         for readable in (self._router, self.orders, self._connections.monitor):
             self._poller.register(readable, zmq.POLLIN)
-        redis, direct, waiting = self._redis, self._direct, self._backlog.waiting
+        redis, waiting = self._redis, self._backlog.waiting
+        direct = self._direct.clients if self._direct is not None else None
         drive(core, self, TurnBegan(time.time()), time.monotonic())
         drive(core, self, Started(), time.monotonic())
         while not core.is_stopped:
             redis_due = redis.due if redis is not None else math.inf
             due = min(core.due, redis_due, direct.due if direct is not None else math.inf)
             ready = self._poller.wait(0.0 if waiting else due - time.monotonic())
-            now, requests = time.monotonic(), 0
+            now, requests, kinds = time.monotonic(), 0, set(map(type, ready))
             self._bulk_until = 0.0 if waiting else now + TURN_S
-            if now >= core.due or not _CLIENTS.issuperset(map(type, ready)):
-                drive(core, self, TurnBegan(time.time()), now)
-                requests = self._hear(ready, now)
-            if direct is not None:
+            if now >= core.due or int in kinds:
+                self._hear_workers(ready, now)
+            if zmq.Socket in kinds:
+                requests = self._hear_sockets(ready, now)
+            if direct is not None and (requests < len(ready) or now >= direct.due):
                 requests += direct.turn(ready, now)
             if redis is not None and (requests < len(ready) or now >= redis_due):
                 requests += redis.turn(ready, time.monotonic(), time.time())
             if waiting:
                 self._backlog.serve_some()
-            drive(core, self, TurnEnded(len(ready) > requests), time.monotonic())
+            now = time.monotonic()
+            if core.has_work or now >= core.due:
+                drive(core, self, TurnEnded(len(ready) > requests), now)
 
-    def _hear(self, ready: dict[Any, int], now: float) -> int:
-        """Handle all but plain TCP clients. Return 1 if the request socket was ready, else 0."""
-        core = self._core
+    def _hear_workers(self, ready: dict[Any, int], now: float) -> None:
+        """Handle the control worker, the cold process, and the shell's own timers."""
+        drive(self._core, self, TurnBegan(time.time()), now)
         if self.orders.fileno() in ready:
             self._poller.has_used_zmq = True
             for order in self.orders.drain():
                 self._obey(order)
         if self._cold.fileno() in ready:
             for answer in self._cold.drain():
-                drive(core, self, answer, time.monotonic())
+                drive(self._core, self, answer, time.monotonic())
+        self._port.mend()
+        if now >= self._look_at_all_at:  # rebinding a port also uses its socket
+            self._look_at_all_at, self._poller.has_used_zmq = now + LOOK_AT_ALL_S, True
+        self._faults.tick(now)
+
+    def _hear_sockets(self, ready: dict[Any, int], now: float) -> int:
+        """Handle ZeroMQ's sockets. Return 1 if the request socket was ready, else 0."""
         for socket in ready:
             if self._peers.owns(socket):
                 self._read_peer(socket)
         if self._connections.monitor in ready:
             self._count_connections(now)
-        if self._router in ready:
-            self._serve_requests()
-        self._port.mend()
-        if now >= self._look_at_all_at:  # rebinding a port also uses its socket
-            self._look_at_all_at, self._poller.has_used_zmq = now + LOOK_AT_ALL_S, True
-        self._faults.tick(now)
-        return int(self._router in ready)
+        if self._router not in ready:
+            return 0
+        self._serve_requests()
+        return 1
 
     def _count_connections(self, now: float) -> None:
         self._connections.read_monitor()
@@ -248,14 +256,14 @@ class ShardWorker:
                 return
             try:
                 self._serve_known(receive_parts(self._router))
-            except zmq.Again:  # the connection has closed meanwhile
+            except zmq.Again:  # only its state has changed
                 continue
 
     def _serve_known(self, parts: list[zmq.Frame]) -> None:
         """Serve a request by its connection's metadata: the verified key and the source."""
         crowd = self._connections.without_room
         has_room = not crowd or source_of(parts[-1]) not in crowd
-        role = self._access.role(_user(parts[-1])) if self._access else Role.NODE
+        role = self._access.role(user_of(parts[-1])) if self._access else _NODE
         if role is None:
             self._turn_away(parts)
         else:
@@ -270,7 +278,7 @@ class ShardWorker:
         hang_up(parts[-1])
 
     def _serve(
-        self, identity: bytes, frames: list[bytes], role: Role = Role.NODE, has_room: bool = True
+        self, identity: bytes, frames: list[bytes], role: Role = _NODE, has_room: bool = True
     ) -> None:
         now = time.monotonic()
         try:
@@ -281,11 +289,11 @@ class ShardWorker:
             drive(self._core, self, refused, now)
             return
         event: Event
-        if role < KINDS[request.kind].role:
+        if role is not _NODE and role < KINDS[request.kind].role:
             self._core.reports.count("forbidden")
             why = Refusal(f"{request.kind.name} is not allowed for {role.name.lower()} keys")
             event = Intercepted(identity, request.rid, request.kind, Status.FORBIDDEN, why)
-        elif isinstance(request.fields, NodeFault):
+        elif type(request.fields) is NodeFault:
             answer = self._faults.answer(request.fields, now)
             event = Intercepted(identity, request.rid, request.kind, *answer)
         elif self._faults.drops(request.kind, now) or (
@@ -339,11 +347,3 @@ class ShardWorker:
         self._peers.use_map(tier_map)
         if self._redis is not None:
             self._redis.use_map(tier_map)
-
-
-def _user(frame: zmq.Frame) -> bytes:
-    """The public key that ZAP verified for the connection this frame came from."""
-    try:
-        return str(frame.get("User-Id")).encode()
-    except zmq.ZMQError:
-        return b""

@@ -7,7 +7,6 @@ protocol.
 from __future__ import annotations
 
 import contextlib
-import selectors
 import socket
 import ssl
 from collections import Counter
@@ -18,18 +17,17 @@ import structlog
 
 from tiercluster.addresses import join, resolve
 
-from .poller import Poller
+from .poller import READ, WRITE, Poller
 
 BACKLOG = 512
 ACCEPTS = 16  # connections accepted in one turn
-READ_BYTES = 128 * 1024  # of one client in one turn
+READ_BYTES = 127 * 1024  # of one client in one turn; glibc would map a buffer of 128 KiB
 MAX_UNSENT_BYTES = 2**20  # of answers; above it, nothing more is read from the client
 MAX_HELD_BYTES = 256 * 2**20  # of incomplete requests and unsent answers, of all clients together
 FAIR_BYTES = 2**20  # a client that holds less is never dropped for the others
 SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
 CHORES_S = 1.0
 _WAITS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-_READ, _WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
 
 log = structlog.get_logger("tiercluster.clients")
 
@@ -84,7 +82,7 @@ class TcpClient:
         self.socket = connection
         self.address = address
         self.unsent = bytearray()
-        self.events = _READ
+        self.events = READ
         self.held = 0
         self.moved_at = now
         self.is_gone = False
@@ -96,7 +94,7 @@ class TcpClient:
         return (
             not self.unsent
             and not self.held
-            and self.events == _READ
+            and self.events == READ
             and speaker.is_idle
             and not speaker.held_bytes
         )
@@ -160,6 +158,7 @@ class TcpClients:
         self._is_crowded = False  # accepting is paused until the next _do_chores
         self.tls: ssl.SSLContext | None = None  # for new connections
         self.now = 0.0
+        self.due = 0.0  # when the next turn is needed, if nothing arrives
 
     def __len__(self) -> int:
         """How many are connected."""
@@ -169,25 +168,23 @@ class TcpClients:
         """Listen, and return the port. ``port`` overrides the one in ``address``; 0 picks a free
         one. OSError if it cannot be bound."""
         self._listener = _listener(address, port)
-        self._poller.watch(self._listener.fileno(), _READ, self)
+        self._poller.watch(self._listener.fileno(), READ, self)
         return int(self._listener.getsockname()[1])
-
-    @property
-    def due(self) -> float:
-        """When the next turn is needed, if nothing arrives."""
-        return 0.0 if self._again else self._chores_at
 
     # --- turns ----------------------------------------------------------------------------------
 
     def turn(self, ready: Mapping[object, int], now: float) -> int:
         """Handle new input and due timers. Return how many of the ready sockets were served."""
         self.now, served = now, 0
-        if self._again:
+        if now >= self.due:
             self._go_on()
         for client, events in ready.items():
             if type(client) is TcpClient and client.home is self:
                 served += 1
-                self._serve(client, events)
+                if events & READ and not client.is_gone and not client.read():
+                    self._drop(client)
+                else:
+                    self.flush(client)
         if self in ready:
             served += 1
             self._accept()
@@ -195,14 +192,8 @@ class TcpClients:
             self._do_chores(now)
         return served
 
-    def _serve(self, client: TcpClient, events: int) -> None:
-        if events & _READ and not client.is_gone and not client.read():
-            self._drop(client)
-        else:
-            self.flush(client)
-
     def _go_on(self) -> None:
-        again, self._again = self._again, set()
+        again, self._again, self.due = self._again, set(), self._chores_at
         for client in again:
             if not client.is_gone:
                 client.speaker.go()
@@ -210,11 +201,12 @@ class TcpClients:
 
     def _do_chores(self, now: float) -> None:
         self._chores_at = now + CHORES_S
+        self.due = 0.0 if self._again else self._chores_at
         self._drop_slow(now)
         if self._is_crowded:
             assert self._listener is not None
             self._is_crowded = False
-            self._poller.watch(self._listener.fileno(), _READ, self)
+            self._poller.watch(self._listener.fileno(), READ, self)
 
     # --- connections ----------------------------------------------------------------------------
 
@@ -269,11 +261,12 @@ class TcpClients:
             return
         if speaker.is_cut and may_read:
             self._again.add(client)
+            self.due = 0.0
         self._watch(client, may_read and speaker.is_idle)
         self._weigh(client)
 
     def _watch(self, client: TcpClient, may_read: bool) -> None:
-        wanted = _READ * may_read | _WRITE * bool(client.unsent)
+        wanted = READ * may_read | WRITE * bool(client.unsent)
         if wanted != client.events:
             client.events = wanted
             self._poller.watch(client.socket.fileno(), wanted, client)

@@ -41,3 +41,11 @@ def receive_parts(socket: Socket) -> list[zmq.Frame]:
     while parts[-1].more:
         parts.append(socket.recv(NOBLOCK, copy=False))
     return parts
+
+
+def user_of(frame: zmq.Frame) -> bytes:
+    """The public key that ZAP verified for the connection this frame came from."""
+    try:
+        return str(frame.get("User-Id")).encode()
+    except zmq.ZMQError:
+        return b""

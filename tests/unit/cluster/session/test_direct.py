@@ -29,7 +29,7 @@ class Node:
         self.counters: Counter[str] = Counter()
         self.poller = Poller()
         self.port = DirectPort(self.poller, self._serve, 10, self.counters)
-        self.number = self.port.listen("127.0.0.1:1", 0)
+        self.number = self.port.clients.listen("127.0.0.1:1", 0)
 
     def _serve(self, identity: bytes, frames: list[bytes]) -> None:
         if frames == GREETING:
@@ -38,7 +38,7 @@ class Node:
         assert self.port.reply(identity, frames)
 
     def turn(self) -> None:
-        self.port.turn(self.poller.wait(0), NOW)
+        self.port.clients.turn(self.poller.wait(0), NOW)
 
     def connect(self, process: str) -> Direct:
         return Direct(connect("127.0.0.1:1", self.number), process, CLIENT, NOW)
@@ -48,7 +48,7 @@ class Node:
 def node() -> Iterator[Node]:
     made = Node()
     yield made
-    made.port.close()
+    made.port.clients.close()
     made.poller.close()
 
 
@@ -94,10 +94,10 @@ def test_who_speaks_another_protocol_is_hung_up_on(node: Node) -> None:
 def test_who_says_nothing_gives_its_place_up(node: Node) -> None:
     client = ready(node)
     with socket.create_connection(("127.0.0.1", node.number), 2) as silent:
-        wait_until(lambda: node.turn() is None and len(node.port._clients) == 2, "accepted")
-        node.port.turn({}, NOW + SLOW_S + 1.0)
+        wait_until(lambda: node.turn() is None and len(node.port.clients) == 2, "accepted")
+        node.port.clients.turn({}, NOW + SLOW_S + 1.0)
         assert silent.recv(1) == b""
-    assert len(node.port._clients) == 1
+    assert len(node.port.clients) == 1
     assert client.send([b"still there"])
 
 
@@ -142,6 +142,6 @@ def test_an_answer_sent_before_the_end_of_the_connection_still_counts(node: Node
         return bool(select.select([direct.socket], [], [], 0)[0])
 
     wait_until(is_answered, "the answer")
-    node.port.close()
+    node.port.clients.close()
     assert direct.frames() == [b"one"]
     wait_until(lambda: direct.frames(waits=False) is None and direct.is_broken, "the end")
