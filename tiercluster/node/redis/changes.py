@@ -33,6 +33,7 @@ from .values import flags_for, text_of
 FLAG_BYTES = {flags: bytes((flags,)) for flags in (INT, RAW)}
 NOTHING = 0  # no entry has this version
 TRIES = 100  # a try fails only if another write succeeded, so some caller always progresses
+_SET = int(Mode.SET)
 
 T = TypeVar("T")
 Steps = Generator[Operation, None, T]
@@ -48,7 +49,7 @@ class BoundedRead(GetOp):
         return left
 
     def _size(self) -> int:
-        return sum(len(data) for data in self.datas if data is not None)
+        return sum(map(len, filter(None, self.datas)))
 
 
 class ReadOne(Operation):
@@ -88,7 +89,7 @@ class StoreOne(Operation):
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
         sizes = (len(self.data),)
-        return Store(Mode.SET, self.keys, sizes, self.flags, (self.ttl,)), self.data  # type: ignore[arg-type]
+        return Store(_SET, self.keys, sizes, self.flags, (self.ttl,)), self.data  # type: ignore[arg-type]
 
     def take(self, part: Part, reply: Reply) -> Part:
         assert isinstance(reply.fields, Stored)

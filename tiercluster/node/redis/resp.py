@@ -44,6 +44,8 @@ def encode(answer: Answer, protocol: int = 2) -> bytes:
     """The bytes of an answer; ``protocol``: 2 or 3."""
     if type(answer) is bytes:
         return b"$%d\r\n%b\r\n" % (len(answer), answer)
+    if answer is OK:
+        return b"+OK\r\n"
     if answer is None:
         return b"$-1\r\n" if protocol == 2 else b"_\r\n"
     if type(answer) is int:
@@ -79,7 +81,10 @@ def _many(mark: bytes, items: Sequence[Answer], protocol: int) -> bytes:
 
 
 def _parts(items: Sequence[Answer], protocol: int) -> bytes:
-    return b"".join([encode(item, protocol) for item in items])
+    return b"".join([
+        b"$%d\r\n%b\r\n" % (len(item), item) if type(item) is bytes else encode(item, protocol)
+        for item in items
+    ])  # fmt: skip
 
 
 def _one_line(text: str) -> bytes:

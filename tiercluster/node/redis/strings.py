@@ -36,7 +36,7 @@ from .changes import (
 )
 from .resp import OK, CommandError
 from .talk import Script, Talk
-from .values import flags_for, integer_in, text_of, text_or_none, wire
+from .values import flags_for, integer_in, text_of, text_or_none, wire, wires
 
 INT64 = range(-(2**63), 2**63)
 OVERFLOW = "ERR increment or decrement would overflow"
@@ -59,11 +59,13 @@ def get(talk: Talk, args: list[bytes]) -> Script:
 
 
 def mget(talk: Talk, args: list[bytes]) -> Script:
-    operation = BoundedRead(tuple(map(wire, args)))
+    operation = BoundedRead(wires(args))
     yield operation
     missing = operation.datas.count(None)
     talk.here.misses += missing
     talk.here.hits += len(args) - missing
+    if max(operation.flags) <= RAW:
+        return operation.datas
     found = zip(operation.datas, operation.flags, strict=True)
     return [None if data is None else text_or_none(data, flags) for data, flags in found]
 
@@ -86,8 +88,10 @@ def getrange(talk: Talk, args: list[bytes]) -> Script:
 
 def set_(talk: Talk, args: list[bytes]) -> Script:
     key, value = wire(args[0]), args[1]
-    if len(args) == 2:
-        return (yield from _set(key, value, None))
+    return _set(key, value, None) if len(args) == 2 else _set_with_options(talk, key, value, args)
+
+
+def _set_with_options(talk: Talk, key: bytes, value: bytes, args: list[bytes]) -> Script:
     given = options(args[2:], (b"NX", b"XX", b"GET"), (b"KEEPTTL", KEEP), talk.here.wall, "set")
     if {b"NX", b"XX"} <= given.words:
         raise CommandError(SYNTAX)
@@ -128,7 +132,7 @@ def _set(key: bytes, value: bytes, ttl: float | None) -> Script:
 def mset(talk: Talk, args: list[bytes]) -> Script:
     if len(args) % 2:
         raise CommandError("ERR wrong number of arguments for 'mset' command")
-    pairs = dict(zip(map(wire, args[::2]), args[1::2], strict=True))
+    pairs = dict(zip(wires(args[::2]), args[1::2], strict=True))
     values = tuple(pairs.values())
     operation = StoreOp(Mode.SET, tuple(pairs), values, bytes(map(flags_for, values)), None)
     yield operation

@@ -49,6 +49,12 @@ def wire(key: bytes) -> bytes:
     raise CommandError(f"ERR a key is 1 to {MAX_KEY_BYTES} bytes long, this one is {len(key)}")
 
 
+def wires(keys: list[bytes]) -> tuple[bytes, ...]:
+    """`wire` for each of at least one key."""
+    is_valid = all(keys) and max(map(len, keys)) <= MAX_KEY_BYTES
+    return tuple(map(PREFIX.__add__ if is_valid else wire, keys))
+
+
 def integer_in(data: bytes) -> int | None:
     """The bytes as a 64-bit integer, if they are in Redis's canonical form; else None."""
     if len(data) > _LONGEST_INTEGER or not _INTEGER.fullmatch(data):

@@ -27,6 +27,7 @@ from tiercluster.cluster.session.connection import CurveKeys, Link
 from tiercluster.cluster.session.operation import Operation, Part, fits_one_message
 from tiercluster.cluster.session.session import Session
 from tiercluster.cluster.wire import (
+    OK,
     Fields,
     Get,
     Invalidated,
@@ -106,16 +107,18 @@ class Operations:
         """See `lane.Asks`."""
         here, keys = self._here, operation.keys
         part, router = _ONE, here.router
-        if len(keys) > 1:
+        if len(keys) == 1:
+            owner = operation.node or router.owner_of(keys[0])
+        else:
             part = tuple(range(len(keys)))
-        if (operation.node or router.sole_owner(keys)) != here.node or (
-            len(keys) > 1 and not fits_one_message(operation)
-        ):
+            owner = router.sole_owner(keys) if fits_one_message(operation) else None
+        if owner != here.node:
             return self._pass_on(operation, run, None)
         fields, body = operation.ask(part)
+        kind = operation.kind
         if run.lane.talk.is_tracking and not operation.is_write:
             fields = self._watched(run, fields)
-        kind = operation.kind if type(fields) is not WatchGet else Kind.WATCH_GET
+            kind = Kind.WATCH_GET if type(fields) is WatchGet else kind
         self._last_rid = rid = self._last_rid + 1
         now, self._asked[rid] = self.now, run
         run.part, run.began, run.reply, run.is_late = part, now, None, False
@@ -145,7 +148,7 @@ class Operations:
 
     def _take(self, run: Run, operation: Operation, reply: Reply) -> bool:
         """Like `ask`, once the core has answered."""
-        if reply.status is Status.OK:
+        if reply.status is OK:
             if type(reply.fields) is Watched:
                 asked, _ = operation.ask(run.part)
                 assert isinstance(asked, Get)
