@@ -1,4 +1,4 @@
-"""Quick kinds of tests come first; for all properties a busy machine is no failure."""
+"""Runs quick kinds of tests first, and keeps a busy machine from failing property tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 KINDS = ("unit", "property", "cli", "harness", "scenario", "fuzz", "simulation", "contrib",
          "integration", "chaos")  # fmt: skip
 
-# Each run of the quick suite tries the same examples, so that what lands is what was tested.
+# Each run of the quick suite tries the same examples, so that a merge repeats the tested run.
 settings.register_profile("tests", deadline=None, suppress_health_check=[HealthCheck.too_slow],
                           derandomize="TIERCLUSTER_RANDOM" not in os.environ)  # fmt: skip
 settings.load_profile("tests")
@@ -21,12 +21,12 @@ settings.load_profile("tests")
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=_place)
-    gc.freeze()  # nobody looks through thousands of tests for garbage again and again
+    gc.freeze()  # so that the collector does not scan thousands of tests repeatedly
     gc.set_threshold(50_000, 20, 100)
 
 
 def _place(item: pytest.Item) -> int:
-    """Of its kind; what is of none, as the tools, comes before all."""
+    """The rank of a test's kind. Tests of no kind, such as the tools, come first."""
     kind = item.path.relative_to(Path(__file__).parent).parts[0]
     return KINDS.index(kind) if kind in KINDS else -1
 

@@ -1,4 +1,4 @@
-"""Other programs want the processors: a cluster starts, loses a node and gets it back."""
+"""Other programs compete for the CPU while a cluster starts, loses a node and gets it back."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEYS = [f"k{i}" for i in range(60)]
 
 @contextmanager
 def busy_programs() -> Iterator[None]:
-    """They and what is started meanwhile share one processor; other tests have the others."""
+    """The busy programs and processes started meanwhile share one CPU; other tests get the rest."""
     processors = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {max(processors)})
     hogs = [subprocess.Popen([sys.executable, "-c", HOG]) for _ in range(BUSY)]

@@ -1,4 +1,4 @@
-"""What was away and comes back must not serve the past: a frozen node, a failed or drained tier.
+"""A node or tier that returns (frozen, failed or drained) must not serve old values.
 
 Each round writes new values for all keys while something is away; from the moment it is back, no
 read may return an old one.
@@ -49,8 +49,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
 
 
 class FrozenReader:
-    """A client process that is frozen and thawed with the node, so that it still believes in the
-    map of before."""
+    """A client process that is frozen and thawed with the node, so that it keeps the old map."""
 
     def __init__(self, directory: Path, addresses: str, keys: list[str]) -> None:
         command = [sys.executable, "-m", "tests.harness.reader_process", addresses, *keys]
@@ -58,7 +57,7 @@ class FrozenReader:
         self.process.wait_ready()
 
     def stale(self, fresh_since: dict[str, tuple[float, int]]) -> list[object]:
-        """Reads below a number that was acknowledged before they started."""
+        """The reads that returned a number below one that was acknowledged before they started."""
         lines = [json.loads(line) for line in self.process.said().splitlines()[1:-1]]
         return [
             line
@@ -70,7 +69,7 @@ class FrozenReader:
 
 
 def write_until_stored(client: Client, oracle: Oracle, keys: list[str]) -> dict[str, float]:
-    """New values for all keys; when each was acknowledged."""
+    """Write new values for all keys; return when each was acknowledged."""
     at: dict[str, float] = {}
     for key in keys:
         wait_until(partial(write, client, oracle, key), f"{key} stored")
@@ -101,7 +100,7 @@ def freeze_round(
 
 @contextmanager
 def busy(address: str, keys: list[str]) -> Iterator[None]:
-    """Readers enough that a signal finds the node in the middle of its work, not waiting."""
+    """Enough readers that a signal finds the node working, not idle."""
 
     def read_on() -> None:
         with Client(address, on_error="miss") as client:
@@ -115,7 +114,7 @@ def busy(address: str, keys: list[str]) -> Iterator[None]:
 
 
 def reread(client: Client, cluster: ClusterUnderTest, oracle: Oracle, keys: list[str]) -> None:
-    """All keys, over and over, by the client that wrote and by one that starts at the old owner."""
+    """Keep reading all keys, with the writing client and with one that starts at the old owner."""
     with cluster.client(VICTIM, on_error="miss") as other:
         until = time.monotonic() + REREAD_S
         while time.monotonic() < until:
@@ -156,8 +155,8 @@ def test_a_node_frozen_ten_seconds_serves_nothing_old_in_twenty_rounds(
 
 @contextmanager
 def failing_tier(cluster: ClusterUnderTest, stir: Callable[[], object]) -> Iterator[None]:
-    """I/O errors in the cold tier's own path until the cluster has taken it out; healed after.
-    ``stir`` uses it: a disk that nobody uses is not seen to be sick."""
+    """Inject I/O errors into the cold tier until the cluster takes it out, then heal it. ``stir``
+    uses the tier, because the failure of an idle disk goes unnoticed."""
     assert cluster.order("fault", "inject", f"{VICTIM}/cold", "--kind", "eio").code == 0
 
     def is_down() -> bool:
@@ -220,8 +219,8 @@ AWAY = {"failed": failing_tier, "drained": drained_tier}
 
 
 def write_all(client: Client, oracle: Oracle, keys: list[str]) -> None:
-    """set_many in pieces; what was not stored is not acknowledged. Each value is random enough
-    that compression does not keep it in memory."""
+    """Call set_many in chunks and acknowledge only the keys that were stored. The values are random
+    enough that compression cannot keep them in memory."""
     for start in range(0, len(keys), 100):
         numbers = {key: oracle.begin(key) for key in keys[start : start + 100]}
         lost = client.set_many({k: [n, filling(k, n)] for k, n in numbers.items()})

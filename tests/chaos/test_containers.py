@@ -1,4 +1,4 @@
-"""What docs/deployment.md tells to do with containers, done while applications work.
+"""The container procedures of docs/deployment.md, run while applications work.
 
     ./dev pytest -m slow tests/chaos/test_containers.py
 
@@ -26,7 +26,7 @@ def members(project: ComposeProject) -> dict[str, str]:
 
 
 def recreate_elsewhere(project: ComposeProject, node: str) -> None:
-    """Somebody else has got its address meanwhile."""
+    """Another container has taken its address meanwhile."""
     was = project.address(node)
     project.sh(f"docker compose rm --stop --force {node}")
     other = project.sh("docker compose run --detach --entrypoint sleep shell 600").strip()
@@ -37,13 +37,13 @@ def recreate_elsewhere(project: ComposeProject, node: str) -> None:
 
 
 def lose(project: ComposeProject, node: str) -> None:
-    """For good, with its disk."""
+    """The node is removed permanently, with its disk."""
     project.sh(f"docker compose kill {node} && docker compose rm --force {node}")
     project.sh(f"docker volume rm {project.name}_{node}")
 
 
 def lose_and_get_back(project: ComposeProject, node: str) -> None:
-    """Under its name, with an empty disk. What it is DOWN by, the other voters have decided."""
+    """Under the same name, with an empty disk. The other voters have voted it DOWN."""
     lose(project, node)
     while members(project)[node] != "DOWN":
         time.sleep(LOOK_S)

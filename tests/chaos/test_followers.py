@@ -1,4 +1,4 @@
-"""Most nodes have no vote, and the one voter that they all follow fails."""
+"""Most nodes have no vote, and the voter that they all follow fails."""
 
 from __future__ import annotations
 

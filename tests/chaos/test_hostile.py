@@ -1,4 +1,4 @@
-"""Bytes from strangers: noise to every port, a pickle to each, a bind without keys."""
+"""Hostile input: noise to every port, a pickle to each, a bind without keys."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
 
 
 def noise(ports: list[int], seconds: float) -> int:
-    """Random bytes at BYTES_PER_S to each port in turn, over connections that are made anew when
-    the other side has enough; every other one begins with a proper greeting. The bytes sent."""
+    """Send random bytes at BYTES_PER_S to each port in turn, reconnecting when the other side hangs
+    up. Every second connection begins with a valid greeting. Returns the number of bytes sent."""
     rng, sent, began = random.Random(7), 0, time.monotonic()
     open_: dict[int, socket.socket] = {}
     number = 0
@@ -89,7 +89,7 @@ def test_thirty_seconds_of_noise_on_every_port_change_nothing(cluster: ClusterUn
 
 
 def framed(payload: bytes) -> list[bytes]:
-    """As the plain library, plain ZeroMQ and nothing at all would carry it."""
+    """Framed as the plain library would send it, as plain ZeroMQ would, and unframed."""
     short = bytes((0, len(payload))) if len(payload) < 256 else b"\x02" + len(payload).to_bytes(8)
     return [
         len(payload).to_bytes(4, sys.byteorder) + payload,

@@ -1,4 +1,4 @@
-"""All members lost at one moment under admin commands: what was acknowledged is still there."""
+"""All members die at once during admin commands: acknowledged commands survive."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Loss = Callable[[ClusterUnderTest], None]
 def under_admin(
     cluster: ClusterUnderTest, operators: list[Operator], loss: Loss, number: int
 ) -> list[str]:
-    """One round; the tiers whose state nobody asked for."""
+    """Play one round; return the tiers that are in a state nobody asked for."""
     before = [operator.decisions for operator in operators]
     with Operators(cluster, operators, number):
         wait_until(

@@ -1,4 +1,4 @@
-"""kill -9 of one node of three under load: how long its keys miss, and what the others notice."""
+"""kill -9 of one node of three under load: how long its keys miss, and the effect on the others."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Kill:
             others = [key for n in cluster.ids if n != victim for key in owned_by(client, n, 20)]
             for key in (*mine, *others):
                 write(client, oracle, key)
-        # no deletes: one that finds nothing says False, as one that was not carried out does
+        # No deletes: False means both "nothing found" and "not carried out".
         probing = Traffic(cluster.addresses, mine, Plan(threads=1, writes=0.5, deletes=0), oracle)
         watching = Traffic(cluster.addresses, others, Plan(threads=1, writes=0, deletes=0), oracle)
         with probing, watching:
@@ -46,8 +46,8 @@ class Kill:
         self.other_misses = sum(s.outcome is Outcome.MISS for s in watching.samples)
 
     def _window(self, probing: Traffic) -> float:
-        """From the kill to the end of the first write that was stored after the last that was
-        not."""
+        """Seconds from the kill to the end of the first successful write after the last failed
+        one."""
         writes = [s for s in probing.samples if not s.is_read and s.at >= self.at]
         lost = [i for i, s in enumerate(writes) if s.outcome is not Outcome.STORED]
         first = writes[(lost[-1] + 1) if lost else 0]
@@ -66,7 +66,7 @@ def kills(tmp_path: Path, rounds: int, scenario: str) -> list[Kill]:
     with ClusterUnderTest(tmp_path) as cluster:
         for number in range(rounds):
             leader = cluster.leader()
-            # in turn the leader and one that is not
+            # alternately the leader and another node
             victim = leader if number % 2 == 0 else next(n for n in cluster.ids if n != leader)
             leaders.append(victim == leader)
             done.append(Kill(cluster, victim, oracle))

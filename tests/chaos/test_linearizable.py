@@ -1,6 +1,6 @@
-"""Clients, ours and those of Redis, that set, get, compare-and-set, delete and count on a few keys
-while nodes are killed, frozen and drained: one order of all calls must explain what they were told,
-forgetting allowed."""
+"""Our clients and Redis clients set, get, compare-and-set, delete and increment a few keys while
+nodes are killed, frozen and drained. One order of all calls must explain their results; the cache
+may forget."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ONCE: dict[str, Any] = {"retry": Retry(NoBackoff(), 0), "socket_timeout": 5.0}
 
 
 def callers(cluster: RedisClusterUnderTest, history: History, seed: int) -> Callers:
-    """Clients of ours, and Redis clients of one node, of another, and of the whole cluster."""
+    """Our clients, and Redis clients of one node, of another, and of the whole cluster."""
     ours = [OurCaller(cluster.addresses, history.recorder(), seed) for _ in range(OURS)]
     n1, n2, n3 = map(cluster.redis_port, cluster.ids)
     routed = redis.RedisCluster(host="127.0.0.1", port=n3, **ONCE)
@@ -70,7 +70,7 @@ def hits(history: History) -> int:
 
 
 def run(tmp_path: Path, seed: int, seconds: float, scenario: str) -> None:
-    """The faults in turn for so long, at least one of each."""
+    """Inject the faults in turn for this long, each at least once."""
     history, rng = History(), random.Random(seed)
     with RedisClusterUnderTest(tmp_path) as cluster, callers(cluster, history, seed):
         until, faults = time.monotonic() + seconds, 0

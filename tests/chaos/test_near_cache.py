@@ -1,7 +1,7 @@
-"""Near copies while nodes are killed, frozen, cut off and drained: how old is what they serve?
+"""The age of near-cache hits while nodes are killed, frozen, cut off and drained.
 
-Whatever happens, no copy may be served longer than a lease after its key was written anew, and
-after a failover not even that: a copy ends with the lease of the node that it was read from.
+Whatever happens, no copy may be served longer than a lease after its key was overwritten, and after
+a failover not even that: a copy ends with the lease of the node that it was read from.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class NearTraffic(Crew):
         wait_until(lambda: self.near_hits > enough, "copies are read")
 
     def judged(self) -> list[float]:
-        """How old each value was that was read."""
+        """The age of each value that was read."""
         return [self.ages.age(*one) for one in self.read]
 
 
@@ -167,13 +167,13 @@ def test_a_client_that_was_frozen_serves_nothing_of_before(
         for key in KEYS:
             writer.set(key, [2])
         fresh_since = time.monotonic()
-        time.sleep(NEAR_LEASE_S)  # what the stopped process believes has to be past
+        time.sleep(NEAR_LEASE_S)  # the stopped process's view must be out of date
         reader.send(signal.SIGCONT)
         thawed = time.monotonic()
         wait_until(lambda: _last(reader)[0] > thawed + 1.0, "it reads again")
         reader.kill()
         lines = [json.loads(line) for line in reader.said().splitlines()[1:-1]]
-    # A read may have been under way in the moment of the stop.
+    # A read may have been in flight when the process stopped.
     after = [line for line in lines if line[0] > fresh_since]
     assert after
     assert [line for line in after if line[2] != 2] == []

@@ -1,5 +1,5 @@
-"""Real nodes, each on a host of its own, and clients whose whole history is judged, while the
-network is split, links are bad, processes die, disks and clocks are wrong.
+"""Real nodes on separate hosts, and clients whose whole history is checked, under partitions, bad
+links, dying processes, failing disks and wrong clocks.
 
 TIERCLUSTER_RUNS=N plays each scenario with N seeds. `python -m tests.harness.lab.table FILE` makes
 the table of docs/reliability.md from the figures.

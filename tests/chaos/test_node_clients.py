@@ -1,5 +1,5 @@
-"""Redis clients for Node.js in cluster mode: what they are told while a node is killed and comes
-back, a tier is drained, and a node leaves and returns. npm fetches them."""
+"""Node.js Redis clients in cluster mode, while a node is killed and returns, a tier is drained, and
+a node leaves and returns. npm fetches the clients."""
 
 from __future__ import annotations
 
@@ -80,5 +80,5 @@ def test_a_cluster_client_goes_on_and_reads_nothing_old(
         longest_s=max(call.end - call.start for call in calls), violations=verdict.violations,
     )  # fmt: skip
     assert verdict.violations == 0, verdict.examples
-    # ioredis sends again what was under way to the node that died; the other reports it.
+    # ioredis resends the commands in flight to the dead node; the other client reports them.
     assert all(name == "redis" and killed < call.end < back for call in failed), failed

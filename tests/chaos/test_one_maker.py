@@ -26,7 +26,7 @@ MAKING_S = 0.7
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Somebody made a value, or held a lock; monotonic seconds of this machine."""
+    """A period in which a client made a value or held a lock, in monotonic seconds."""
 
     name: str
     began: float
@@ -51,11 +51,11 @@ class Contenders(Crew):
                 number += 1
                 try:
                     work(client, self._names[number % len(self._names)])
-                except TierclusterError:  # of an owner that went: its outcome is not known
+                except TierclusterError:  # from an owner that died: the outcome is unknown
                     self.errors += 1
 
     def go_on(self) -> float:
-        """Until a value has been made, and a lock held, from now on; when the first began."""
+        """Wait until a new value has been made and a new lock held; return when the first began."""
         now = time.monotonic()
 
         def spans() -> list[Span]:
@@ -86,7 +86,7 @@ class Contenders(Crew):
 
 
 def overlaps(spans: list[Span]) -> list[tuple[Span, Span]]:
-    """Two of one name at one time."""
+    """Periods of the same name that overlap."""
     found = []
     for name in {span.name for span in spans}:
         mine = sorted((s for s in spans if s.name == name), key=lambda s: s.began)

@@ -1,4 +1,4 @@
-"""Two of three voters are gone: data goes on where it was, decisions are refused fast."""
+"""Two of three voters are gone: data is still served, and decisions are refused quickly."""
 
 from __future__ import annotations
 

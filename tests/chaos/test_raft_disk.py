@@ -1,4 +1,4 @@
-"""A disk that hangs below the Raft journal of one member holds up neither it nor the others."""
+"""A hanging disk under one member's Raft journal delays neither that member nor the others."""
 
 from __future__ import annotations
 

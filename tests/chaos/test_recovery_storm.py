@@ -1,4 +1,4 @@
-"""When a tier returns, what stands behind the cache must not be hit by a storm."""
+"""When a tier returns, the backend behind the cache must not be hit by a storm."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Call:
 
 
 class Readers(Crew):
-    """`get_or_set` of keys of which few are asked for often (Zipf, 1.0), through a loader."""
+    """Calls `get_or_set` with a loader, on keys with a Zipf distribution (1.0)."""
 
     def __init__(self, addresses: str) -> None:
         self._addresses = addresses
@@ -59,7 +59,7 @@ class Readers(Crew):
                 time.sleep(PAUSE_S)
 
     def loads(self, since: float, until: float) -> tuple[float, float]:
-        """Of the calls in this time: loads a second, and the share of calls that loaded."""
+        """Loads per second in this period, and the share of calls that loaded."""
         calls = [c for own in self._calls for c in list(own) if since <= c.at < until]
         loaded = sum(c.loaded for c in calls)
         return loaded / (until - since), loaded / max(len(calls), 1)
@@ -69,7 +69,7 @@ Break = Callable[[ClusterUnderTest], float]
 
 
 def fail_tier(cluster: ClusterUnderTest) -> float:
-    """Seconds until everybody knows."""
+    """Seconds until all members know."""
     assert cluster.order("fault", "inject", "n2/cold", "--kind", "eio").code == 0
     return cluster.wait_state("n2/cold", "DOWN")
 
@@ -85,7 +85,7 @@ def kill_node(cluster: ClusterUnderTest) -> float:
 
 
 def restart_node(cluster: ClusterUnderTest) -> float:
-    """It takes copies of what it will own before it owns anything."""
+    """It replicates its future slots before it owns any."""
     cluster.restart("n2")
     return cluster.wait_state("n2", "UP")
 

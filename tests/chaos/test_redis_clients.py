@@ -23,8 +23,8 @@ CALM_S = 1.5  # before and after each fault
 
 
 class RedisTraffic(Crew):
-    """Each client writes keys and a counter of its own, and reads those of all. A client does not
-    repeat an increment by itself: what it was not answered is counted as unknown."""
+    """Each client writes its own keys and counter, and reads everybody's. It never retries an
+    increment; an unanswered one counts as unknown."""
 
     def __init__(self, clients: list[Any]) -> None:
         self.oracle = Oracle()
@@ -81,8 +81,8 @@ def test_no_read_is_stale_and_no_increment_is_lost_or_counted_twice(tmp_path: Pa
         for number, added in enumerate(traffic.added):
             counted = int(first.get(f"count{number}") or 0)
             assert added <= counted <= added + traffic.unknown[number]
-        # Who is connected to nodes that live sees nothing of it, but for an increment that was on
-        # its way to a node that died: whether that one counted may not be known.
+        # Clients of the surviving nodes notice nothing, except for an increment in flight to the
+        # dead node, whose outcome may be unknown.
         assert [error for error in traffic.errors if "not known" not in error] == []
         assert len(traffic.errors) <= len(traffic.added)
         for client in (first, second, routed):

@@ -24,14 +24,14 @@ from tiercluster.errors import TierclusterError, Unauthorized
 
 KEYS = [f"k{i}" for i in range(100)]
 RENEWED = "keys_renewed"
-LOOK_S = 0.3  # instead of 5, between two looks of a client at its directory
+LOOK_S = 0.3  # instead of 5, between a client's checks of its directory
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     directory = tmp_path_factory.mktemp("rotation")
     with with_keys(directory, applications=("web", "gone", "going")) as cluster:
-        cluster.settled()  # so that owners stay who they are
+        cluster.settled()  # so that owners do not change
         yield cluster
 
 
@@ -41,7 +41,7 @@ def keys(cluster: ClusterUnderTest) -> Path:
 
 
 def rotate(cluster: ClusterUnderTest, keys: Path, step: str, *more: str) -> None:
-    """One step, and all nodes told of it, one after the other."""
+    """Run one step of the rotation and tell each node in turn."""
     done = cluster.cli("keygen", "--out", str(keys), "--rotate", step, *more)
     assert done.code == 0, done.err
     for node in cluster.ids:
@@ -55,8 +55,8 @@ def tell(cluster: ClusterUnderTest, node: str) -> None:
 
 
 def old_web(keys: Path, to: Path) -> Path:
-    """The present keys of the application, with what the cluster may show next: a copy that nobody
-    rotates."""
+    """A copy of the application's current keys and of the cluster's next ones. It is never
+    rotated."""
     shutil.copytree(keys / "clients" / "web", to)
     for secret in to.rglob("next/client.*"):
         secret.unlink()
@@ -64,7 +64,7 @@ def old_web(keys: Path, to: Path) -> Path:
 
 
 def taken_back(keys: Path, application: str, tmp_path: Path) -> Path:
-    """Its keys, which no node knows any more once it is told."""
+    """Its keys, which every node rejects after the next reload."""
     return Path(shutil.move(keys / "clients" / application, tmp_path))
 
 
@@ -104,7 +104,7 @@ def test_all_keys_are_rotated_and_no_call_fails(
     assert traffic.oracle.is_kept
     assert idle.get("idle") == 1
     assert pids == [p.pid for p in cluster.processes.values()]
-    with pytest.raises(TierclusterError):  # by the connection that it had
+    with pytest.raises(TierclusterError):  # over its existing connection
         kept.get("kept")
     shutil.copyfile(keys / "cluster.key", old / "cluster.key")
     with cluster.client(keys=old) as late, pytest.raises(Unauthorized):
@@ -132,7 +132,7 @@ def test_a_call_says_that_its_node_does_not_take_the_key_that_others_take(
     going = taken_back(keys, "going", tmp_path)
     with (
         cluster.client(keys=going) as client,
-        cluster.client(keys=going, timeout=2.0) as hasty,  # it is said at the deadline
+        cluster.client(keys=going, timeout=2.0) as hasty,  # it is reported at the deadline
     ):
         client.set_many(dict.fromkeys(KEYS, 1))
         owners = {key: client.explain(key).owner for key in KEYS}

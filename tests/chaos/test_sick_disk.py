@@ -1,4 +1,4 @@
-"""A disk that hangs is not a slow cache, and a cache that is written to hard is not a sick disk."""
+"""A hanging disk does not slow the cache, and heavy writes are not mistaken for a sick disk."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def hot_reads(client: Client, keys: list[str], seconds: float) -> list[float]:
 
 
 class ColdWork:
-    """Fills the node far past its memory tiers and asks for what is on its disk."""
+    """Fill the node far beyond its memory tiers and read the keys that are on disk."""
 
     def __init__(self, client: Client, keys: list[str]) -> None:
         self.client, self.keys = client, keys

@@ -20,8 +20,8 @@ KEYS = [f"k{i}" for i in range(3000)]
 
 
 class Reads:
-    """One key at a time, most of them on disk: several at once would wait for each other past the
-    deadline of an operation, which is a failure and no slowness."""
+    """One key at a time, most of them on disk. Concurrent reads would queue past an operation's
+    deadline, which counts as a failure, not as slowness."""
 
     def __init__(self, client: Client, oracle: Oracle) -> None:
         self._client, self._oracle, self._at = client, oracle, 0
@@ -46,7 +46,7 @@ class Reads:
 
 
 def fill(client: Client, oracle: Oracle) -> None:
-    """Values that warm cannot press small."""
+    """Values that warm cannot compress."""
     for key in KEYS:
         number = oracle.begin(key)
         assert client.set(key, [number, os.urandom(6000)])

@@ -20,7 +20,7 @@ from tests.harness.lab.soak import OUTCOME
 
 MINUTES = float(os.environ.get("TIERCLUSTER_SOAK_MINUTES", "30"))
 SEED = os.environ.get("TIERCLUSTER_SOAK_SEED", "1")
-JUDGING_S = 600.0  # beside the minutes: start, the last look, the judgement of all calls
+JUDGING_S = 600.0  # extra time to start up, read once more and check all calls
 FILES = 8  # more than in the second quarter: connections come and go
 
 

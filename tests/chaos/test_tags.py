@@ -38,7 +38,7 @@ class Taggers(Crew):
 
     def __init__(self, addresses: str) -> None:
         self.writes: dict[int, Write] = {}
-        self.invalidated = dict.fromkeys(TAGS, 0.0)  # when the last that has ended began
+        self.invalidated = dict.fromkeys(TAGS, 0.0)  # start of the last one that has ended
         self.served: list[tuple[int, str]] = []
         self.counts = dict.fromkeys(("hits", "misses", "errors", "invalidations"), 0)
         self._addresses, self._numbers = addresses, itertools.count(1)
@@ -61,7 +61,7 @@ class Taggers(Crew):
         try:
             filling = chance.randbytes(20_000)
             client.set(chance.choice(KEYS), [number, filling], tags=write.tags)
-        finally:  # also if it is not known whether it was applied: its tokens are from before
+        finally:  # even if its outcome is unknown: its tokens are older
             write.ended = time.monotonic()
 
     def _invalidate(self, client: Client, chance: random.Random) -> None:

@@ -1,4 +1,4 @@
-"""Who decides is changed while clients work: every answer that they get is judged."""
+"""Voters change while clients work, and every answer is checked."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def order(cluster: ClusterUnderTest, *words: str) -> None:
 
 
 def change(cluster: ClusterUnderTest, verb: str, node: str) -> None:
-    """The next change comes when all is as it was."""
+    """Each change waits until the cluster has recovered from the last."""
     order(cluster, "voter", verb, node)
     order(cluster, "status", "--wait")
 
@@ -51,7 +51,7 @@ def test_a_dead_voter_is_replaced_and_then_another_one_may_die(tmp_path: Path) -
 
 @pytest.mark.slow
 def test_voters_grow_from_one_to_five_and_back(tmp_path: Path) -> None:
-    """Nothing is lost once there are three, which keep replicas."""
+    """Nothing is lost once there are three nodes, because they keep replicas."""
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         with working(cluster, tmp_path) as early:
             grow(cluster, "n2")

@@ -76,8 +76,8 @@ def stopped(node: str) -> NodeStopped:
 
 @dataclass
 class FakeCluster:
-    """``later``: commands applied one a watch, as nodes would propose them. ``silent``: nodes that
-    do not answer. ``trouble``: what every admin call raises."""
+    """``later``: commands applied one per watch, as nodes would propose them. ``silent``: nodes
+    that do not answer. ``trouble``: the error that every admin call raises."""
 
     state: MapState = field(default_factory=MapState)
     later: list[Command] = field(default_factory=list)
@@ -89,7 +89,7 @@ class FakeCluster:
     allows_faults: bool = True
     read_sample: dict[str, Any] = field(default_factory=lambda: {"room": (9, 9, 9)})
     probe_answer: dict[str, Any] = field(default_factory=lambda: {"ok": True, "took_ms": 2.0})
-    lagging: list[TierMap] = field(default_factory=list)  # what members tell first
+    lagging: list[TierMap] = field(default_factory=list)  # reported first by the members
     on_watch: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
@@ -101,7 +101,7 @@ class FakeCluster:
         return self.state.map
 
     def apply(self, command: Command) -> None:
-        """Nodes hold nothing, so that they have at once what they are to own."""
+        """Nodes hold no data, so they finish filling at once."""
         self.state = apply(self.state, command)
         for member in self.map.members:
             if member.fills:

@@ -1,4 +1,4 @@
-"""Settings: three sources, later wins; a name or a value that cannot be is said, with its place."""
+"""Settings: three sources, the later wins; an invalid name or value is reported with its source."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from tiercluster.cli.processes import Ended, Nodes, Ready, StopAsked
 from tiercluster.cluster.options import DEFAULT_PORT
 from tiercluster.node.settings import NodeSettings
 
-# A node as far as its parent can tell: ready, then until its input ends or it is told to stop.
+# A node as its parent sees it: ready, then running until its input ends or it is told to stop.
 NODE = "import sys; print('ready id=x', flush=True); sys.stdin.read()"
 SICK = "import sys; print('no such disk', file=sys.stderr); sys.exit(3)"
 
@@ -84,7 +84,7 @@ def test_a_node_ends_when_our_end_of_its_input_is_closed(nodes: Nodes, tmp_path:
     assert news(nodes) == Ready("n1")
     stdin = nodes.running["n1"].stdin
     assert stdin is not None
-    stdin.close()  # what the kernel does for us when we are killed
+    stdin.close()  # the kernel does this for us when we are killed
     assert news(nodes) == Ended("n1", 0)
 
 

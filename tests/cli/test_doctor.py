@@ -1,4 +1,4 @@
-"""What doctor finds: one line each, with what to do."""
+"""The findings of doctor: one line each, with a remedy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the cluster decided, once and as it happens."""
+"""The cluster's decisions, listed once or followed live."""
 
 from __future__ import annotations
 

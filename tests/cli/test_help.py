@@ -1,4 +1,4 @@
-"""Help, documentation and the list of commands agree; what a command does not need stays out."""
+"""Help, documentation and the list of commands agree; a command imports only what it needs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tiercluster.cli.main import PLACES
 from .conftest import Run
 
 ALL = list(commands())
-# What the contract promises, whatever else there may be.
+# The commands that the contract promises; there may be more.
 PROMISED = {
     "start", "dev", "demo", "status", "top", "tier list", "tier drain", "tier restore",
     "tier probe", "tier why", "node list", "node drain", "node restore", "node remove", "events",
@@ -59,7 +59,7 @@ def test_pages_name_no_command_that_does_not_exist(file: str) -> None:
 
 
 def modules_after(statement: str) -> set[str]:
-    """What a fresh interpreter has imported after this."""
+    """The modules that a fresh interpreter has imported after running this."""
     script = f"{statement}\nimport sys; print('\\n'.join(sys.modules))"
     names = python_output("-c", script).split()
     return {name.partition(".")[0] for name in names} | set(names)

@@ -1,4 +1,4 @@
-"""When the next node of a rolling restart may go, and what is said until then."""
+"""When the next node of a rolling restart may stop, and the messages until then."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What people see on a terminal of 80 characters: no line is cut and no word is broken."""
+"""Output on a terminal of 80 columns: no line is cut and no word is broken."""
 
 from __future__ import annotations
 

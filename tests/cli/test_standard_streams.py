@@ -1,4 +1,4 @@
-"""A node that is started by something careless: without a stdout, or with one that nobody reads."""
+"""A node that is started carelessly: without a stdout, or with one that nobody reads."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_a_command_without_standard_streams_does_its_work() -> None:
 
 
 def test_a_port_that_is_lost_at_the_last_moment_is_said_in_one_line(tmp_path: Path) -> None:
-    """Each port is free when it is looked at; two spellings of one address are not seen before."""
+    """Each port is free when checked, so two spellings of one address are not caught earlier."""
     (port,) = free_ports(1)
     twice = ("--listen", f"localhost:{port}", "--http", f"127.0.0.1:{port}")
     ended = subprocess.run(

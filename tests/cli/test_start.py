@@ -19,7 +19,7 @@ from .conftest import Run
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[NodeSettings]:
-    """The settings of the nodes that were started; none of them is."""
+    """Records the settings of each node instead of starting it."""
     seen: list[NodeSettings] = []
 
     def run_node(settings: NodeSettings, announce: Callable[[str], None]) -> int:

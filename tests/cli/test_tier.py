@@ -1,4 +1,4 @@
-"""Tiers and nodes out of service and back, with what is printed on the way."""
+"""Taking tiers and nodes out of service and back, and the progress that is printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each framework's users rely on, and its suite (`upstream`) does not ask of an adapter.
+"""Behaviour that each framework's users rely on but its own suite (`upstream`) does not test.
 
 All on one node, and thus in one file: a worker of pytest-xdist starts it once."""
 

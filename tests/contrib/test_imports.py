@@ -1,4 +1,4 @@
-"""Who uses no framework pays for none."""
+"""A program that uses no framework imports none."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_the_blocking_client_needs_no_asyncio() -> None:
 
 
 def test_the_import_takes_less_than_a_tenth_of_a_second() -> None:
-    """Of processor time, so that a busy machine is no failure."""
+    """Measures CPU time, so that a busy machine does not fail the test."""
     code = (
         "import time; t = time.process_time(); import tiercluster; print(time.process_time() - t)"
     )

@@ -1,4 +1,4 @@
-"""The examples, each started by the command that stands in it, and FastAPI's cached responses."""
+"""The examples, each started by the command that it documents, and FastAPI's cached responses."""
 
 # No `from __future__ import annotations`: FastAPI reads those of the endpoints below.
 
@@ -21,7 +21,7 @@ from tests.harness.process import PATIENCE_S, environment
 from tiercluster.cluster.wire import MAX_VALUE_BYTES
 
 BIN = Path(sys.executable).parent
-ANSWER_S = 5.0  # a server that has just begun may lose a request; then it is asked again
+ANSWER_S = 5.0  # a server that has just started may lose a request, so retry
 
 
 class Website:
@@ -131,7 +131,7 @@ async def _get(app: Any, path: str, **headers: str) -> tuple[int, bytes]:
 
 @pytest.fixture
 def shop(nodes: str, namespace: str) -> Any:
-    """Each page counts how often it was made; whoever has no ticket is turned away."""
+    """Each page counts how often it was rendered; a request without a ticket is refused."""
     fastapi = pytest.importorskip("fastapi")
     from tiercluster.contrib.fastapi import TierclusterCache
 

@@ -1,4 +1,4 @@
-"""One target under atheris, which keeps what reaches new lines of the decoder and builds on it.
+"""Runs one target under atheris, which keeps and mutates the inputs that reach new lines.
 
     python -m tests.fuzz.guided request --seconds 60 [--corpus DIR]
 

@@ -1,4 +1,4 @@
-"""Bad bytes on the ports of real nodes, which must stay alive, small, and of one mind.
+"""Sends bad bytes to real nodes, which must stay alive, small and in agreement.
 
 The bytes are of four kinds: a good message with one of its frames mutated (so that it comes through
 to the node's core), mutated frames of any kind, a good conversation with its bytes mutated before
@@ -27,7 +27,7 @@ ANSWERS_S = 0.002  # waited for, now and then
 
 @dataclass(slots=True)
 class Tally:
-    """``sent``: messages and connections; ``answered``: of the data port, to what it could read."""
+    """``sent``: messages and connections; ``answered``: the data port's answers to valid ones."""
 
     sent_client: int = 0
     sent_raft: int = 0
@@ -76,8 +76,8 @@ class LivePorts:
         dealer.close(0)
 
     def _raft_turn(self) -> None:
-        """In the name of a member: without keys on loopback a name is all there is. Hellos tell of
-        later lives of it, so that the node's real peer has to prove itself again and again."""
+        """Poses as a member: on loopback without keys, a name is the only credential. The hellos
+        announce later incarnations, so the real peer has to prove itself repeatedly."""
         target, name = self._rng.sample(self.cluster.ids, 2)
         peer = self._open(self.cluster.ports[target].raft, self._rng.choice((b"", name.encode())))
         for _ in range(20):
@@ -131,7 +131,7 @@ class LivePorts:
 
 
 class Health:
-    """What must hold of the cluster meanwhile and afterwards. AssertionError says what does not."""
+    """Checks the cluster's health during and after the run. AssertionError names the failure."""
 
     def __init__(self, cluster: ClusterUnderTest) -> None:
         self.cluster = cluster
@@ -145,7 +145,7 @@ class Health:
         return [memory_bytes(pid) for pid in self._pids]
 
     def check(self) -> None:
-        """Every node is the process that it was, and what is written is read."""
+        """No node has restarted, and a written value can be read."""
         assert all(self.cluster.is_alive(node) for node in self.cluster.ids), "a node ended"
         self._number += 1
         values = {f"health{i}": self._number for i in range(30)}
@@ -158,7 +158,7 @@ class Health:
         return all(status is not None and status["quorum"] for status in said)
 
     def logs(self) -> list[str]:
-        """Lines that speak of a failure inside a node."""
+        """Log lines that report a failure inside a node."""
         bad = ("Traceback", "critical", "internal error", "worker ended", "control_ended")
         lines = (line for node in self.cluster.ids for line in self.cluster.log(node).splitlines())
         return [line for line in lines if any(word in line for word in bad)]

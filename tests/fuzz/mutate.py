@@ -1,4 +1,4 @@
-"""Bytes made of other bytes: flips, cuts, copies, lengths that lie, heads of CBOR."""
+"""Mutations of bytes: flips, cuts, copies, false lengths, CBOR heads."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _WAYS: tuple[Callable[[random.Random, bytearray], None], ...] = (
 
 
 def mutated(rng: random.Random, corpus: Sequence[bytes]) -> bytes:
-    """One of the corpus, changed in a few ways, or the start of one with the end of another."""
+    """A corpus entry with a few mutations, or the start of one joined to the end of another."""
     data = bytearray(rng.choice(corpus))
     if rng.random() < 0.1:
         other = rng.choice(corpus)

@@ -3,8 +3,8 @@
     python -m tests.fuzz.run --seconds 3600 --out fuzz.json
 
 Prints a JSON document: runs of each target and how many raised, the slowest run, and the memory of
-this process and of the nodes after the warm-up and at the end. What raised is written to `--found`,
-a file for each, to be kept below `tests/fuzz/corpus` once it is repaired. Exit code 1 if anything
+this process and of the nodes after the warm-up and at the end. Each input that raised is written to
+a file in `--found`; move it to `tests/fuzz/corpus` once the bug is fixed. Exit code 1 if anything
 was found, or a process has grown.
 """
 
@@ -61,7 +61,7 @@ class Fuzzer:
 
     @property
     def kept_bytes(self) -> int:
-        """Of the inputs that it has kept to build on."""
+        """The size of the inputs that it has kept for mutation."""
         return sum(map(len, self._corpus))
 
     def turn(self, seconds: float) -> None:
@@ -94,8 +94,8 @@ class Fuzzer:
 
 
 class Memory:
-    """Of this process, but for the inputs that it keeps, and of the nodes, by name: bytes after the
-    warm-up and at the end, and MiB now and then between them."""
+    """Memory of this process (without the inputs that it keeps) and of the nodes, by name: bytes
+    after the warm-up and at the end, and samples in MiB in between."""
 
     def __init__(self, fuzzers: Sequence[Fuzzer], health: Health, seconds: float) -> None:
         self.samples: list[dict[str, float]] = []
@@ -126,7 +126,7 @@ def _mib(memory: dict[str, int]) -> dict[str, float]:
 
 
 def run(seconds: float, seed: int, found: Path) -> dict[str, Any]:
-    """Until the time is over or a node is not well."""
+    """Run until the time is over or a node is unhealthy."""
     fuzzers = [Fuzzer(name, target, seed) for name, target in TARGETS.items()]
     began = time.monotonic()
     problems: list[str] = []
@@ -195,7 +195,7 @@ def _write_found(fuzzers: list[Fuzzer], found: Path) -> None:
 
 
 class _Stopped(BaseException):
-    """SIGTERM or ctrl-c: the figures of what was done are told all the same."""
+    """On SIGTERM or ctrl-c, the figures so far are still printed."""
 
 
 def _stop(number: int, frame: object) -> None:

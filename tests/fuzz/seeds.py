@@ -1,4 +1,4 @@
-"""Good bytes of every kind, from which the bad ones are made."""
+"""Valid inputs of every kind, from which the bad ones are made."""
 
 from __future__ import annotations
 
@@ -248,7 +248,7 @@ def values() -> tuple[bytes, ...]:
 
 @functools.cache
 def cold_markers() -> tuple[bytes, ...]:
-    """What a store left that was closed cleanly."""
+    """The files that a store leaves after a clean close."""
     with tempfile.TemporaryDirectory() as directory:
         store = ColdStore(directory, Faults(lambda _: None))
         store.open(wipe=True)
@@ -258,8 +258,7 @@ def cold_markers() -> tuple[bytes, ...]:
 
 
 def blocks() -> tuple[bytes, ...]:
-    """Of the warm and the cold tier, without their checksums, and frames that zstd can make and a
-    tier does not."""
+    """Warm and cold blocks without their checksums, and zstd frames that no tier would write."""
     values = (bytes(100), b"ab" * 50_000, b"x", random.Random(1).randbytes(300))
     records = [Record(b"\0k%d" % n, n, n, 1e9 + n, value) for n, value in enumerate(values)]
     made = [Packer().pack(some)[8:] for some in (records, records[:1], records[2:])]

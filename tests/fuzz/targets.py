@@ -1,4 +1,4 @@
-"""Every decoder that takes bytes from elsewhere, as a function that raises only what is a bug."""
+"""Every decoder of untrusted bytes, wrapped so that any exception is a bug."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ CORPUS = Path(__file__).parent / "corpus"
 
 
 def frames_of(data: bytes) -> list[bytes]:
-    """Up to 255 frames from one string: how many, then their lengths in two bytes, then they; the
-    last takes what is left."""
+    """Split one string into up to 255 frames: a count, two bytes of length for each, then the
+    frames. The last takes the rest."""
     count, at, frames = (data[0] if data else 0), 1, []
     for number in range(count):
         size = int.from_bytes(data[at : at + 2], "big") if number < count - 1 else len(data)
@@ -81,7 +81,7 @@ def frames_of(data: bytes) -> list[bytes]:
 
 
 def packed(frames: list[bytes]) -> bytes:
-    """What `frames_of` takes apart."""
+    """The inverse of `frames_of`."""
     return bytes((len(frames),)) + b"".join(len(f).to_bytes(2, "big") + f for f in frames)
 
 
@@ -130,7 +130,7 @@ def delta(data: bytes) -> None:
 
 
 def feed(data: bytes) -> None:
-    """What a client takes of a map that is pushed to it; then it routes by it."""
+    """Decode a pushed map as a client does, then route by it."""
     known = MapFeed()
     known.take(MapUpdate(0, encode_map(seeds.state().map)), seeds.state().map.version)
     for base in (0, seeds.state().map.version):
@@ -203,7 +203,7 @@ def key_file(data: bytes) -> None:
 
 
 def cold_marker(data: bytes) -> None:
-    """What a clean close of the cold store left, as found, and with a checksum that is right."""
+    """The cold store's clean marker, as given and with a correct checksum."""
     head, rest = clean.HEAD, data[clean.HEAD.size :]
     split = int.from_bytes(data[16:18], "little") % (len(rest) + 1)
     total = clean.checksum(rest[:split], rest[split:])
@@ -218,7 +218,7 @@ _PACKER = Packer()
 
 
 def block(data: bytes) -> None:
-    """A block of the warm or cold tier, behind a checksum that is right."""
+    """A block of the warm or cold tier, with a correct checksum."""
     plain = _PACKER.unpack(xxh3_64_digest(data[1:], data[:1] == b"\1") + data)
     if isinstance(plain, Failure):
         assert plain.kind is FailureKind.CORRUPT
@@ -229,13 +229,13 @@ def block(data: bytes) -> None:
 
 
 class _Connection:
-    """One that has sent all that it will, and keeps what it is answered."""
+    """A peer that has sent its whole request and records the answer."""
 
     def __init__(self, sent: bytes) -> None:
         self._sent, self.answer = sent, b""
 
     def settimeout(self, seconds: float) -> None:
-        """What it sends is there."""
+        """Its bytes have already arrived."""
 
     def makefile(self, mode: str, buffering: int) -> io.BytesIO:
         return io.BytesIO(self._sent)
@@ -258,7 +258,7 @@ _HEADERS = {b"Server", b"Date", b"Connection", b"Content-Type", b"Content-Length
 
 
 def http(data: bytes) -> None:
-    """One answer, or none, with nothing in its head that the asker has put there."""
+    """At most one answer, with no header injected by the request."""
     connection = _Connection(data)
     _HTTP(connection, ("127.0.0.1", 1), None)  # type: ignore[arg-type]
     head, _, _ = connection.answer.partition(b"\r\n\r\n")
@@ -285,7 +285,7 @@ def value(data: bytes) -> None:
     flags, stored = (data[0] if data else 0), data[1:]
     for serializer in ("cbor", "json"):
         with contextlib.suppress(SerializationError):
-            # Flags of pickle are refused: nobody here asked for it.
+            # Pickle flags are refused, since pickle is not enabled here.
             ValueCodec(serializer).decode(stored, flags)
 
 
@@ -332,8 +332,9 @@ def _all() -> dict[str, Fuzzed]:
 
 
 def kept(name: str) -> tuple[bytes, ...]:
-    """What once raised, and more of its kind: `corpus/NAME.hex`, one a line, `zlib HEX` where it is
-    long; lines with # are words. FileNotFoundError if there is none: a target has to have some."""
+    """Inputs that once raised, and similar ones, from `corpus/NAME.hex`: one per line, long ones as
+    `zlib HEX`, comments after #. FileNotFoundError if the file is missing: every target needs
+    one."""
     lines = (CORPUS / f"{name}.hex").read_text(encoding="ascii").splitlines()
     return tuple(_input(line) for line in lines if line and not line.startswith("#"))
 

@@ -1,1 +1,1 @@
-"""Real clusters of real processes under test, and judges of what their clients were told."""
+"""Clusters of real processes for tests, and checkers of their clients' results."""

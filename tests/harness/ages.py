@@ -1,4 +1,4 @@
-"""How old near copies are: the time from the acknowledgement of a write to a read that missed it.
+"""The age of near copies: the time from a write's acknowledgement to a read that missed it.
 
 ages.acknowledge(key, number, at);  age = ages.age(key, started, value)
 """
@@ -22,8 +22,8 @@ class Ages:
         self._numbers.setdefault(key, []).append(number)
 
     def age(self, key: str, started: float, number: int | None) -> float:
-        """Seconds for which the value had been overwritten when a read that ``started`` then
-        returned it; 0.0: it was the newest, or there was none."""
+        """For how many seconds the value had been overwritten when its read ``started``; 0.0 if it
+        was the newest or the read missed."""
         numbers = self._numbers.get(key, [])
         if number is None:
             return 0.0

@@ -27,7 +27,7 @@ PATIENCE_S = 60.0
 
 
 def _pipe() -> tuple[int, int]:
-    """Its ends, above the two numbers that the browser uses."""
+    """The pipe's ends, numbered above the two descriptors that the browser uses."""
     low = os.pipe()
     read, write = (fcntl.fcntl(end, fcntl.F_DUPFD_CLOEXEC, 10) for end in low)
     for end in low:
@@ -36,8 +36,8 @@ def _pipe() -> tuple[int, int]:
 
 
 class Browser:
-    """``directory`` is made for its profile. ``problems``: what the page logged as errors, and the
-    addresses that it asked for anything."""
+    """``directory`` is created for its profile. ``problems``: the errors that the page logged, and
+    the addresses that it requested."""
 
     def __init__(self, directory: Path) -> None:
         assert FOUND is not None
@@ -117,7 +117,7 @@ class Browser:
         return done["result"].get("value")
 
     def wait_for(self, script: str, is_wanted: Callable[[Any], bool] = bool) -> Any:
-        """The value of an expression once it is as wanted."""
+        """Wait until an expression has the wanted value, and return it."""
         until = time.monotonic() + PATIENCE_S
         while not is_wanted(value := self.run(script)):
             assert time.monotonic() < until, f"{script} is {value!r}"

@@ -1,4 +1,4 @@
-"""Clients that work on the same few keys and record all that they are told.
+"""Clients that work on the same few keys and record every result.
 
 They write values that nobody else writes, and count on keys of their own kind. `OurCaller` has our
 client, `RedisCaller` one of Redis; what one writes, the others read.
@@ -24,7 +24,7 @@ VALUES = [f"key{i}" for i in range(8)]
 COUNTERS = [f"count{i}" for i in range(3)]
 COUNTER_STEP = 1_000_000  # between the values at which counters start: no count reaches the next
 PAUSE_S = 0.003
-LOST_S = 0.05  # between two tries of a Redis client to be served again
+LOST_S = 0.05  # between a Redis client's attempts to reconnect
 
 
 def told(answer: Any) -> int | None:
@@ -100,8 +100,7 @@ def _stored(done: bool) -> bool:
 
 
 class Command(NamedTuple):
-    """A command of Redis, and the operations that it is: one that gives the old value back is a
-    read and a write."""
+    """A Redis command and its operations: one that returns the old value is a read and a write."""
 
     words: tuple[str, ...]
     asked: tuple[Asked, ...]
@@ -139,7 +138,8 @@ class RedisCaller:
                 time.sleep(PAUSE_S)
 
     def _is_served(self) -> bool:
-        """Whoever is not would only add calls of unknown outcome, which take long to judge."""
+        """Wait until the client is served. Until then it would only add calls of unknown outcome,
+        which are slow to check."""
         try:
             self._client.get("nobody")
         except redis.RedisError:

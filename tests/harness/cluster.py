@@ -47,7 +47,7 @@ class NodePorts:
 
 @dataclass(frozen=True, slots=True)
 class CliResult:
-    """What one command printed and how it ended."""
+    """The output and exit code of one command."""
 
     code: int
     out: str
@@ -56,7 +56,7 @@ class CliResult:
 
     @property
     def json(self) -> Any:
-        """The document; AssertionError with the command's words if it printed none."""
+        """The JSON document; AssertionError with the command's output if there is none."""
         assert self.out, f"exit {self.code}: {self.err}"
         return json.loads(self.out)
 
@@ -96,7 +96,7 @@ class ClusterUnderTest:
     # --- where a node runs: on this host, unless a laboratory says otherwise ----------------------
 
     def host(self, node: str) -> str:
-        """The address that it listens on."""
+        """The address that the node listens on."""
         return "127.0.0.1"
 
     def launcher(self, node: str) -> list[str]:
@@ -125,7 +125,7 @@ class ClusterUnderTest:
         self.close()
 
     def close(self) -> None:
-        """Kills what is left; a failing test wants its logs, not a clean stop."""
+        """Kills the remaining nodes; a failing test needs their logs, not a clean stop."""
         for process in self.processes.values():
             process.kill()
 
@@ -191,7 +191,7 @@ class ClusterUnderTest:
         """Empties the data directory of a node that is not running."""
         shutil.rmtree(self.data(node))
 
-    # --- looking --------------------------------------------------------------------------------
+    # --- inspection -----------------------------------------------------------------------------
 
     def data(self, node: str) -> Path:
         return self.directory / "data" / node
@@ -209,7 +209,7 @@ class ClusterUnderTest:
         return Admin(map(self.address, chosen), keys=self._env.get("TIERCLUSTER_KEYS"))
 
     def client(self, *nodes: str, **options: Any) -> Client:
-        """As `admin`, with the patience that a busy machine needs."""
+        """Like `admin`, with time-outs long enough for a busy machine."""
         addresses = map(self.address, nodes or self.ids)
         return Client(addresses, **{"timeout": PATIENCE_S, **options})
 
@@ -229,7 +229,7 @@ class ClusterUnderTest:
         return CliResult(done.exit_code, done.stdout, done.stderr, time.monotonic() - began)
 
     def program(self, *arguments: str, timeout_s: float = PATIENCE_S) -> CliResult:
-        """As `cli`, in a process of its own."""
+        """Like `cli`, in a separate process."""
         began = time.monotonic()
         done = subprocess.run(
             [*self._program, *arguments],
@@ -239,7 +239,7 @@ class ClusterUnderTest:
         return CliResult(done.returncode, done.stdout, done.stderr, time.monotonic() - began)
 
     def order(self, *arguments: str, at: str | None = None) -> CliResult:
-        """As `cli`, given again while no member answers in time."""
+        """Like `cli`, retried while no member answers in time."""
         tries: list[CliResult] = []
 
         def is_answered() -> bool:
@@ -253,8 +253,8 @@ class ClusterUnderTest:
         return self.cli("status", "--json", at=at).json
 
     def settled(self) -> Any:
-        """The status once nothing has been decided for CALM_S. Nodes that start at once, on few
-        cores, may find each other silent, and take that back only after they are ready."""
+        """The status once nothing has been decided for CALM_S. Nodes that start together on few
+        cores may report each other as silent, and withdraw that only after they are ready."""
         with self.admin() as admin:
             version, since = 0, time.monotonic()
 
@@ -282,7 +282,7 @@ class ClusterUnderTest:
         return leader
 
     def wait_state(self, ref: str, state: str, at: str | None = None) -> float:
-        """Until a node or tier shows this state; the seconds it took."""
+        """Wait until a node or tier shows this state; return the seconds it took."""
         return wait_until(lambda: self.states(at).get(ref) == state, f"{ref} {state}")
 
 
@@ -308,8 +308,8 @@ def _is_in_doubt(member: Member) -> bool:
 
 
 def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = PATIENCE_S) -> float:
-    """Polls; the seconds it took. AssertionError when it never came true. Only a limit that is a
-    promise is given: a busy machine is no failure."""
+    """Poll until the condition holds and return the seconds it took; AssertionError if it never
+    does. Pass a limit only if the product promises it: a busy machine is not a failure."""
     began = time.monotonic()
     while not _holds(condition):
         assert time.monotonic() - began < timeout_s, f"not within {timeout_s} s: {what}"
@@ -318,7 +318,7 @@ def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = PATI
 
 
 def _holds(condition: Callable[[], bool]) -> bool:
-    """Whoever had no answer in time asks again."""
+    """Retry a call that timed out."""
     try:
         return condition()
     except (Unavailable, DeadlineExceeded):

@@ -36,12 +36,12 @@ def missing() -> str | None:
 
 
 def told_by(page: str) -> list[str]:
-    """The commands that a page tells to type, block by block."""
+    """The shell commands of a docs page, block by block."""
     return BLOCK.findall((ROOT / page).read_text())
 
 
 class ComposeProject:
-    """Its containers, volumes and network are its own, and go with it."""
+    """Has its own containers, volumes and network, and removes them on exit."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -62,7 +62,7 @@ class ComposeProject:
         self.sh("docker compose --profile '*' down --volumes --remove-orphans --timeout 1")
 
     def sh(self, commands: str) -> str:
-        """What they print. AssertionError with their own words if one of them fails."""
+        """Run commands and return their output. AssertionError with that output if one fails."""
         done = subprocess.run(
             ["bash", "-ec", commands],
             cwd=ROOT, env=self._env, capture_output=True, text=True, timeout=COMMAND_S, check=False,
@@ -71,7 +71,7 @@ class ComposeProject:
         return done.stdout
 
     def cli(self, *words: str) -> str:
-        """`tiercluster` with these words, as an operator types it."""
+        """Run `tiercluster` with these arguments, as an operator would."""
         return self.sh(f"docker compose run --rm shell {' '.join(words)}")
 
     def address(self, node: str) -> str:
@@ -80,7 +80,7 @@ class ComposeProject:
 
     def clients(self, *names: str, load: Load) -> Clients:
         """Applications in containers of their own."""
-        self._directory.chmod(0o777)  # theirs is another user
+        self._directory.chmod(0o777)  # they run as another user
         here = self._directory
         mounts = (f"{ROOT}:{ROOT}:ro", f"{here}:{here}", f"{self.name}_keys:/keys:ro")
         program = [  # not by `compose run`, which does not pass signals on

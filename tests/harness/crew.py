@@ -1,4 +1,4 @@
-"""Threads that work beside a test until it has seen enough.
+"""Threads that work in the background until a test has seen enough.
 
 crew = Crew(write, read, read)  # each looks at crew.over from time to time
 with crew:
@@ -14,8 +14,8 @@ from typing import Self
 
 
 class Crew:
-    """Each of ``works`` runs in a thread of its own. What ended one of them too early is raised at
-    the end."""
+    """Each of ``works`` runs in its own thread. An exception that ended one early is raised on
+    exit."""
 
     def __init__(self, *works: Callable[[], object]) -> None:
         self.over = threading.Event()

@@ -1,4 +1,4 @@
-"""Operators at work, and what must be true of their acknowledged decisions afterwards."""
+"""Operators at work, and checks that their acknowledged decisions survive."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ STATES = {IN: ("UP", "RECOVERING"), OUT: ("DRAINING", "DRAINED")}
 
 @dataclass(slots=True)
 class Operator:
-    """Drains and restores one tier, over and over. ``acknowledged`` is what the last command that
-    was answered as done asked for; ``unsure`` is what later ones asked for that were not;
-    ``versions`` are the versions of the map that acknowledged commands made."""
+    """Drains and restores one tier repeatedly. ``acknowledged``: the state requested by the last
+    command that succeeded; ``unsure``: those requested by later, unacknowledged ones; ``versions``:
+    the map versions that acknowledged commands made."""
 
     ref: str
     versions: list[int] = field(default_factory=list)
@@ -56,14 +56,14 @@ class Operator:
         return len(self.versions)
 
     def missing(self, events: Iterable[Event]) -> list[int]:
-        """Versions that were acknowledged and that the committed history, as far back as it goes,
-        does not have for this tier."""
+        """Acknowledged versions that are missing from this tier's committed history, as far back as
+        that goes."""
         seen = {e.version: e.ref for e in events}
         oldest = min(seen, default=0)
         return [v for v in self.versions if v >= oldest and seen.get(v) != self.ref]
 
     def allows(self, state: str) -> bool:
-        """Whether this state of the tier is explained by what was acknowledged or in flight."""
+        """Whether an acknowledged or in-flight command explains this state of the tier."""
         wishes = {self.acknowledged or IN, *self.unsure}
         return any(state in STATES[wish] for wish in wishes)
 
@@ -88,14 +88,14 @@ class Operators(Crew):
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """What one member holds."""
+    """The state that one member holds."""
 
     version: int
     digest: str
 
 
 def agreements(cluster: ClusterUnderTest, nodes: Sequence[str]) -> list[Agreement]:
-    """The map of each of these members, asked of itself."""
+    """Each of these members' own map."""
     found = []
     for node in nodes:
         with cluster.admin(node) as admin:
@@ -105,7 +105,7 @@ def agreements(cluster: ClusterUnderTest, nodes: Sequence[str]) -> list[Agreemen
 
 
 def wait_agreed(cluster: ClusterUnderTest) -> Agreement:
-    """Until all members hold one map, twice in a row; that map's version and digest."""
+    """Wait until all members hold the same map twice in a row; return its version and digest."""
     last: list[Agreement] = []
 
     def agreed() -> bool:

@@ -50,7 +50,7 @@ class EtcdServer:
 
 
 class ClusterOnEtcd(ClusterUnderTest):
-    """As `ClusterUnderTest`, with an etcd of its own in place of Raft."""
+    """Like `ClusterUnderTest`, with its own etcd instead of Raft."""
 
     def start_all(self) -> None:
         self.etcd = EtcdServer(self.directory)

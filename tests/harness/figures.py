@@ -1,5 +1,5 @@
-"""What a scenario measured: printed, and appended as a JSON line to the file that the environment
-variable TIERCLUSTER_FIGURES names, from where docs/reliability.md quotes it."""
+"""A scenario's measurements: printed, and appended as a JSON line to the file named by
+TIERCLUSTER_FIGURES, which docs/reliability.md quotes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _short(value: object) -> object:
 
 
 def percentile(values: Iterable[float], share: float) -> float:
-    """Nearest rank; 0.0 of nothing."""
+    """Nearest rank; 0.0 if there are no values."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else 0.0
 

@@ -1,5 +1,5 @@
-"""Nodes under test are forked from a process that has imported what they need: most of what a start
-costs is the interpreter's reading of modules, and a suite starts a hundred nodes.
+"""Forks nodes from a process that has already imported their modules. Imports are most of a node's
+start-up time, and a suite starts a hundred nodes.
 
 It offers what `subprocess.Popen` does, as far as `NodeProcess` uses it.
 """
@@ -26,7 +26,7 @@ _server.set_forkserver_preload(["__main__", "tiercluster.cli.start"])
 
 
 def can_be_forked(command: Sequence[str], env: Mapping[str, str]) -> bool:
-    """A library may be loaded below a new program only."""
+    """A library can be preloaded only into a new program."""
     return tuple(command[:3]) == PROGRAM and "LD_PRELOAD" not in env
 
 

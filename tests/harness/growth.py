@@ -1,4 +1,4 @@
-"""What a process has in memory, and how much more it may have after a long run than before.
+"""A process's resident memory, and how much it may grow during a long run.
 
 assert grown(before, after) == []
 """
@@ -14,7 +14,7 @@ MIB = 2**20
 
 
 def memory_bytes(pid: int) -> int:
-    """What a process has in memory."""
+    """A process's resident memory."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE")
 
@@ -25,7 +25,7 @@ def is_grown(before: int, after: int) -> bool:
 
 
 def grown(before: Mapping[str, int], after: Mapping[str, int]) -> list[str]:
-    """A sentence for each process, by name, that has too many bytes afterwards."""
+    """One sentence for each process, by name, that has grown too much."""
     return [
         f"{name} has grown from {before[name] / MIB:.1f} to {after[name] / MIB:.1f} MiB"
         for name in before

@@ -1,4 +1,4 @@
-"""Records what clients asked and were told, for the linearizability checker.
+"""Records clients' calls and results for the linearizability checker.
 
 Each thread takes a `Recorder` of its own from one `History`; an operation that is still open when
 the run ends, or that raised, enters with ``ret=INF``.
@@ -18,7 +18,7 @@ MAX_SHOWN = 60
 
 
 class Asked(NamedTuple):
-    """The first half of an `HistoryOp`: what a client asks for."""
+    """The first half of a `HistoryOp`: the client's request."""
 
     key: str
     f: str
@@ -78,11 +78,11 @@ class History:
         return [op for recorder in self.recorders for op in recorder.all_ops()]
 
     def clash(self) -> tuple[str | int, list[HistoryOp]] | None:
-        """None if all that was told is explained by a cache that forgets but never lies."""
+        """None if a cache that forgets but never lies explains all results."""
         return check(self.ops())
 
     def before(self, clash: tuple[str | int, list[HistoryOp]]) -> str:
-        """What was done with the key until the clash, a line for each operation."""
+        """The key's operations up to the conflict, one per line."""
         key, around = clash
         until = max(op.call for op in around)
         ops = [op for op in self.ops() if op.key == key and op.call <= until]

@@ -1,7 +1,7 @@
 """Free loopback ports below 32768.
 
 The range above is the kernel's own for outgoing connections: a port chosen there can be taken by
-somebody's client while a killed node is down.
+any client while a killed node is down.
 """
 
 from __future__ import annotations

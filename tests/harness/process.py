@@ -18,12 +18,12 @@ from .forked import Forked, can_be_forked
 
 POLL_S = 0.02
 READY = re.compile("^ready.*\n", re.MULTILINE)
-PATIENCE_S = 120.0  # for what takes a second or two on a quiet machine
+PATIENCE_S = 120.0  # for steps that take a second or two on a quiet machine
 _live: weakref.WeakSet[NodeProcess] = weakref.WeakSet()
 
 
 class NotReady(AssertionError):
-    """A process ended or stayed silent; the text holds the end of what it wrote."""
+    """A process ended or stayed silent; the message holds the end of its output."""
 
 
 class NodeProcess:
@@ -52,13 +52,13 @@ class NodeProcess:
         return self._popen.poll()
 
     def said(self) -> str:
-        """What this incarnation wrote to stdout."""
+        """This incarnation's stdout."""
         with self.out.open("rb") as f:
             f.seek(self._offset)
             return f.read().decode(errors="replace")
 
     def wait_ready(self, timeout_s: float = PATIENCE_S) -> None:
-        """Until it printed a line that starts with `ready`; NotReady otherwise."""
+        """Wait until it prints a line that starts with `ready`; NotReady otherwise."""
         deadline = time.monotonic() + timeout_s
         while not READY.search(self.said()):
             if not self.is_alive:
@@ -85,7 +85,7 @@ class NodeProcess:
         self.wait()
 
     def stop(self, timeout_s: float = PATIENCE_S) -> int:
-        """SIGTERM, as an operator stops it; killed when it does not end. Its exit code."""
+        """Send SIGTERM, kill the process if it does not end, and return its exit code."""
         self.send(signal.SIGCONT)
         self.send(signal.SIGTERM)
         try:
@@ -119,7 +119,7 @@ def _kill_the_rest() -> None:
 
 
 def environment(**extra: str) -> dict[str, str]:
-    """This process's environment without the settings of whoever runs the tests."""
+    """This process's environment without the user's own tiercluster settings."""
     kept = {k: v for k, v in os.environ.items() if not k.startswith("TIERCLUSTER_")}
     return kept | {"PYTHONUNBUFFERED": "1"} | extra
 

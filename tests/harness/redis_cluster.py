@@ -7,7 +7,7 @@ from .ports import HIGHEST, LOWEST, is_free
 
 
 class RedisClusterUnderTest(ClusterUnderTest):
-    """The Redis ports are all as far from the client ports: cluster clients find them by that."""
+    """Every Redis port has the same offset from its client port, which cluster clients rely on."""
 
     _offset = 0
 

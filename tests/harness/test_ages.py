@@ -1,4 +1,4 @@
-"""The judge of near copies, judged."""
+"""Tests of the checker of near copies' ages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lost decisions must be found."""
+"""The checker finds lost decisions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The judge of memory, judged."""
+"""Tests of the checker of memory growth."""
 
 from __future__ import annotations
 

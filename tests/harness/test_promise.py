@@ -1,4 +1,4 @@
-"""The oracle must find what it is there for."""
+"""The oracle finds the violations that it exists for."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ class Sample:
 
 @dataclass(slots=True)
 class Plan:
-    """What the traffic is like; ``pause_s`` between two calls of one thread."""
+    """The shape of the traffic; ``pause_s`` is the pause between two calls of one thread."""
 
     threads: int = 2
     writes: float = 0.3
@@ -134,7 +134,7 @@ class Traffic(Crew):
 
 
 def write(client: Client, oracle: Oracle, key: str, size: int = 200) -> bool:
-    """The next number of the key; whether it was acknowledged."""
+    """Write the key's next number; True if it was acknowledged."""
     number = oracle.begin(key)
     if client.set(key, [number, "x" * size]):
         oracle.acknowledge(key, number)
@@ -143,7 +143,7 @@ def write(client: Client, oracle: Oracle, key: str, size: int = 200) -> bool:
 
 
 def read(client: Client, oracle: Oracle, key: str) -> int | None:
-    """The number found, judged; None is a miss."""
+    """Read and check the key's number; None is a miss."""
     floor = oracle.floor(key)
     number = value_number(client.get(key))
     oracle.judge(key, floor, number)
@@ -151,7 +151,7 @@ def read(client: Client, oracle: Oracle, key: str) -> int | None:
 
 
 def read_all(client: Client, oracle: Oracle, keys: Sequence[str]) -> int:
-    """Every key by get_many, judged; how many were there."""
+    """Read and check every key with get_many; return the number of hits."""
     floors = {key: oracle.floor(key) for key in keys}
     found = client.get_many(keys)
     for key in keys:

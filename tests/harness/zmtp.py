@@ -1,4 +1,4 @@
-"""ZMTP 3 by hand (RFC 23), for what no library would send: the peer of a ROUTER, without keys."""
+"""ZMTP 3 by hand (RFC 23), to send a ROUTER without keys bytes that no library would."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def connect(port: int, identity: bytes = b"") -> socket.socket:
     connection.sendall(GREETING + ready(identity))
     said = b""
     while len(said) < len(GREETING) + 2 or len(said) < len(GREETING) + 2 + said[len(GREETING) + 1]:
-        piece = connection.recv(4096)  # before its own READY is out it takes no frames
+        piece = connection.recv(4096)  # it accepts no frames before it has sent its own READY
         assert piece, "hung up during the handshake"
         said += piece
     return connection

@@ -1,7 +1,7 @@
 """A cluster in memory behind real sockets: it speaks the wire protocol and does as it is told.
 
-Each FakeNode is a thread with a ROUTER socket and a dict. What a test changes it changes through
-`FakeNode.do`, which runs in that thread. `script` takes over the answers to a kind of request.
+Each FakeNode is a thread with a ROUTER socket and a dict. Tests change it through `FakeNode.do`,
+which runs in that thread. `script` takes over the answers to a kind of request.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class FakeNode(FakeEntries):
             self._thread.join(5)
 
     def script(self, kind: Kind, answer: Script | None) -> None:
-        """``answer`` returns what to say, or None for silence; None ends the script."""
+        """``answer`` returns the reply, or None for silence. Passing None ends the script."""
         if answer is None:
             self.do(lambda: self.scripts.pop(kind, None) and None)
         else:
@@ -193,7 +193,7 @@ class FakeNode(FakeEntries):
         return self.applied[name]
 
     def apply(self, request: Request) -> Answer:
-        """What a node without failing tiers would do."""
+        """Answer as a node without failing tiers would."""
         fields = request.fields
         if any(self.router.owner_of(key) != self.id for key in getattr(fields, "keys", ())):
             return Status.STALE_MAP, MapUpdate(0, encode_map(self.map)), b""

@@ -1,4 +1,4 @@
-"""What a node without failing tiers answers to data requests, on a dict."""
+"""Answers data requests from a dict, as a node without failing tiers would."""
 
 from __future__ import annotations
 

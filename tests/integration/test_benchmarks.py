@@ -1,4 +1,4 @@
-"""Every program in benchmarks/ still runs, for about a second, and says something."""
+"""Every program in benchmarks/ still runs, for about a second, and prints something."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ def in_cold(cluster: ClusterUnderTest) -> int:
 
 
 def outlives_a_stop(cluster: ClusterUnderTest, values: dict[str, object]) -> bool:
-    """Whether all that was on the disk is there after a clean restart."""
+    """Whether everything on the disk survives a clean restart."""
     keys = list(values)
     with cluster.client() as client:
         for start in range(0, len(keys), 100):

@@ -1,4 +1,4 @@
-"""The compose files without Docker: what they name must exist, and what they say must agree."""
+"""The compose files without Docker: everything that they name exists, and they agree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that has as many connections as it can take, and how many those are."""
+"""A node at its limit of connections, and the value of that limit."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_who_finds_no_room_is_told_why_and_served_once_others_go(tmp_path: Path)
 
 
 def test_connections_without_number_to_the_raft_port_leave_the_node_alive(tmp_path: Path) -> None:
-    """It takes 256, so that none of the node's files is without a descriptor."""
+    """It accepts 256, so that descriptors remain for the node's files."""
     with ClusterUnderTest(tmp_path, nodes=1) as cluster, ExitStack() as others:
         address = "127.0.0.1", cluster.ports["n1"].raft
         for _ in range(400):

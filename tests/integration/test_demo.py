@@ -1,4 +1,4 @@
-"""The demo, as a newcomer runs it, and what it leaves behind: nothing."""
+"""The demo, run as a newcomer would; it leaves nothing behind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files in deploy/: what they name must exist, and the tools that read them must take them."""
+"""The files in deploy/: everything that they name exists, and their tools accept them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages for users: what they tell to type is typed here, in its order, on a real cluster.
+"""Runs the examples of the user pages, in order, on a real cluster.
 
 `# ->` is what a line of Python gives; a `text` block is what the commands before it print, where
 `...` stands for anything.
@@ -20,7 +20,7 @@ from tests.harness.process import PATIENCE_S, environment
 
 BLOCK = re.compile(r"^```(python|sh|text)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 ROW = re.compile(r"^\| .*? \| `(.+?)`(?: \(.*\))? \| `(.+)` \|$", re.MULTILINE)
-# What has been done already: this program is installed, and its cluster runs.
+# Steps that are already done: the program is installed and its cluster runs.
 DONE = re.compile(
     r"^(python3 -m venv|\. venv/|pip install|tiercluster dev|\./dev) ?.*$", re.MULTILINE
 )
@@ -46,7 +46,7 @@ def run(page: str, cluster: ClusterUnderTest) -> dict[str, Any]:
 
 
 def _asserting(code: str) -> str:
-    """With the patience that a busy machine needs."""
+    """With time-outs long enough for a busy machine."""
     code = re.sub(r"^( *)(.+?)  # -> (.+)$", r"\1assert (\2) == (\3)", code, flags=re.MULTILINE)
     return code.replace("timeout=0.5", f"timeout={PATIENCE_S}")
 

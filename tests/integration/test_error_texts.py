@@ -1,4 +1,4 @@
-"""Errors say what is the matter, in words that lead to what must be done."""
+"""Error messages name the problem and point to the remedy."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def what_get_raises(address: str, timeout: float = 0.3) -> str:
 
 @pytest.fixture
 def with_keys() -> Iterator[str]:
-    """The address of a member that talks only to those who have keys."""
+    """The address of a member that accepts only clients with keys."""
     with zmq.Context() as context, context.socket(zmq.ROUTER) as member:
         member.curve_server = True
         _, member.curve_secretkey = zmq.curve_keypair()
@@ -35,7 +35,7 @@ def with_keys() -> Iterator[str]:
 
 
 def test_a_member_that_wants_keys_is_not_taken_for_one_that_is_down(with_keys: str) -> None:
-    """Who reads only "no member reachable" restarts nodes that are well."""
+    """An operator who reads only "no member reachable" would restart healthy nodes."""
     text = what_get_raises(with_keys, timeout=10)
     assert text == f"no member reachable at {with_keys}: it answers, but requires keys"
 

@@ -1,4 +1,4 @@
-"""What a real etcd says: users, certificates, members that are away."""
+"""The gateway against a real etcd: users, certificates, unreachable members."""
 
 from __future__ import annotations
 

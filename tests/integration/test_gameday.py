@@ -1,4 +1,4 @@
-"""A game day on a real cluster: what it finds there, and what a node does not allow."""
+"""A game day on a real cluster: its findings, and the faults that a node refuses."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_node_that_does_not_allow_faults_does_nothing(tmp_path: Path) -> None:
 
 @contextmanager
 def supervised(cluster: ClusterUnderTest, node: str) -> Iterator[None]:
-    """What a service manager does: a process that ended is started again."""
+    """Restarts a process that has ended, as a service manager does."""
     stopping = threading.Event()
 
     def watch() -> None:

@@ -1,4 +1,4 @@
-"""Alerts and dashboard: they name what a node really tells, and Prometheus takes them."""
+"""Alerts and dashboard use metrics that a node really exports, and Prometheus accepts them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_every_metric_that_is_asked_for_is_told_by_a_node(tmp_path: Path) -> Non
     asked = " ".join([*re.findall(r"expr: (.*(?:\n {10,}.*)*)", RULES), *QUERIES])
     names = set(re.findall(r"tiercluster_\w+", asked))
     assert names <= set(re.findall(r"^# TYPE (\w+)", told, re.MULTILINE))
-    # What is counted when it happens is not told before.
+    # These counters are not exported before their first event.
     later = {f"refused_{status.name.lower()}" for status in Status} | {"digest_mismatches"}
     kinds = set(re.findall(r'kind="(\w+)"', told)) | later
     for pattern in re.findall(r'kind=~?"(.+?)"', asked):

@@ -39,6 +39,6 @@ def test_a_new_key_is_asked_for_on_both_sides_and_then_lets_the_node_in(tmp_path
 
 
 def _answering(http: int) -> list[str]:
-    """The nodes that told this one's page their figures."""
+    """The nodes that reported their figures to this node's page."""
     with urllib.request.urlopen(f"http://127.0.0.1:{http}/cluster.json", timeout=60) as answer:
         return [node["id"] for node in json.load(answer)["nodes"] if node["answers"]]

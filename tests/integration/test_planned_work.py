@@ -1,4 +1,4 @@
-"""What is done to a cluster on purpose loses nothing: drains, restores, a rolling restart."""
+"""Planned work loses nothing: drains, restores, a rolling restart."""
 
 from __future__ import annotations
 

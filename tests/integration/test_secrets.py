@@ -1,4 +1,4 @@
-"""No secret key stands anywhere but in its own file: no log, error, output, `ps` or repr has it."""
+"""A secret key appears only in its own file: never in a log, error, output, `ps` or repr."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SECRET = "JTKVSB%%)wK0E.X)V>+}o?pNmC{O&4W4b!Ni{Lh6"  # of the documentation of Z
 
 
 class Seen:
-    """Everything that was shown to anybody, by where it was."""
+    """All output, by where it appeared."""
 
     def __init__(self) -> None:
         self.texts: dict[str, str] = {}

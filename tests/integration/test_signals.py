@@ -26,7 +26,7 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
 
 
 def threads(process: int) -> list[int]:
-    """Those that may be given a signal (libzmq's refuse all), the main one first."""
+    """The threads that can receive a signal (libzmq's block all), the main one first."""
     tasks = sorted(Path(f"/proc/{process}/task").iterdir(), key=lambda task: int(task.name))
     return [int(task.name) for task in tasks if not _refuses(task, signal.SIGHUP)]
 

@@ -1,4 +1,4 @@
-"""Plans: what may happen to a tier map, mostly to the point."""
+"""Plans: sequences of commands for a tier map, most of them applicable."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ from tiercluster.tiermap import (
 )
 
 NODES = ("n1", "n2", "n3", "n4")
-# Most commands are aimed: incarnations and generations are those of the map when the command comes
-# (see `history`). The others have them from small sets, and mostly miss.
+# Most commands are aimed: they carry the incarnations and generations of the current map (see
+# `history`). The others draw them from small sets, and mostly miss.
 incarnations = st.sampled_from(["", "i1", "i2", "i3"])
 generations = st.integers(1, 4)
 nodes = st.sampled_from([*NODES, *NODES, "n9"])

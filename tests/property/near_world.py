@@ -1,4 +1,4 @@
-"""A near cache and the nodes that keep it coherent, as they are, with a network that loses things.
+"""A real near cache and the real node code that keeps it coherent, over a lossy network.
 
 Every step is one event, drawn from a seed. A copy that is served is compared with what was
 acknowledged, by whom and when.
@@ -27,7 +27,7 @@ RARE = 0.98
 
 @dataclass
 class Told:
-    """On its way from a node; ``versions`` of the keys when it was sent."""
+    """A message in flight from a node; ``versions`` of the keys when it was sent."""
 
     message: Invalidated
     versions: dict[bytes, int]
@@ -67,7 +67,7 @@ class Writing:
 
 
 class NearWorld:
-    """``steps`` counts what happened, by name, so that a test can ask whether anything did."""
+    """``steps`` counts events by name, so that a test can check that they happened."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -79,7 +79,7 @@ class NearWorld:
         self.next_version = 1
         self.acknowledged: dict[bytes, list[tuple[float, int]]] = {key: [] for key in KEYS}
         self.own = dict.fromkeys(KEYS, 0)
-        self.heard = dict.fromkeys(KEYS, 0)  # the newest version a delivered message told of
+        self.heard = dict.fromkeys(KEYS, 0)  # the newest version named by a delivered message
         self.reads: list[Reading] = []
         self.writes: list[Writing] = []
         self.steps: dict[str, int] = {}
@@ -96,7 +96,7 @@ class NearWorld:
             if action():
                 self.steps[action.__name__] = self.steps.get(action.__name__, 0) + 1
 
-    # --- what is judged -------------------------------------------------------------------------
+    # --- checks ---------------------------------------------------------------------------------
 
     def find(self) -> bool:
         key = self.rng.choice(KEYS)
@@ -220,7 +220,7 @@ class NearWorld:
                 self.heard[key] = max(self.heard[key], version)
         return is_whole
 
-    # --- what goes wrong ------------------------------------------------------------------------
+    # --- faults ---------------------------------------------------------------------------------
 
     def pass_time(self) -> bool:
         self.now += self.rng.choice((0.001, 0.01, 0.02, 0.05, 0.3))

@@ -1,4 +1,4 @@
-"""Whatever the disk answers, and whenever its process is killed: the store never tells a lie.
+"""The store never returns wrong data, whatever the disk does and whenever it is killed.
 
 A block reads as it was written, or not at all. After a clean close everything is there; after a
 crash, nothing is.
@@ -66,7 +66,7 @@ class SickDisk:
 
 
 class World:
-    """A store, and what it must hold."""
+    """A store and its expected contents."""
 
     def __init__(self, seed: int, directory: Path, patch: pytest.MonkeyPatch) -> None:
         self.dice = random.Random(seed)
@@ -108,7 +108,7 @@ class World:
         assert found == (expected, None)
         assert self.store.size_bytes <= CAPACITY
 
-    # --- what happens ---------------------------------------------------------------------------
+    # --- events ---------------------------------------------------------------------------------
 
     def step(self) -> None:
         act = self.dice.choices((self.write, self.probe, self.close_and_open), (12, 1, 1))[0]

@@ -1,4 +1,4 @@
-"""The state machine under any commands in any order: what holds after every single one."""
+"""The state machine under any commands in any order: the invariants after each one."""
 
 from __future__ import annotations
 
@@ -76,8 +76,8 @@ def check_apart(before: TierMap, after: TierMap) -> None:
     for member in after.members:
         was = earlier.get(member.id)
         is_further = not set(member.apart) <= set(was.apart if was else ())
-        # Whoever has not seen this map can tell from a later one that somebody was apart; a new
-        # incarnation has never been.
+        # A node that missed this map can tell from a later one that a member was apart. A new
+        # incarnation has never been apart.
         known = was.apart_version if was and was.incarnation == member.incarnation else 0
         assert member.apart_version == (after.version if is_further else known)
 
@@ -88,7 +88,7 @@ def check_copies(tier_map: TierMap) -> None:
     for member in tier_map.members:
         assert set(member.apart) <= ids - {member.id}
         assert list(member.apart) == sorted(set(member.apart))
-        # Whoever fills can hold entries, and there is somebody to take them from.
+        # A filling member can hold entries, and there is a member to fill from.
         assert not member.filling or (member.has_tier and some_serve)
         assert not (member.filling or member.apart) or tier_map.copies > 1
 
@@ -134,7 +134,7 @@ def check_events(before: MapState, after: MapState) -> None:
     assert all(shown[event.ref] == event.to_state for event in new)
     was = shown_states(before.map)
     assert all(was.get(event.ref, "LEFT") == event.from_state for event in new)
-    # Whatever people are shown differently has its event.
+    # Every visible change has its event.
     moved = {ref for ref, state in shown.items() if was.get(ref, state) != state}
     assert moved <= {event.ref for event in new}
 
@@ -145,7 +145,8 @@ def check_generations(before: TierMap, after: TierMap) -> None:
         assert now is not None
         assert now.generation >= record.generation
         if not record.is_readable and now.is_usable and ref.tier is not TIERS[2]:
-            # What is put back into memory is new, unless its node proved that it forgot nothing.
+            # A restored memory tier has a new generation, unless its node proved that it forgot
+            # nothing.
             assert now.generation > record.generation or "kept" in now.reason
 
 
@@ -171,7 +172,7 @@ def check_state(state: MapState) -> None:
         assert reporters <= up - {member.id}
         assert member.id in up or not reporters
         assert set(member.lost_by) <= reporters
-        # Who still takes its keys' values, or is drained, is out as well.
+        # A member that is still filling, or is drained, also counts as out.
         is_full = sum(not m.serves for m in present if m is not member) >= allowed_out
         counting = member.lost_by if is_full else member.unreachable_by
         assert 2 * len(counting) <= len(up) - 1 or not counting

@@ -1,4 +1,4 @@
-"""No near copy is older than what the client was told, wrote itself, or a lease allows."""
+"""No near copy is older than the client's invalidations, its own writes, or its lease allow."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ STEPS = 6000
 def test_no_copy_is_older_than_allowed(seed: int) -> None:
     world = NearWorld(seed)
     world.run(STEPS)
-    # Otherwise the test would say nothing.
+    # Otherwise the test would prove nothing.
     assert world.steps.get("find", 0) > 0
     assert world.steps.get("take_read", 0) > 20
 

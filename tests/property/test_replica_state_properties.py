@@ -1,4 +1,5 @@
-"""What a node says it has kept without a gap, against all maps there were, of which it saw some."""
+"""The slots that a node claims to have kept without a gap, checked against all maps, including
+those that it missed."""
 
 from __future__ import annotations
 
@@ -47,7 +48,7 @@ def check(maps: list[TierMap], seen: list[int]) -> None:
     for at, (early, era, floors) in enumerate(snapshots):
         for late, _, floors_then in snapshots[at + 1 :]:
             for slot in SLOTS:
-                # What was stored then is visible now.
+                # Entries stored then are visible now.
                 if floors[slot] != NOBODYS and floors_then[slot] <= era:
                     stretch = [i for i in seen if early <= i <= late]
                     check_kept(maps, tables, stretch, slot)

@@ -89,7 +89,7 @@ def test_no_route_names_what_may_not_be_used(tier_map: TierMap, slot: int) -> No
     for ref in filter(None, found.tiers.values()):
         is_last_resort = ref.node == found.owner and not has_usable
         assert is_usable(tier_map, ref) or (is_last_resort and is_readable(tier_map, ref))
-    # Whatever takes work is read too, or what was written would be lost.
+    # Every tier that takes writes is also read, or those writes would be lost.
     placed = filter(None, found.tiers.values())
     assert all(ref.node == found.owner and is_readable(tier_map, ref) for ref in placed)
     assert not {str(ref) for ref in found.tiers.values()} & set(found.skipped)

@@ -1,4 +1,4 @@
-"""Whatever the disks of a cluster do: what may be taken out for being slow, and what may not."""
+"""Which tiers may be taken out as slow, whatever the cluster's disks do."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def joined(count: int) -> MapState:
 
 
 class Cluster:
-    """Every member judges itself, and what it wants is applied at once."""
+    """Every member judges itself, and its proposals are applied at once."""
 
     def __init__(self, count: int) -> None:
         self.state, self.now, self.proposed = joined(count), 0.0, 0
@@ -50,7 +50,8 @@ class Cluster:
                     theirs.peer(said, self.now)
         for slow in self.nodes.values():
             slow.tick(self.state.map, self.now)
-        for slow in self.nodes.values():  # all by the same map, as members at once do
+        # All use the same map, like members that act simultaneously.
+        for slow in self.nodes.values():
             for desire in slow.desires(self.state.map):
                 self.propose(slow, desire.command)
 

@@ -6,7 +6,7 @@ from collections.abc import Generator
 
 import pytest
 
-# What our port answers to a command or a part of one that it does not have (docs/redis.md).
+# Our port's answer to a command or option that it does not support (docs/redis.md).
 NOT_HAD = ("unknown command", "unknown subcommand", "CLIENT TRACKING supports only")
 _OWN_SETTINGS = "a node's settings are its own, not those of Redis"
 _ELSEWHERE = "it wants another server at a fixed port"

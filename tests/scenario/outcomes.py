@@ -94,8 +94,8 @@ warm       5@warm            5@cold            5@cold            5@hot          
 cold       5@cold            5@hot             5@hot             5@hot             5@hot
 all        5@hot             5@hot             5@remote          5@remote          5@remote
 """
-# The same on a node whose entries have no replicas, and what it comes to by itself, before any map
-# says so: a cold tier that takes no writes, and no tier left to it.
+# The same on a node whose entries have no replicas, and the states that it reaches by itself before
+# any map shows them: a cold tier that takes no writes, and no tier left.
 ALONE = """
             cold/READ-ONLY  hot/DRAINED     warm/DRAINED    cold/DRAINED    all/DRAINED     hot/DOWN        warm/DOWN       cold/DOWN       all/DOWN        all/EMERGENCY
 get         5@cold          5@warm          5@cold          miss            miss            miss            miss            miss            miss            miss

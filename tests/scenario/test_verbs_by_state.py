@@ -1,4 +1,4 @@
-"""Every verb against every state of every tier: what comes of it, written out.
+"""The outcome of every verb in every state of every tier, written out.
 
 A key holds ``5`` in the tier of the row (``all``: in hot) and then that tier (``all``: each of the
 three) gets into the state of the column. A cell says what the verb answered and, after ``@``, where
@@ -86,7 +86,7 @@ def becomes_read_only(world: World) -> None:
 
 
 def comes_back(world: World, tiers: tuple[Tier, ...], state: str) -> None:
-    """With its data, where a tier may keep them: a restored one never may."""
+    """Bring the tier back with its data where that is allowed; a restored tier never keeps it."""
     world.cold.failing = None
     for tier in tiers:
         if state in ("DOWN", "RECOVERING", "READ-ONLY", "EMERGENCY"):
@@ -127,7 +127,7 @@ def add(world: World, tier: Tier) -> str:
 
 
 def said_of(version: int) -> str:
-    """What a condition came to."""
+    """The outcome of a conditional write."""
     if version == UNSTORED:
         return "not-stored"
     return "stored" if version else "refused"

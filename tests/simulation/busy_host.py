@@ -1,4 +1,4 @@
-"""A host on which other programs have the processors most of the time."""
+"""A host on which other programs use the CPU most of the time."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ HELD_UP_S = ((0.75, 0.06), (0.95, 0.4), (1.0, 3.0))  # the share of moments, and
 
 
 class BusyHost:
-    """Each process runs for a moment and is held up for another, without an end; the moments are
-    short unless ``is_busy``."""
+    """Each process alternates forever between running and stalling; the stalls are short unless
+    ``is_busy``."""
 
     def __init__(self, loop: Loop, nodes: list[SimNode]) -> None:
         self._loop, self._nodes = loop, nodes

@@ -1,6 +1,6 @@
-"""The invariants of the cluster, checked at every step; `promises` judges what clients were told.
+"""The cluster's invariants, checked at every step. `promises` checks the clients' results.
 
-Everything here only looks: at what the cores hold, and at what they receive and send.
+The checkers only observe the cores' state and messages.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ MOST_DRIFT = 1e-3  # of a node's clock
 
 
 class Checkers:
-    """Told of every step; raises Violation at the first that is wrong."""
+    """Observes every step; raises Violation at the first wrong one."""
 
     def __init__(self, loop: Loop, keys: tuple[bytes, ...], recovery: RecoverySettings,
                  write_ack: str = "all", loses_nothing: bool = False) -> None:  # fmt: skip
@@ -69,7 +69,7 @@ class Checkers:
         self._newest = TierMap()
         self.steps = 0
 
-    # --- what is committed ----------------------------------------------------------------------
+    # --- commits --------------------------------------------------------------------------------
 
     def committed(self, command: Command, state: MapState) -> None:
         """One more command in the log."""
@@ -111,7 +111,7 @@ class Checkers:
             )
 
     def _must_bump(self, ref: TierRef, command: Command) -> int:
-        """Whether this command, which has taken effect, hides what the tier held: 1 or 0."""
+        """1 if this applied command hides the tier's contents, else 0."""
         match command:
             case TierRecovered(ref=about, keep=keep):
                 return int(about == ref and not keep)
@@ -131,19 +131,19 @@ class Checkers:
             raise Violation("hold-down", text)
 
     def reported(self, node: SimNode, report: object) -> None:
-        """A shard tells its control worker something."""
+        """A shard sends its control worker a message."""
         if isinstance(report, TierTripped):
             self._loop.note(node.name, f"trips {report.tier} @{report.generation} {report.kind}")
             self._out_since[TierRef(node.name, report.tier)] = self._loop.now
 
-    # --- what a node does -----------------------------------------------------------------------
+    # --- a node's steps -------------------------------------------------------------------------
 
     def process_ended(self, node: SimNode) -> None:
         for tier in TIERS:
             self._out_since.pop(TierRef(node.name, tier), None)
 
     def node_changed(self, node: SimNode) -> None:
-        """A node has done something: its map, and who serves now."""
+        """After a node's step: check its map, and which nodes serve now."""
         self.steps += 1
         core: Any = node.core
         if core is None:
@@ -177,7 +177,7 @@ class Checkers:
                 raise Violation("one owner at a time", text)
 
     def _served(self, node: SimNode) -> int:
-        """The slots, as bits, for which a request would pass the gate now, minorities apart."""
+        """A bit mask of the slots whose requests would pass the gate now, ignoring minorities."""
         core: Any = node.core
         if core is None or not core._gate.open:
             return 0
@@ -193,7 +193,7 @@ class Checkers:
             self._masks[slots] = mask
         return mask
 
-    # --- what it receives and sends ---------------------------------------------------------------
+    # --- a node's messages ------------------------------------------------------------------------
 
     def _me(self, node: SimNode) -> tuple[TierMap, Member | None]:
         core: Any = node.core
@@ -216,9 +216,10 @@ class Checkers:
         is_alone = core._lease.state(node.clock()) is LeaseState.MINORITY
         if is_alone:
             self._judge_minority(node)
-        if is_alone or core._streams.is_suspended:  # what waited may be answered a moment after it
+        # A request that waited may be answered just after it.
+        if is_alone or core._streams.is_suspended:
             self._weak.add((client, reply.rid))
-        is_weak = (client, reply.rid) in self._weak  # or a repetition of what was
+        is_weak = (client, reply.rid) in self._weak  # or a retry of one
         self._loop.note(
             node.name, f"answers {reply.status.name} {client}/{reply.rid}{' weak' * is_weak}"
         )
@@ -227,7 +228,7 @@ class Checkers:
             self._is_moment("answered", node.name)
 
     def _judge_minority(self, node: SimNode) -> None:
-        """Who was stopped has to give the others time to answer."""
+        """A node that was stopped must give the others time to answer."""
         ran_s = self._loop.now - node.running_since
         if ran_s < (RELINK_S + node.settings.detector.quorum_grace_s) * (1 - MOST_DRIFT):
             text = f"{node.name} answers as if alone {ran_s:.4f} s after it was stopped"
@@ -260,7 +261,7 @@ class Checkers:
         if member is None or member.state is not NodeState.UP:
             raise Violation("tiers as the map says", f"{node.name} asks {peer} for its replicas")
 
-    # --- what clients are told ------------------------------------------------------------------
+    # --- clients' results -----------------------------------------------------------------------
 
     def call_began(self, call: Call, timeout_s: float) -> None:
         for part in call.parts or (call,):
@@ -295,8 +296,8 @@ class Checkers:
     # --- moments --------------------------------------------------------------------------------
 
     def at_next_write(self, moment: str, action: Callable[[str], None]) -> None:
-        """Once: ``action(node)`` when a node takes or has answered a write, or a client is told of
-        it ("taken", "answered", "told")."""
+        """Call ``action(node)`` once, when a node takes or answers a write, or a client gets the
+        answer ("taken", "answered", "told")."""
         self._moments[moment] = action
 
     def _is_moment(self, moment: str, node: str) -> None:

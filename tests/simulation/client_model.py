@@ -1,7 +1,7 @@
 """A client of the cluster: the real `Session` (links, feed, attempts) over the simulated network.
 
 It keeps several calls under way at once, as an asyncio program does, and tells the checkers when
-each began and what came of it.
+each began and how it ended.
 """
 
 from __future__ import annotations

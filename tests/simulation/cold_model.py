@@ -41,7 +41,7 @@ _KINDS = {"eio": FailureKind.IO_ERROR, "enospc": FailureKind.NO_SPACE}
 
 @dataclass(slots=True)
 class Disk:
-    """What outlives the process. ``plan`` is the fault it has."""
+    """The state that outlives the process. ``plan`` is its injected fault."""
 
     blocks: dict[int, bytes] = field(default_factory=dict)
     marker: tuple[str, int] | None = None
@@ -50,7 +50,7 @@ class Disk:
 
 
 class ColdModel:
-    """``tell`` takes the answers; ``is_running`` says whether the process is not stopped."""
+    """``tell`` receives the answers; ``is_running`` is False while the process is stopped."""
 
     def __init__(self, loop: Loop, disk: Disk, tell: Callable[[ColdAnswer], None],
                  is_running: Callable[[], bool], slow_close_s: float = 0.0) -> None:  # fmt: skip
@@ -62,7 +62,7 @@ class ColdModel:
         self.waiting: deque[ColdCommand] = deque()
         self._is_busy = False
         self._is_open = False
-        self._is_known = False  # what stands there is this process's own
+        self._is_known = False  # its contents belong to this process
         self._is_dead = False
         self._count = 0
         self.longest = 0
@@ -85,7 +85,7 @@ class ColdModel:
         self.waiting.clear()
 
     def resume(self) -> None:
-        """Go on with what waits, if nothing is under way."""
+        """Start the next waiting command, if none is in progress."""
         if self._is_busy or not self.waiting or self._is_dead or not self._is_running():
             return
         self._is_busy = True
@@ -134,7 +134,7 @@ class ColdModel:
                 return None
 
     def _failure(self, *, writes: bool, reads: bool = False) -> Failure | None:
-        """What the disk says to the next I/O."""
+        """The disk's response to the next I/O."""
         plan = self._disk.plan
         if plan is None:
             return None
@@ -155,7 +155,7 @@ class ColdModel:
         return ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s)
 
     def _probe(self, token: int, took_s: float) -> ColdAnswer:
-        """Opens a store that was closed. What an earlier process left is not kept."""
+        """Open a closed store, discarding any earlier process's data."""
         failure = self._failure(writes=True, reads=True)
         if failure is None and not self._is_open:
             if not self._is_known:

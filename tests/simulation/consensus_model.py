@@ -1,4 +1,4 @@
-"""Consensus as a total order of commands: what Raft promises, and no more than that.
+"""Consensus as a total order of commands: Raft's guarantees and nothing more.
 
     proposed --reaches a leader with a majority--> committed --reaches each member--> applied there
         +-- lost, committed long after, or committed twice
@@ -57,7 +57,7 @@ class Voter(Protocol):
 
 @dataclass(slots=True)
 class Seat:
-    """What one member has applied."""
+    """The state that one member has applied."""
 
     voter: Voter
     applied: int = 0
@@ -89,7 +89,7 @@ class Consensus:
         self.late = 0.3  # of those whose leader lost its majority: committed later all the same
         self.doubles = 0.05
         self.lags = USUAL_LAGS  # that a member is late with a command
-        self.snapshots = 0.05  # that who is behind learns the newest state only, and no step before
+        self.snapshots = 0.05  # that a lagging member learns only the newest state
 
     def seat(self, voter: Voter) -> None:
         self.seats[voter.name] = Seat(voter)
@@ -120,7 +120,7 @@ class Consensus:
         return 2 * near > len(self.seats)
 
     def _able(self) -> list[str]:
-        """Who may be elected."""
+        """The members that may be elected."""
         return [name for name in self.seats if self.has_majority(name)]
 
     def depose(self) -> None:
@@ -172,7 +172,7 @@ class Consensus:
     # --- proposals ------------------------------------------------------------------------------
 
     def propose(self, node: str, frame: bytes) -> None:
-        """Nothing is said about what becomes of it; the applied state tells."""
+        """The outcome is not reported; it shows in the applied state."""
         command = decode_command(frame)
         assert encode_command(command) == frame
         self._send(node, command, None)
@@ -255,7 +255,7 @@ class Consensus:
     # --- applying -------------------------------------------------------------------------------
 
     def _sync(self, seat: Seat) -> None:
-        """What the leader has told this member by now."""
+        """The commands that the leader has sent this member so far."""
         is_late = self._loop.now < seat.lags_until
         if self._is_running(seat.voter.name) and not is_late and self._hears_leader(seat):
             self._catch_up(seat, len(self.log))
@@ -302,27 +302,27 @@ class Consensus:
     # --- voters, who never change here ------------------------------------------------------------
 
     def settings_of(self, settings: NodeSettings) -> NodeSettings:
-        """Those of a new process of this node."""
+        """The voters that a new process of this node starts with."""
         return settings
 
     def may_be_apart(self) -> list[str]:
-        """Members of whom any two can do without each other. Who does not hear the leader follows
-        another member, by a worker that is not here."""
+        """Members of which no two need each other. A member that does not hear the leader follows
+        another one, through a worker that is not simulated."""
         return [name for name in self.seats if name != self.leader]
 
     def why_not_whole(self) -> str:
-        """What is missing until all voters vote, empty if nothing."""
+        """The reason why not all voters vote yet; empty if they do."""
         return ""
 
     def use_voters(self, name: str, state: MapState, token: str) -> None:
-        """The process ``token`` of this node has learned who votes."""
+        """The process ``token`` of this node has learned the voters."""
 
     def follow(self, name: str, is_following: bool) -> None:
         """This node follows another member from now on, or its own replica again."""
 
 
 class Etcd(Consensus):
-    """The map on etcd: a host of its own, and whoever reaches it can have commands committed."""
+    """The map on etcd: a separate host, and any node that reaches it can commit commands."""
 
     fallback_s = 3.0  # the longest until a node that does not reach it says so
     _down_until = 0.0

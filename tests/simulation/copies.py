@@ -1,11 +1,11 @@
-"""The invariants of copies: what was acknowledged is kept, and no copy is older.
+"""The invariants of replication: acknowledged writes are kept, and no copy is older.
 
 A *copy* is an entry that a node would serve if it owned the slot at this moment, from memory or
-from its disk. What a node that owns a slot holds of it counts, too.
+from its disk. The owner's entries count, too.
 
-Nodes are judged that have applied the newest map: by an older one they may keep what they will let
-go of as soon as they learn of it. Answers of nodes that know themselves in a minority prove
-nothing here either.
+Only nodes that have applied the newest map are checked: the others may hold entries that they will
+drop once they apply it. Answers of nodes that know themselves in a minority prove nothing here
+either.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ from .promises import Violation
 if TYPE_CHECKING:
     from .node_model import SimNode
 
-EACH = 32  # between two steps of a node at which all of its copies are looked at
+EACH = 32  # a node's steps between two checks of all its copies
 KEPT, OLDER, AGREE = "acknowledged means kept", "copies are never older", "copies agree"
 
 
 class ReplicationReceiver:
-    """``keys``: those that are looked at; ``waits`` False: nodes answer without copies
+    """``keys``: the keys to check. ``waits`` is False if nodes answer without waiting for replicas
     (``write_ack`` is owner), which promises nothing."""
 
     def __init__(self, keys: tuple[bytes, ...], waits: bool) -> None:
@@ -62,10 +62,10 @@ class ReplicationReceiver:
         self._steps: dict[str, int] = {}
         self.judged = 0
 
-    # --- what is acknowledged -------------------------------------------------------------------
+    # --- acknowledgements -----------------------------------------------------------------------
 
     def taken(self, node: SimNode, client: str, request: Request) -> None:
-        """A request comes to a node, and has not been looked at there."""
+        """A request has reached a node and is not yet handled."""
         if not self._waits:
             return
         fields, core = request.fields, _core(node)
@@ -100,7 +100,7 @@ class ReplicationReceiver:
         return keys if asked.cursor == 0 else []
 
     def answered(self, node: SimNode, client: str, reply: Reply, is_weak: bool) -> None:
-        """A node tells a client something."""
+        """A node answers a client."""
         asked = self._asked.get((client, reply.rid))
         if asked is None or reply.status is not Status.OK or is_weak:
             return
@@ -124,7 +124,7 @@ class ReplicationReceiver:
                 self._is_known(node, key, version)
 
     def _is_known(self, node: SimNode, key: bytes, version: int) -> None:
-        """By an answer of this node the key holds this version, or a newer one."""
+        """An answer of this node shows that the key holds this version or a newer one."""
         if version > self._least.get(key, 0):
             self._least[key] = version
             for other in self.nodes:
@@ -132,8 +132,8 @@ class ReplicationReceiver:
         self._judge_keepers(node, key, version)
 
     def _judge_keepers(self, node: SimNode, key: bytes, version: int) -> None:
-        """Those who keep the slot by the map of the node that answers, and have it too: who has
-        an older one may have been apart and together again since."""
+        """The slot's replicas in the answering node's map, if they have that map too. A node with
+        an older map may have been apart and rejoined since."""
         slot, version_of_map = self._slots[key], _core(node).view.map.version
         kept_by = _core(node)._engine.replica_state.table[slot]
         if kept_by[:1] != (node.name,):
@@ -152,10 +152,10 @@ class ReplicationReceiver:
                 text = f"{node.name} answers with {key!r} v{version:#x}, {other.name} has {entry}"
                 raise Violation(KEPT, text)
 
-    # --- what is held ---------------------------------------------------------------------------
+    # --- stored entries -------------------------------------------------------------------------
 
     def looked_at(self, node: SimNode, has_new_map: bool) -> None:
-        """A node has done something."""
+        """Called after each step of a node."""
         if not self._least:
             return
         steps = self._steps[node.name] = self._steps.get(node.name, 0) + 1
@@ -200,7 +200,7 @@ class ReplicationReceiver:
     # --- at the end -----------------------------------------------------------------------------
 
     def why_not_whole(self) -> str:
-        """What keeps copies from being all that they should be; empty if nothing does."""
+        """The reason why the replicas are not complete yet; empty if they are."""
         for member in self.newest_map.members:
             if member.filling or member.apart:
                 return f"{member.id} is filling {member.filling}, apart from {member.apart}"
@@ -211,8 +211,8 @@ class ReplicationReceiver:
         return ""
 
     def compare(self, all_of_them: bool) -> None:
-        """Every copy is what its owner has, when nobody writes. ``all_of_them``: and there is one
-        wherever one should be, for memory has room for all."""
+        """With no writes in flight, every copy equals its owner's entry. ``all_of_them``: no copy
+        is missing either, because memory has room for all."""
         by_name = {node.name: node for node in self.nodes}
         for key, slot in self._slots.items():
             owner, *others = _core(self.nodes[0])._engine.replica_state.table[slot]
@@ -224,8 +224,8 @@ class ReplicationReceiver:
 
     def _agree(self, key: bytes, owners: Found | None, copy: Found | None,
                all_of_them: bool) -> bool:  # fmt: skip
-        """Who handed the slot over may have a write that it never had confirmed, and that nobody
-        was told of."""
+        """The node that handed the slot over may hold a write that was never confirmed or
+        acknowledged."""
         newest = max(self._least.get(key, 0), owners.version if owners is not None else 0)
         if copy is not None and copy.version > newest:
             return True
@@ -235,7 +235,7 @@ class ReplicationReceiver:
 
 
 def visible(node: SimNode, key: bytes) -> Found | None:
-    """The entry that the node would serve, did it own the key. Only looks: it counts nothing."""
+    """The entry that the node would serve if it owned the key. Changes no counters."""
     store, slot, now = _core(node)._engine._store, slot_of(key), node.clock()
     entry = store.directory.get(key, slot)
     if entry is not None:

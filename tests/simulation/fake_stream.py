@@ -1,5 +1,5 @@
-"""What a direct connection of the real client session takes for a socket: plain TCP over the
-simulated network. Nothing notices that it is cut, but the ZeroMQ connection beside it."""
+"""The socket of a real client's direct connection: plain TCP over the simulated network. Only the
+ZeroMQ connection beside it notices a cut."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the real client session takes for ZeroMQ: sockets over the simulated network."""
+"""A ZeroMQ stand-in for the real client session: sockets over the simulated network."""
 
 from __future__ import annotations
 

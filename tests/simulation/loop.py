@@ -1,4 +1,4 @@
-"""The virtual clock: events in the order of time, chance from one seed, and a trace of it all.
+"""The virtual clock: events in time order, randomness from one seed, and a trace.
 
 Nothing here or in what it runs reads a real clock, a real random source or the order of a set, so
 one seed gives one history. `Trace.digest` proves it: it covers every line, kept or not.
@@ -14,7 +14,7 @@ from typing import Any
 
 
 class Trace:
-    """What happened, a line an event. Lines are kept only if asked for; the digest covers all."""
+    """One line per event. Lines are kept only on request; the digest covers all of them."""
 
     def __init__(self, keeps: bool) -> None:
         self._keeps = keeps
@@ -50,7 +50,7 @@ class Loop:
         self.trace.note(self.now, who, what)
 
     def run(self, until: float) -> None:
-        """All events up to ``until``."""
+        """Run all events up to ``until``."""
         events = self._events
         while events and events[0][0] <= until:
             self.now, _, action, args = heapq.heappop(events)

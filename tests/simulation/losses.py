@@ -1,8 +1,7 @@
-"""What may be lost where nodes answer without copies (``write_ack`` is owner): what was written at
-an owner that went before its copies had it.
+"""The writes that may be lost if nodes do not wait for replicas (``write_ack`` is owner).
 
-So what was acknowledged counts only if nobody else, and no other process, has become the owner of
-the key since the write began.
+They are those whose owner died before its replicas had them. So an acknowledged write counts only
+if nobody else, and no other process, has become the owner of the key since the write began.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ from tiercluster.tiermap import TierMap
 
 from .promises import Promises
 
-BEHIND_S = 3.0  # so long an owner may go on after the map has named another
+BEHIND_S = 3.0  # how long an owner may go on after the map has named another
 
 
 class Losses:
-    """Told of every map that is committed; tells ``promises`` since when each key is firm."""
+    """Observes every committed map; tells ``promises`` since when each key's owner is unchanged."""
 
     def __init__(self, keys: tuple[bytes, ...], promises: Promises) -> None:
         self._slots = {key: slot_of(key) for key in keys}

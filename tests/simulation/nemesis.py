@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated world: one fault after the other, each over after a while."""
+"""Injects faults into a simulated world, one after the other, each for a limited time."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from .workload import TIMEOUTS_S, Operators
 
 MOMENTS = ("taken", "taken", "answered", "told")  # of a write
 KILL_S = 0.002  # after that
-DOUBT_S = 1.5  # until a member learns what became of its report
-LOOK_S = 0.02  # between two looks whether something has come about
+DOUBT_S = 1.5  # until a member learns the outcome of its report
+LOOK_S = 0.02  # between two checks of a condition
 
 
 class Nemesis:
@@ -44,7 +44,7 @@ class Nemesis:
         self._later()
 
     def starve(self) -> None:
-        """Other programs have the processors most of the time; after `stop` for short moments."""
+        """Other programs use the CPU most of the time; after `stop`, only briefly."""
         self._host.start()
 
     def stop(self) -> None:
@@ -78,13 +78,13 @@ class Nemesis:
         self._later()
 
     def _may_strike(self) -> bool:
-        """In a roomy world nothing is lost: not while what a victim has is nowhere else."""
+        """A roomy world must lose nothing: no fault while a victim holds the only copy."""
         if self._plan.faults is PLANNED:
-            return True  # nobody need look whether it is safe
+            return True  # no safety check is needed
         return not self._plan.is_roomy or self._checkers.copies.are_kept_beside(self._plan.victims)
 
     def _heal_after(self, action: Callable[[], None], longest_s: float = 3.0) -> None:
-        """``action`` later, unless everything is healed by then anyway."""
+        """Run ``action`` later, unless everything is healed by then anyway."""
         loop = self._loop
         delay_s = min(loop.random.expovariate(1 / 0.8), longest_s)
         loop.after(delay_s, lambda: action() if self._is_on else None)
@@ -118,7 +118,7 @@ class Nemesis:
         self._heal_after(lambda: None if node.is_up else node.start())
 
     def _two(self) -> None:
-        """The second goes while the cluster gets over the first."""
+        """The second node dies while the cluster recovers from the first."""
         for node in self._loop.random.sample(self._nodes, min(2, len(self._nodes))):
             boot, delay_s = node.boot, self._loop.uniform(0.0, 1.2)
             self._loop.after(
@@ -176,7 +176,7 @@ class Nemesis:
     # --- network --------------------------------------------------------------------------------
 
     def _cut_now(self, paths: Paths) -> Callable[[], None]:
-        """What heals them again."""
+        """Returns the action that heals them."""
 
         def heal() -> None:
             for source, target in paths:
@@ -228,14 +228,14 @@ class Nemesis:
 
     def _once(self, is_so: Callable[[], bool], action: Callable[[], None],
               longest_s: float = max(TIMEOUTS_S)) -> None:  # fmt: skip
-        """``action`` as soon as it is so, or after so long."""
+        """Run ``action`` as soon as the condition holds, or after the time-out."""
         if is_so() or longest_s <= 0:
             action()
         elif self._is_on:
             self._loop.after(LOOK_S, self._once, is_so, action, longest_s - LOOK_S)
 
     def _past(self) -> None:
-        """A node is voted out and serves again while what clients have sent it is under way."""
+        """A node is voted out and serves again while requests to it are still in flight."""
         node = self._node()
         let_back = self._cut_now(around(node, self._nodes))
         let_through = self._cut_now([(client.name, node.name) for client in self._clients])
@@ -263,8 +263,8 @@ class Nemesis:
         self._once(lambda: not any(node.is_up for node in others), come_back)
 
     def _doubt(self) -> None:
-        """A node is heard again by one that has reported it, and learns late what came of that,
-        while the others are about to report it."""
+        """A node is heard again by a member that has reported it and learns the outcome late, while
+        the others are about to report it."""
         followers = [node for node in self._nodes if node.name != self._consensus.leader]
         node, first = self._loop.random.sample(followers, 2)
         others = [other for other in self._nodes if other is not first]
@@ -287,7 +287,7 @@ class Nemesis:
         self._network.slow(a, b, self._loop.uniform(0.02, 0.6))
         self._heal_after(lambda: self._network.slow(a, b, 0.0))
 
-    # --- what is planned ------------------------------------------------------------------------
+    # --- planned work ---------------------------------------------------------------------------
 
     def _drain(self) -> None:
         """An operator takes a node out of service, and puts it back soon."""

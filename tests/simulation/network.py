@@ -4,8 +4,8 @@
         ^------------------------------ a while later ----------------------------------------+
 
 Within one connection nothing is reordered or doubled, and nothing is lost but with the connection.
-What was sent before it was lost may still arrive (it is in the kernel's buffers), also long after,
-when a cut is healed or a stopped process goes on: that is where the past comes from.
+Messages sent before the loss may still arrive from the kernel's buffers, even much later, when a
+cut heals or a stopped process resumes. That is the source of stale messages.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Host(Protocol):
     """A process with its I/O thread."""
 
     name: str
-    boot: int  # how often it was started; what was sent to an earlier process is gone
+    boot: int  # how often it was started; messages to an earlier process are lost
 
     @property
     def is_up(self) -> bool: ...  # the process exists
@@ -62,13 +62,13 @@ class Wire:
         self.boot = server.boot
         self.identity = identity
         self.is_open = True  # at the client's end
-        self.lingers = False  # closed, but what is under way may still arrive at the server
+        self.lingers = False  # closed, but messages in flight may still reach the server
         self.up = Lane(connection.host.name, server.name)
         self.down = Lane(server.name, connection.host.name)
 
 
 class Connection:
-    """The client's end: connects, and connects again. ``on_message`` takes what the server says,
+    """The client's end, which reconnects. ``on_message`` receives the server's messages,
     ``on_state`` "up", "lost" or "failed"."""
 
     def __init__(self, network: Network, host: Host, address: str, timeout_s: float,
@@ -130,7 +130,7 @@ class Connection:
         return None
 
     def _failed(self, delay_s: float) -> None:
-        """An attempt came to nothing after so long; the next one follows."""
+        """An attempt failed after this long; the next one follows."""
         loop = self._network.loop
         loop.after(delay_s, self._say_failed)
         loop.after(delay_s + loop.uniform(*RETRY_S), self._try)
@@ -246,7 +246,7 @@ class Network:
                     for message in held:
                         self.carry(wire, lane, message)
 
-    # --- what breaks connections ----------------------------------------------------------------
+    # --- broken connections ---------------------------------------------------------------------
 
     def look(self) -> None:
         """Something changed: connections over a cut path or to a silent process will be lost."""

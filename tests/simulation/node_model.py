@@ -4,8 +4,8 @@
     control thread: `control_seat`
     cold thread:    `cold_model`
 
-What crosses between threads waits in a queue and takes a moment. A stopped process (SIGSTOP) lets
-all of it wait; its clock goes on. A crash loses all but the disk.
+Messages between threads wait briefly in a queue. In a stopped process (SIGSTOP) they all wait,
+while its clock runs on. A crash loses all but the disk.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from .network import Network
 from .reads import watch_reads
 from .shard_seat import ShardSeat
 
-TICK_S = 0.02  # each thread looks so often whether anything is due
+TICK_S = 0.02  # how often each thread checks its timers
 HOP_S = 0.0005  # between two threads of a process, on average
 HEARD_S = 0.35  # of silence, after which a replica thinks that another is gone
 BUSY = 0.01  # probability that a thread is late by up to BUSY_S
@@ -146,7 +146,7 @@ class SimNode:
             self._network.look()
 
     def hold_up(self) -> bool:
-        """Other programs have the processors for a moment; False if it does not run anyway."""
+        """Stall the process briefly; False if it is not running anyway."""
         if not (self.is_up and self.is_running):
             return False
         self.is_running, self._stopped_at = False, self._loop.now
@@ -251,7 +251,7 @@ class SimNode:
         if self.control is not None:
             self._control_at = now + self.control.coordinator.pause_s(now)
 
-    # --- what arrives ---------------------------------------------------------------------------
+    # --- incoming messages ----------------------------------------------------------------------
 
     def arrived(self, identity: bytes, message: Any) -> None:
         self.shard.arrived(identity, message)

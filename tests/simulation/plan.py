@@ -1,4 +1,4 @@
-"""What a seed stands for: how large the world is, what is in it, and how rough it gets."""
+"""The world that a seed stands for: its size, its contents and its faults."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ QUIET = SlownessSettings(samples=10**9)
 
 MANY = 80  # keys
 NAMESPACES = (b"", b"a", b"users")
-FILLERS = 30  # keys a node that nobody cares about: they push the others out of memory
+FILLERS = 30  # filler keys per node: they push the others out of memory
 PAUSES_S = (0.05, 0.3, 0.7, 1.5, 4.0)  # how long a process is stopped by a signal
 FAULTS = (
     ("crash", 10), ("pause", 14), ("isolate", 8), ("cut", 8), ("one_way", 10), ("halves", 4),
@@ -39,7 +39,7 @@ OF_ONE_NODE = ("crash", "pause", "isolate", "stop", "cut_client", "kill")
 OF_A_BUSY_HOST = tuple(fault for fault in FAULTS if fault[0] in ("crash", "kill", "stop"))
 ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10))
-RARE = (("alone", 10), ("doubt", 10))  # what takes thousands of worlds to come about by itself
+RARE = (("alone", 10), ("doubt", 10))  # scenarios that take thousands of worlds to arise by chance
 SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in FAULTS)
 
 
@@ -70,13 +70,13 @@ class Plan:
     slow_close_s: float = 0.0  # for up to so long a store is being closed
     is_direct: bool = False  # clients also have direct connections
     is_starved: bool = False  # other programs have the processors most of the time, from the start
-    late: int = 0  # nodes that join for the first time in the midst of it
+    late: int = 0  # nodes that first join mid-run
     stop_grace_s: float = 0.5
     memory_bytes: int = SMALL_TIER_BYTES  # of hot and of warm, each
     is_full: bool = False  # clients read fillers and then store them, many more than fit
     is_on_etcd: bool = False  # the map, and not among the nodes
     voters: int = 0  # nodes that vote at first; operators change that. None: all, for ever
-    snapshots: float = 0.05  # probability that who is behind learns the newest map, and none before
+    snapshots: float = 0.05  # probability that a lagging node learns only the newest map
 
     @property
     def fillers(self) -> tuple[bytes, ...]:
@@ -111,7 +111,7 @@ def plan_of(seed: int) -> Plan:
 
 
 def _special(plan: Plan, seed: int) -> Plan:
-    """What is alike in every so many-th world."""
+    """The traits shared by every n-th world."""
     replicas = Random(f"copies {seed}").choices((1, 2, 3), (2, 6, 3))[0]
     plan = replace(plan, replicas=replicas)
     if seed % 8 == 7:
@@ -132,21 +132,21 @@ def _special(plan: Plan, seed: int) -> Plan:
 
 
 def roomy_plan(plan: Plan, late: int = 0) -> Plan:
-    """The same world, in which nothing that was written may be missed: there is room for all, and
-    whatever happens, happens to one node."""
+    """The same world, but no write may be lost: there is room for all, and every fault hits a
+    single node."""
     if late:  # some of many keys move between the others, too
         plan = replace(plan, keys=tuple(wire_key(b"", b"k%d" % i) for i in range(MANY)))
     return replace(plan, nodes=3 + late, late=late, replicas=max(2, plan.replicas),
                    on_quorum_loss="fence",
-                   # Who passes over a map gives up its copies, and the owner may be out.
+                   # A node that skips a map gives up its copies, and the owner may be out.
                    snapshots=0.0,
                    rough_s=6.0, spikes=0.0, lags=0.0, is_roomy=True, victims=("n2",),
                    faults=tuple(f for f in FAULTS if f[0] in OF_ONE_NODE))  # fmt: skip
 
 
 def planned_plan(plan: Plan, late: int = 0) -> Plan:
-    """The same roomy world, in which all that happens is planned: operators drain and restore nodes
-    and restart them, one quickly after the other, and wait for nothing."""
+    """The same roomy world with planned work only: operators drain, restore and restart nodes in
+    quick succession, without waiting."""
     return replace(roomy_plan(plan, late), faults=PLANNED, victims=(), fault_every_s=0.4,
                    touches=False, stop_grace_s=8.0)  # fmt: skip
 
@@ -182,7 +182,7 @@ def etcd_plan(plan: Plan) -> Plan:
 
 
 def voters_plan(plan: Plan) -> Plan:
-    """The same world with some nodes more, in which a few vote, and operators change who does."""
+    """The same world with more nodes, of which a few vote, and operators change the voters."""
     random = Random(f"voters {plan.seed}")
     nodes, voters = random.choice(((3, 1), (3, 2), (4, 2), (4, 3), (5, 3), (5, 3), (5, 4)))
     nodes = max(plan.nodes, nodes)

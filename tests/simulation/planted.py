@@ -1,4 +1,4 @@
-"""Bugs to plant in the real cores, one for each thing that must not go wrong.
+"""Bugs to plant in the real cores, one for each property that must hold.
 
 `planted(name)` is a context in which the cores have that bug. A simulation that finds nothing is
 worth something only if it finds these.
@@ -59,7 +59,7 @@ def _longer_lease(original: Any) -> Any:
 
 
 def _first_voters(original: Any) -> Any:
-    """Those of the settings, whoever votes by now."""
+    """Uses the voters of the settings, even after they have changed."""
 
     def other_voters(self: Any) -> Any:
         settings = self._settings

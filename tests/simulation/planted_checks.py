@@ -1,4 +1,4 @@
-"""Bugs to plant for the judges that others forestall: each demands one invariant by name."""
+"""Bugs for the checkers that others would pre-empt: each names the invariant that must find it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ SAME_VERSIONS = wrapped(EntryStore, "set_incarnation", _same_versions)
 
 
 def _taken_for_decided(original: Any) -> Any:
-    """What a node proposes is in its own map at once."""
+    """A node applies its proposals to its own map at once."""
 
     def propose(self: Coordinator, *args: Any) -> None:
         original(self, *args)
@@ -65,7 +65,7 @@ def _hasty(original: Any) -> Any:
 
 
 def _one_version_a_turn(stack: ExitStack) -> None:
-    """All that is written in a turn of the shard gets the same version."""
+    """All writes in one turn of the shard get the same version."""
     given: set[Directory] = set()
 
     def made(original: Any) -> Any:

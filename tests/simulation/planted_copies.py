@@ -22,7 +22,7 @@ CUTS = ("cut", "one_way", "flap", "isolate", "kill")
 
 
 def _in_any_order(original: Any) -> Any:
-    """Whatever comes is taken as the next one."""
+    """Any message is accepted as the next in order."""
 
     def replicate(self: ReplicationReceiver, request: Any, *rest: Any) -> Any:
         asked = request.fields
@@ -57,7 +57,7 @@ def _same_era(original: Any) -> Any:
 
 
 def _holds_on(original: Any) -> Any:
-    """Who keeps a slot no more shows all the same what it has of it."""
+    """A node that no longer replicates a slot still shows its entries."""
 
     def compare(self: ReplicaState, before: Any, *more: Any) -> None:
         floors = list(self.floors)

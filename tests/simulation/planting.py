@@ -1,4 +1,4 @@
-"""How a bug is planted in the real cores, and what the world is like in which it shows soon."""
+"""How a bug is planted in the real cores, and the kind of world that exposes it quickly."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OWNER, STALE, GROW = "one owner at a time", "stale read", "versions grow"
 COUNTED, CAS, EXPIRED = "counted once", "cas sees the newest", "expired read"
 LOST, WELL = "nothing is lost", "gets well"
 COPIES = (OLDER, KEPT, AGREE)
-# Those that find a bug of copies, or of owners, before any client is told what it should not be.
+# The checkers that find a bug of replication or ownership before any client sees a wrong result.
 JUDGES: dict[str, tuple[tuple[type, str], ...]] = {
     OLDER: ((ReplicationReceiver, "_judge"), (ReplicationReceiver, "_judge_audit")),
     KEPT: ((ReplicationReceiver, "_judge_keepers"),),
@@ -29,14 +29,14 @@ JUDGES: dict[str, tuple[tuple[type, str], ...]] = {
 
 
 def set_to(owner: Any, name: str, value: Any) -> Plant:
-    """TypeError if a function does not take what the original takes: it would not be this bug."""
+    """TypeError if a function's parameters differ from the original's: that is another bug."""
     if isfunction(value):
         signature(value).bind(*signature(getattr(owner, name)).parameters)
     return lambda stack: stack.enter_context(patch.object(owner, name, value))
 
 
 def wrapped(owner: Any, name: str, made: Callable[[Any], Any]) -> Plant:
-    """``made`` takes the original and returns what stands in its place."""
+    """``made`` takes the original and returns its replacement."""
     return lambda stack: stack.enter_context(patch.object(owner, name, made(getattr(owner, name))))
 
 
@@ -53,15 +53,15 @@ def only(*invariants: str) -> frozenset[str]:
 
 
 def muted(*invariants: str) -> Plant:
-    """Nobody looks whether these hold (`JUDGES`)."""
+    """Turn off the checks of these invariants (`JUDGES`)."""
     judges = [judge for invariant in invariants for judge in JUDGES[invariant]]
     return all_of(*[set_to(owner, name, lambda *told: None) for owner, name in judges])
 
 
 class Bug(NamedTuple):
     """``seed``: a world that has found it; ``found``: the invariants that it breaks; ``mute``:
-    those that would be found broken before; the others say what is special about the rough world
-    in which it shows soon."""
+    those that would fail first. The other fields describe the rough world that exposes it
+    quickly."""
 
     plant: Plant
     seed: int

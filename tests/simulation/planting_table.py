@@ -22,7 +22,7 @@ def invariant_cell(name: str) -> str:
 
 
 def worlds(name: str) -> str:
-    """How many it takes, from seed 0, until the bug is found by what it must be found by."""
+    """The number of worlds, from seed 0, until the expected invariant finds the bug."""
     seeds = (seed for seed in range(MOST) if found_in(name, seed) in BUGS[name].found)
     first = next(seeds, None)
     return f"more than {MOST}" if first is None else str(first + 1)

@@ -1,4 +1,4 @@
-"""What clients were promised: no old values, writes applied once, versions that only grow.
+"""The promises to clients: no old values, writes applied once, versions that only grow.
 
 Each call is judged when it ends, against all calls that ended before it began. Calls that a node
 answered while it knew itself in a minority are outside the promise (``on_quorum_loss`` says so):
@@ -53,7 +53,7 @@ class Call:
 
     @property
     def latest(self) -> float:
-        """When it can have taken effect at the latest."""
+        """The latest time at which it can have taken effect."""
         if self.outcome == "ok" and not self.is_weak:
             return self.ended
         return INF if self.outcome == "open" else max(self.deadline, self.ended) + UNKNOWN_S
@@ -87,7 +87,7 @@ class _Key:
         self.touches: list[Call] = []
 
     def add(self, call: Call) -> None:
-        # What was not there was another version, written before or after.
+        # The version that was absent was another one, written earlier or later.
         says_when = call.kind != "delete_version" or call.number
         self._know(call.ended, (call.version, call), (call.began if says_when else -INF, call))
 
@@ -99,7 +99,7 @@ class _Key:
         self.newest_began.append(began if began[0] > latest[0] else latest)
 
     def saw(self, read: Call, write: Call) -> None:
-        """Whoever read what a write has left knows as much as if that had been acknowledged."""
+        """A write whose value has been read counts as acknowledged."""
         self._know(read.ended, (read.version, read), (write.began, write))
 
     def before(self, at: float) -> int:
@@ -108,13 +108,13 @@ class _Key:
 
 
 class Promises:
-    """``judge`` raises Violation. ``loses_nothing``: memory has room for all, and never so many
-    nodes are out that an entry could be lost, so that no read may miss what was written."""
+    """``judge`` raises Violation. ``loses_nothing``: memory has room for all, and too few nodes are
+    out at once to lose an entry, so no read may miss a written key."""
 
     def __init__(self, loses_nothing: bool = False) -> None:
         self._loses_nothing = loses_nothing
         self.ttl_slack_s = TTL_SLACK_S
-        # What was acknowledged before may be lost, by the key (`losses`).
+        # By key: writes acknowledged before this time may be lost (`losses`).
         self.firm_since: dict[bytes, float] = {}
         # Without replicas no retry names its first attempt, so a write may be applied again.
         self.unnamed_until = -INF
@@ -198,7 +198,7 @@ class Promises:
             raise Violation("stale read", f"{call}\n  was stored again after  {first}")
 
     def _is_firm(self, write: Call | None) -> bool:
-        """Whether what was acknowledged then can have been lost by no failure."""
+        """Whether no failure can have lost a write that was acknowledged then."""
         return write is None or write.began >= self.firm_since.get(write.key, -INF)
 
     def _judge_miss(self, key: _Key, call: Call, write: Call) -> None:
@@ -218,7 +218,7 @@ class Promises:
     def _judge_write(self, key: _Key, call: Call) -> None:
         known = key.before(call.began)
         floor, newer = key.newest_version[known - 1] if known else (0, None)
-        # What is above the version that was deleted is newer than it; a delete has none of its own.
+        # A delete has no version of its own; any version above the deleted one is newer than it.
         least = floor if newer is not None and newer.kind == "delete_version" else floor + 1
         if call.version < least:
             raise Violation("versions grow", f"{call}\n  but before it  {newer}")
@@ -249,14 +249,15 @@ class Promises:
                 self._judge_step(key, key.counts[first], key.counts[second])
 
     def judge_counts(self) -> None:
-        """When all calls have ended: what was open while a count was judged has its own by now."""
+        """Run when all calls have ended: those that were open while a count was checked have their
+        results now."""
         for key in self._keys.values():
             for low, high in pairwise(key.counts):
                 self._judge_step(key, low, high)
 
     def _judge_step(self, key: _Key, low: tuple[int, int], high: tuple[int, int]) -> None:
-        """From one acknowledged count to the next: one more, or anew from FIRST, and between them
-        at most as many others as are of unknown outcome."""
+        """From one acknowledged count to the next, the counter grows by one or restarts from FIRST,
+        plus at most the number of calls of unknown outcome."""
         before, after = key.count_calls[low[0]], key.count_calls[high[0]]
         unseen = sum(
             other.began < after.ended and other.latest > before.began for other in key.doubtful
@@ -271,9 +272,9 @@ class Promises:
 
 
 def _counted_again(key: _Key, after: Call) -> int:
-    """How many calls that were open when ``after`` ended were answered when the counter had begun
-    anew: such a call may have counted before, too. With the counter the names of the calls that
-    it had counted were lost, and the call was repeated."""
+    """The number of calls that were open when ``after`` ended and were answered after the counter
+    restarted. Such a call may have counted twice: the names of the counted calls were lost with the
+    counter, and the call was retried."""
     again, is_anew, newest = 0, False, after.number
     for version, number in key.counts[bisect_left(key.counts, (after.version + 1, 0)) :]:
         is_anew, newest = is_anew or number <= newest, number
@@ -282,8 +283,8 @@ def _counted_again(key: _Key, after: Call) -> int:
 
 
 def _may_live(write: Call, touches: list[Call], at: float, slack_s: float) -> bool:
-    """Whether what was written may be read by a call that begins ``at``: by the write's own time to
-    live, or by that of a touch which no later one is known to have come after."""
+    """Whether a call that begins ``at`` may read this write, given its own time to live or that of
+    a touch that no later touch is known to have replaced."""
     touches = [touch for touch in touches if touch.latest >= write.began]
     return any(
         (call.ttl is None or at <= call.latest + call.ttl + slack_s)

@@ -1,4 +1,4 @@
-"""Looks on while a shard reads from its tiers: each read is judged at the moment it is made.
+"""Observes a shard's reads from its tiers, and checks each one when it is made.
 
 An answer may come long after: a batch waits for its slowest key, and may answer with what it read
 before the map changed.
@@ -14,7 +14,7 @@ from tiercluster.node.effects import Origin
 from tiercluster.node.entries.sight import Found
 from tiercluster.node.tiers.entry import HOT
 
-Judge = Callable[[int], None]  # told the place (`node/tiers/entry.py`) that was read from
+Judge = Callable[[int], None]  # receives the place (`node/tiers/entry.py`) that was read from
 
 
 def watch_reads(core: Any, judge: Judge) -> None:
@@ -52,7 +52,7 @@ def _watch_bulk(verbs: Any, judge: Judge) -> None:
 
 
 def _watch_shortest_way(hot: Any, judge: Judge) -> None:
-    """What `HotReads` finds is answered at once."""
+    """A hit in `HotReads` is answered at once."""
     original = hot._find
 
     def find(*args: Any) -> Any:

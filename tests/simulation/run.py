@@ -86,7 +86,7 @@ def _run_one(seed: int, trace: bool, kind: Kind) -> int:
 
 
 def _run_many(first: int, count: int, kind: Kind) -> int:
-    """A line for each world that is not well, and one at the end."""
+    """Print a line for each world that fails, and a summary."""
     gc.set_threshold(100_000, 50, 1000)  # a quarter less time
     alarms, started = 0, time.process_time()
     for seed in range(first, first + count):

@@ -118,7 +118,7 @@ class ShardSeat:
         self._checkers.request_taken(self._node, identity, request)
         self.step(Requested(identity, request))
 
-    # --- what arrives -----------------------------------------------------------------------------
+    # --- incoming messages ------------------------------------------------------------------------
 
     def arrived(self, identity: bytes, message: Any) -> None:
         """Something for the ROUTER socket."""

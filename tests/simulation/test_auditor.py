@@ -18,7 +18,7 @@ SEED = 2  # a world of three nodes
 
 
 def audited(seed: int) -> tuple[int, int]:
-    """Copies looked at, and found stale, in a world in which nothing fails."""
+    """The copies audited, and those found stale, in a world in which nothing fails."""
     world = World(seed, plan=replace(plan_of(seed), nodes=3, fault_every_s=1e6, rough_s=8.0))
     world.run()
     auditors: list[Any] = [node.core._engine._auditor for node in world.nodes if node.core]

@@ -22,7 +22,7 @@ MORE = 25  # worlds tried until a planted bug is found, from the one that found 
 
 
 def bugs() -> list[Any]:
-    """Of those that break an invariant the one found soonest; the others in the long suite."""
+    """For each invariant, the bug that is found soonest; the others run in the long suite."""
     soonest: dict[str, str] = {}
     for name in sorted(BUGS, key=lambda name: BUGS[name].seed):
         for invariant in BUGS[name].found:
@@ -45,7 +45,7 @@ def test_a_planted_bug_is_found(name: str) -> None:
 
 
 def invariants() -> set[str]:
-    """All that the code may raise a Violation of."""
+    """Every invariant that the code may raise a Violation for."""
     return {
         invariant
         for path in sorted(HERE.glob("*.py"))

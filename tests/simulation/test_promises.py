@@ -1,4 +1,4 @@
-"""The judges of counts and of versions: what they demand, and what they allow."""
+"""The checkers of counts and versions: the histories that they reject and accept."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ def test_in_the_other_kinds_of_world_too(kind: str, first: int) -> None:
 
 
 def digest(seed: int, hash_seed: str) -> int:
-    """Of its history in a process of its own."""
+    """The digest of its history, computed in a separate process."""
     code = (
         f"from tests.simulation.world import World; w = World({seed}); w.run(); "
         "print(w.loop.trace.digest)"

@@ -3,9 +3,9 @@
     log of the first voters --ChangeVoters is committed: it ends--> log of the next ones --> ...
 
 Nothing is decided until a majority of the new voters have learned of the end and elect a leader.
-Those whom the last leader has told know at once. The others elect one more in the old log, if they
-are a majority of it, or follow another member, when their coordinator asks for it. Who votes at
-once and who has to hear all others first, is decided as in the product.
+Members that the last leader told know at once. The others elect one more leader in the old log, if
+they are a majority of it, or follow another member, when their coordinator asks for it. As in the
+product, some vote at once and some must hear all others first.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from .network import Network
 NO_VOTE_YET = Sick("it has no vote yet")
 TOLD = 0.8  # probability that the last leader tells a member of the end before it moves on
 FORGOTTEN = 3  # commands of the last second, of which a journal does not say that they are decided
-CONNECT_S = (0.02, 0.6)  # until who follows another member hears of the map through it
+CONNECT_S = (0.02, 0.6)  # until a follower hears of the map through its member
 
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """One of the logs: whose it is, and where it begins and ends in the order of all commands."""
+    """One of the logs: its voters, and where it begins and ends in the order of all commands."""
 
     voters: tuple[str, ...]
     begin: int
@@ -79,7 +79,7 @@ class ConsensusOfGroups(Consensus):
         return self._logs[self._group].voters
 
     def why_not_whole(self) -> str:
-        """What is missing until all voters vote, empty if nothing."""
+        """The reason why not all voters vote yet; empty if they do."""
         missing = [name for name in self.voters if not self._may_vote(name)]
         return f"{missing} of {self.voters} have no vote yet" if missing else ""
 
@@ -108,8 +108,8 @@ class ConsensusOfGroups(Consensus):
         return 2 * len(near) > len(self.voters)
 
     def _hears_leader(self, seat: Seat) -> bool:
-        """Members of different logs do not talk to each other. Who has to ask all others for its
-        vote takes part in nothing before."""
+        """Members of different logs do not talk to each other. A member that must ask all others
+        for its vote takes no part until then."""
         part = self._parts[seat.voter.name]
         takes_part = part.group == self._group and (part.has_vote or self._has_asked_all(part))
         is_told = part.has_map if part.is_following else takes_part
@@ -119,7 +119,7 @@ class ConsensusOfGroups(Consensus):
         return len(part.answered) == len(self.voters) - 1
 
     def _term_of(self, seat: Seat) -> int:
-        """Who follows another member hears of no term."""
+        """A member that follows another hears of no term."""
         return 0 if self._parts[seat.voter.name].is_following else self.term
 
     # --- the end of a log -------------------------------------------------------------------------
@@ -130,7 +130,7 @@ class ConsensusOfGroups(Consensus):
 
     def _later(self, delay_s: float, action: Callable[..., None], node: str, command: Command,
                *args: object) -> None:  # fmt: skip
-        """What is under way when the log ends has no effect."""
+        """Proposals in flight when the log ends have no effect."""
 
         def act(*told: object) -> None:
             if self._group == group:

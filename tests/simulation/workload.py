@@ -1,4 +1,4 @@
-"""What the clients of a simulated world ask for, and what its operators do."""
+"""The calls of a simulated world's clients, and the actions of its operators."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ from .plan import NAMESPACES, PAUSES_S, Plan
 from .promises import FIRST, Call
 
 ADMIN_S = 1.0  # for a request of an operator
-AGAIN_S = 0.5  # until an operator tries again what failed, for up to PATIENCE_S
+AGAIN_S = 0.5  # until an operator retries a failed request, for up to PATIENCE_S
 PATIENCE_S = 4.0
 MOST_BUSY = 4  # calls of one client under way
 TIMEOUTS_S = (0.3, 1.0, 1.0, 3.0)
 PROPOSED_S = DECIDE_S + 0.5  # for so long a node may go on proposing what it was just asked for
 POPULAR_EACH = 9  # filler, where disks are full
-COUNTERS = 4  # each so many-th key is a counter
+COUNTERS = 4  # every n-th key is a counter
 CLEARS = 0.008  # of all calls
 KINDS = ("get", "get_many", "set", "set_many", "delete", "add", "replace", "cas")
 WEIGHTS = (40, 10, 25, 5, 6, 4, 4, 6)
@@ -66,7 +66,7 @@ class Workload:
         self._fillers = plan.fillers
         self._plain = tuple(k for k in plan.keys if k not in self._counters)
         self._count = 0
-        self._unpopular: dict[str, list[bytes]] = {}  # what each client has just read
+        self._unpopular: dict[str, list[bytes]] = {}  # each client's latest reads
         self._seen: dict[bytes, int] = {}  # a version that was read lately, for cas
         self._is_on = True
         self._kinds, self._weights = KINDS, WEIGHTS
@@ -200,7 +200,7 @@ class Operators:
         self._plan = plan
         self._clients = clients
         self._count = 0
-        self._asked: dict[str, float] = {}  # ids of what takes something out, and when
+        self._asked: dict[str, float] = {}  # ids of the commands that take something out, and when
 
     def act(self) -> None:
         """Something an operator may do at any time."""
@@ -257,7 +257,7 @@ class Operators:
         self.propose(Drain(**self._envelope(), node=node, tiers=tuple(TIERS)))
 
     def restore(self, node: str) -> None:
-        """Put everything on the node back; who is told that it did not work tries again."""
+        """Restore everything on the node; the operator retries after a failure."""
         for tier in TIERS:
             self._ask(Kind.FAULT, node, Fault(tier, "", 0.0, 1.0))
         self._restore(node, self._loop.now + PATIENCE_S)
@@ -274,8 +274,8 @@ class Operators:
         return {"id": f"op-{self._count}", "by": "operator", "time": self._loop.now}
 
     def is_waiting(self, consensus: Consensus, healed_at: float) -> bool:
-        """Whether something that was asked for is undecided and may still be committed. A node
-        that was stopped may hold it, and propose it when everything is healed."""
+        """Whether a requested command is undecided and may still be committed. A stopped node may
+        hold it, and propose it once everything is healed."""
         self._asked = {
             id: at for id, at in self._asked.items() if not outcome_of(consensus.state, id)
         }

@@ -1,4 +1,4 @@
-"""One simulated world: made from a plan, made rough for a while, healed, and looked at.
+"""One simulated world: built from a plan, run with faults for a while, healed, and checked.
 
 join --> rough: faults, clients, operators --> healed: all must be well again after a while
 """
@@ -33,10 +33,10 @@ from .workload import TIMEOUTS_S, Operators, Workload
 
 SLOTS = 64  # instead of 1024: nothing depends on it but the time that a new ring takes
 JOIN_S = 12.0
-BUSY_JOIN_S = 60.0  # while all are held up again and again, one may be in vain after the other
+BUSY_JOIN_S = 60.0  # while all nodes stall repeatedly, several attempts may fail in a row
 WELL_S = 9.0  # until all must be well after everything is healed
-DECIDED_S = 9.0  # until it is certain what became of each thing that operators asked for
-STOPPED_S = 9.0  # until who was asked to stop has handed over what it had
+DECIDED_S = 9.0  # until the outcome of every operator's request is certain
+STOPPED_S = 9.0  # until a stopping node has handed over its data
 CALM_S = 0.5
 AGREE_S = 3.0  # until all copies are there after the last change
 APART_S = 2.5  # until nobody waits for a node that its owner does not reach
@@ -70,7 +70,7 @@ def small_ring(seed: int) -> Iterator[None]:
 
 
 def _forget_rings() -> None:
-    """What was computed with another number of slots."""
+    """Clear the results cached for another number of slots."""
     for computed in (ring._choices, ring._leaders, ring._owners, replica_sets._holders):
         computed.cache_clear()
 
@@ -151,7 +151,7 @@ class World:
             self.loop.after(delay_s, lambda node=node: None if node.is_up else node.start())
 
     def _taking_part(self) -> list[SimNode]:
-        """All but those who have yet to join."""
+        """All nodes except those that have yet to join."""
         first = len(self.nodes) - self.plan.late
         return [node for at, node in enumerate(self.nodes) if at < first or node.boot]
 
@@ -169,8 +169,8 @@ class World:
             self.loop.run(self.loop.now + 0.1)
 
     def _get_well(self, operators: Operators) -> None:
-        """Operators wait for what they asked for last, restart what was removed, and put
-        everything back in service."""
+        """Operators wait for their last requests, restart removed nodes, and put everything back in
+        service."""
         healed_at = self.loop.now
         self.loop.run(healed_at + (FORGOTTEN_S if self.plan.compares else 0.6))
         self._wait(lambda: self._is_decided(operators, healed_at), DECIDED_S, "operators")
@@ -194,7 +194,7 @@ class World:
         self.loop.run(self.loop.now + CALM_S)
 
     def _is_back(self, removed: set[str]) -> bool:
-        """Who ends because it was removed is started once it is restored."""
+        """A node that ends because it was removed is started once it is restored."""
         for node in self.nodes:
             member = self.consensus.state.map.member(node.name)
             if member is None or member.state is NodeState.LEFT:
@@ -207,15 +207,15 @@ class World:
         return self._is_well()
 
     def _is_decided(self, operators: Operators, healed_at: float) -> bool:
-        """Without a majority nothing is decided: then who has stopped is started. Of two voters,
-        neither decides anything without the other."""
+        """Nothing is decided without a majority, so stopped nodes are started then. With two
+        voters, both are needed."""
         is_stuck = self.plan.voters or 2 * sum(n.is_up for n in self.nodes) <= len(self.nodes)
         for node in self.nodes:
             if is_stuck and not node.is_up:
                 node.start()
         return not operators.is_waiting(self.consensus, healed_at)
 
-    # --- being well -----------------------------------------------------------------------------
+    # --- health ---------------------------------------------------------------------------------
 
     def _is_well(self) -> bool:
         return not self._why_not()
@@ -243,7 +243,7 @@ class World:
         """Every client writes and reads every key, without an error."""
         self._call_all()
         self.loop.run(self.loop.now + CALM_S)
-        # The last of what was decided may have come just now, and copies follow.
+        # The last decision may have only just arrived, and replication follows it.
         self._wait(self._is_well, AGREE_S, "and stays so")
         self.checkers.promises.judge_counts()
         self.checkers.copies.compare(self.plan.is_roomy)

@@ -1,4 +1,4 @@
-"""The documentation as a site and on GitHub: every page has its place, and every link an end."""
+"""The documentation as a site and on GitHub: every page is listed, and every link resolves."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _prose(page: Path) -> str:
 
 
 def _anchors(page: Path) -> set[str]:
-    """Those that GitHub and the site both make."""
+    """The anchors that both GitHub and the site generate."""
     heads = re.findall(r"^#+ (.+)$", _prose(page), re.MULTILINE)
     plain = [re.sub(r"[^\w\s-]", "", head).strip().lower() for head in heads]
     return {re.sub(r"\s", "-", head) for head in plain if not re.search(r"[-\s]{2}", head)}

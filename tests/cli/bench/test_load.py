@@ -1,4 +1,4 @@
-"""The load generator: what it plays, what it measures, and that it notices a wrong value."""
+"""The load generator: its requests, its measurements, and that it notices a wrong value."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_popular_keys_come_often_and_the_same_seed_draws_the_same() -> None:
 
 
 def work(*, looks: int = 10**6, write: bool = False) -> Work:
-    """It is over after so many looks at it."""
+    """Reports that it is over after this many checks."""
     ticks, asked = itertools.count(), itertools.count()
     clock = lambda: next(ticks) * 0.001  # noqa: E731
     return Work(64, None, clock, 0.0, lambda: next(asked) >= looks, lambda: write)
@@ -161,7 +161,7 @@ def test_bench_that_is_never_answered_is_1(
 
 
 def damaged(file: Path, kept: int, more: bytes) -> Path:
-    """A gzip of many keys, of which only the beginning is as it was."""
+    """A gzip file of many keys, intact only at the beginning."""
     packed = gzip.compress(b"".join(b"key-%d\n" % (i * 7919) for i in range(20_000)))
     file.write_bytes(packed[:kept] + more)
     return file

@@ -1,4 +1,4 @@
-"""The demo's judge must find what it is there for."""
+"""The demo's checker finds the violations that it exists for."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ HOT = TierRef.parse("n2/hot")
 
 
 class Recorded:
-    """Nodes and a disk; it remembers what was done to them."""
+    """Fake nodes and a fake disk that record the calls made to them."""
 
     how = "recorded"
 

@@ -1,4 +1,4 @@
-"""What a drain is foreseen to do, and how that is compared with what came."""
+"""The forecast of a drain, and its comparison with the outcome."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KEYS = [NUMBERS[k] for k in itertools.islice(zipf_keys(zipf_weights(2000, 0.8), 
 
 @cache
 def played(then: Room) -> list[int]:
-    """What a node has for the second half of the keys if it has this room from there on."""
+    """A node's results for the second half of the keys, given this capacity from then on."""
     tiers = Miniature(ROOM, reads_per_s=1000.0)
     tiers.play(KEYS[:HALF])
     tiers.use(then)
@@ -39,7 +39,7 @@ def played(then: Room) -> list[int]:
 
 
 def told(share: float = 1.0, **more: object) -> dict[str, Any]:
-    """What that node answers to READ_SAMPLE."""
+    """That node's answer to READ_SAMPLE."""
     keys = [(place, key) for place, key in enumerate(KEYS) if key < share * 2**32]
     half = sum(place < HALF for place, _ in keys)
     reads = array("I", [key for _, key in keys]).tobytes()

@@ -18,8 +18,8 @@ from tiercluster.tiermap import Command, TierMap, TierRecovered, TierRef
 
 @dataclass
 class Rehearsal:
-    """``fails_over``, ``recovers``: whether what is hit goes out and comes back. ``on_get`` may
-    change what a read returns; ``refuses_writes`` fails them while anything is out."""
+    """``fails_over``, ``recovers``: whether the target goes out and comes back. ``on_get`` may
+    change the result of a read; ``refuses_writes`` fails writes while anything is out."""
 
     cluster: FakeCluster = field(default_factory=FakeCluster)
     store: dict[str, Any] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Game days: what is refused, what is planned, what is done, and what the verdict is."""
+"""Game days: refusals, plans, actions and verdicts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WITHOUT_QUORUM = {node: {"quorum": False} for node in NODES}
 
 
 def refused(run: Run, *flags: str) -> str:
-    """The reason; nothing was done, whether it was meant or only tried out."""
+    """Return the reason, and check that neither the real run nor the dry run did anything."""
     ran = run("gameday", "--yes", *flags)
     assert (ran.code, ran.out) == (6, "")
     dry = run("gameday", "--dry-run", *flags)

@@ -1,4 +1,4 @@
-"""Game days that are played: what is done, and what the verdict is."""
+"""Running a game day: its actions and its verdict."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_nodes_are_hit_as_the_scenario_says() -> None:
 
 
 def oldest(of: str = "") -> Callable[[str, Any], Any]:
-    """Reads of keys that begin like this find the first value they ever found."""
+    """Reads of keys with this prefix keep returning the first value that they found."""
     held: dict[str, Any] = {}
 
     def on_get(key: str, value: Any) -> Any:

@@ -38,7 +38,7 @@ def model(*, silent: Sequence[str] = ()) -> Model:
 
 
 def pressed(keys: str, start: Model | None = None) -> tuple[Model, list[Order]]:
-    """Names of keys with spaces between them."""
+    """Key names, separated by spaces."""
     now, orders = start or model(), []
     for key in keys.split():
         now, order = press(now, key)

@@ -51,7 +51,7 @@ def main() -> int:
 
 
 def _run(name: str, suite: Suite, workshop: Workshop, is_disturbed: bool) -> bool:
-    """Run one suite on a cluster of its own, and print what came of it; True if nothing failed."""
+    """Run one suite on its own cluster and print the result; True if nothing failed."""
     source = workshop.prepare(suite)
     with (
         tempfile.TemporaryDirectory() as data,

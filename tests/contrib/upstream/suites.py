@@ -1,4 +1,4 @@
-"""Which tests of which release run how, and which are left out, and why."""
+"""The suites: their releases, how they run, and which tests are skipped and why."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ QUICK = "gives a value 10 ms to live, which a call to a busy cluster may take"
 
 @dataclass(frozen=True)
 class Suite:
-    """``files``: ours, to their place in the source. ``left_out``: parts of test names, to the
-    reason."""
+    """``files`` maps our files to their place in the source; ``left_out`` maps parts of test names
+    to the reason for skipping them."""
 
     package: str
     version: str

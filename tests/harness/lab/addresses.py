@@ -1,4 +1,4 @@
-"""Hosts that have names, and other addresses after each start, as containers do."""
+"""Hosts with names, whose addresses change at each start, as containers' do."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def name_of(node: str) -> str:
 
 
 def by_name(stage: Stage) -> None:
-    """Nodes that listen on all of their addresses and tell each other and clients a name."""
+    """Nodes that listen on all their addresses and advertise a name."""
     names, cluster = Names(stage), stage.cluster
     names.give({node: int(address_of(node).rpartition(".")[2]) for node in cluster.ids})
     names.tell()
@@ -58,7 +58,7 @@ def by_name(stage: Stage) -> None:
 
 @contextmanager
 def moved_in_turn(stage: Stage) -> Iterator[frozenset[str]]:
-    """Each node in turn comes back at the address that the one before it had."""
+    """Each node in turn comes back at the previous node's old address."""
     cluster, names = stage.cluster, stage.get("names", Names)
     free = 40
     for node in cluster.ids:
@@ -74,8 +74,8 @@ def moved_in_turn(stage: Stage) -> Iterator[frozenset[str]]:
 
 @contextmanager
 def moved_at_once(stage: Stage) -> Iterator[frozenset[str]]:
-    """All are killed, and each comes back at the address that another one had. For a while, names
-    lead there too, to the wrong nodes."""
+    """All nodes are killed, and each comes back at another's address. For a while the names still
+    resolve to the old addresses, and so to the wrong nodes."""
     cluster, names = stage.cluster, stage.get("names", Names)
     had = [names.number(node) for node in cluster.ids]
     cluster.kill(*cluster.ids)

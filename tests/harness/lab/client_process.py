@@ -22,7 +22,7 @@ from tiercluster.errors import TierclusterError
 from .records import Call, ClientHistory, ClientPlan
 
 BULK = 16  # keys of a bulk call
-FIRST_MAP_S = 20.0  # the time-out of what is asked before the work begins
+FIRST_MAP_S = 20.0  # the time-out of calls before the work begins
 COUNTER_STEP = 1_000_000  # between the values at which counters start: no count reaches the next
 
 
@@ -51,7 +51,7 @@ class OwnKeys:
             self._write_these(list(self._own[start : start + BULK]))
 
     def look(self) -> None:
-        """Every key once more, when all is over."""
+        """Read every key once more at the end."""
         for start in range(0, len(self._own), BULK):
             self._read_these(self._own[start : start + BULK])
 
@@ -95,7 +95,7 @@ class OwnKeys:
         self._made("w", dict(numbers), call)
 
     def _delete(self) -> None:
-        """Answered at all is as good as done: afterwards the key is not there."""
+        """Any answer counts as done: afterwards the key is absent."""
         key = self._rng.choice(self._own)
         number = self._next(key)
 
@@ -198,7 +198,7 @@ class SharedKeys:
 
 
 class Host:
-    """The threads of this process. An error that is none of the client's own makes it fail."""
+    """Runs the threads of this process. Any error other than the client's own fails it."""
 
     def __init__(self, plan: ClientPlan) -> None:
         self._plan, self._stopping = plan, threading.Event()

@@ -1,4 +1,4 @@
-"""The clients of a run: processes that work side by side, and what each of them was told.
+"""The clients of a run: concurrent processes, and the results that each recorded.
 
 with Clients(("c1", "c2"), LIGHT, seed=1, nodes=cluster.addresses, directory=tmp_path) as clients:
     cluster.kill("n2")
@@ -20,14 +20,14 @@ from .records import ClientHistory, ClientPlan
 
 CLIENT_READY_S, CLIENT_STOP_S = 180.0, 60.0
 SHARED_KEYS, COUNTERS = 24, 16
-REDIS = "r"  # so begin the names of Redis clients
+REDIS = "r"  # the prefix of Redis clients' names
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What clients do. ``keys`` and ``threads`` are those of one client; it has as many threads for
-    keys of its own as for those that all write. ``redis``: each node's host has as many Redis
-    clients, which write the latter, too."""
+    """The clients' load. ``keys`` and ``threads`` are per client, which has that many threads for
+    its own keys and as many for the shared ones. ``redis``: the number of Redis clients on each
+    node's host; they also write the shared keys."""
 
     keys: int = 100
     value_bytes: int = 200
@@ -39,8 +39,8 @@ class Load:
 
 
 LIGHT = Load()
-# what a node's memory tiers hold is a tenth of it, so that most of it is on disk; and its cold
-# store is larger than the page cache of SQLite, or a disk that fails reads would not be noticed
+# A node's memory tiers hold a tenth of this, so most of it is on disk, where a failed read is
+# noticed.
 ON_DISK = Load(
     keys=700, value_bytes=16_000, sizes=(("hot", "1MiB"), ("warm", "1MiB"), ("cold", "64MiB"))
 )
@@ -56,8 +56,8 @@ def here(_: str) -> list[str]:
 
 
 class Clients:
-    """One process each, with what it is told in ``directory``. ``program``: the first words of a
-    client's command, the interpreter being the last of them."""
+    """One process for each client, with its records in ``directory``. ``program``: the start of a
+    client's command, ending with the interpreter."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class Clients:
             process.kill()
 
     def stop(self) -> list[ClientHistory]:
-        """What each recorded. AssertionError if one failed by an error that no client may raise."""
+        """Each client's records. AssertionError if one raised an error that no client may."""
         for process, plan in zip(self._processes, self._plans, strict=True):
             code = process.stop(CLIENT_STOP_S)
             assert code == 0, f"{plan.name} ended with {code}:\n{process.tail()}"

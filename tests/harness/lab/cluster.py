@@ -18,8 +18,8 @@ PORTS = NodePorts(7701, 7801, 7901)
 
 
 class LabCluster(ClusterUnderTest):
-    """``extra``: for each node, what its environment has besides the common one; read at each
-    start of the node. ``names``: what leads to a node, where that is not its address."""
+    """``extra``: additional environment for each node, read at each start. ``names``: a node's host
+    name, if it is not reached by its address."""
 
     def __init__(
         self,
@@ -59,10 +59,10 @@ class LabCluster(ClusterUnderTest):
     def environment(self, node: str) -> dict[str, str]:
         return super().environment(node) | self.extra.get(node, {})
 
-    # --- looking --------------------------------------------------------------------------------
+    # --- inspection -----------------------------------------------------------------------------
 
     def map_of(self, node: str) -> TierMap | None:
-        """What this member itself holds; None if it does not answer."""
+        """The map that this member itself holds; None if it does not answer."""
         try:
             with self.admin(node) as admin:
                 return admin.hello()
@@ -76,7 +76,7 @@ class LabCluster(ClusterUnderTest):
         return len(held) == 1 and all(m is not None and is_up(m) for m in maps)
 
     def wait_whole(self, timeout_s: float) -> float:
-        """The seconds it took. AssertionError that says what is not as it was."""
+        """Wait for recovery; return the seconds it took. AssertionError names the problem."""
         try:
             return wait_until(self.is_whole, "all members UP, with one map", timeout_s)
         except AssertionError as error:

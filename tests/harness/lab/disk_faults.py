@@ -1,4 +1,4 @@
-"""Faults of the disk below one node's cold tier, made by a shim below its C library."""
+"""Faults of the disk under one node's cold tier, injected by a preloaded shim."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def with_a_sick_disk(stage: Stage) -> None:
 
 
 def make_sick(stage: Stage, node: str) -> None:
-    """Its disk can be spoiled from its next start on."""
+    """Lets faults be injected into its disk from its next start on."""
     below = stage.cluster.data(node) / "cold"
     below.mkdir(parents=True)
     disk = SickDisk(stage.directory / f"disk-{node}", below, stage.rng.randrange(1, 2**31))

@@ -1,4 +1,4 @@
-"""When a packet arrives over a bad link, or whether: what the kernel's netem does, seeded."""
+"""A seeded model of a bad link, like the kernel's netem: whether and when a packet arrives."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Link:
 
 
 class Emulator:
-    """Links by (source, target); what has none arrives at once."""
+    """Links by (source, target); without a link, packets arrive at once."""
 
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)

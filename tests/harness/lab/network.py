@@ -45,13 +45,13 @@ def address_of(host: str) -> str:
 
 
 def one_way(sources: Iterable[str], targets: Iterable[str]) -> list[tuple[str, str]]:
-    """What the sources send to the targets."""
+    """The paths from the sources to the targets."""
     goals = list(targets)
     return [(source, target) for source in sources for target in goals]
 
 
 def between(some: Iterable[str], others: Iterable[str]) -> list[tuple[str, str]]:
-    """What they send to each other."""
+    """The paths between them, in both directions."""
     left, right = list(some), list(others)
     return one_way(left, right) + one_way(right, left)
 
@@ -70,11 +70,11 @@ class Network:
         return ["nsenter", f"--net=/run/netns/{host}", "--"]
 
     def cut(self, pairs: Pairs) -> None:
-        """What the first of each pair sends to the second is dropped."""
+        """Drop packets from the first host of each pair to the second."""
         raise NotImplementedError
 
     def mend(self) -> None:
-        """All links as at the start."""
+        """Restore all links."""
         raise NotImplementedError
 
     def close(self) -> None:
@@ -118,7 +118,7 @@ class BadLinks(Network):
         self._answer()
 
     def link(self, link: Link, pairs: Pairs) -> None:
-        """What the first of each pair sends to the second goes over such a link from now on."""
+        """From now on, packets from the first host of each pair to the second use this link."""
         numbers = [(number_of(source), number_of(target)) for source, target in pairs]
         self._tell({"link": asdict(link), "pairs": numbers})
 

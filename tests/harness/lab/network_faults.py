@@ -57,13 +57,13 @@ def leader_without_peers(stage: Stage) -> AbstractContextManager[frozenset[str]]
 
 
 def unheard(stage: Stage) -> AbstractContextManager[frozenset[str]]:
-    """What the victim's side sends does not arrive; it hears all."""
+    """Packets from the victim's side are dropped; it still receives."""
     side = side_of([stage.victim])
     return cut(stage, one_way(side, rest_of(stage, side)), [client_of(stage.victim)])
 
 
 def deaf(stage: Stage) -> AbstractContextManager[frozenset[str]]:
-    """What is sent to the victim's side does not arrive; it is heard by all."""
+    """Packets to the victim's side are dropped; it can still send."""
     side = side_of([stage.victim])
     return cut(stage, one_way(rest_of(stage, side), side), [client_of(stage.victim)])
 

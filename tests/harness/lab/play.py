@@ -17,7 +17,7 @@ WARM_S, AFTER_S, START_S = 1.5, 2.0, 30.0
 @dataclass(slots=True)
 class Outcome:
     """``back_s``: from the end of the fault until all members are UP and hold one map. ``broken``:
-    whatever else must not be."""
+    any other violations."""
 
     scenario: str
     seed: int

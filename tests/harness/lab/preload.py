@@ -1,4 +1,4 @@
-"""Shims below the C library: a disk that fails and a wall clock that jumps, for one process each.
+"""Preloaded shims for one process each: a disk that fails and a wall clock that jumps.
 
 disk = SickDisk(tmp_path, below=data / "cold")
 start(env=disk.env())
@@ -114,5 +114,5 @@ class WrongClock:
         }
 
     def jump(self, offset_s: float) -> None:
-        """Wrong by so much from now on."""
+        """Offset the clock by this much from now on."""
         OFFSET.pack_into(self._control.bytes, 0, offset_s)

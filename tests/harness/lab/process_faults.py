@@ -52,7 +52,7 @@ def all_killed(stage: Stage) -> Iterator[frozenset[str]]:
 
 @contextmanager
 def rolling(stage: Stage) -> Iterator[frozenset[str]]:
-    """Each node in turn stopped cleanly and started again, the next when all is well."""
+    """Stop and restart each node in turn, waiting for the cluster to recover in between."""
     for node in stage.cluster.ids:
         code = stage.cluster.stop(node)
         assert code == 0, f"{node} ended with {code}"
@@ -92,7 +92,7 @@ def on_a_disk(stage: Stage) -> None:
 
 @contextmanager
 def powerless(stage: Stage) -> Iterator[frozenset[str]]:
-    """All at one moment; only what was synced is there afterwards."""
+    """All nodes lose power at once; only synced data survives."""
     disk = stage.get("disk", Ext4Disk)
     disk.cut_power()
     stage.cluster.kill(*stage.cluster.ids)
@@ -138,8 +138,8 @@ def with_a_wrong_clock(stage: Stage) -> None:
 
 
 def clock_jumps(offset_s: float) -> Fault:
-    """The victim's wall clock, and back. What lives two seconds must end, what lives ten minutes
-    must not, whoever owns it."""
+    """The victim's wall clock jumps, and jumps back. A TTL of two seconds must expire and one of
+    ten minutes must not, whichever node owns the key."""
 
     @contextmanager
     def fault(stage: Stage) -> Iterator[frozenset[str]]:

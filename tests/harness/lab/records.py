@@ -1,4 +1,4 @@
-"""What the clients of a laboratory were asked to do and what they were told: plans and histories.
+"""The plans and recorded histories of a laboratory's clients.
 
 All processes of a machine share one monotonic clock, so calls of several clients can be compared.
 """
@@ -17,9 +17,9 @@ from tiercluster.checks.lincheck import HistoryOp
 
 @dataclass(frozen=True, slots=True)
 class ClientPlan:
-    """What one client process does. ``own`` are the keys it alone writes, ``all_own`` those of all
-    clients, which it reads; ``shared`` are written by all. ``pause_s``: between the calls of one
-    thread."""
+    """The plan of one client process. ``own`` are the keys it alone writes, ``all_own`` those of
+    all clients, which it reads; ``shared`` are written by all. ``pause_s``: between the calls of
+    one thread."""
 
     name: str
     nodes: str
@@ -46,7 +46,7 @@ class ClientPlan:
 
 
 class Call(NamedTuple):
-    """A call about a key with one writer. ``number``: what was written or found, None for a miss;
+    """A call on a key with one writer. ``number``: the value written or found, None for a miss;
     ``error``: the exception's name, empty if it was answered; ``stored``: for a write."""
 
     key: str
@@ -60,7 +60,7 @@ class Call(NamedTuple):
 
 @dataclass(slots=True)
 class ClientHistory:
-    """All calls of one client process; ``owners``: who owned its keys at the start."""
+    """All calls of one client process; ``owners``: the owners of its keys at the start."""
 
     name: str
     calls: list[Call] = field(default_factory=list)

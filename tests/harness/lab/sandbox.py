@@ -1,7 +1,7 @@
 """Runs a part of the tests where its faults cannot leak: own network, mounts and process tree.
 
-What it leaves behind (namespaces, devices, rules, mounts, children) is taken away by the kernel
-when it ends, however it ends. No route leads out of it.
+However it ends, the kernel removes its namespaces, devices, rules, mounts and children. No route
+leads out of it.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ def run_inside(command: Sequence[str], log: Path, timeout_s: float) -> int:
 
 
 def settle_in() -> None:
-    """To be called once by what runs inside, before anything else."""
+    """Call once inside the sandbox, before anything else."""
     run("mount", "-t", "tmpfs", "tmpfs", "/run")
     run("ip", "link", "set", "lo", "up")
 
 
 def run(*command: str, text: str = "") -> str:
-    """What it printed. RuntimeError with its own words when it fails."""
+    """Run a command and return its output. RuntimeError with its message if it fails."""
     done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip()}")

@@ -3,8 +3,8 @@
 python -m tests.harness.lab.soak MINUTES SEED DIRECTORY
 
 Faults that end a process strike the last node only, so that the others' processes live from the
-first minute to the last and can be judged: what they take in the last quarter of the time is
-compared with the second quarter.
+first minute to the last and can be judged: their usage in the last quarter of the time is compared
+with the second quarter.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ OF_THE_LAST: tuple[Fault, ...] = (process.killed, process.wiped)
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """Of one process at one time, in seconds since the start."""
+    """One process at one time, in seconds since the start."""
 
     at: float
     resident_bytes: int
@@ -138,7 +138,8 @@ def soak(minutes: float, seed: int, directory: Path) -> SoakOutcome:
 
 
 def _round(stage: Stage) -> tuple[str, CutOff]:
-    """One fault and the way back, in ROUND_S; what and where it was, and who was cut off by it."""
+    """One fault and the recovery, within ROUND_S. Returns the fault, its target, and the clients
+    that it cut off."""
     began, rng, last = time.monotonic(), stage.rng, stage.cluster.ids[-1]
     fault = rng.choice([*OF_ANY, *OF_THE_LAST])
     stage.victim = last if fault in OF_THE_LAST else rng.choice(stage.cluster.ids)

@@ -1,4 +1,4 @@
-"""What a scenario plays on: a network, a cluster, its clients, and instruments put into them."""
+"""The setting of a scenario: a network, a cluster, its clients, and their instruments."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Stage:
         self.victim = self.rng.choice(self.cluster.ids)
 
     def put(self, name: str, instrument: object) -> None:
-        """Keeps what a preparation made for the fault that uses it."""
+        """Keeps the result of a preparation for the fault that uses it."""
         self._instruments[name] = instrument
 
     def get(self, name: str, kind: type[T]) -> T:
@@ -56,7 +56,7 @@ class Stage:
         return [node for node in self.cluster.ids if node not in nodes]
 
     def client(self) -> Client:
-        """The operator's, that is never cut off."""
+        """The operator's connection, which is never cut off."""
         keys = self.cluster.client_keys
         return Client(self.cluster.addresses, keys=keys, on_error="miss")
 
@@ -80,8 +80,8 @@ def nothing(_: Stage) -> None:
 @dataclass(frozen=True, slots=True)
 class Scenario:
     """``prepare`` is called before the nodes start, ``fault`` while clients work; it holds for
-    ``hold_s``, and within ``back_s`` of its end all must be as before. ``is_excused``: what the
-    cut-off clients are told is the exception that the documentation makes."""
+    ``hold_s``, and within ``back_s`` of its end all must be as before. ``is_excused``: the results
+    of cut-off clients fall under the documented exception."""
 
     name: str
     fault: Fault
@@ -101,7 +101,7 @@ def client_of(node: str) -> str:
 
 
 def complaints(cluster: LabCluster) -> list[str]:
-    """What must never happen, as the nodes count and log it."""
+    """Violations that the nodes themselves count and log."""
     found = []
     for node in cluster.ids:
         found += [f"{node} counts {line}" for line in _alarms(cluster, node)]

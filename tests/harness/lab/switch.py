@@ -24,7 +24,7 @@ TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 DEVICE, MTU = "eth0", 1500
 IDLE_S = 1.0
 AT_ONCE = 64  # packets from one host before the others have a turn
-MAX_WAITING = 20_000  # packets on their way; what comes then is lost, as on a full router
+MAX_WAITING = 20_000  # packets in flight; more are lost, as on a full router
 Packet = tuple[float, int, int, bytes]  # when, order, target, bytes
 
 

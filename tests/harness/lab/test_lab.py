@@ -1,4 +1,4 @@
-"""The instruments themselves: each must do what it is there for, and only that."""
+"""Tests of the laboratory's instruments: each does its job and nothing else."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""Judges what the clients of a run were told, when all is over.
+"""Checks the results that the clients of a run recorded, after the run.
 
 Keys with one writer: a read that started after write k was acknowledged returns k or more, or
 misses; after an acknowledged delete, more than its number. Keys that all write: one order of all
-calls explains the answers (`tests.harness.lincheck`).
+calls explains the answers (`tiercluster.checks.lincheck`).
 
-The documentation makes one exception (docs/operations.md, "Quorum lost"): what clients are told on
-the side that has lost its quorum, with `on_quorum_loss = "serve"`. Their reads are not judged while
-a `CutOff` lasts, and their writes are of unknown outcome. Nothing else is excused.
+The documentation makes one exception (docs/operations.md, "Quorum lost"): clients on the side that
+has lost its quorum, with `on_quorum_loss = "serve"`. Their reads are not judged while a `CutOff`
+lasts, and their writes are of unknown outcome. Nothing else is excused.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .records import Call, ClientHistory
 
 @dataclass(frozen=True, slots=True)
 class CutOff:
-    """These clients were on the smaller side from ``since`` to ``until``, when all was whole."""
+    """These clients were on the smaller side from ``since`` until all was healed at ``until``."""
 
     clients: frozenset[str]
     since: float
@@ -76,7 +76,7 @@ class Verdict:
 def judge(
     histories: Sequence[ClientHistory], cuts: Sequence[CutOff] = (), *, is_excused: bool = False
 ) -> Verdict:
-    """``is_excused``: what the clients were told while they were cut off is not judged."""
+    """``is_excused``: results that clients got while cut off are not checked."""
     verdict, excused = Verdict(), Cuts(cuts if is_excused else ())
     for history in histories:
         verdict.ops += len(history.calls) + len(history.ops)
@@ -92,7 +92,7 @@ def judge(
 
 
 class Numbers:
-    """What was written to one key: which numbers had begun, and which were acknowledged, when."""
+    """The writes to one key: when each number was begun and acknowledged."""
 
     def __init__(self) -> None:
         self._begun_at: list[float] = []

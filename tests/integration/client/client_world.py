@@ -17,7 +17,7 @@ def connect_to_all(fake: FakeCluster, client: Client) -> None:
 
 
 def once(*answers: Answer | None, then: Callable[[Request], Answer | None]) -> Any:
-    """A script: these answers first, then what ``then`` says."""
+    """A script: these answers first, then those of ``then``."""
     left = list(answers)
     return lambda request: left.pop(0) if left else then(request)
 
@@ -26,7 +26,7 @@ LEASE_MS = int(NEAR_LEASE_S * 1000)
 
 
 class Coherent:
-    """A fake node that grants leases, watches all it is asked for, and can lose its news."""
+    """A fake node that grants leases, watches every key requested, and can lose invalidations."""
 
     def __init__(self, cluster: FakeCluster, node: str = "n1") -> None:
         self.node = cluster[node]

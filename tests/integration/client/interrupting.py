@@ -1,5 +1,5 @@
-"""Interrupts a client with a near cache at each line of its own that runs in some work, as signal
-handlers, destructors and time limits do: `python interrupting.py ADDRESS cut|again EVERY`.
+"""Interrupts a client with a near cache at each of its lines during some work, as signal handlers,
+destructors and time limits do: `python interrupting.py ADDRESS cut|again EVERY`.
 
 "cut" raises an exception there, "again" calls the same client from there. EVERY 5 takes each
 fifth line.
@@ -28,7 +28,7 @@ class Cut(BaseException):
 
 
 def at_lines(found: Callable[[Place], object], work: Callable[[], object]) -> None:
-    """Tell of each line of the client that runs in ``work``, in this thread."""
+    """Report each line of the client that ``work`` runs in this thread."""
 
     def trace(frame: FrameType, event: str, arg: object) -> Any:
         name = frame.f_code.co_filename
@@ -67,7 +67,8 @@ def descriptors() -> int:
 
 
 def use(client: Client, name: str) -> None:
-    """``name`` is not used again: who is cut short while it is granted a lease leaves it behind."""
+    """``name`` is not reused: a call that is cut short while it is granted a lease leaves it
+    behind."""
     client.set("k", 1)
     client.get("k")
     client.get_many(["k", "l"])

@@ -1,4 +1,4 @@
-"""Admin against nodes that are in memory: what it returns, and what it raises."""
+"""Admin against in-memory nodes: its results and its errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What only AsyncClient has: tasks, turns of the loop, cancellation."""
+"""Behaviour specific to AsyncClient: tasks, turns of the loop, cancellation."""
 
 from __future__ import annotations
 
@@ -226,7 +226,7 @@ def test_events_reach_coroutine_functions(fake: FakeCluster) -> None:
 def test_who_waits_for_events_and_calls_nothing_stays_subscribed(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node forgets who has not renewed its subscription for a while."""
+    """A node drops a subscription that has not been renewed for a while."""
     monkeypatch.setattr(connections, "RENEW_S", 0.1)
 
     def subscriptions() -> int:
@@ -234,7 +234,7 @@ def test_who_waits_for_events_and_calls_nothing_stays_subscribed(
 
     async def test(client: AsyncClient) -> None:
         await client.on_event(lambda event: None)
-        await asyncio.sleep(0.5)  # what it asks at its start is over
+        await asyncio.sleep(0.5)  # its start-up requests are done
         before = subscriptions()
         async with asyncio.timeout(5):
             while subscriptions() < before + 3:

@@ -1,4 +1,4 @@
-"""What is built from other calls, over sockets: the same tests for Client and AsyncClient."""
+"""Compound calls over sockets: the same tests for Client and AsyncClient."""
 
 from __future__ import annotations
 

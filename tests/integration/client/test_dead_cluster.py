@@ -1,4 +1,4 @@
-"""A cluster that is away: the first calls wait for it, the next ones do not."""
+"""An unreachable cluster: the first calls wait for it, later ones do not."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.session import blocking, outages
 
 CALLS = 50
-LONG_S = 3600.0  # a test in which a call waits for so long does not end
+LONG_S = 3600.0  # long enough to hang a test whose call waits for it
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +68,7 @@ def test_tasks_that_call_together_fail_together(nobody: str) -> None:
 def test_a_node_that_nobody_follows_is_not_waited_for_by_each_call(
     fake: FakeCluster, waits: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As when the quorum is lost: the map says that it is up, for ever."""
+    """As when the quorum is lost: the map keeps showing the node as up."""
     monkeypatch.setattr(outages, "PATIENCE_S", 0.0)
     good, bad = fake.key_of("n1"), fake.key_of("n2")
     with Client(fake.address, timeout=0.3) as client:

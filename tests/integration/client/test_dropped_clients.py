@@ -1,4 +1,4 @@
-"""Clients that nobody closed: what becomes of them is not the program's end."""
+"""Clients that were never closed do not crash the program."""
 
 from __future__ import annotations
 

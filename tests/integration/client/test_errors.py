@@ -1,4 +1,4 @@
-"""What a caller is told when a node refuses, or answers nonsense."""
+"""The errors that a caller gets when a node refuses, or answers nonsense."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A program whose threads are gevent's greenlets: who waits for an answer stops only itself."""
+"""Under gevent, waiting for an answer blocks only the calling greenlet."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_other_greenlets_run_while_a_call_waits(single: FakeCluster) -> None:
 def test_where_there_is_no_poll_a_call_does_without(
     single: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """eventlet takes it away."""
+    """eventlet removes it."""
     monkeypatch.delattr(select, "poll")
     with Client(single.address, timeout=20) as client:
         assert client.set("k", 1)

@@ -1,4 +1,4 @@
-"""Calls that something interrupts at any place: an exception, or another call by its thread."""
+"""Calls interrupted at any line, by an exception or by another call from the same thread."""
 
 from __future__ import annotations
 

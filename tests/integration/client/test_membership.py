@@ -105,7 +105,7 @@ def test_a_cluster_set_up_anew_at_the_same_address_is_accepted(
 
 
 def replaced(fake: FakeCluster, node: str, tier_map: TierMap) -> None:
-    """Another process at the node's address, with another map."""
+    """Start another process at the node's address, with another map."""
     fake[node].stop()
     new = FakeNode(fake.context, port=fake[node].port)
     new.id, fake.nodes[node] = node, new

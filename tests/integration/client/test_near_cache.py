@@ -1,4 +1,4 @@
-"""The near cache on real nodes: who writes is heard by who keeps, and nobody reads their past."""
+"""The near cache on real nodes: writes invalidate copies, and a writer reads its own writes."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_repeated_read_asks_no_node(near: Client, writer: Client) -> None:
 
 
 def test_a_value_with_tags_is_never_kept(near: Client, writer: Client) -> None:
-    """Else it would be served until its node tells, and no node knows of tags."""
+    """Otherwise it would be served until its node invalidates it; nodes know nothing of tags."""
     for turn in range(20):
         writer.set("k", turn, tags=["x"])
         assert [near.get("k"), near.get("k"), near.get_many(["k"])] == [turn, turn, {"k": turn}]
@@ -100,7 +100,7 @@ def test_a_client_reads_its_own_writes(near: Client) -> None:
 
 
 def test_threads_read_the_writes_of_each_other(near: Client) -> None:
-    """A read of one thread that is on its way while another writes must not bring the past back."""
+    """A read in flight in one thread while another writes must not bring the old value back."""
     near.set("k", 0)
     keep(near, "k")
     done, stop, wrong = [0], threading.Event(), list[tuple[int, int]]()

@@ -1,4 +1,4 @@
-"""The near cache against nodes that do not play along: old, forgetful or silent ones."""
+"""The near cache against uncooperative nodes: old, forgetful or silent ones."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def test_a_client_that_does_not_read_asks_for_no_lease(
 
 
 def test_a_copy_that_outlived_a_write_is_found_out(single: FakeCluster, near: Client) -> None:
-    """The node tells of no change, which is a bug; the near cache looks whether there is one."""
+    """The node reports no change, which is a bug; the near cache's audit finds the change."""
     Coherent(single)
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")

@@ -180,7 +180,7 @@ def test_a_closed_client_says_so(fake: FakeCluster) -> None:
 
 
 def test_the_deadline_of_a_clear_is_that_of_the_whole_call(single: FakeCluster) -> None:
-    """Each of its requests is answered in time, and there is no end of them."""
+    """Each request is answered in time, but the requests never end."""
     single["n1"].script(Kind.DELETE_PREFIX, lambda _: (Status.OK, Count(1, 0), b""))
 
     async def clear() -> None:

@@ -1,4 +1,4 @@
-"""What the clients of `tiercluster.telemetry` report."""
+"""The reports of the clients in `tiercluster.telemetry`."""
 
 from __future__ import annotations
 

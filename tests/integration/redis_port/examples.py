@@ -1,4 +1,4 @@
-"""What Redis and our port both answer, and a connection to ask either."""
+"""Commands that Redis and our port answer alike, and a connection to either."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def examples() -> list[tuple[str, str]]:
 
 
 class Wire:
-    """One connection, without a client's interpretations."""
+    """One raw connection, without a client library's interpretation of answers."""
 
     def __init__(self, port: int) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), 20)

@@ -1,6 +1,7 @@
 """Redis clients of two nodes that have keys, behind a password and TLS.
 
-On a busy machine a node may be voted out for a moment: what depends on that is waited for."""
+On a busy machine a node may be voted out for a moment: the tests wait wherever that matters.
+"""
 
 from __future__ import annotations
 
@@ -174,7 +175,7 @@ def test_a_new_certificate_and_password_are_used_without_a_restart(
                 return False
 
         wait_until(is_renewed, "the new certificate is shown")
-        assert before.get("k") == b"1"  # who is connected stays so
+        assert before.get("k") == b"1"  # existing connections stay open
 
 
 def test_a_port_that_everybody_could_use_is_refused(

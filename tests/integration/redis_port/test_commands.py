@@ -1,6 +1,6 @@
 """Redis clients at the Redis port of a real node.
 
-EXAMPLES are also played to Redis itself where it is installed: they say what both answer.
+EXAMPLES are also played to Redis itself where it is installed: both must give these answers.
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ def test_resp3_has_maps_and_its_own_null(cluster: RedisClusterUnderTest, wire: W
 def test_a_client_that_keeps_values_is_told_when_they_change(
     cluster: RedisClusterUnderTest, ours: Client
 ) -> None:
-    """By redis-py's own cache."""
+    """Uses redis-py's client-side cache."""
     port = cluster.redis_port()
     names = [f"kept{i}" for i in range(30)]
     ours.set_many(dict.fromkeys(names, b"old"))

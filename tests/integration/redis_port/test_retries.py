@@ -1,4 +1,4 @@
-"""What a Redis client is told that lost its connection before the answer, and asked again."""
+"""A Redis client that loses its connection before the answer, and retries."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.harness.redis_cluster import RedisClusterUnderTest
 
 
 class Lossy(socketserver.ThreadingTCPServer):
-    """Passes all on to a Redis port, but hangs up in place of the first answer to ``command``."""
+    """A proxy to a Redis port that hangs up instead of relaying the first answer to ``command``."""
 
     daemon_threads = True
 

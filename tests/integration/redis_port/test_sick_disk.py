@@ -1,4 +1,4 @@
-"""What a Redis client may take for gone while the disk fails."""
+"""When a Redis client may treat a key as deleted while the disk fails."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Members under a virtual clock with links that deliver one message when told to: for step-by-step
-proofs on the real code, of the plain library or of ours.
+"""Members under a virtual clock, with links that deliver one message on command, for step-by-step
+proofs on the real code of the plain library or of ours.
 
 Links are first-in first-out and lose what is in flight when they are cut, as TCP does. The plain
-library gets a journal that never loses anything, so what is found is its core's doing.
+library gets a journal that never loses anything, so any defect found is in its core.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ MACHINE: Machine[Commands] = Machine(
 
 
 class Clock:
-    """Moves a little with every look: the library waits in loops for time to pass."""
+    """Advances a little at every reading, because the library busy-waits for time to pass."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -126,8 +126,8 @@ class PlainMachine(SyncObjConsumer):
 
 
 class Eager(HardenedSyncObj[Commands]):
-    """Stands when told to: the directed scripts say who is elected, and what they prove does not
-    hang on the pre-vote."""
+    """Stands for election on command: the scripts choose the leader, and their proofs do not depend
+    on the pre-vote."""
 
     def _SyncObj__connectedToAnyone(self) -> bool:
         return True
@@ -292,7 +292,7 @@ class Bench:
         self.run(seconds, names)
         assert self.leads(name)
 
-    # --- looking ----------------------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------
 
     def private(self, name: str, field: str) -> Any:
         return getattr(self.members[name], f"_SyncObj__{field}")
@@ -314,7 +314,7 @@ class Bench:
         return sorted(command for command, reason in self.outcomes.items() if reason == 0)
 
     def lost(self, name: str) -> list[str]:
-        """What was acknowledged and is not in this member's state."""
+        """The acknowledged commands that are missing from this member's state."""
         return [command for command in self.acknowledged if command not in self.applied(name)]
 
     def settle(self, names: str | None = None) -> str:

@@ -1,9 +1,9 @@
-"""Whole members under a virtual clock in bad weather: the real code from journal to links.
+"""Whole members under a virtual clock and random faults: the real code from journal to links.
 
-Only the sockets, the clock and the threads are stood in for. Messages travel as bytes, on links
-that keep their order and lose what is in flight when they break. A crash is a power cut: of what
-was written to the journal without a sync, any part may be missing afterwards. A wiped disk is an
-empty directory. Invariants are checked after every tick of every member:
+Only the sockets, the clock and the threads are fakes. Messages travel as bytes, on links that keep
+their order and lose what is in flight when they break. A crash is a power cut: of what was written
+to the journal without a sync, any part may be missing afterwards. A wiped disk is an empty
+directory. Invariants are checked after every tick of every member:
 
 - never two leaders in one term;
 - all members apply one and the same sequence of commands, for ever (so nothing that was applied
@@ -116,7 +116,7 @@ class World:
         self.checked[name] = 0
 
     def crash(self, name: str) -> None:
-        """A power cut: any part of what was not synced may be missing."""
+        """A power cut: any part of the unsynced data may be lost."""
         self.counts["crash"] += 1
         member = self.members.pop(name)
         journal = member.consensus._SyncObj__raftLog
@@ -150,7 +150,7 @@ class World:
 
     @property
     def wiped(self) -> int:
-        """Members that have forgotten what they promised and have not caught up yet."""
+        """Members that have forgotten their promises and have not caught up yet."""
         return sum(
             name not in self.members or not self.members[name].admission.may_vote
             for name in self.names
@@ -289,7 +289,7 @@ class World:
                     self.slow.add((a, b))
 
     def _usurp(self, name: str) -> None:
-        """The pre-vote makes elections rare; what it protects must hold without it."""
+        """The pre-vote makes elections rare; the invariants must also hold without it."""
         consensus = self.members[name].consensus
         if consensus._admission.may_vote and not consensus.is_leader:
             consensus._prevote._asked_at = self.clock.now

@@ -96,7 +96,7 @@ def test_a_heartbeat_commits_only_what_it_has_verified(ours: Bench) -> None:
 
 
 def test_a_new_link_takes_back_what_the_member_had_acknowledged(ours: Bench) -> None:
-    """It may have lost its disk in between; what it still has it acknowledges again."""
+    """It may have lost its disk meanwhile; it acknowledges again the entries that it still has."""
     ours.elect("A")
     ours.put("A", "c")
     ours.run(1)

@@ -1,9 +1,9 @@
-"""Voters that change while they work, in the same bad weather.
+"""Voters that change while they work, under the same random faults.
 
-Every node runs, whether it votes or not, and hears of newer states from others now and then. What a
-node does about other voters is `take_up`, as in `node/workers/replicas.py`. The invariants are
-those of `raft_world`, across all groups of voters: one sequence of commands for ever, one leader in
-each term, one vote in it.
+Every node runs, whether it votes or not, and hears of newer states from others now and then. A node
+handles a change of voters in `take_up`, as in `node/workers/replicas.py`. The invariants are those
+of `raft_world`, across all groups of voters: one sequence of commands for ever, one leader in each
+term, one vote in it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Peers = tuple[tuple[str, str], ...]
 
 
 class State(NamedTuple):
-    """``voters``: each with that of its processes that ran when it was named."""
+    """``voters``: each with the process that was running when it was named."""
 
     since: int
     voters: dict[str, int]
@@ -113,7 +113,7 @@ class VotersWorld(World):
         self.members[name], self.groups[name], self.checked[name] = member, group, 0
 
     def take_up(self, name: str, state: State) -> None:
-        """The node has learned that others vote now."""
+        """The node has learned that the voters have changed."""
         member = self.members.pop(name, None)
         had_vote = member is not None and member.admission.may_vote
         if member is not None:
@@ -135,7 +135,7 @@ class VotersWorld(World):
         del self.processes[name], self.known[name]
         World.crash(self, name)
 
-    # --- what the weather asks for ----------------------------------------------------------------
+    # --- random events ----------------------------------------------------------------------------
 
     @property
     def away(self) -> list[str]:

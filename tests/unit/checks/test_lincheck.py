@@ -57,7 +57,7 @@ def _effect(
 
 
 def spoiled(history: list[HistoryOp], rng: random.Random) -> list[HistoryOp]:
-    """With one read answered by any value of its key: often, not always, a lie."""
+    """With one read changed to any value of its key: often, but not always, a violation."""
     reads = [i for i, o in enumerate(history) if o.f == "r" and o.ret != INF]
     if not reads:
         return history
@@ -152,7 +152,7 @@ def mixed(n: int, rng: random.Random) -> list[HistoryOp]:
 
 
 def brute_forgetful(ops: Sequence[HistoryOp]) -> bool:
-    """As `brute`, for `cache`, where a counter may have been forgotten before any increment."""
+    """Like `brute`, for `cache`, where a counter may have been forgotten before any increment."""
     must = [o for o in ops if o.ret != INF]
     may = [o for o in ops if o.ret == INF]
     subsets = itertools.chain.from_iterable(

@@ -1,4 +1,4 @@
-"""Arguments, URLs, the environment, keys and what an import costs."""
+"""Arguments, URLs, the environment, keys and the cost of an import."""
 
 from __future__ import annotations
 

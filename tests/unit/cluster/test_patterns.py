@@ -1,4 +1,4 @@
-"""Glob patterns, beside a slow matcher that follows Redis's own, character by character."""
+"""Glob patterns, compared with a slow matcher that follows Redis's own character by character."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Values and TTLs: what is written comes back, and the flags say how."""
+"""Values and TTLs: every value round-trips, and the flags name its encoding."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ def _references(depth: int) -> bytes:
         b"\xc2\x59\x04\x01" + b"\xff" * 1025,  # an integer of 1025 bytes
         b"\xc3\x59\x04\x01" + b"\xff" * 1025,
         b"\xd8\x1e\x82\xc2\x59\x04\x01" + b"\xff" * 1025 + b"\x03",  # in a fraction
-        b"\xc2\x9b" + b"\xff" * 8,  # a byte string that is none
+        b"\xc2\x9b" + b"\xff" * 8,  # an invalid byte string
         b"\xd8\x23" + cbor2.dumps("a{1,60000}" * 10_000),  # a regular expression
         b"\x81" * 1_000_000,
         b"\x9b" + b"\xff" * 8,

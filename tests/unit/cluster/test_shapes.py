@@ -1,4 +1,4 @@
-"""What Python values come back as from CBOR: as what they were, or they are not written."""
+"""Python values come back from CBOR with their type, or are not written."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A shard under random verbs, sick tiers, evictions and restarts, against a history of each key.
 
 The one promise: a read returns the newest value that the key had when the read was asked for, or a
-value written while the read was under way, or a miss. The histories are the second, dumb version.
+value written while the read was under way, or a miss. The histories are the simple reference model.
 """
 
 from __future__ import annotations

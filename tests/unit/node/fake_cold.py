@@ -30,9 +30,9 @@ from tiercluster.node.tiers.entry import COLD
 
 @dataclass
 class FakeCold:
-    """The cold process's contract on a dict. ``failing`` makes each operation fail (a disk that is
-    full or read-only can still be read unless ``unreadable``; what is damaged shows when it is
-    read), ``silent`` leaves it unanswered (but done, which is the worst case)."""
+    """The cold process's contract on a dict. ``failing`` makes each operation fail; a full or
+    read-only disk can still be read unless ``unreadable``, and damage shows on reading. ``silent``
+    carries operations out but does not answer, which is the worst case."""
 
     blocks: dict[int, bytes] = field(default_factory=dict)
     failing: FailureKind | None = None
@@ -99,13 +99,13 @@ class FakeCold:
         return sum(map(len, self.blocks.values()))
 
     def opened(self) -> ColdOpened:
-        """What the next process is told."""
+        """The state that the next process receives."""
         self.closed = False
         return ColdOpened(0, self.marker, self.index, self.oldest, self.size_bytes)
 
 
 def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> bytes | None:
-    """What this shard has of the key, in memory or on the disk."""
+    """This shard's value of the key, in memory or on disk."""
     store, slot = shard._store, slot_of(name)
     sight = store.find(name, slot, now)
     if isinstance(sight, Below) and sight.place == COLD:

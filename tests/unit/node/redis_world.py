@@ -50,7 +50,7 @@ class RedisWorld:
         self.lane.take([word.encode() for word in command.split()])
 
     def answers(self) -> list[object]:
-        """What was answered since the last call, as text where it is bytes."""
+        """The answers since the last call, with bytes decoded to text."""
         reader = hiredis.Reader(encoding="latin-1")
         reader.feed(self.lane.take_output())
         found: list[object] = []

@@ -46,7 +46,7 @@ def key_of(owner: str, copy: str, number: int = 0) -> bytes:
 
 
 class World(CoreWorld):
-    """n1 of three. What it sends its peers is in ``sent``."""
+    """n1 of three. Its messages to peers are in ``sent``."""
 
     def __init__(self, tier_map: TierMap = ALL, on_quorum_loss: str = "fence") -> None:
         self.now = 100.0
@@ -61,7 +61,7 @@ class World(CoreWorld):
         self.use(tier_map)
         self.granted()
         if any(m.state is not NodeState.UP for m in tier_map.members):
-            self.now += 0.6  # a newcomer waits for the lease of who is gone
+            self.now += 0.6  # a newcomer waits for the departed member's lease
             self.granted()
             self.granted()
 
@@ -99,7 +99,7 @@ class World(CoreWorld):
         self.step(ColdWritten(asked.token, number, 1, 0.001))
 
     def confirm(self) -> None:
-        """Whoever was sent a message confirms it, until there are no more."""
+        """Every recipient confirms its messages, until there are no more."""
         self.flush()
         while any(isinstance(asked, Replicate) for _, asked in self.sent):
             sent, self.sent = self.sent, []

@@ -1,4 +1,4 @@
-"""glibc makes no heap for each thread, and what is free goes back to the system."""
+"""glibc does not create a heap per thread, and free memory goes back to the system."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tiercluster.node.inbox import Inbox
 from tiercluster.node.workers import process
 from tiercluster.node.workers.process import Word
 
-# Threads that hold blocks at the same time, while malloc_info(3) tells of the heaps, as XML.
+# Threads that hold blocks at the same time, while malloc_info(3) reports the heaps as XML.
 HEAPS = """
 import ctypes, sys, threading
 from tiercluster.node.heap import share_one_heap
@@ -61,7 +61,7 @@ print(kept - before, resident() - before, took_s)
 
 
 def printed(program: str, *arguments: str, **more: str) -> str:
-    """By a Python of its own, without the operator's MALLOC_ARENA_MAX."""
+    """Run in a separate interpreter, without the operator's MALLOC_ARENA_MAX."""
     plain = {k: v for k, v in environment().items() if k != "MALLOC_ARENA_MAX"}
     return subprocess.run(
         [sys.executable, "-c", program, *arguments],

@@ -1,4 +1,4 @@
-"""The inbox: order, limit, and a reader that wakes whoever rings, a signal's handler included."""
+"""The inbox: order, limit, and a reader that wakes for any sender, even a signal handler."""
 
 from __future__ import annotations
 

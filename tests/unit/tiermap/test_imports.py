@@ -1,4 +1,4 @@
-"""The door of the tier map is light enough for a client."""
+"""Importing the tier map's package is light enough for a client."""
 
 from __future__ import annotations
 

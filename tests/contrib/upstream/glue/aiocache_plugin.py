@@ -1,4 +1,4 @@
-"""Gives all of aiocache's tests that ask for its memory cache one in the cluster."""
+"""Replaces the memory cache in aiocache's tests with one in the cluster."""
 
 import os
 from itertools import count

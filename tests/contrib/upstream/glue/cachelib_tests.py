@@ -1,4 +1,4 @@
-"""cachelib's tests for any cache, run on ours; a file among its own."""
+"""cachelib's generic cache tests, run on our adapter. Copied into its test folder."""
 
 import os
 from itertools import count

@@ -1,5 +1,5 @@
-"""What cashews' tests ask for; its source archive has no fixtures. All tests that take any backend
-run on the cluster, as it is and inside cashews' transactions."""
+"""The fixtures that cashews' tests need; its source archive has none. All tests that take any
+backend run on the cluster, both directly and inside cashews' transactions."""
 
 import os
 from itertools import count

@@ -1,4 +1,4 @@
-"""Settings for Django's own tests: whatever asks for its memory cache gets the cluster."""
+"""Settings for Django's own tests: the cluster replaces its memory cache."""
 
 import os
 

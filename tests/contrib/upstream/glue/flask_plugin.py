@@ -1,4 +1,4 @@
-"""Gives all of Flask-Caching's tests that ask for its memory cache one in the cluster."""
+"""Replaces the memory cache in Flask-Caching's tests with one in the cluster."""
 
 import os
 import sys
@@ -25,7 +25,7 @@ backends.SimpleCache = simplecache.SimpleCache = SimpleCache
 
 
 def sleep_instead(clock, seconds):
-    """Their clock moves the memory cache's time; the cluster's passes by itself."""
+    """Their fake clock moves only the memory cache's time; the cluster uses real time."""
     if seconds > MAX_SLEEP_S:
         pytest.skip(f"moves the memory cache's clock by more than {MAX_SLEEP_S} s")
     clock.now += seconds

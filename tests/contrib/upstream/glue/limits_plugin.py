@@ -1,4 +1,4 @@
-"""Gives all of limits' tests that ask for its memory storage one in the cluster."""
+"""Replaces the memory storage in the tests of limits with one in the cluster."""
 
 import os
 from itertools import count

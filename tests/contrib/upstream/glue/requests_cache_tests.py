@@ -1,4 +1,4 @@
-"""requests-cache's tests for any backend, run on ours; a file among its own."""
+"""requests-cache's generic backend tests, run on our adapter. Copied into its test folder."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""What the scripts of calls run against."""
+"""The fakes that call scripts run against."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .owner import Owner
 
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
-    """The clock of the scripts is the memory's, and chance is always a half."""
+    """The scripts use the memory's clock, and random numbers are always 0.5."""
     made = Memory()
     for module in (scripts, making):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
@@ -24,7 +24,7 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
 
 @pytest.fixture
 def owner(monkeypatch: pytest.MonkeyPatch) -> Owner:
-    """The clock of the scripts is the owner's."""
+    """The scripts use the owner's clock."""
     made = Owner()
     for module in (scripts, making, locks):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)

@@ -31,7 +31,7 @@ class Entry:
 
 
 class Memory:
-    """``steps``: what was carried out; ``fails``: the error of the next operations of a kind."""
+    """``steps``: the steps carried out; ``fails``: the error of the next operations of a kind."""
 
     def __init__(self, on_error: str = "raise") -> None:
         options = make_options("h:1", "", None, "cbor", 1.0, on_error, 0)

@@ -25,7 +25,7 @@ def calls(on_error: str = "raise", timeout: float = 1.0) -> Api:
 
 @dataclass(frozen=True, slots=True)
 class Takes:
-    """What a function that is called there returns, or raises, after so long."""
+    """The result or exception of a function called there, and how long it takes."""
 
     seconds: float
     result: Any
@@ -86,7 +86,7 @@ class Owner:
             add.versions = [self.versions]
 
     def run(self, script: Any, result: Any = None) -> Any:
-        """To its end; ``result``: of the step that it waits for."""
+        """Run a script to its end; ``result`` is that of the step that it waits for."""
         try:
             while True:
                 step = script.send(result)
@@ -96,7 +96,7 @@ class Owner:
             return end.value
 
     def run_all(self, scripts: list[Script[Any]], timeout: float = 1.0) -> list[Outcome]:
-        """All at once; what they make is `Takes`."""
+        """Run all scripts concurrently; their makers are `Takes`."""
         order, outcomes = itertools.count(), dict[int, Outcome]()
         waiting: list[Any] = [(self.now, next(order), i, None) for i in range(len(scripts))]
         while waiting:
@@ -117,7 +117,7 @@ class Owner:
         return [outcomes[index] for index in range(len(scripts))]
 
     def _carried_out(self, step: Any, timeout: float) -> tuple[float, Any]:
-        """How long it takes, and what comes of it."""
+        """Its duration and its outcome."""
         if isinstance(step, Pause):
             return step.seconds, None
         if isinstance(step, Make):

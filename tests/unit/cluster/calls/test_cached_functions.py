@@ -1,4 +1,4 @@
-"""Cached functions: who makes a result anew, and when; their keys and tags."""
+"""Cached functions: which caller refreshes a result, and when; their keys and tags."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_without_a_lease_the_old_result_will_do(memory: Memory) -> None:
 
 
 def test_a_dear_result_is_made_anew_before_its_end(memory: Memory) -> None:
-    """Chance is a half: it is due once less than ln 2 times its cost is left."""
+    """With a random number of 0.5, it is due once less than ln 2 times its cost is left."""
     report = Report(memory, Freshness(early=1.0))
     report()
     memory.now += TTL_S - 1.0

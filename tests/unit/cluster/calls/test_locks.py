@@ -1,4 +1,4 @@
-"""Leases at the client: what counts is the time since it was asked for, not since the answer."""
+"""Locks at the client: their time runs from the request, not from the answer."""
 
 from __future__ import annotations
 

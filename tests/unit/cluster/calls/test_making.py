@@ -1,4 +1,4 @@
-"""`get_or_set`: one maker, and nobody who waits for ever, or in a line."""
+"""`get_or_set`: one maker, and no caller waits forever or in a queue."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tiercluster.cluster.calls.steps import Make, Pause, Script
 
 
 def test_a_lease_whose_answer_came_after_its_end_makes_nothing(owner: Owner) -> None:
-    """Another may have it by now: two would make the value."""
+    """Another caller may hold it now, and two would make the value."""
     first, second = (get_or_set(calls(), "k", lambda: "made", None, 0.5) for _ in range(2))
     owner.answer(next(first))  # a miss
     add = first.send(None)

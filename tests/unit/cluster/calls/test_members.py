@@ -1,4 +1,4 @@
-"""DELETE_PREFIX as a script: every member that may own keys is asked, whoever came meanwhile."""
+"""DELETE_PREFIX as a script: every member that may own keys is asked, including new ones."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def api() -> Api:
 
 
 class Members:
-    """Answers the steps of a script: looks with these maps, one after the other; members that are
-    asked know the last of them. Those of ``gone`` go down when they are asked."""
+    """Answers a script's steps. Successive map requests get these maps; the members know the last
+    one. Members in ``gone`` go down when they are asked."""
 
     def __init__(self, *looks: TierMap, gone: tuple[str, ...] = ()) -> None:
         self.looks = list(looks)

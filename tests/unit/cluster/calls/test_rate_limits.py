@@ -20,7 +20,7 @@ def ask(memory: Memory, limit: int = 3, cost: int = 1) -> Allowance:
 
 
 def allowed(memory: Memory, limit: int, seconds: int) -> list[int]:
-    """When somebody who asks once a second is let in."""
+    """The times at which a caller that asks once a second is admitted."""
     found = []
     for at in range(seconds):
         if ask(memory, limit):

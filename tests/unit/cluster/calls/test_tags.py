@@ -68,7 +68,7 @@ def test_a_value_that_cannot_get_tokens_is_not_stored(memory: Memory) -> None:
     written = Going(memory, memory.api.set("a", 1, None, ["x"]))
     while not written.is_done:
         written.step()
-        memory.entries.clear()  # whatever is written is evicted at once
+        memory.entries.clear()  # every write is evicted at once
     assert written.result is False
 
 
@@ -86,7 +86,7 @@ def test_an_envelope_is_checked() -> None:
 
 @given(st.binary(max_size=100) | st.builds(lambda n, rest: bytes((2, n)) + rest, BYTE, st.binary()))
 def test_any_bytes_are_an_envelope_or_an_error(data: bytes) -> None:
-    """Whoever may write a key decides what others open."""
+    """Anyone who may write a key controls the data that others unpack."""
     try:
         notes, _, flags = unseal(data)
     except SerializationError:

@@ -1,4 +1,4 @@
-"""Near copies: what is kept, what is served, and what ends it."""
+"""Near copies: when they are kept, served and dropped."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_copy_is_served_until_its_lease_ends() -> None:
     assert near.keep(read())
     assert near.find(K, NOW) == b"1"
     assert near.find(K, UNTIL) is ABSENT
-    assert near.granted("n1", 7, 3, UNTIL + 1)  # nothing was told meanwhile
+    assert near.granted("n1", 7, 3, UNTIL + 1)  # no invalidation came meanwhile
     assert near.find(K, UNTIL) == b"1"
     assert near.hits == 2
 
@@ -81,7 +81,7 @@ def test_an_answer_that_was_overtaken_by_the_news_is_not_kept() -> None:
     near = cache()
     near.invalidated("n1", 7, 4, [K], False)
     assert not near.keep(read(seq=3))
-    assert near.keep(read(L, seq=3))  # which was not told of
+    assert near.keep(read(L, seq=3))  # which was not invalidated
     assert near.keep(read(seq=4))
 
 

@@ -1,4 +1,4 @@
-"""Who keeps each slot: an owner, copies, and who fills; the table against the rule for one slot."""
+"""Each slot's owner, replicas and filling members: the table against the rule for one slot."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_who_fills_while_another_joins_keeps_what_it_will_own_by_the_old_order_t
 
 
 def test_until_all_have_what_the_new_ring_gives_them_the_old_one_holds() -> None:
-    """n5 is new. Keys move to it, and a few between the others: these take copies first, too."""
+    """n5 is new. Keys move to it, and a few between the others, which also replicate them first."""
     members = [*plain(4), replace(plain(5)[4], filling=True)]
     before, after = map_of(*plain(4)), map_of(*plain(5))
     moving = replace(map_of(*members), old_ring=before.ring)

@@ -1,4 +1,4 @@
-"""One attempt, on paper."""
+"""One attempt, without sockets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def map_of(*down: str, version: int = 10, incarnation: str = "a") -> TierMap:
 
 
 class World:
-    """Carries out what an attempt wants, on paper."""
+    """Carries out an attempt's requests without sockets."""
 
     def __init__(self, attempt: Attempt, tier_map: TierMap) -> None:
         self.attempt = attempt

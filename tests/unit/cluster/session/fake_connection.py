@@ -10,7 +10,7 @@ from tiercluster.cluster.wire.codec import decode_reply, decode_request
 
 
 class FakeConnection:
-    """A connection to one node. ``answers`` makes of a request the replies that arrive at once."""
+    """A connection to one node. ``answers`` maps a request to the replies that arrive at once."""
 
     def __init__(self, node: str, address: str) -> None:
         self.node, self.address = node, address

@@ -1,4 +1,4 @@
-"""One call where copies are kept: what the next owner is told of, and when nobody can know."""
+"""One call with replicas: what a retry tells the next owner, and when the outcome is unknown."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def test_an_unknown_outcome_is_told_where_it_matters_and_asked_again_where_not()
 
 @pytest.mark.parametrize("operation", [incr(), store(Mode.ADD), store()])
 def test_long_after_its_beginning_no_node_can_tell_what_another_has_done(operation: Any) -> None:
-    """A node that keeps the key for longer than NEW_S takes what it was not told of as not done."""
+    """A node that has kept the key for longer than NEW_S treats an unknown write as not applied."""
     world = world_of(operation)
     asked(world)
     go_down(world, owner_of(KEY))

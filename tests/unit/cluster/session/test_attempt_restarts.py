@@ -1,4 +1,4 @@
-"""What a call does when the node that it asked goes down, restarts or forgets."""
+"""A call whose node goes down, restarts or forgets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_a_node_that_is_down_in_the_map_is_replaced_by_a_new_request_elsewhere()
 
 
 def restarted(version: int = 11, *, keeps_cold: bool) -> TierMap:
-    """All members have begun anew."""
+    """All members have restarted."""
     tier_map = map_of(version=version, incarnation="b")
     if keeps_cold:
         return tier_map

@@ -1,4 +1,4 @@
-"""One connection, and what is left to ZeroMQ while nobody looks after it."""
+"""One connection, and the work left to ZeroMQ while it is not polled."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def has_failed(link: Link) -> bool:
 
 @pytest.fixture
 def lost(address: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Link]:
-    """Looked after at NOW, when its first attempt failed; ZeroMQ will not try again for long."""
+    """Polled at NOW, when its first attempt failed; ZeroMQ will not retry for a long time."""
     monkeypatch.setattr(dealer, "RECONNECT_MS", dealer.MAX_RECONNECT_MS)
     with new_context() as context:
         made = Link(context, address, None)

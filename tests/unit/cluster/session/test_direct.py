@@ -1,4 +1,4 @@
-"""A direct connection: whom it trusts, and what becomes of it when the member does not keep up."""
+"""A direct connection: whom it trusts, and how it ends when the member does not keep up."""
 
 from __future__ import annotations
 
@@ -124,8 +124,8 @@ def test_a_larger_message_goes_another_way(node: Node) -> None:
 
 
 def test_a_member_that_reads_nothing_never_blocks_a_caller_for_long(node: Node) -> None:
-    """What it does not take goes over ZeroMQ. A message of which it took a part ends the
-    connection: the rest cannot follow."""
+    """A message that it cannot take goes over ZeroMQ. A partly sent message ends the connection,
+    because the rest cannot follow."""
     direct = ready(node)
     for _ in range(1000):
         if not direct.send([b"head", b"x" * 200_000]):

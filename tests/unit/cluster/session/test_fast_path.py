@@ -1,4 +1,4 @@
-"""The fast path: every owner is asked before any answer is awaited, and who leaves it loses
+"""The fast path: every owner is asked before any answer is awaited, and leaving it loses
 nothing."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which reads become one request, and what each of them gets of its answer."""
+"""Which reads are merged into one request, and each one's share of the answer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is known to be away, and who may look whether that is still so."""
+"""Which nodes are known to be unreachable, and which call may check again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sessions and contexts: what a child of a fork takes for its own, and what ZeroMQ refuses."""
+"""Sessions and contexts: after a fork, and when ZeroMQ refuses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The budget for retries, and who may ask a node that was not ready."""
+"""The retry budget, and which call may ask a node that was not ready."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def test_the_answer_to_an_earlier_question_ends_no_look() -> None:
 
 
 def test_a_member_that_had_no_map_when_it_was_greeted_is_greeted_again() -> None:
-    """A cluster is set up anew at its old addresses. Its members listen before they have agreed on
+    """A cluster is recreated at its old addresses. Its members listen before they have agreed on
     their first map, whose version is far below the one that this client knows."""
     session = Session(cast(Any, None), (), None, Router(OLD))
     link = FakeConnection("n1", "a:1")

@@ -1,4 +1,4 @@
-"""The wire codec: what is encoded comes back, and hostile bytes are a WireError, nothing else."""
+"""The wire codec: messages round-trip, and hostile bytes raise only WireError."""
 
 from __future__ import annotations
 

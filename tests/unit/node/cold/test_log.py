@@ -1,4 +1,4 @@
-"""The log of blocks: what it finds, what it removes, and what a failed write leaves: nothing."""
+"""The log of blocks: reads and removals; a failed write leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_a_damaged_block_is_told_and_spoils_no_other(log: BlockLog, tmp_path: Pa
 def test_a_block_of_another_store_is_not_taken_for_one_of_this(
     log: BlockLog, tmp_path: Path
 ) -> None:
-    """After a crash, a block that was never written back may be what the disk held before."""
+    """After a crash, a block that was never written back may hold the disk's earlier contents."""
     log.append([(1, b"of old")], ROOM)
     other = BlockLog(str(tmp_path), 2, no_faults(), log.segments)
     assert other.read([1])[0] == [None]

@@ -1,4 +1,4 @@
-"""The cold store: what it trusts after a close, and how it says that a disk is sick."""
+"""The cold store: the data that it trusts after a close, and how it reports a sick disk."""
 
 from __future__ import annotations
 
@@ -202,7 +202,7 @@ def test_a_probe_opens_a_closed_store_as_it_was_and_takes_its_marker(store: Cold
 def test_a_probe_by_a_new_process_trusts_no_marker(
     store: ColdStore, tmp_path: Path, faults: Faults
 ) -> None:
-    """Its node may have begun to count its blocks anew, and could not tell old from new."""
+    """Its node may have restarted its block numbers, and could not tell old from new."""
     put(store, 1)
     store.close(MARKER)
     new = ColdStore(str(tmp_path / "cold"), faults)

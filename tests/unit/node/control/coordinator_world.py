@@ -1,4 +1,4 @@
-"""A coordinator against the true state machine."""
+"""A coordinator against the real state machine."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class World:
             self._do(self.node.tick(self.now, 1e9))
 
     def of(self, kind: type[O]) -> list[O]:
-        """What was proposed, ordered or done of this kind."""
+        """The proposals, orders or actions of this kind."""
         everything = [*self.proposed, *self.orders, *self.other_actions]
         return [thing for thing in everything if isinstance(thing, kind)]
 

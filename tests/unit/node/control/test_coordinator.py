@@ -1,4 +1,4 @@
-"""The coordinator against the true state machine: what it proposes until the map agrees."""
+"""The coordinator against the real state machine: it proposes until the map agrees."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_a_proposal_that_is_lost_is_made_again_under_its_id() -> None:
 
 
 def test_h15_a_proposal_of_unknown_fate_that_is_applied_late_and_again_counts_once() -> None:
-    """Nothing that the consensus says of a proposal is believed; only what is applied."""
+    """Only applied state counts, not the consensus's reports about a proposal."""
     world = World("n2", "n3")
     world.commits = False
     world.trip()

@@ -49,14 +49,14 @@ def test_while_its_replica_is_out_a_node_follows_the_others() -> None:
     world.commit(Barrier(id="b", by="n2"))
     world.commit(join("n3"))
     assert world.node.state.map.version > known
-    world.tell(Applied(behind))  # of the replica, which is not as far as the feed
+    world.tell(Applied(behind))  # of the replica, which lags behind the feed
     assert world.node.state == world.state
     world.tell(Healed())
     assert world.other_actions[1:] == [FollowReplica()]
 
 
 def test_what_the_feed_told_of_the_quorum_is_past_when_the_replica_takes_part_again() -> None:
-    """The replica tells its status only when it changes, and the feed's last word may be late."""
+    """The replica reports its status only on a change, and the feed's last report may be late."""
     world = World("n2")
     world.tell(Sick("the disk of DATA/raft is full"))
     world.tell(LeaderStatus("n2", False, True, 5))
@@ -78,7 +78,7 @@ def followed(world: World) -> list[Action]:
 
 
 def test_a_voter_that_the_leader_does_not_reach_follows_a_member_that_it_does() -> None:
-    """n1 and n3 do not reach each other, n3 leads: n2 tells of maps that n1 never gets."""
+    """n1 and n3 do not reach each other, and n3 leads: n2 reports maps that n1 never gets."""
     world = World("n2", "n3")
     world.tell(LOST)
     hear_of_newer(world)
@@ -101,14 +101,13 @@ def test_who_has_a_quorum_or_hears_of_nothing_newer_follows_nobody() -> None:
     world.run(3)
     assert followed(world) == []
     world = World("n2", "n3")
-    world.tell(LOST)  # we are a minority, and so is whom we hear
+    world.tell(LOST)  # we are in a minority, and so is the member that we hear
     world.run(3)
     assert followed(world) == []
 
 
 def test_who_is_alone_for_long_asks_whomever_it_knows_for_a_newer_map() -> None:
-    """The others vote without it by now. They came back under new names, so it hears none of
-    them."""
+    """The others now vote without it. They came back under new names, so it hears none of them."""
     world = World("n2", "n3")
     world.silent = {"n2", "n3"}
     world.tell(LOST)
@@ -123,7 +122,7 @@ def test_who_is_alone_for_long_asks_whomever_it_knows_for_a_newer_map() -> None:
 
 
 def test_a_voter_whose_replica_hangs_follows_a_member_that_knows_more() -> None:
-    """Its disk hangs: it goes on saying what it said last, that there is a quorum."""
+    """Its disk hangs, so it keeps repeating its last status: that there is a quorum."""
     world = World("n2", "n3")
     world.tell(Stalled(True))
     assert not world.of(LeaderKnown)[-1].quorum
@@ -154,7 +153,7 @@ def test_a_replica_that_goes_out_while_it_is_left_behind_is_waited_for() -> None
 
 
 def test_a_voter_that_never_had_a_map_asks_the_member_that_it_was_given() -> None:
-    """Its disk is new, and the voters of its settings vote with others by now."""
+    """Its disk is new, and the voters in its settings now vote with other members."""
     seeded, unseeded = (QuorumStatus("t", "", 0.0, seed) for seed in ("cluster:7701", ""))
     for now in (1.0, 5.1):  # a new cluster may take that long
         assert seeded.follow(MapState(), now) == []

@@ -1,4 +1,4 @@
-"""What a node proposes about its own tiers, and what an operator is told."""
+"""A node's proposals about its own tiers, and its answers to an operator."""
 
 from __future__ import annotations
 

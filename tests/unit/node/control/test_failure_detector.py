@@ -1,4 +1,4 @@
-"""The detector: reports what is silent, and grants nothing to whom it may have reported."""
+"""The detector reports silent members, and grants no lease to one that it may have reported."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Run:
         return self.watch.findings
 
     def run(self, seconds: float, *heard: str) -> tuple[Silent | Leaving | Back, ...]:
-        """Ticks of 50 ms, all ``heard`` at each; the findings of the last."""
+        """Ticks of 50 ms, hearing ``heard`` at each; returns the findings of the last."""
         for _ in range(round(seconds / 0.05)):
             self.now += 0.05
             for node in heard:
@@ -155,7 +155,7 @@ def test_who_is_not_up_is_nobody_s_business() -> None:
 
 
 class Reporter:
-    """One reporting member over the true state machine, with slow and repeated proposals."""
+    """One reporting member over the real state machine, with slow and repeated proposals."""
 
     def __init__(self) -> None:
         self.detector = FailureDetector(RULES, "n1")
@@ -200,8 +200,8 @@ class Reporter:
 def test_when_a_member_becomes_down_its_lease_has_run_out(
     steps: list[tuple[bool, float, float, float]], offset: float
 ) -> None:
-    """n2's clock is another one (``offset``): only what it sent and got back counts for its lease.
-    n1 alone decides here, the smallest majority there is."""
+    """n2 has a different clock (``offset``), and only its own pings and their answers count for its
+    lease. n1 decides alone here, as the smallest possible majority."""
     n1, now, lease_until = Reporter(), 1000.0, float("-inf")
     n1.tick(now, 0.0)
     for pings, step, delay, lag in steps:

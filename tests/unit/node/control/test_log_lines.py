@@ -1,4 +1,4 @@
-"""What a shard did about a tier is one line of the log, and counted."""
+"""Each action of a shard on a tier is logged in one line, and counted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long a node waits for others, and how long a lease it gives them, by how busy its host is."""
+"""A node's time-outs and the leases that it grants grow with the load on its host."""
 
 from __future__ import annotations
 

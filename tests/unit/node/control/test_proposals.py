@@ -1,4 +1,4 @@
-"""What is proposed until its outcome is known."""
+"""Proposals are repeated until their outcome is known."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node wants the map to say about copies."""
+"""A node's proposals about replicas."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_who_confirms_nothing_is_to_be_apart_and_together_again_after_a_while_wi
 
 
 def quiet_until_together(watch: ReplicaHealth, at: float) -> float:
-    """How long after the last silence, at ``at``, n2 is to be together again; seconds."""
+    """Seconds from the last silence, at ``at``, until n2 is proposed as together again."""
     watch.shard_turned(turn(at, "n2"))
     wanted(watch, map_of(N1, N2, N3), at)
     watch.shard_turned(turn(at + 0.01))

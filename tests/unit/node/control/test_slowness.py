@@ -1,4 +1,4 @@
-"""Gray failure: when a tier that works is called slow, and what its node makes of it."""
+"""Gray failure: when a working tier is called slow, and how its node reacts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A value that no tier here has any more is read from a replica, unless it may be an old one."""
+"""A value that no local tier holds is read from a replica, unless it may be stale."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_nothing_is_taken_from_a_replica_that_may_lack_the_last_write(
 def test_nor_from_one_that_has_it_when_its_answer_arrives(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The answer may be from before."""
+    """The answer may predate the write."""
     world.hold_peers = True
     with monkeypatch.context() as patch:
         patch.setattr(type(world.shard.streams), "is_behind", lambda self, key: True)

@@ -1,4 +1,4 @@
-"""What a tier took with it is asked of a replica, and only that."""
+"""Entries lost with a tier are fetched from a replica, and no others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The index of the packed entries: what it costs, who pays for it, and that it shrinks again."""
+"""The index of packed entries: its size, which tier pays for it, and that it shrinks again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node keeps when its disk is full: admission, second chances, promotion."""
+"""A node with a full disk: admission, second chances, promotion."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.blocks import MOST_ENTRIES
 from tiercluster.tiermap import Tier
 
-ROOM = 200  # about so many values of `noise` fit into all tiers, 139 of them onto the disk
+ROOM = 200  # about this many values of `noise` fit into all tiers, 139 of them on disk
 
 
 def write(world: World, numbers: Iterable[int]) -> None:

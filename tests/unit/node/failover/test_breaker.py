@@ -57,7 +57,7 @@ def test_a_tier_that_dies_trips_at_the_fifth_failure_however_busy_it_was() -> No
 
 
 def assert_the_fifth_trips(breaker: Breaker, is_write: bool, *, beside: bool) -> None:
-    """Five failures of one way, before each a success of the way ``beside``."""
+    """Five failures in one direction, each preceded by a success in the direction ``beside``."""
     tripped = []
     for _ in range(5):
         breaker.record_success(0.1, is_write=beside)
@@ -246,8 +246,8 @@ class Counted(NamedTuple):
 
 
 def causes(calls: list[Counted], now: float) -> set[bool]:
-    """Whether the calls since it closed are what a breaker opens on: for each window that it may
-    look at, which are those that are up to one step shorter than it says."""
+    """Whether the calls since it closed should open a breaker, for each window that it may use.
+    Those are up to one step shorter than the nominal one."""
     longest = now - RULES.window_s
     cuts = [c.at for c in calls if longest < c.at <= longest + RULES.window_s / BUCKETS]
     return {has_cause(calls, since) for since in (longest, *cuts)}

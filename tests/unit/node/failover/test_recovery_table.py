@@ -1,4 +1,4 @@
-"""The recovery policy: which failure leads where, and when an attempt may say that it is done."""
+"""The recovery table: the strategy for each failure, and when an attempt counts as done."""
 
 from __future__ import annotations
 

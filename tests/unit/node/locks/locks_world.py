@@ -17,7 +17,7 @@ T = 30.0
 
 
 class Node:
-    """One process of one node: the book behind the true ownership."""
+    """One process of one node: the lock table behind the real ownership."""
 
     def __init__(self, cluster: Cluster, name: str, token: str) -> None:
         self.cluster, self.name, self.token = cluster, name, token
@@ -50,7 +50,7 @@ class Node:
 
 
 class Cluster:
-    """A map that is applied by all members at once, and leases that are asked for at its owners."""
+    """A map that all members apply at once, and locks that are requested from its owners."""
 
     def __init__(self, *names: str) -> None:
         self.now = 100.0
@@ -125,7 +125,7 @@ class Cluster:
         return self.nodes[Router(self.map).owner_of(key) or ""]
 
     def add(self, key: bytes, ttl: float = T) -> int | No:
-        """As a client does: again while the last owner is asked."""
+        """Retry like a client while the last owner is being asked."""
         while (answer := self.owner(key).add(key, ttl)) is No.ASKING:
             self.later(0.02)
         return answer

@@ -1,4 +1,4 @@
-"""Locks and leases when their owner changes: at most one holder, and for how long nobody."""
+"""Locks and leases when their owner changes: at most one holder, and how long there is none."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def test_more_leases_than_there_is_room_for_are_refused(monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize("seed", seeds(8, 200))
 def test_at_most_one_holder_whatever_members_do(seed: int) -> None:
-    """Holders as they see it: from before they ask until their time is over, or they let go."""
+    """Holders by their own view: from before they ask until they expire or release."""
     random = Random(seed)
     names = ["n1", "n2", "n3", "n4"]
     cluster = Cluster(*names[:3])

@@ -1,4 +1,4 @@
-"""Requests for locks, and what members tell each other about them."""
+"""Lock requests, and the messages about locks between members."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_farewell_of_another_process_says_nothing() -> None:
 
 
 def test_a_farewell_says_nothing_of_what_went_to_another_before() -> None:
-    """n2 lost the key to a node that granted it, crashed and was started anew at once."""
+    """n2 lost the key to a node that granted it, crashed and restarted at once."""
     cluster = Cluster("n2")
     cluster.join("n1")
     key = owned(cluster, "n1")[0]

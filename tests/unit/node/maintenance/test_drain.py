@@ -1,4 +1,4 @@
-"""Drains move what they can, let go of the tier, and say so."""
+"""A drain moves the data that it can, releases the tier, and reports that."""
 
 from __future__ import annotations
 
@@ -106,8 +106,8 @@ def test_a_tier_whose_drain_has_ended_is_not_used_even_as_the_last_resort() -> N
 
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM, Tier.COLD])
 def test_a_drain_that_is_called_off_after_its_end_here_gives_the_tier_back(tier: Tier) -> None:
-    """DrainDone is told, but Restore is committed before Drained: the map shows the tier in service
-    with the generation that the drain had closed."""
+    """DrainDone is reported, but Restore is committed before Drained: the map shows the tier in
+    service with the generation that the drain had closed."""
     world = World()
     world.store("before", b"v")
     world.set_tier(tier, admin=AdminState.DRAINING)

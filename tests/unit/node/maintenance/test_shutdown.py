@@ -1,4 +1,4 @@
-"""A clean stop, and what the next start takes over."""
+"""A clean stop, and the data that the next start adopts."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""A clean stop beside owners that go on: what the next process takes over from the store is not
-older than what they have acknowledged."""
+"""A clean stop while other owners go on: the entries that the next process adopts are not older
+than the writes that those owners acknowledged."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ INCARNATIONS = {"n1": "boot#1", "n2": "i2", "n3": "i3"}
 
 
 class Committed:
-    """The log of a cluster of three, all of whom are filled."""
+    """The log of a cluster of three members, all filled."""
 
     def __init__(self) -> None:
         self.state = MapState()
@@ -117,7 +117,7 @@ def a_key(tier_map: TierMap, *kept_by: str) -> bytes:
 
 
 def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> bytes | None:
-    """All have left, n1 last, and it is the first to come back: what it has of the key."""
+    """All have left, n1 last, and n1 is the first to return. Returns its value of the key."""
     before, me = committed.map, committed.map.member("n1")
     assert me is not None
     after = committed.join("n1", "again#1", me.incarnation, disk.marker is not None)
@@ -147,7 +147,7 @@ def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> by
 
 
 def test_what_was_this_node_s_own_is_there_after_a_clean_stop_and_a_start() -> None:
-    """Without which the others would prove nothing."""
+    """Without this, the other tests would prove nothing."""
     committed = Committed()
     world = Shutdown(committed)
     name = a_key(committed.map, "n1", "n2")
@@ -183,7 +183,7 @@ def test_what_an_owner_changed_without_a_node_that_stops_is_not_taken_over() -> 
     name = a_key(committed.map, "n3", "n1")
     assert world.told(1, name, 5, b"old").why == ""
     world.step(StopServing(5.0))
-    world.run(9)  # what memory holds is on its way to the disk
+    world.run(9)  # the entries in memory are on their way to disk
     world.use(committed.commit(CopiesApart, "n3", node="n1", incarnation="boot#1",
                                by_incarnation="i3"))  # fmt: skip
     world.run(200)

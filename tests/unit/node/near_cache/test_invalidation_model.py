@@ -1,7 +1,7 @@
 """A shard under random verbs and sick tiers: no near copy that was not recalled is out of date.
 
-The world and the histories are those of `test_shard_model`; here some reads are watched and their
-values kept, as a client does that hears all news at once.
+The world and the histories are those of `engine_model`; here some reads are watched and their
+values kept, as by a client that gets every invalidation at once.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class NearCopiesAgainstHistories(ShardAgainstHistories):
 
     @rule(chosen=several)
     def get_near_again(self, chosen: list[int]) -> None:
-        """Or there would be few copies among so many rules."""
+        """Otherwise there would be few copies among so many rules."""
         self.get_near(chosen)
 
     def settle_answers(self) -> None:

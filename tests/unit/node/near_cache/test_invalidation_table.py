@@ -1,4 +1,4 @@
-"""Watches: each change is told once, in numbered messages, and everything has a bound."""
+"""The invalidation table: each change is sent once, in numbered messages, and all is bounded."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Node:
             self.watches.fire(key, slot_of(key))
 
     def told(self) -> list[tuple[bytes, int, tuple[bytes, ...] | str]]:
-        """To whom, the number, what."""
+        """The recipient, the number and the contents of each message."""
         return [
             (identity, m.seq, "everything" if m.everything else m.keys)
             for identity, m in self.watches.take()
@@ -66,7 +66,8 @@ def test_what_changes_together_is_one_message() -> None:
 
 
 def test_a_read_is_registered_after_all_that_was_told_before() -> None:
-    """Or the client would take news of before for news of its read, or miss what comes."""
+    """Otherwise the client would mistake earlier invalidations for those of its read, or miss later
+    ones."""
     node = Node(b"a")
     node.watch(b"a", K)
     node.fire(K)

@@ -1,4 +1,4 @@
-"""The core and near copies: what it tells whom, before what, and how long it lets them live."""
+"""The core and near copies: the recipients and order of invalidations, and the copies' lifetime."""
 
 from __future__ import annotations
 

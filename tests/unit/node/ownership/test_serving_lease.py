@@ -1,4 +1,4 @@
-"""The lease: who may answer, and what silence means."""
+"""The serving lease: when a node may answer, and how it treats silence."""
 
 import pytest
 
@@ -150,7 +150,7 @@ def test_a_follower_needs_a_majority_of_the_voters():
 @pytest.mark.parametrize(
     ("up", "out", "grants", "with_etcd", "without"),
     [
-        (2, 0, 1, True, False),  # the other one may have removed this node by now
+        (2, 0, 1, True, False),  # the other node may already have removed this one
         (2, 0, 2, True, True),
         (1, 1, 1, True, True),
         (0, 2, 0, False, False),  # those that are out may be back, unheard of

@@ -38,7 +38,7 @@ def count(ownership: SlotOwnership, state: SlotState) -> int:
 
 
 def waits(ownership: SlotOwnership, since: float) -> bool:
-    """Whether it serves what it gained only when a lease that was given ``since`` has run out."""
+    """Whether it serves its new slots only after a lease granted at ``since`` has run out."""
     early = [ownership.is_settled]
     for at in (since + FENCE_S - 0.01, since + FENCE_S):
         ownership.tick(at)
@@ -248,7 +248,7 @@ def test_a_node_that_serves_nothing_learns_that_it_has_joined():
         ("10.0.0.1:1", "elsewhere:1", False),
         # Its port was free, so nothing answers there any more.
         ("10.0.0.1:1", "10.0.0.1:1", True),
-        # Who started n1 anew on another machine gave that the same name.
+        # n1 was restarted on another machine that was given the same name.
         ("n1.cache:1", "n1.cache:1", False),
     ],
 )

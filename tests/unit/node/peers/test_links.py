@@ -1,4 +1,4 @@
-"""Links to other nodes: an address may be another node's by now."""
+"""Links to other nodes: an address may have passed to another node."""
 
 from __future__ import annotations
 

@@ -47,6 +47,6 @@ def test_a_connection_that_is_lost_with_a_full_queue_ends_no_node() -> None:
 
 
 def test_with_heartbeats_it_would() -> None:
-    """The reason for `tune`; if this fails, ZeroMQ has been mended."""
+    """The reason for `tune`; if this fails, ZeroMQ has been fixed."""
     if alive(heartbeat_ms=50):
         pytest.skip("this libzmq does not have the hazard")

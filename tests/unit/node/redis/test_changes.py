@@ -15,8 +15,8 @@ KEY = b"\0k"
 
 
 def removed(*versions: int) -> tuple[Current | None, list[int]]:
-    """What is returned if the reads find these versions, 0: none, and a deletion succeeds if the
-    version is still the last one; and the versions that were to be deleted."""
+    """The result and the versions sent for deletion, if the reads find these versions (0: none) and
+    a deletion succeeds only for the last one."""
     found, asked = list(versions), list[int]()
     steps = remove(KEY)
     operation: Operation = next(steps)

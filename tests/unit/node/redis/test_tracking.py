@@ -1,4 +1,4 @@
-"""Who keeps which values, and what they are told."""
+"""Client tracking: the keys that each client caches, and its invalidations."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ class World:
         self.streams.use_map(tier_map, me.incarnation, table, self.now)
 
     def key_to(self, *kept_by: str, number: int = 0) -> bytes:
-        """A key that n1 owns and these keep."""
+        """A key that n1 owns and these nodes replicate."""
         names = (key(f"k{i}") for i in range(100_000))
         found = [k for k in (next(names) for _ in range(2000))
                  if self.table[slot_of(k)] == ("n1", *kept_by)]  # fmt: skip

@@ -1,4 +1,4 @@
-"""Sending a node what it began to keep: all of it once, at a limited rate, beside the writes."""
+"""Backfill sends a new replica everything once, at a limited rate, alongside the writes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ONLY_COLD = tuple(
 
 
 class World:
-    """The shard of n1, which owns keys that n2 keeps."""
+    """The shard of n1, which owns keys that n2 replicates."""
 
     def __init__(self, me: Member = N1) -> None:
         self.now = 100.0
@@ -201,7 +201,7 @@ def test_a_new_stream_is_filled_only_when_the_node_asks_again() -> None:
 
 
 def test_a_node_that_begins_anew_amid_a_slot_is_sent_all_of_it() -> None:
-    """It saw a map that this node did not see, and what it has been sent is worth nothing to it."""
+    """It saw a map that this node did not, so the entries sent so far are useless to it."""
     world = World()
     one = world.keys(1)[0]
     slot = slot_of(one)

@@ -1,4 +1,4 @@
-"""Which answers wait for the replicas, and what becomes of them when a peer goes away."""
+"""Which answers wait for the replicas, and their fate when a peer goes away."""
 
 from __future__ import annotations
 
@@ -117,7 +117,8 @@ def test_let_go_answers_at_once_and_taken_up_again_the_peers_must_forget_first()
         ("n2", True, 1, ()),
         ("n3", True, 1, ()),
     }
-    # What it answered with meanwhile, the peers do not have: a read of it must not be lost, either.
+    # The peers lack the values that it answered with meanwhile: a read of those must not be lost
+    # either.
     assert world.concerns(other)
     for message in messages:
         world.confirm(message)

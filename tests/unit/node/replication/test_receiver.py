@@ -1,4 +1,4 @@
-"""What a node takes of the writes of owners, and what it refuses."""
+"""Which replicated writes a node accepts, and which it refuses."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ def test_a_message_from_a_newer_map_waits_until_that_is_applied() -> None:
 
 
 def test_a_message_from_before_the_keys_went_to_another_owner_and_back_is_not_taken() -> None:
-    """It was on its way all the time. n2 owned the key in between and wrote it anew."""
+    """It was in flight all along. n2 owned the key in between and overwrote it."""
     world = World(map_of(1, N1, N2, N3, N4, replicas=3))
     name = world.key_of("n1", "n2", "n3")
     world.take(1, [name], b"first")
@@ -185,7 +185,8 @@ def test_a_message_from_before_the_keys_went_to_another_owner_and_back_is_not_ta
 
 
 def test_a_message_from_before_a_gap_is_not_taken_after_it() -> None:
-    """n2 kept the slot in between instead, and what the owner wrote then did not come here."""
+    """n2 replicated the slot in between instead, and the owner's writes of that time did not come
+    here."""
     world = World(map_of(1, N1, replace(N2, state=NodeState.DOWN), N3, N4))
     name = next(k for k in (world.key_of("n1", "n3", number=i) for i in range(99))
                 if World(ALL).shard.replica_state.table[slot_of(k)] == ("n1", "n2"))  # fmt: skip
@@ -258,7 +259,7 @@ def test_a_count_that_is_no_number_is_kept_and_its_name_is_not(value: bytes) -> 
     assert world.value(name) == value
 
 
-# --- what is missing ------------------------------------------------------------------------------
+# --- missing entries ------------------------------------------------------------------------------
 
 
 def test_the_owners_are_asked_for_what_is_missing_until_they_have_sent_it() -> None:

@@ -1,4 +1,4 @@
-"""Eras: what a node has kept without a gap, and what it must not believe to have."""
+"""Eras: the slots that a node has kept without a gap, and those that it must not trust."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def slots_where(replica_state: ReplicaState, *kept_by: str) -> list[int]:
 
 
 def hidden(replica_state: ReplicaState, slots: list[int], born: int) -> set[int]:
-    """Those of the slots in which what was stored in that era cannot be seen."""
+    """The slots in which entries of that era are invisible."""
     return {s for s in slots if born < replica_state.floors[s]}
 
 
@@ -116,8 +116,8 @@ def test_a_member_that_fills_keeps_what_it_will_own_and_owns_nothing() -> None:
 
 
 def test_two_copies_of_an_owner_that_is_gone_may_differ() -> None:
-    """The last writes of n1 reached n2 and not n3, and n2 answers reads with them at once. So what
-    n3 has is older, and must not be served when n2 goes, too."""
+    """The last writes of n1 reached n2 and not n3, and n2 answers reads with them at once. So n3's
+    entries are older, and must not be served when n2 goes, too."""
     replica_state = state_after(map_of(1, *ALL, replicas=3))
     both = [s for s in range(SLOTS) if replica_state.table[s][:1] == ("n1",)
             and replica_state.table[s][1:3] == ("n2", "n3")]  # fmt: skip
@@ -145,7 +145,7 @@ def test_an_owner_that_keeps_a_copy_for_the_next_has_all_that_it_has() -> None:
 
 
 def test_after_a_gap_copies_are_worth_nothing() -> None:
-    """Another may have owned them in between, and written to who kept them then."""
+    """Another node may have owned them in between, and replicated to other nodes."""
     replica_state = state_after(map_of(1, *ALL))
     copies = [s for s in range(SLOTS) if "n3" in replica_state.table[s][1:]]
     era = replica_state.era
@@ -154,7 +154,7 @@ def test_after_a_gap_copies_are_worth_nothing() -> None:
 
 
 def test_an_owner_keeps_what_it_has_whatever_was_in_between() -> None:
-    """Nobody else can have served before this node had confirmed the map that says so."""
+    """No other node can have served before this one confirmed the map that allows it."""
     replica_state = state_after(map_of(1, *ALL))
     owned = [s for s in range(SLOTS) if replica_state.owner_of(s) == "n3"]
     era = replica_state.era
@@ -201,7 +201,7 @@ def test_where_the_thread_was_lost_what_came_before_is_hidden() -> None:
     assert replica_state.wanted() == {"n1": copies}
 
 
-# --- what is new ----------------------------------------------------------------------------------
+# --- newly kept slots -----------------------------------------------------------------------------
 
 
 def test_what_is_kept_is_new_for_as_long_as_a_call_may_ask_that_began_before() -> None:

@@ -1,4 +1,4 @@
-"""The owner's side of replication: what is sent, again, and which answers wait for what."""
+"""The owner's side of replication: sending, resending, and which answers wait."""
 
 from __future__ import annotations
 

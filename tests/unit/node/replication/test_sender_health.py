@@ -1,4 +1,4 @@
-"""Streams of writes, and what the map should say: who is silent, who has all, what waits."""
+"""Streams of writes, and the facts for the map: silent peers, filled peers, pending writes."""
 
 from __future__ import annotations
 

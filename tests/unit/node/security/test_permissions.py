@@ -1,4 +1,4 @@
-"""Which key may ask what of a node: every kind of request, by every role."""
+"""Permissions: every kind of request, by every role."""
 
 from __future__ import annotations
 

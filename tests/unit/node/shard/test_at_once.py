@@ -1,4 +1,4 @@
-"""A merged read: every key gets what it would get alone, or is left out; none waits."""
+"""A merged read: every key gets the answer that it would get alone, or is left out; none waits."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_what_is_in_memory_is_answered_and_what_is_on_disk_left_out() -> None:
 
 
 def test_with_nothing_in_memory_everything_is_left_out() -> None:
-    """Hot has begun again, empty, and a replica has what it lost."""
+    """Hot has restarted empty, and a replica has the lost entries."""
     world = World()
     world.store("k", b"v")
     world.fail(Tier.HOT)

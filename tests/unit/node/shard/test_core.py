@@ -68,8 +68,8 @@ def test_only_new_owners_are_confirmed_at_once(ring_version: int, pinged: list[i
 
 def test_a_copy_that_arrives_after_its_retry_was_refused_is_not_applied() -> None:
     """The first copy hangs in a connection that the client has given up. Its retry comes by a new
-    one while the node has no lease and is refused, so the client stores under a new id and is told
-    so; somebody else stores a newer value. Then the old connection's packets arrive."""
+    one while the node has no lease and is refused, so the client stores under a new id and
+    succeeds; another client stores a newer value. Then the old connection's packets arrive."""
     world = CoreWorld()
     world.pass_by(1.0)  # no lease
     refused = world.ask(7, store(b"1"), b"1", retry=True)
@@ -107,7 +107,7 @@ def test_an_answer_to_a_ping_that_was_never_sent_gives_no_lease_without_an_end()
 
 def test_a_node_stopped_in_the_middle_of_a_turn_is_not_alone_when_it_goes_on() -> None:
     """The signal comes between the start of a turn and its requests: the first of those after it
-    must not be answered with what this node had, for the others may have voted it out."""
+    must not be answered from this node's old data, since the others may have voted it out."""
     world = CoreWorld(on_quorum_loss="serve")
     assert world.ask(1, store(b"1"), b"1").status is Status.OK
     world.step(TurnBegan(world.now))
@@ -146,7 +146,7 @@ def test_of_a_write_that_may_be_forgotten_no_retry_is_told_that_it_was_refused(
 
 
 def test_a_clear_by_an_old_map_learns_of_the_members_that_came_since() -> None:
-    """Who clears asks every member of the map it knows. Refused, it learns of the others."""
+    """A client that clears asks every member of its map. The refusal tells it about the others."""
     world = CoreWorld()
     fields = DeletePrefix(b"", 0)
     assert world.ask(1, fields, version=1).status is Status.STALE_MAP
@@ -167,7 +167,7 @@ def test_admin_requests_that_were_lost_on_the_way_leave_room_for_others() -> Non
 
 
 def test_that_this_process_refused_a_write_is_no_answer_to_who_asks_on_for_it() -> None:
-    """Another process may have applied it; if nobody told of that, it is applied here."""
+    """Another process may have applied it; if none reported that, it is applied here."""
     world = CoreWorld()
     world.pass_by(1.0)  # no lease
     assert world.ask(7, store(b"1"), b"1", retry=True).status is Status.RETRY

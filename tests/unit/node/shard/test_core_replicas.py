@@ -1,4 +1,4 @@
-"""The core where others keep copies: which answers wait, and what a retry is told elsewhere."""
+"""The core with replicas: which answers wait, and the answer to a retry on another node."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def test_a_write_and_a_read_of_it_are_answered_when_the_copy_is_there() -> None:
 
 
 def test_a_write_that_a_later_one_overtakes_is_answered_when_no_older_copy_is_left() -> None:
-    """The later one is not stored yet, and may never be: should n1 die now, n2 must not have what
-    was before both."""
+    """The later one is not stored yet, and may never be. If n1 dies now, n2 must not hold the value
+    from before both."""
     world = World()
     name = key_of("n1", "n2")
     world.begin(1, put(name), b"0")
@@ -111,7 +111,7 @@ def test_a_version_that_the_owner_has_evicted_is_deleted_where_it_is_kept() -> N
     store = world.core._engine._store
     entry = store.directory.get(name, slot_of(name))
     assert entry is not None
-    store.directory.remove(entry.key, slot_of(name))  # what eviction does
+    store.directory.remove(entry.key, slot_of(name))  # as eviction does
     world.sent.clear()
     deleted = world.begin(2, Delete((name,), reply.fields.versions[0]))
     world.flush()
@@ -158,7 +158,7 @@ def test_in_a_minority_answers_wait_for_nobody_and_afterwards_the_peers_forget()
 
 
 def test_an_audit_that_waits_for_a_copy_is_not_answered_when_the_copies_are_let_go() -> None:
-    """The peer would compare what it has with what it was never sent."""
+    """The peer would compare its copy with a write that it was never sent."""
     world = World(on_quorum_loss="serve")
     name = key_of("n1", "n2")
     world.pass_by(0.1)
@@ -170,7 +170,7 @@ def test_an_audit_that_waits_for_a_copy_is_not_answered_when_the_copies_are_let_
 
 
 def test_a_read_that_ends_a_minority_does_not_wait_for_the_next_timer() -> None:
-    """It begins the streams to the replicas anew, and waits for what they confirm."""
+    """It restarts the streams to the replicas, and waits for their confirmations."""
     world = World(on_quorum_loss="serve")
     name = key_of("n1", "n2")
     for _ in range(20):

@@ -1,4 +1,4 @@
-"""What a retry is told by a node other than the one that was asked first."""
+"""The answer to a retry from a node other than the one that was asked first."""
 
 from __future__ import annotations
 
@@ -124,8 +124,9 @@ def told_by(world: World, node: str, seq: int, name: bytes, value: bytes,
 def test_a_write_that_this_node_was_told_of_and_has_dropped_since_is_not_said_to_be_done(
     counts: bool,
 ) -> None:
-    """n1 fills. n3 tells it of a write that n2 misses, and dies; n2 owns the key, without it, and
-    fills n1 with what was before. n1 owns the key at last, and is asked about the write."""
+    """n1 fills. n3 sends it a write that n2 misses, and dies. n2 then owns the key without that
+    write, and fills n1 with the older value. Finally n1 owns the key and is asked about the
+    write."""
     fills = replace(N1, filling=True)
     first = map_of(1, fills, N2, N3)
     table = holders(first)

@@ -53,7 +53,7 @@ def cas(name: bytes, value: bytes, version: int) -> Store:
 
 
 def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "boot#1") -> str:
-    """n2, which owns the key, tells n1 that this is all of its slot; why n1 refuses."""
+    """n2, which owns the key, tells n1 that its slot is complete; returns n1's reason to refuse."""
     message = Replicate(
         "n2", "i2", to, 1, 1, False, bytes((OpKind.PUT,)), (name,), (version,), (len(value),),
         b"\0", (None,), b"", 0, filled=(slot_of(name),),
@@ -96,7 +96,7 @@ def test_of_two_cas_one_of_which_waits_while_another_owner_takes_the_other_one_w
 
 
 def test_a_write_that_waits_while_this_node_is_removed_from_three_has_moved() -> None:
-    """Two nodes keep no replicas, but n2 serves what it has: the value before this one."""
+    """Two nodes keep no replicas, but n2 serves the value that it has: the previous one."""
     world, name = World(), key_of("n1", "n2")
     version_of(world, name, b"v")
     waiting = world.begin(2, put(name, LARGE), LARGE)
@@ -130,8 +130,8 @@ def test_a_write_that_waits_while_this_node_is_out_and_comes_back_has_moved() ->
 def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carried_out(
     asks: str, answer: Status
 ) -> None:
-    """n2 gives the same versions to its values: what n1 wrote would pass for one of them. What n1
-    has read may be a write that n2 never heard of."""
+    """n2 gives its values the same versions, so n1's write would pass for one of them. n1 may have
+    read a write that n2 never heard of."""
     world = World(map_of(1, memory(N1, Health.DOWN), FILLING, N3))
     name = key_of("n2", "n1")
     stored = world.begin(1, put(name, b"5"), b"5")

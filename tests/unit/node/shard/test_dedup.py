@@ -1,4 +1,4 @@
-"""What is remembered of writes, for how long, and what is said of the rest."""
+"""Which writes are remembered, for how long, and the answer for the others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a subscriber is told of the maps that it has missed."""
+"""Catching a subscriber up on the maps that it has missed."""
 
 from __future__ import annotations
 

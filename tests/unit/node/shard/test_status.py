@@ -1,4 +1,4 @@
-"""What a node tells of its settings where they decide what its answers are worth."""
+"""A node reports the settings that determine how far its answers can be trusted."""
 
 from __future__ import annotations
 

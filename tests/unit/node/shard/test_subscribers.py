@@ -1,4 +1,4 @@
-"""Who is told of map changes, and until when."""
+"""The subscribers to map changes, and when they expire."""
 
 from __future__ import annotations
 

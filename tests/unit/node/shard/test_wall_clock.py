@@ -21,9 +21,9 @@ from tiercluster.tiermap import Health, Tier, TierFailed
 
 JUMPS = (1e9, 1e9 + 3600, 0.0, 4e9, -5.0, 1e9 - 86_400)
 PACKAGE = Path(tiercluster.__file__).parent
-# What the wall clock is read for: evidence in commands and events, the expiry of cold rows that
-# outlive the process, the numbers of Raft sessions (which grow even if it was set back, see
-# raft/test_links), what people are shown, and the windows that the library of limits counts in.
+# The uses of the wall clock: evidence in commands and events, the expiry of cold rows that outlive
+# the process, the numbers of Raft sessions (which grow even if it was set back, see
+# raft/test_links), times shown to people, and the windows of the limits library.
 WALL_CLOCK = {
     "node/workers/control.py", "node/workers/page.py", "node/workers/shard.py",
     "tiermap/raft/replica.py",
@@ -43,7 +43,7 @@ def test_the_wall_clock_is_read_where_it_decides_nothing_and_nowhere_else() -> N
 
 
 class Jumping(World):
-    """A coordinator whose wall clock is another at each step."""
+    """A coordinator whose wall clock jumps at each step."""
 
     def run(self, seconds: float) -> None:
         walls = cycle(JUMPS)

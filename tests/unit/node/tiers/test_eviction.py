@@ -1,4 +1,4 @@
-"""The eviction policy of hot: its bookkeeping, and what it keeps."""
+"""The eviction policy of hot: its bookkeeping, and the entries that it keeps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The HTTP port: what a scrape sees of a node."""
+"""The HTTP port: a node's metrics as a scrape sees them."""
 
 from __future__ import annotations
 

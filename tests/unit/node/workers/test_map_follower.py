@@ -1,4 +1,4 @@
-"""Whom a follower stays with, and what it believes of whom it follows through."""
+"""Which member a follower stays with, and how far it trusts that member."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ FOREIGN = replace(OURS, version=80, founded="z#1")
 
 
 class World:
-    """n1, whose replica is out, with what it is told and what it sends; no thread, no network."""
+    """n1, whose replica is out, with its incoming and outgoing messages; no thread, no network."""
 
     def __init__(self) -> None:
         self.told: list[Any] = []
@@ -87,7 +87,7 @@ class World:
 
     @property
     def stays(self) -> bool:
-        """Whether what was said counts as a word of a member that is worth following."""
+        """Whether the message shows that its sender is worth following."""
         return self.follower._upstream.leave_at != self.now + SILENCE_S
 
     def proposes(self) -> bool:
@@ -182,7 +182,7 @@ def test_cut_off_from_the_member_that_it_follows_it_hears_and_says_nothing(world
 
 
 def test_what_became_of_a_report_is_told_after_the_map_that_it_made(world: World) -> None:
-    """Who knows that its report is decided and still sees the member UP would grant to it again."""
+    """A node that knew its report was decided but still saw the member UP would grant again."""
     out = replace(NEWER, members=(*MEMBERS[:2], replace(MEMBERS[2], state=NodeState.DOWN)))
     world.hear_map(OURS)
     world.told.clear()

@@ -1,4 +1,4 @@
-"""What a node is told of a map on etcd, while that answers and while it does not."""
+"""A node's view of a map on etcd, while etcd answers and while it does not."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ JOIN = encode_command(
 
 
 class FakeGateway:
-    """Its bell never rings: what is new is found by the next beat."""
+    """Its watch never fires: the next beat finds the changes."""
 
     bell = None
 
@@ -38,7 +38,7 @@ class FakeGateway:
 
 
 class Seat:
-    """One node's part, with what it was told."""
+    """One node's part, with the events that it received."""
 
     def __init__(self, node: str, etcd: FakeEtcd) -> None:
         self.told: list[Any] = []

@@ -1,4 +1,4 @@
-"""What a node's page knows of the other members."""
+"""The other members' reports, as a node's page gets them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shard's poller misses no message, and does not look at sockets that nobody has used."""
+"""The shard's poller misses no message, and does not check unused sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What becomes of an operation that this node's own core does not carry out at once."""
+"""Operations that this node's own core does not carry out at once."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOBODY = "127.0.0.1:1"
 
 
 class Core:
-    """Keeps what it is asked; answers at once with ``status``, if there is one."""
+    """Records its requests; answers at once with ``status``, if there is one."""
 
     def __init__(self) -> None:
         self.status: Status | None = None

@@ -1,4 +1,4 @@
-"""Nodes whose settings differ agree all the same: what the guard allows is the cluster's."""
+"""Nodes with different settings still agree, because the guard's limit belongs to the cluster."""
 
 from __future__ import annotations
 

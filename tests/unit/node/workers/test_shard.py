@@ -1,4 +1,4 @@
-"""The shard worker's shell on real sockets: what a peer says that makes no sense."""
+"""The shard worker's shell on real sockets, with a peer that sends nonsense."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What systemd is told, as it would hear it."""
+"""The notifications that systemd receives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whom a follower turns to, and when."""
+"""Which member a follower turns to, and when."""
 
 from __future__ import annotations
 

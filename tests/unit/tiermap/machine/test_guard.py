@@ -1,4 +1,4 @@
-"""What the guard lets pass, and in which words it refuses."""
+"""The commands that the guard allows, and the wording of its refusals."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the state machine does with every command alike: ids, outcomes, digests, bounds."""
+"""Behaviour common to all commands of the state machine: ids, outcomes, digests, bounds."""
 
 from __future__ import annotations
 

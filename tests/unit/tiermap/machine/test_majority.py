@@ -1,4 +1,4 @@
-"""Who is voted out, and when."""
+"""Which members are voted out, and when."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_a_node_that_comes_back_has_reported_nobody() -> None:
     member = state.map.member("n1")
     assert member is not None
     assert member.unreachable_by == ()
-    # What its earlier incarnation sent on the way does not count either.
+    # Reports in flight from its earlier incarnation do not count either.
     late = report(state, 2, 1)
     assert late.outcomes[-1].code is OutcomeCode.STALE
     assert late.map == state.map

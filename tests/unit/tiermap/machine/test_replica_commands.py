@@ -1,4 +1,4 @@
-"""What the commands about copies make of the map."""
+"""The effect of replica commands on the map."""
 
 from __future__ import annotations
 
@@ -264,7 +264,7 @@ def test_nothing_is_handed_over_to_who_may_lack_it() -> None:
 
 
 def test_suspicion_takes_out_nobody_while_another_takes_its_copies() -> None:
-    """What that one lacks may be nowhere but at the suspected."""
+    """The suspected member may hold the only copy of the entries that this one lacks."""
     reports = [
         ReportUnreachable(id=f"u{by}", by=by, node="n1", incarnation="i1") for by in ("n2", "n3")
     ]

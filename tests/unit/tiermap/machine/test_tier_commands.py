@@ -50,7 +50,7 @@ DOWN/OUT             noop        RECOVERING/OUT/7   UP/OUT/8       UP/OUT/7     
 RECOVERING/IN        DOWN/IN/7   noop               UP/IN/8        UP/IN/7        RECOVERING/OUT/7 stale             noop
 RECOVERING/OUT       DOWN/OUT/7  noop               UP/OUT/8       UP/OUT/7       noop             noop              RECOVERING/IN/8
 """  # noqa: E501
-# Draining goes with health UP on a node that is UP, and with nothing else (see test_map_rules).
+# Draining goes only with health UP on a node that is UP.
 ON_A_NODE_THAT_IS_DOWN = """
 state                failed      probed             recovered      kept           drain            drained           restore
 UP/IN                DOWN/IN/7   stale              noop           noop           UP/OUT/7         stale             noop

@@ -1,4 +1,4 @@
-"""Who votes: one more or one less at a time, and never so few that nothing could be decided."""
+"""Voters change one at a time, and never become too few to decide."""
 
 from __future__ import annotations
 

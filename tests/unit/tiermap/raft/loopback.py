@@ -1,4 +1,4 @@
-"""Real replicas on loopback, and a listener that waits for what they say instead of sleeping."""
+"""Real replicas on loopback, and a listener that waits for their events instead of sleeping."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may vote: first starts, wiped disks, and what is asked of them."""
+"""Admission to voting: first starts, wiped disks, and their conditions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Journal, vote file and marker: what a power cut, a full disk or a bad block may do."""
+"""Journal, vote file and marker under power cuts, full disks and bad blocks."""
 
 from __future__ import annotations
 

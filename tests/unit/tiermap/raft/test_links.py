@@ -1,4 +1,4 @@
-"""Sessions: what counts between two members, and what is left over from earlier lives."""
+"""Sessions: valid messages between two members, and leftovers from earlier processes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ VOTE = {"type": "response_vote", "term": 1}
 
 @dataclass
 class End:
-    """One member's links, and what they did."""
+    """One member's links, and their recorded actions."""
 
     name: str
     peer: str

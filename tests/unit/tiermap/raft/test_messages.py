@@ -1,4 +1,4 @@
-"""What comes over the wire is hostile until it is checked; what is unpickled names nothing."""
+"""Incoming bytes are hostile until checked, and a pickle may not name any object."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_what_is_not_exactly_a_message_is_refused(message: Any) -> None:
         cbor2.dumps(2**70),
         b"\xd8\x23\x64(a+)",  # a regular expression
         b"\x9f\xff",  # of unknown length
-        b"\x61\xff",  # a text that is no UTF-8
+        b"\x61\xff",  # a text that is invalid UTF-8
         b"",
     ],
 )

@@ -208,7 +208,7 @@ def test_a_member_whose_state_differs_drops_it_and_rejoins(
     three.commit(leader, "a")
     ear = three.ears[wrong]
     ear.wait(lambda: ear.has(Sick))
-    three.machines.clear()  # what had gone wrong goes right again
+    three.machines.clear()  # the fault is healed
     ear.wait(lambda: ear.has(Healed))
     three.commit(three.leader(), "b")
     ear.wait(lambda: ear.state[-1:] == ("b",))
@@ -268,7 +268,7 @@ def test_even_a_peer_can_send_a_bomb_only_into_a_refusal(
     bomb = pickle.dumps(Bomb(tmp_path / "the bomb went off"), 2)
     with zmq.Context() as context, context.socket(zmq.DEALER) as attacker:
         attacker.linger = 500
-        attacker.routing_id = b"n2"  # on loopback without keys, a name is all there is
+        attacker.routing_id = b"n2"  # on loopback without keys, a name is the only credential
         attacker.connect(f"tcp://127.0.0.1:{alone.ports['n1']}")
         attacker.send(bomb)
     ear = alone.ears["n1"]

@@ -1,4 +1,4 @@
-"""The alarm that must never ring: it can."""
+"""The alarm for diverging states, which should never ring, does work."""
 
 from __future__ import annotations
 

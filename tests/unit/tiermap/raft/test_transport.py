@@ -1,4 +1,4 @@
-"""The wire between voters: what a partition drops, over real sockets on loopback."""
+"""The transport between voters over real sockets: the messages that a partition drops."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Pair:
                 wire.poll(0.01)
 
     def send(self, source: str, target: str, data: bytes) -> None:
-        """Until it is taken: the connection may not stand yet."""
+        """Send until it is accepted: the connection may not be up yet."""
         self.until(lambda: self.wires[source].send(target, data))
 
 
@@ -113,8 +113,8 @@ def port(tmp_path: Path) -> Iterator[Port]:
 
 
 def test_connections_of_one_name_are_all_heard_and_let_go(port: Port) -> None:
-    """A peer that connects anew before its old connection is known to be lost, or another in its
-    name: neither silences the other, and nothing of either is kept."""
+    """A peer reconnects before its old connection is known to be lost, or another connects in its
+    name. Neither silences the other, and nothing of either is kept."""
     for _ in range(3):
         dealers = [port.connect(b"n2") for _ in range(2)]
         for dealer in (*dealers, *dealers):

@@ -1,4 +1,4 @@
-"""How many connections a socket may have, and who goes when there are more."""
+"""The limit on a socket's connections, and which one is dropped beyond it."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ PATIENCE_S = 120.0
 
 
 class World:
-    """A CURVE server (without ZAP: it lets every key in) and an outlet to it."""
+    """A CURVE server (without ZAP, so it accepts every key) and a dialer to it."""
 
     def __init__(self) -> None:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -45,7 +45,7 @@ class World:
         return Dialer(self.dealer, self.address, keys, self.open.add, self.open.discard)
 
     def arrives(self, dialer: Dialer, text: bytes) -> bool:
-        """Sent again until it does: what a dying connection took is lost, as it is for Raft."""
+        """Resend until it arrives: a dying connection loses its messages, as it does for Raft."""
         until = time.monotonic() + PATIENCE_S
         while time.monotonic() < until:
             dialer.send([text])
