@@ -94,7 +94,7 @@ class LockTable:
         self._past: dict[int, _Past] = {}
         self._before: dict[int, Owner] = {}  # the last owner of each slot that is not clear
         self._asked: dict[int, tuple[float, float]] = {}  # by slot: the first and the last time
-        self._owners: frozenset[Owner] = frozenset()  # whose farewells may be useful
+        self._owners: frozenset[Owner] = frozenset()  # members whose farewells may be useful
         self._farewells: dict[Owner, Farewell] = {}
         self._unsettled = False
         self._swept_at = -inf
@@ -107,7 +107,7 @@ class LockTable:
     # --- requests -------------------------------------------------------------------------------
 
     def add(self, key: bytes, slot: int, ttl: float, now: float) -> int | No:
-        """The version of the granted lock, or HELD if somebody has it."""
+        """The version of the granted lock, or HELD if another client holds it."""
         if self._find(key, now) is not None:
             return HELD
         if not self._is_clear(slot, ttl, now):

@@ -122,7 +122,7 @@ class ZmqWire:
     # --- sockets ----------------------------------------------------------------------------------
 
     def _open_zap(self) -> zmq.Socket[bytes]:
-        # It must exist before the inlet: without it ZeroMQ accepts every key.
+        # It must exist before the listener: without it ZeroMQ accepts every key.
         zap = self._context.socket(zmq.REP)
         zap.linger = 0
         zap.bind("inproc://zeromq.zap.01")
@@ -150,7 +150,7 @@ class ZmqWire:
         def open_dialer(way: Way) -> zmq.Socket[bytes]:
             dialer = self._socket(zmq.DEALER, keys)
             dialer.immediate = True  # do not queue for a disconnected peer
-            dialer.rcvhwm, dialer.maxmsgsize = 1, MAX_UNREAD_BYTES  # answers arrive at the inlet
+            dialer.rcvhwm, dialer.maxmsgsize = 1, MAX_UNREAD_BYTES  # answers arrive at the listener
             dialer.reconnect_ivl, dialer.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
             dialer.heartbeat_ivl, dialer.heartbeat_timeout = HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
             dialer.ipv6 = way.endpoint.startswith("[")
