@@ -51,7 +51,7 @@ def rotate(cluster: ClusterUnderTest, keys: Path, step: str, *more: str) -> None
 def tell(cluster: ClusterUnderTest, node: str) -> None:
     before = cluster.log(node).count(RENEWED)
     cluster.processes[node].send(signal.SIGHUP)
-    wait_until(lambda: cluster.log(node).count(RENEWED) > before, f"{node} reads its keys anew")
+    wait_until(lambda: cluster.log(node).count(RENEWED) > before, f"{node} reloads its keys")
 
 
 def old_web(keys: Path, to: Path) -> Path:

@@ -102,7 +102,9 @@ def _spelled(value: Any) -> str:
         ("id = ", "FILE is not valid TOML"),
     ],
 )
-def test_what_cannot_be_is_said_with_its_name(tmp_path: Path, text: str, expected: str) -> None:
+def test_an_invalid_setting_is_reported_with_its_name(
+    tmp_path: Path, text: str, expected: str
+) -> None:
     file = write(tmp_path, text)
     with pytest.raises(ConfigError) as caught:
         load(file, {})

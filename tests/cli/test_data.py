@@ -99,7 +99,7 @@ def test_locate_is_what_the_contract_says(run: Run) -> None:
     }
 
 
-def test_locate_says_whether_the_key_exists_in_which_tier_and_who_has_copies(
+def test_locate_says_whether_the_key_exists_in_which_tier_and_on_which_replicas(
     run: Run, client: FakeClient
 ) -> None:
     out = run("locate", "user:42").out

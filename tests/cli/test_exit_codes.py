@@ -246,7 +246,7 @@ def test_debug_shows_the_traceback_of_a_bug(
         ("bench", "--requests", "1", "--writes", "nan"),
     ],
 )
-def test_what_is_no_number_is_wrong_usage(run: Run, command: tuple[str, ...]) -> None:
+def test_an_invalid_number_is_wrong_usage(run: Run, command: tuple[str, ...]) -> None:
     ran = run(*command)
     assert (ran.code, ran.out) == (2, "")
     assert command[-2] in ran.err

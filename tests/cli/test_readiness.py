@@ -105,7 +105,7 @@ def test_a_drain_waits_for_the_replicas_of_those_that_stay(run: Run, cluster: Fa
     assert (ran.code, ran.err) == (5, "error: not ready after 0 s: n3 is copying replicas\n")
 
 
-def test_the_first_line_names_who_serves_nothing(run: Run, cluster: FakeCluster) -> None:
+def test_the_first_line_names_the_nodes_that_serve_nothing(run: Run, cluster: FakeCluster) -> None:
     cluster.said = {"n2": {"serving": False}}
     assert "nodes 3/3 UP, n2 not serving\n" in run("status").out
 

@@ -87,7 +87,7 @@ def test_insecure_is_a_word_that_must_be_said(run: Run, started: list[NodeSettin
     assert len(started) == 1
 
 
-def test_who_listens_on_all_interfaces_says_where_others_connect_to(
+def test_a_node_that_listens_on_all_interfaces_says_where_others_connect_to(
     run: Run, started: list[NodeSettings]
 ) -> None:
     anywhere = ("start", "--listen", "0.0.0.0:7701", "--insecure")

@@ -27,7 +27,7 @@ def test_status_tells_what_the_table_does_not_show(run: Run, cluster: FakeCluste
 
 
 @pytest.mark.parametrize("flags", [(), ("--json",)])
-def test_without_a_quorum_status_is_3_and_counts_only_who_answers(
+def test_without_a_quorum_status_is_3_and_counts_only_members_that_answer(
     run: Run, cluster: FakeCluster, flags: tuple[str, ...]
 ) -> None:
     """Nobody can take the others out of the map, where they are UP."""
@@ -52,7 +52,9 @@ def test_status_says_what_a_node_without_a_quorum_does(
     assert text in run("status").out
 
 
-def test_status_tells_who_answers_before_its_copies_have_it(run: Run, cluster: FakeCluster) -> None:
+def test_status_names_the_nodes_that_answer_before_their_replicas_confirm(
+    run: Run, cluster: FakeCluster
+) -> None:
     assert "write_ack" not in run("status").out
     cluster.said = {"n2": {"write_ack": "owner"}}
     assert "write_ack is owner at n2: " in run("status").out

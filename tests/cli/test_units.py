@@ -23,7 +23,7 @@ def test_sizes(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "MiB", "-1MiB", "1M", "1 2MiB", "1e3", "\u0661MiB", "nan"])
-def test_what_is_no_size(text: str) -> None:
+def test_an_invalid_size(text: str) -> None:
     with pytest.raises(ValueError, match="KiB, MiB or GiB"):
         parse_size(text)
 
@@ -50,7 +50,7 @@ def test_times(text: str, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "m", "10 weeks", "1h30m", "1,5h"])
-def test_what_is_no_time(text: str) -> None:
+def test_an_invalid_time(text: str) -> None:
     with pytest.raises(ValueError, match="write a number of seconds"):
         parse_seconds(text)
 

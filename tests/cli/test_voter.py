@@ -20,7 +20,9 @@ def test_a_dead_voter_is_replaced_by_a_node_that_runs(run: Run, cluster: FakeClu
     assert [m.id for m in cluster.map.voters] == ["n1", "n3"]
 
 
-def test_who_does_not_run_gets_no_vote_and_nobody_loses_one(run: Run, cluster: FakeCluster) -> None:
+def test_a_node_that_does_not_run_gets_no_vote_and_nobody_loses_one(
+    run: Run, cluster: FakeCluster
+) -> None:
     cluster.silent = {"n3"}
     ran = run("voter", "replace", "n2", "n3", "--timeout", "0")
     assert (ran.code, ran.out) == (1, "")

@@ -169,7 +169,7 @@ def test_a_response_too_large_to_cache_is_still_served(shop: Any) -> None:
     assert (status, len(body)) == (200, MAX_VALUE_BYTES + 2)
 
 
-def test_a_stored_response_is_given_only_to_whoever_may_see_it(shop: Any) -> None:
+def test_a_stored_response_is_given_only_to_clients_that_may_see_it(shop: Any) -> None:
     async def visit() -> None:
         assert await _get(shop, "/page", ticket="1") == (200, b"1")
         assert await _get(shop, "/page", ticket="1") == (200, b"1")

@@ -23,7 +23,7 @@ class Limited(ClusterUnderTest):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the limits of another")
-def test_who_finds_no_room_is_told_why_and_served_once_others_go(tmp_path: Path) -> None:
+def test_a_client_that_finds_no_room_is_told_why_and_served_once_others_go(tmp_path: Path) -> None:
     with Limited(tmp_path, nodes=1) as cluster:
         allowed = resource.prlimit(cluster.processes["n1"].pid, resource.RLIMIT_NOFILE)
         assert allowed == (OPEN_FILES, OPEN_FILES)

@@ -62,7 +62,7 @@ def _shell(commands: str, cluster: ClusterUnderTest) -> str:
     return done.stdout
 
 
-def test_what_the_readme_tells_to_type_works(cluster: ClusterUnderTest) -> None:
+def test_the_commands_of_the_readme_work(cluster: ClusterUnderTest) -> None:
     run("README.md", cluster)["cache"].close()
 
 

@@ -101,7 +101,7 @@ def test_no_secret_is_shown_by_a_running_cluster_or_its_commands(
         assert isinstance(done.exception, SystemExit | None)
         seen.add(" ".join(command).replace(SECRET, "SECRET"), done.output)
     process.send(signal.SIGHUP)
-    wait_until(lambda: "keys_renewed" in cluster.log("n1"), "the keys are read anew")
+    wait_until(lambda: "keys_renewed" in cluster.log("n1"), "the keys are reloaded")
     other = keys / "nodes" / "n2.key"
     good = other.read_bytes()
     other.write_text(f'secret-key = "{SECRET}"')

@@ -265,8 +265,8 @@ class Promises:
         if self.firm_since:
             return
         goes_on = 0 <= high[1] - low[1] - 1 <= unseen
-        starts_anew = 0 <= high[1] - FIRST <= unseen
-        if not goes_on and not starts_anew:
+        restarts = 0 <= high[1] - FIRST <= unseen
+        if not goes_on and not restarts:
             text = f"{before}\n  then  {after}\n  with {unseen} of unknown outcome between"
             raise Violation("counted once", text)
 
@@ -275,10 +275,10 @@ def _counted_again(key: _Key, after: Call) -> int:
     """The number of calls that were open when ``after`` ended and were answered after the counter
     restarted. Such a call may have counted twice: the names of the counted calls were lost with the
     counter, and the call was retried."""
-    again, is_anew, newest = 0, False, after.number
+    again, has_restarted, newest = 0, False, after.number
     for version, number in key.counts[bisect_left(key.counts, (after.version + 1, 0)) :]:
-        is_anew, newest = is_anew or number <= newest, number
-        again += is_anew and key.count_calls[version].began < after.ended
+        has_restarted, newest = has_restarted or number <= newest, number
+        again += has_restarted and key.count_calls[version].began < after.ended
     return again
 
 

@@ -22,7 +22,7 @@ def judged(*counts: tuple[float, float, int]) -> Promises:
     return promises
 
 
-def test_one_after_the_other_and_anew() -> None:
+def test_counts_follow_each_other_or_restart() -> None:
     judged((0, 1, 1), (1, 2, 2), (3, 4, 1), (4, 5, 2))
 
 
@@ -39,7 +39,7 @@ def test_a_count_that_nobody_made_is_found(counts: list[tuple[float, float, int]
         judged((0, 1, 1), *counts)
 
 
-def test_who_was_open_may_have_counted_before_the_counter_was_lost() -> None:
+def test_an_open_call_may_have_counted_before_the_counter_was_lost() -> None:
     judged((0, 1, 1), (2, 3, 3), (1, 9, 1))
 
 
@@ -57,7 +57,7 @@ def test_the_next_version_may_follow_one_that_was_deleted() -> None:
     written_after_a_delete(7, 8)
 
 
-def test_what_was_deleted_is_not_written_anew() -> None:
+def test_what_was_deleted_is_not_written_again() -> None:
     with pytest.raises(Violation, match="versions grow"):
         written_after_a_delete(7, 7)
 

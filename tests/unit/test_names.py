@@ -55,7 +55,7 @@ def test_a_name_leads_to_where_it_leads_now_ipv4_first(server: NameServer) -> No
     known = Names()
     wait_until(lambda: leads_to(known, "10.0.0.1:7701"), "found")
     server.leads_to = ["fd00::2", "10.0.0.2"]
-    wait_until(lambda: leads_to(known, "10.0.0.2:7701", "[fd00::2]:7701"), "found anew")
+    wait_until(lambda: leads_to(known, "10.0.0.2:7701", "[fd00::2]:7701"), "resolved again")
 
 
 def test_while_the_name_server_is_away_the_last_answer_holds(server: NameServer) -> None:

@@ -142,7 +142,7 @@ def test_all_of_a_tier_are_the_faults_of_tiers(run: Run) -> None:
     assert document["fill_bytes"] == {}
 
 
-def test_who_is_not_named_is_not_the_leader_and_allows_faults(
+def test_a_node_that_is_not_named_is_not_the_leader_and_allows_faults(
     run: Run, cluster: FakeCluster
 ) -> None:
     cluster.said = {"n2": {"allows_faults": False}}

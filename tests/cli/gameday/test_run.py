@@ -61,7 +61,7 @@ def test_a_lower_tier_is_given_work_first() -> None:
     assert any(str(key).startswith("fill-corrupt-n2-") for key in read)
 
 
-def test_what_a_tier_has_lost_is_written_anew() -> None:
+def test_values_lost_with_a_tier_are_written_again() -> None:
     def forgetful(key: str, value: Any) -> Any:
         return None if key.startswith("fill") else value
 

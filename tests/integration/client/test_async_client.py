@@ -38,7 +38,7 @@ def test_many_tasks_share_a_client(fake: FakeCluster) -> None:
     run(fake, test)
 
 
-def test_reads_begun_together_are_one_request_and_who_is_left_out_asks_alone(
+def test_reads_begun_together_are_one_request_and_one_left_out_asks_alone(
     fake: FakeCluster,
 ) -> None:
     async def test(client: AsyncClient) -> None:
@@ -223,7 +223,7 @@ def test_events_reach_coroutine_functions(fake: FakeCluster) -> None:
     run(fake, test)
 
 
-def test_who_waits_for_events_and_calls_nothing_stays_subscribed(
+def test_a_client_that_waits_for_events_and_calls_nothing_stays_subscribed(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node drops a subscription that has not been renewed for a while."""

@@ -90,7 +90,7 @@ def test_bytes_that_are_no_answer_fail_the_call_and_not_the_client(single: FakeC
         assert client.get("k") == 1
 
 
-def test_a_node_of_another_version_is_an_error_that_says_who_is_to_be_upgraded(
+def test_a_node_of_another_version_is_an_error_that_says_which_side_to_upgrade(
     single: FakeCluster,
 ) -> None:
     node = single["n1"]
@@ -159,7 +159,7 @@ def test_wrong_arguments_are_raised_even_where_errors_are_swallowed(single: Fake
             client.set("k", b"x" * (9 * 2**20))
 
 
-def test_a_version_that_is_none_is_wrong_usage(single: FakeCluster) -> None:
+def test_an_invalid_version_is_wrong_usage(single: FakeCluster) -> None:
     with Client(single.address) as client:
         for wrong in (2**63, -(2**63) - 1):
             with pytest.raises(ValueError, match="64-bit"):

@@ -93,7 +93,7 @@ def test_a_refreshed_result_that_cannot_be_cached_leaves_no_older_one(make: Make
     assert client.exists(report.key_for()) is False
 
 
-def test_a_result_that_cannot_be_read_is_made_anew(make: Make) -> None:
+def test_a_result_that_cannot_be_read_is_made_again(make: Make) -> None:
     pickled = make(serializer="pickle")
     pickled.set("k", {1, 2})
     client = make()

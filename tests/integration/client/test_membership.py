@@ -17,7 +17,7 @@ from tiercluster.tiermap import Event, Health, NodeState, TierMap, TierRecord, e
 from .client_world import connect_to_all, once
 
 
-def test_a_stale_map_is_replaced_and_the_request_planned_anew(
+def test_a_stale_map_is_replaced_and_the_request_planned_again(
     fake: FakeCluster, caller: Client
 ) -> None:
     connect_to_all(fake, caller)
@@ -91,14 +91,14 @@ def test_dead_seeds_do_not_matter_while_one_lives(fake: FakeCluster) -> None:
         connect_to_all(fake, client)
 
 
-@pytest.mark.parametrize("anew", [{"cluster": "another"}, {"founded": "z"}])
-def test_a_cluster_set_up_anew_at_the_same_address_is_accepted(
-    single: FakeCluster, anew: dict[str, str]
+@pytest.mark.parametrize("changed", [{"cluster": "another"}, {"founded": "z"}])
+def test_a_cluster_recreated_at_the_same_address_is_accepted(
+    single: FakeCluster, changed: dict[str, str]
 ) -> None:
     with Client(single.address, timeout=1) as client:
         client.set("k", 1)
         members = tuple(replace(m, incarnation="z") for m in single.map.members)
-        single.map = replace(single.map, **anew, version=1, ring_version=1, members=members)
+        single.map = replace(single.map, **changed, version=1, ring_version=1, members=members)
         replaced(single, "n1", single.map)
         assert eventually(lambda: client.set("k", 2)) is True
         assert client.explain("k").version == 1
@@ -122,7 +122,7 @@ def eventually(call: Callable[[], object]) -> object:
             assert time.monotonic() < until
 
 
-def test_a_member_that_was_set_up_anew_alone_captures_nobody(fake: FakeCluster) -> None:
+def test_a_member_that_was_recreated_alone_captures_nobody(fake: FakeCluster) -> None:
     """The client has spoken to nobody else so far; the other two of its cluster live, but are slow
     to greet it."""
     key, other = fake.key_of("n1"), fake.key_of("n2")
@@ -140,7 +140,7 @@ def test_a_member_that_was_set_up_anew_alone_captures_nobody(fake: FakeCluster) 
         assert not fake["n1"].entries
 
 
-def test_a_whole_cluster_set_up_anew_is_accepted(fake: FakeCluster) -> None:
+def test_a_whole_cluster_recreated_is_accepted(fake: FakeCluster) -> None:
     with Client(fake.address, timeout=1) as client:
         connect_to_all(fake, client)
         members = tuple(replace(m, incarnation="z") for m in fake.map.members)

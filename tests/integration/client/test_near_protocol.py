@@ -74,7 +74,7 @@ def test_news_that_were_lost_show_in_the_lease(single: FakeCluster, near: Client
     assert near.stats().near_resets == 1
 
 
-def test_a_node_that_began_anew_ends_the_copies(single: FakeCluster, near: Client) -> None:
+def test_a_node_that_restarted_ends_the_copies(single: FakeCluster, near: Client) -> None:
     node = Coherent(single)
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")

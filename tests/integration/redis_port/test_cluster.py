@@ -89,7 +89,7 @@ def test_increments_at_both_nodes_are_all_counted(
             assert 60 - unknown <= counted <= 60
 
 
-def test_only_who_has_the_map_is_sent_to_another_node(
+def test_only_a_client_that_has_the_map_is_sent_to_another_node(
     cluster: RedisClusterUnderTest, secrets: Path
 ) -> None:
     with connect(cluster, secrets) as client:

@@ -35,7 +35,7 @@ def test_nodes_may_be_written_in_several_ways(nodes: Any, expected: tuple[str, .
 @pytest.mark.parametrize(
     "nodes", ["", ",", "a:b", "a:0", "a:70000", "tcp://a:1", "a b:1", [5], [], ["a:1"] * 0]
 )
-def test_what_is_no_address_is_a_value_error(nodes: Any) -> None:
+def test_an_invalid_address_is_a_value_error(nodes: Any) -> None:
     with pytest.raises(ValueError, match="HOST:PORT"):
         parse_nodes(nodes)
 

@@ -152,7 +152,7 @@ def test_a_ttl_is_seconds_or_none_for_never(ttl: Any, expected: float | None) ->
 
 
 @pytest.mark.parametrize("ttl", ["5", True, object(), math.nan])
-def test_a_ttl_that_is_none_is_an_error(ttl: Any) -> None:
+def test_an_invalid_ttl_is_an_error(ttl: Any) -> None:
     with pytest.raises((TypeError, ValueError)):
         seconds(ttl)
 

@@ -44,7 +44,7 @@ def test_a_closed_inbox_refuses() -> None:
 
 
 @pytest.mark.parametrize("timeout_s", [None, LONG_S])
-def test_who_waits_is_woken_by_another_thread(timeout_s: float | None) -> None:
+def test_a_waiting_reader_is_woken_by_another_thread(timeout_s: float | None) -> None:
     inbox: Inbox[str] = Inbox(1)
     began = time.monotonic()
     timer = threading.Timer(0.02, inbox.tell, ["now"])
@@ -68,7 +68,7 @@ def hit_another_thread() -> None:
     signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
 
 
-def test_who_waits_is_woken_by_a_signal_that_another_thread_took() -> None:
+def test_a_waiting_reader_is_woken_by_a_signal_that_another_thread_took() -> None:
     inbox: Inbox[int] = Inbox(1)
     began = time.monotonic()
     timer = threading.Timer(0.05, hit_another_thread)

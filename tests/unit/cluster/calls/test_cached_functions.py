@@ -40,7 +40,7 @@ class Report:
         return self.memory.run(self.calls.call((), {}))
 
 
-def test_an_outdated_result_is_made_anew_by_one_while_the_others_get_it(memory: Memory) -> None:
+def test_an_outdated_result_is_made_again_by_one_while_the_others_get_it(memory: Memory) -> None:
     report = Report(memory, Freshness(stale_s=30.0))
     assert [report(), report()] == [1, 1]
     memory.now += TTL_S
@@ -55,7 +55,7 @@ def test_an_outdated_result_is_made_anew_by_one_while_the_others_get_it(memory: 
     assert report() == 3
 
 
-def test_who_comes_too_late_for_the_lease_makes_nothing(memory: Memory) -> None:
+def test_a_client_that_comes_too_late_for_the_lease_makes_nothing(memory: Memory) -> None:
     report = Report(memory, Freshness(stale_s=30.0))
     report()
     memory.now += TTL_S
@@ -92,7 +92,7 @@ def test_without_a_lease_the_old_result_will_do(memory: Memory) -> None:
     assert [report(), report.made] == [1, 1]
 
 
-def test_a_dear_result_is_made_anew_before_its_end(memory: Memory) -> None:
+def test_an_expensive_result_is_refreshed_before_its_end(memory: Memory) -> None:
     """With a random number of 0.5, it is due once less than ln 2 times its cost is left."""
     report = Report(memory, Freshness(early=1.0))
     report()

@@ -29,7 +29,9 @@ def allowed(memory: Memory, limit: int, seconds: int) -> list[int]:
     return found
 
 
-def test_who_goes_on_asking_is_let_in_when_earlier_calls_are_old_enough(memory: Memory) -> None:
+def test_a_client_that_goes_on_asking_is_let_in_when_earlier_calls_are_old_enough(
+    memory: Memory,
+) -> None:
     assert allowed(memory, 1, 200) == [0, 60, 120, 180]
     memory.now += 120.0
     assert allowed(memory, 3, 120) == [0, 1, 2, 60, 80, 100]

@@ -71,7 +71,7 @@ def test_the_table_says_of_each_slot_what_the_rule_says(tier_map: TierMap) -> No
 
 @settings(max_examples=40)
 @given(maps)
-def test_who_keeps_a_slot(tier_map: TierMap) -> None:
+def test_the_replicas_of_a_slot(tier_map: TierMap) -> None:
     members = {m.id: m for m in tier_map.members}
     serving, filling = {m.id for m in tier_map.members if m.serves}, filling_nodes(tier_map)
     ring, table = ring_of(tier_map), holders(tier_map)
@@ -118,7 +118,9 @@ def test_a_member_that_fills_keeps_what_it_will_keep_beside_those_that_do_now() 
         assert now[slot] == (*without[slot], *more)
 
 
-def test_who_fills_while_another_joins_keeps_what_it_will_own_by_the_old_order_too() -> None:
+def test_a_node_that_fills_while_another_joins_keeps_what_it_will_own_by_the_old_order_too() -> (
+    None
+):
     old = plain(3)
     joining = Member("n4", "a:1", incarnation="i", filling=True)
     before = map_of(old[0], old[1], old[2])
@@ -140,7 +142,7 @@ def test_until_all_have_what_the_new_ring_gives_them_the_old_one_holds() -> None
     assert any("n5" not in new[s] and old[s][0] != new[s][0] for s in range(SLOTS))
 
 
-def test_when_the_owner_goes_who_kept_the_copy_owns_it() -> None:
+def test_when_the_owner_goes_its_replica_owns_the_slot() -> None:
     one, two, three = plain(3)
     before = holders(map_of(one, two, three))
     gone = map_of(replace(one, state=NodeState.DOWN), two, three)

@@ -99,7 +99,7 @@ def test_a_new_connection_is_met_with_the_same_request() -> None:
 
 
 @pytest.mark.parametrize("status", [Status.RETRY, Status.SHED, Status.DEADLINE])
-def test_what_was_not_applied_is_asked_anew_after_a_moment(status: Status) -> None:
+def test_what_was_not_applied_is_asked_again_after_a_moment(status: Status) -> None:
     world = world_of(incr())
     ((_, rid, _, ask),) = world.step()
     world.answer(ask, status, Refusal("busy"))
@@ -109,7 +109,7 @@ def test_what_was_not_applied_is_asked_anew_after_a_moment(status: Status) -> No
     assert not is_retry
 
 
-def test_a_stale_map_is_planned_anew_at_once() -> None:
+def test_a_stale_map_is_planned_again_at_once() -> None:
     world = world_of(DeleteOp(KEYS))
     sent = world.step()
     node, _, _, ask = sent[0]

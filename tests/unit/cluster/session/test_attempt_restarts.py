@@ -39,7 +39,7 @@ def restarted(version: int = 11, *, keeps_cold: bool) -> TierMap:
     ("operation", "keeps_cold"),
     [(incr(), False), (GetOp(KEYS[:1]), True), (DeleteOp(KEYS[:1]), True)],
 )
-def test_a_node_that_started_anew_gets_a_new_request(operation: Any, keeps_cold: bool) -> None:
+def test_a_node_that_restarted_gets_a_new_request(operation: Any, keeps_cold: bool) -> None:
     world = world_of(operation)
     ((node, rid, _, _),) = world.step()
     world.router = Router(restarted(keeps_cold=keeps_cold))
@@ -88,7 +88,7 @@ def refused_after_a_repeat(by_another_connection: bool) -> World:
     return world
 
 
-def test_what_a_process_that_is_gone_may_have_applied_is_named_to_who_has_its_copies() -> None:
+def test_what_a_process_that_is_gone_may_have_applied_is_named_to_its_replica() -> None:
     """The new one refused the repeated request; nobody has called the node down meanwhile."""
     world = refused_after_a_repeat(by_another_connection=True)
     [(_, rid, is_retry, again)] = world.step(world.now + 0.1)
@@ -114,7 +114,7 @@ def test_a_retry_that_came_too_late_does_not_say_that_nothing_was_applied() -> N
     assert_unknown(world)
 
 
-def test_a_store_whose_retry_came_too_late_is_not_stored_anew() -> None:
+def test_a_store_whose_retry_came_too_late_is_not_stored_again() -> None:
     world = world_of(StoreOp(Mode.SET, KEYS[:1], [b"v"], b"\1", None))
     ((node, _, _, ask),) = world.step()
     world.epochs[node] = 2

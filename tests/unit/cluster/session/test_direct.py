@@ -72,7 +72,7 @@ def test_another_process_at_the_same_address_gets_no_request(node: Node) -> None
     assert not direct.is_ready
 
 
-def test_who_does_not_answer_the_greeting_is_given_up(node: Node) -> None:
+def test_a_peer_that_does_not_answer_the_greeting_is_given_up(node: Node) -> None:
     direct = node.connect("here")
     direct.greet(NOW + GREETING_S - 0.1)
     assert not direct.is_broken
@@ -80,7 +80,7 @@ def test_who_does_not_answer_the_greeting_is_given_up(node: Node) -> None:
     assert direct.is_broken
 
 
-def test_who_speaks_another_protocol_is_hung_up_on(node: Node) -> None:
+def test_a_peer_that_speaks_another_protocol_is_hung_up_on(node: Node) -> None:
     with socket.create_connection(("127.0.0.1", node.number), 2) as browser:
         browser.sendall(b"POST / HTTP/1.1\r\n\r\n")
 
@@ -91,7 +91,7 @@ def test_who_speaks_another_protocol_is_hung_up_on(node: Node) -> None:
         wait_until(is_over, "the end")
 
 
-def test_who_says_nothing_gives_its_place_up(node: Node) -> None:
+def test_a_silent_connection_gives_its_place_up(node: Node) -> None:
     client = ready(node)
     with socket.create_connection(("127.0.0.1", node.number), 2) as silent:
         wait_until(lambda: node.turn() is None and len(node.port.clients) == 2, "accepted")

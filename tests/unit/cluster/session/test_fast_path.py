@@ -148,7 +148,7 @@ def test_time_that_the_path_took_is_part_of_the_call() -> None:
 
 
 @pytest.mark.parametrize("node", NODES)
-def test_a_refusal_is_planned_anew_and_the_other_parts_are_kept(node: str) -> None:
+def test_a_refusal_is_planned_again_and_the_other_parts_are_kept(node: str) -> None:
     world, operation = World(), get_all()
     link = world.links[node]
 

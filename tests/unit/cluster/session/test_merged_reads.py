@@ -34,7 +34,7 @@ def test_a_read_with_another_deadline_is_asked_for_by_itself() -> None:
     assert sorted(map(len, groups(calls, ROUTER))) == [1, 1, 1]
 
 
-def test_each_read_gets_its_own_value_and_who_was_left_out_none() -> None:
+def test_each_read_gets_its_own_value_and_one_left_out_gets_none() -> None:
     reads = [call(number).operation for number in range(3)]
     merged = MergedRead(reads)
     merged.answered_by = "n1"

@@ -56,10 +56,10 @@ def test_a_member_that_had_no_map_when_it_was_greeted_is_greeted_again() -> None
 
     welcome(TierMap(), 9.1)
     members.look_after(cast(Any, link), 9.5)
-    anew = TierMap("c", 1, 1, MEMBERS, founded="z#1")
-    welcome(anew, 9.6)
+    recreated = TierMap("c", 1, 1, MEMBERS, founded="z#1")
+    welcome(recreated, 9.6)
     assert session.feed.router is not None
-    assert session.feed.router.tier_map == anew
+    assert session.feed.router.tier_map == recreated
     greetings = len(link.sent)
     members.look_after(cast(Any, link), 10.5)
     assert len(link.sent) == greetings

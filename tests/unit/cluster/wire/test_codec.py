@@ -289,7 +289,7 @@ def test_keys_travel_in_one_piece_unless_one_holds_the_byte_between_them() -> No
     assert sent(b"\0a", b"\0\xff") == [b"\0a", b"\0\xff"]
 
 
-def test_a_status_or_kind_that_is_none_is_refused() -> None:
+def test_an_invalid_status_or_kind_is_refused() -> None:
     good = [PROTOCOL, Kind.GET + REPLY, 1, 2, 3, 0, [b"", b"", b"", [], b""]]
     assert decode_reply([cbor2.dumps(good), b""]).fields == Values((), b"")
     for at, value in ((1, 1), (1, 255), (5, 99), (5, True)):
@@ -302,7 +302,7 @@ def test_wire_keys_of_different_keys_differ(a: bytes, b: bytes, c: bytes, d: byt
     assert (wire_key(a, b) == wire_key(c, d)) == ((a, b) == (c, d))
 
 
-def test_another_version_is_an_error_that_says_who_is_to_be_upgraded() -> None:
+def test_another_version_is_an_error_that_says_which_side_to_upgrade() -> None:
     frames = [cbor2.dumps([PROTOCOL + 1, "whatever"])]
     with pytest.raises(WireError, match="this node 1: upgrade this node"):
         decode_request(frames)

@@ -106,7 +106,7 @@ def test_one_that_is_voted_out_again_and_again_comes_back_once_a_second() -> Non
         assert len(world.of(NodeJoined)) == number + 1
 
 
-def test_what_an_operator_removed_stays_out_until_it_is_started_anew() -> None:
+def test_what_an_operator_removed_stays_out_until_it_is_restarted() -> None:
     world = World("n2")
     world.commit(RemoveNode(id="x", by="op", node="n1", force=True))
     world.run(5)

@@ -95,7 +95,7 @@ def test_a_voter_that_the_leader_does_not_reach_follows_a_member_that_it_does() 
     assert world.of(LeaderKnown)[-1].voting
 
 
-def test_who_has_a_quorum_or_hears_of_nothing_newer_follows_nobody() -> None:
+def test_a_node_that_has_a_quorum_or_hears_of_nothing_newer_follows_nobody() -> None:
     world = World("n2", "n3")
     hear_of_newer(world)  # on its way to us, too
     world.run(3)
@@ -106,7 +106,7 @@ def test_who_has_a_quorum_or_hears_of_nothing_newer_follows_nobody() -> None:
     assert followed(world) == []
 
 
-def test_who_is_alone_for_long_asks_whomever_it_knows_for_a_newer_map() -> None:
+def test_a_node_that_is_alone_for_long_asks_whomever_it_knows_for_a_newer_map() -> None:
     """The others now vote without it. They came back under new names, so it hears none of them."""
     world = World("n2", "n3")
     world.silent = {"n2", "n3"}
@@ -161,7 +161,7 @@ def test_a_voter_that_never_had_a_map_asks_the_member_that_it_was_given() -> Non
     assert [unseeded.follow(MapState(), now) for now in (1.0, 5.1, 5.7, 60.0)] == [[]] * 4
 
 
-def test_who_follows_a_member_when_the_voters_change_follows_it_again_if_need_be() -> None:
+def test_a_node_that_follows_a_member_when_the_voters_change_follows_it_again_if_need_be() -> None:
     """It stops following to take part with the next voters, and does not hear their leader."""
     world = World("n2", "n3")
     world.tell(LOST)

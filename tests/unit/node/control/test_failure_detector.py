@@ -108,7 +108,7 @@ def test_while_a_report_is_under_way_there_is_no_grant_whatever_is_heard() -> No
     assert run.watch.withheld == {"n2"}
 
 
-def test_who_says_goodbye_has_stopped() -> None:
+def test_a_node_that_says_goodbye_has_stopped() -> None:
     run = Run(a_map(N2))
     run.detector.heard("n2", "n2#1", run.now, True)
     assert run.tick() == (Leaving("n2", "n2#1"),)
@@ -129,7 +129,7 @@ def test_pings_of_an_earlier_incarnation_do_not_count() -> None:
     assert run.run(0.6, "n2") != ()
 
 
-def test_a_node_that_stalled_itself_starts_its_timers_anew() -> None:
+def test_a_node_that_stalled_itself_restarts_its_timers() -> None:
     run = Run(a_map(N2, N3))
     run.run(0.3, "n2", "n3")
     run.now += 30
@@ -148,7 +148,7 @@ def test_a_node_that_joins_late_does_not_report_whom_it_could_not_hear() -> None
     assert len(run.run(0.2)) == 2
 
 
-def test_who_is_not_up_is_nobody_s_business() -> None:
+def test_a_member_that_is_not_up_is_ignored() -> None:
     run = Run(a_map(replace(N2, state=NodeState.DOWN), replace(N3, state=NodeState.LEFT)))
     assert run.run(1) == ()
     assert run.watch.withheld == set()

@@ -54,7 +54,7 @@ def test_a_long_lease_is_granted_once_all_others_know_that_there_may_be_such() -
     assert grants.lease_s(others) == 4.0 * SETTINGS.lease_s
 
 
-def test_who_has_just_come_does_not_know() -> None:
+def test_a_node_that_has_just_come_does_not_know() -> None:
     grants = Grants(SETTINGS)
     grants.patience = 2.0
     grants.long_ms(10.0)

@@ -19,7 +19,7 @@ def test_a_wish_is_settled_once_though_its_outcome_is_told_twice() -> None:
     assert proposals.applied(MapState(outcomes=(told, told)), 10.6) == []
 
 
-def test_a_settled_wish_is_wanted_anew_under_another_id_after_a_pause() -> None:
+def test_a_settled_wish_is_wanted_again_under_another_id_after_a_pause() -> None:
     ids = iter(("id-1", "id-2"))
     proposals = Proposals(lambda: next(ids))
     proposals.want([WISH], 10.0, 0.0)

@@ -62,16 +62,14 @@ def test_a_node_that_cannot_be_filled_serves_with_what_it_has_in_the_end() -> No
     assert filled.evidence == (("whole", 0),)
 
 
-def test_the_patience_begins_anew_with_each_incarnation() -> None:
+def test_the_patience_restarts_with_each_incarnation() -> None:
     watch = ReplicaHealth("n1")
     wanted(watch, map_of(FILLING, N2, N3), 10.0)
-    anew = map_of(replace(FILLING, incarnation="i1b"), N2, N3)
-    assert wanted(watch, anew, 11.0 + FILL_PATIENCE_S, "i1b") == []
+    restarted = map_of(replace(FILLING, incarnation="i1b"), N2, N3)
+    assert wanted(watch, restarted, 11.0 + FILL_PATIENCE_S, "i1b") == []
 
 
-def test_who_confirms_nothing_is_to_be_apart_and_together_again_after_a_while_without_silence() -> (
-    None
-):
+def test_a_silent_replica_is_put_apart_and_taken_back_after_a_while_without_silence() -> None:
     watch = ReplicaHealth("n1")
     watch.shard_turned(turn(5.0, "n2"))
     [apart] = wanted(watch, map_of(N1, N2, N3), 5.0)
@@ -110,7 +108,7 @@ def test_a_peer_that_comes_and_goes_waits_longer_each_time_until_it_has_been_cal
     assert quiet_until_together(watch, at + CALM_S) - 0.25 == TOGETHER_AFTER_S
 
 
-def test_of_others_grudges_and_of_who_is_out_it_says_nothing() -> None:
+def test_it_says_nothing_of_others_complaints_or_of_members_that_are_out() -> None:
     watch = ReplicaHealth("n1")
     watch.shard_turned(turn(5.0, "n2"))
     assert wanted(watch, map_of(N1, replace(N2, state=NodeState.DOWN), N3), 5.0) == []

@@ -126,7 +126,7 @@ def test_no_alarm_when(why: str, mine: Pace, peers: tuple[Pace, ...]) -> None:
     assert not judge.seconds(60, mine, *peers), why
 
 
-def test_a_pause_in_between_begins_the_time_anew() -> None:
+def test_a_pause_in_between_restarts_the_time() -> None:
     judge = Judge("n2", "n3")
     judge.seconds(8, SICK, FAST, FAST)
     judge.second(FAST, FAST, FAST)

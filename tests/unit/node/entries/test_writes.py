@@ -139,7 +139,7 @@ def test_touch_prolongs_a_counter() -> None:
     assert world.ask(Peek((key("n"),))).ttls == (99.0,)  # type: ignore[union-attr]
 
 
-def test_a_counter_that_ends_while_it_is_read_from_disk_begins_anew() -> None:
+def test_a_counter_that_ends_while_it_is_read_from_disk_restarts() -> None:
     world = only(Tier.COLD)
     world.incr("n", initial=5, ttl=10.0)
     world.hold_cold = True
@@ -177,7 +177,7 @@ def test_of_two_adds_at_once_only_one_is_stored() -> None:
     assert world.get("k") == b"1"
 
 
-def test_a_counter_that_cannot_be_read_is_not_begun_anew() -> None:
+def test_a_counter_that_cannot_be_read_is_not_restarted() -> None:
     world = only(Tier.COLD)
     world.store("n", b"5")
     world.hold_cold = True

@@ -66,7 +66,7 @@ def test_after_a_crash_nobody_gets_a_lease_until_the_longest_of_before_has_ended
 
 
 @pytest.mark.parametrize("tells", [True, False])
-def test_who_is_voted_out_and_runs_on_tells_that_nobody_holds_a_lock(tells: bool) -> None:
+def test_a_node_that_is_voted_out_and_runs_on_tells_that_nobody_holds_a_lock(tells: bool) -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster.later(T)
     theirs = owned(cluster, "n2")
@@ -99,7 +99,7 @@ def test_whoever_asks_for_less_waits_for_less() -> None:
     assert cluster.granted(theirs, ttl=2.0) == set(theirs)
 
 
-def test_who_stops_cleanly_tells_what_it_granted_and_nobody_waits() -> None:
+def test_a_node_that_stops_cleanly_tells_what_it_granted_and_nobody_waits() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster.later(T)
     theirs = owned(cluster, "n2")

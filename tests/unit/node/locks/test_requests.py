@@ -65,7 +65,9 @@ def test_farewells_are_kept_of_processes_that_the_map_knows_only() -> None:
     assert len(table._farewells) <= 3
 
 
-def test_who_holds_more_than_fits_a_message_tells_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_holds_more_than_fits_a_message_tells_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = Cluster("n1", "n2")
     theirs = owned(cluster, "n2")
     cluster.granted(theirs)

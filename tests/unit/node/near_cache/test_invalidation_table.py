@@ -42,7 +42,7 @@ class Node:
         ]
 
 
-def test_a_change_is_told_to_whoever_watches_and_once() -> None:
+def test_a_change_is_sent_once_to_each_watcher() -> None:
     node = Node(b"a", b"b", b"c")
     node.watch(b"a", K, L)
     node.watch(b"b", K)

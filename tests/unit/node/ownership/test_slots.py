@@ -270,8 +270,8 @@ def test_slots_of_a_process_that_another_host_took_the_place_of_wait_for_its_lea
     """The new process of n3 fills before it owns anything: the others take its slots at once,
     while the old one runs on, if elsewhere, with a lease."""
     ownership = settled("n1")
-    anew = replace(member("n3", incarnation="new#1"), address=address, filling=True)
-    ownership.use_map(tier_map(6, *THREE[:2], anew), 1.0)
+    restarted = replace(member("n3", incarnation="new#1"), address=address, filling=True)
+    ownership.use_map(tier_map(6, *THREE[:2], restarted), 1.0)
     ownership.confirm("n2", "n2#0", 6, 1.0)
     ownership.confirm("n3", "new#1", 6, 1.0)
     assert waits(ownership, 1.0) is (address == "elsewhere:1")

@@ -45,7 +45,7 @@ assert.deepEqual(states(skewed, 60, { node: "DOWN", tier: "UP" }), [
   ["DOWN", 60, 60],
 ]);
 
-// Rates are of the last minute; a node that restarted counts anew.
+// Rates are of the last minute; a node that restarted counts from zero.
 const sample = (time, hits, misses) => ({ time, hits, misses });
 let samples = [];
 for (const one of [sample(0, 900, 0), sample(30, 910, 10), sample(70, 930, 30)])

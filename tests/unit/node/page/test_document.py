@@ -23,7 +23,7 @@ def document(said: dict[str, Any] | None = None, since: int = 0) -> Any:
     return json.loads(snapshot(VIEW, said or {}, Changes(), 200.0, False).body(since))
 
 
-def test_who_did_not_answer_has_a_state_and_no_figures() -> None:
+def test_a_node_that_did_not_answer_has_a_state_and_no_figures() -> None:
     other = OTHERS[0]
     silent = next(node for node in document()["nodes"] if node["id"] == other)
     assert (silent["answers"], silent["tiers"][0]["entries"]) == (False, None)

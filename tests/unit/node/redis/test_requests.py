@@ -66,7 +66,7 @@ def test_a_request_is_refused_once_it_is_too_large(monkeypatch: pytest.MonkeyPat
         list(reader.feed(b"x" * 100))
 
 
-def test_who_has_given_no_password_may_say_little() -> None:
+def test_a_client_that_has_given_no_password_may_say_little() -> None:
     reader = RequestReader(trusts=False)
     assert list(reader.feed(packed([b"AUTH", b"x"]))) == [[b"AUTH", b"x"]]
     with pytest.raises(NoRequest):

@@ -200,7 +200,7 @@ def test_a_new_stream_is_filled_only_when_the_node_asks_again() -> None:
     assert set(world.got) == set(names)
 
 
-def test_a_node_that_begins_anew_amid_a_slot_is_sent_all_of_it() -> None:
+def test_a_node_that_restarts_amid_a_slot_is_sent_all_of_it() -> None:
     """It saw a map that this node did not, so the entries sent so far are useless to it."""
     world = World()
     one = world.keys(1)[0]

@@ -205,7 +205,7 @@ def test_of_two_streams_the_older_one_is_over() -> None:
     assert world.value(name) == b"v"
 
 
-def test_a_stream_that_begins_anew_hides_what_came_before() -> None:
+def test_a_stream_that_restarts_hides_what_came_before() -> None:
     world = World()
     a, b = world.key_of("n1", "n3"), world.key_of("n2", "n3")
     world.take(1, [a])
@@ -285,7 +285,7 @@ def fill(world: World, *slots: int, **fields: object) -> object:
     return answered[1]
 
 
-def test_who_keeps_copies_is_sent_what_there_is_and_nobody_else_is() -> None:
+def test_only_replicas_are_sent_the_entries() -> None:
     world = World()
     mine = slot_of(world.key_of("n3", "n1"))
     others = [slot_of(world.key_of("n3", "n2")), slot_of(world.key_of("n1", "n3")), -1, 99999]

@@ -213,7 +213,7 @@ def test_what_is_kept_is_new_for_as_long_as_a_call_may_ask_that_began_before() -
 
 
 @pytest.mark.parametrize("is_noted_at_once", [True, False])
-def test_what_began_anew_when_the_thread_was_lost_is_new(is_noted_at_once: bool) -> None:
+def test_what_restarted_when_the_thread_was_lost_is_new(is_noted_at_once: bool) -> None:
     replica_state = state_after(map_of(1, *ALL))
     replica_state.note_time(100.0)
     slot = slots_where(replica_state, "n1", "n3")[0]

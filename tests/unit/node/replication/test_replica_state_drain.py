@@ -33,7 +33,7 @@ def _map(version: int, ring: int, states: tuple[tuple[AdminState, int], ...]) ->
 
 
 @pytest.mark.parametrize("node", ["n2", "n3"])
-def test_who_keeps_copies_of_a_node_that_is_drained_owns_its_keys_then(node: str) -> None:
+def test_the_replica_of_a_drained_node_owns_its_keys_then(node: str) -> None:
     maps = [_map(*step) for step in _STEPS]
     replica_state = ReplicaState(node, node)
     replica_state.use_map(maps[0])

@@ -36,7 +36,7 @@ def test_what_another_owns_by_now_is_not_filled() -> None:
     assert (node, message.keys, message.filled) == ("n3", (b"ours",), (mine,))
 
 
-def test_what_is_written_in_a_turn_goes_in_one_message_to_each_who_keeps_it() -> None:
+def test_the_writes_of_a_turn_go_in_one_message_to_each_replica() -> None:
     world = World()
     a, b, c = world.key_to("n2"), world.key_to("n2", number=1), world.key_to("n3")
     for name in (a, b, c):
@@ -164,7 +164,7 @@ def test_a_peer_that_lags_too_far_behind_takes_no_more() -> None:
     assert world.streams.backlog("n2") == 0
 
 
-def test_who_confirms_nothing_for_long_is_unreachable_until_it_does() -> None:
+def test_a_peer_that_confirms_nothing_for_long_is_unreachable_until_it_does() -> None:
     world = World()
     for node in ("n2", "n3"):
         world.streams.contact.heard(node, world.now)
@@ -190,7 +190,7 @@ def test_a_write_after_a_quiet_time_makes_nobody_unreachable() -> None:
     assert world.streams.unreachable(world.now, 0.5) == set()
 
 
-def test_who_answers_no_ping_is_unreachable_and_a_stall_of_our_own_proves_nothing() -> None:
+def test_a_peer_that_answers_no_ping_is_unreachable_and_a_stall_of_our_own_proves_nothing() -> None:
     world = World()
     world.tick(0.6)
     assert world.streams.unreachable(world.now, 0.5) == {"n2", "n3"}

@@ -43,7 +43,7 @@ def test_that_a_node_has_all_counts_only_by_the_map_in_which_it_fills(version: i
     assert [type(command) for command in wanted] == [NodeFilled] * (version == 6)
 
 
-def test_who_is_silent_counts_only_by_a_map_of_this_incarnation() -> None:
+def test_a_peer_that_is_silent_counts_only_by_a_map_of_this_incarnation() -> None:
     watch = ReplicaHealth("n2")
     silent = frozenset({"n1"})
     watch.shard_turned(ShardTurn(1.0, frozenset(), 5, True, silent))
@@ -81,7 +81,7 @@ def test_a_new_incarnation_is_not_silent_because_the_one_before_it_was() -> None
     assert not watch.desires(tier_map, "n2#1", 9.0)
 
 
-def test_who_is_apart_from_an_owner_that_serves_does_not_have_all() -> None:
+def test_a_node_that_is_apart_from_an_owner_that_serves_does_not_have_all() -> None:
     watch = ReplicaHealth("n2")
     filling = replace(ALL[1], filling=True, apart=("n1",))
     watch.shard_turned(ShardTurn(1.0, frozenset(), 6, True))

@@ -43,7 +43,7 @@ def store(value: bytes) -> Store:
     return put(key("k"), value)
 
 
-def test_who_subscribed_is_told_what_changes_in_the_map() -> None:
+def test_a_client_that_subscribed_is_told_what_changes_in_the_map() -> None:
     world = CoreWorld()
     subscribe = Request(Kind.SUBSCRIBE, 5, 0, 0, CLIENT, False, Subscribe(0))
     world.step(Requested(b"c", subscribe))
@@ -166,7 +166,7 @@ def test_admin_requests_that_were_lost_on_the_way_leave_room_for_others() -> Non
     assert not world.replies
 
 
-def test_that_this_process_refused_a_write_is_no_answer_to_who_asks_on_for_it() -> None:
+def test_that_this_process_refused_a_write_does_not_answer_a_retry_that_names_it() -> None:
     """Another process may have applied it; if none reported that, it is applied here."""
     world = CoreWorld()
     world.pass_by(1.0)  # no lease

@@ -87,7 +87,7 @@ def test_a_write_that_nobody_else_is_known_to_have_when_its_key_goes_has_moved()
     assert status(read) is Status.RETRY
 
 
-def test_a_clear_is_one_message_to_each_who_keeps_copies() -> None:
+def test_a_clear_is_one_message_to_each_replica() -> None:
     world = World()
     world.confirm()
     cleared = world.begin(1, DeletePrefix(b"\0k", 0))
@@ -200,7 +200,7 @@ def test_where_a_minority_does_not_write_the_copies_are_not_let_go(mode: str) ->
     assert written() is None
 
 
-def test_the_control_worker_hears_who_confirms_nothing() -> None:
+def test_the_control_worker_hears_of_a_replica_that_confirms_nothing() -> None:
     world = World()
     world.begin(1, put(key_of("n1", "n2")), b"v")
     for _ in range(7):

@@ -185,7 +185,7 @@ def test_what_it_was_not_told_of_is_done_if_it_was_told_of_all() -> None:
     assert reply.fields.value == 6
 
 
-def test_what_it_keeps_since_too_short_a_time_it_cannot_tell() -> None:
+def test_it_cannot_tell_for_a_key_that_it_took_over_too_recently() -> None:
     world = World()
     counter, name = key_of("n3", "n1"), key_of("n3", "n1", 1)
     replicated(world, counter, b"5", b"")

@@ -45,7 +45,7 @@ def test_it_does_not_where_a_lease_would_hang_by_one_ping() -> None:
     assert pause_s(quiet(DetectorSettings(heartbeat_s=0.15))) == pytest.approx(0.15)
 
 
-def test_who_would_ping_soon_does_it_with_the_others() -> None:
+def test_a_node_that_would_ping_soon_does_it_with_the_others() -> None:
     pulse = quiet()
     due = pulse.due
     pulse.join(due - 1.2 * USUAL_S)

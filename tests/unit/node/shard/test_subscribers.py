@@ -5,7 +5,7 @@ from __future__ import annotations
 from tiercluster.node.shard.subscribers import EXPIRY_S, Subscribers
 
 
-def test_who_does_not_renew_is_told_no_more() -> None:
+def test_a_client_that_does_not_renew_is_told_no_more() -> None:
     subscribers = Subscribers()
     subscribers.add(b"a", 1.0)
     subscribers.add(b"b", 1.0)
@@ -14,7 +14,7 @@ def test_who_does_not_renew_is_told_no_more() -> None:
     assert subscribers.identities() == (b"b",)
 
 
-def test_who_is_dropped_is_told_nothing_from_then_on() -> None:
+def test_a_client_that_is_dropped_is_told_nothing_from_then_on() -> None:
     subscribers = Subscribers()
     subscribers.add(b"a", 1.0)
     subscribers.drop(b"a")

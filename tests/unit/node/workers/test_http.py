@@ -122,7 +122,7 @@ def test_a_node_whose_workers_hang_is_not_alive(scraped: Scraped) -> None:
     assert scraped.get("/healthz") == (503, "a worker hangs\n")
 
 
-def test_ready_is_only_who_serves(scraped: Scraped) -> None:
+def test_only_a_serving_node_is_ready(scraped: Scraped) -> None:
     assert scraped.get("/healthz") == (200, "alive\n")
     assert scraped.get("/readyz") == (503, "starting\n")
     scraped.tell(ServingChanged(True, "lease held", 1))
@@ -153,7 +153,7 @@ def _is_hung_up(stack: contextlib.ExitStack, host: str, port: int) -> bool:
         return False
 
 
-def test_who_leaves_early_leaves_no_traceback(
+def test_a_client_that_leaves_early_leaves_no_traceback(
     scraped: Scraped, capfd: pytest.CaptureFixture[str]
 ) -> None:
     host, _, port = scraped.server.address.rpartition(":")

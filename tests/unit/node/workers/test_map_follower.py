@@ -152,7 +152,7 @@ def test_it_asks_everybody_to_whom_one_name_leads(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("data", [b"", b"\x82\x01", cbor2.dumps([1]), cbor2.dumps(7)])
-def test_a_status_that_is_none_is_passed_over(world: World, data: bytes) -> None:
+def test_an_invalid_status_is_ignored(world: World, data: bytes) -> None:
     world.hear_map(OURS)
     world.hear(Kind.STATUS, Report(data))
     assert world.told == []

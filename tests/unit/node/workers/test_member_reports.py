@@ -20,7 +20,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCluster]:
     made.stop()
 
 
-def test_who_is_late_has_its_last_answer_for_a_while(
+def test_a_node_that_is_late_has_its_last_answer_for_a_while(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reports = MemberReports("n1", None)

@@ -24,7 +24,7 @@ def the_voters_are_three(is_late: bool) -> MapState:
 
 
 @pytest.mark.parametrize("is_late", [True, False])
-def test_who_has_to_wait_for_its_vote_knows_whom_to_follow_after_a_restart(
+def test_a_node_that_has_to_wait_for_its_vote_knows_whom_to_follow_after_a_restart(
     tmp_path: Path, is_late: bool
 ) -> None:
     told: list[Any] = []

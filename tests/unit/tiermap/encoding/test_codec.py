@@ -231,7 +231,7 @@ def test_what_could_not_be_decoded_is_not_encoded(command: NodeJoined) -> None:
 
 
 @pytest.mark.parametrize("share", [-0.01, 1.01, float("nan"), "0.5"])
-def test_a_map_or_a_command_with_a_share_that_is_none_is_refused(share: object) -> None:
+def test_a_map_or_a_command_with_an_invalid_share_is_refused(share: object) -> None:
     map_fields = cbor2.loads(encode_map(TierMap()))
     join_fields = cbor2.loads(encode_command(join()))
     *head, limit, founded, replicas, old_ring, voters_since = map_fields

@@ -108,7 +108,7 @@ def test_only_the_node_that_wrote_last_cuts_the_log() -> None:
     assert len(etcd.pairs) == LONG // 2 + 1
 
 
-def test_who_is_too_late_to_cut_the_log_changes_nothing() -> None:
+def test_a_node_that_is_too_late_to_cut_the_log_changes_nothing() -> None:
     etcd = FakeEtcd()
     first, late = opened(etcd, "n1"), opened(etcd, "n2")
     for number in range(LONG):
@@ -131,7 +131,7 @@ def test_a_node_that_was_away_for_long_goes_on_with_the_snapshot() -> None:
     assert found[0] > 1
 
 
-def test_what_is_no_command_changes_nothing() -> None:
+def test_an_invalid_command_changes_nothing() -> None:
     etcd = FakeEtcd()
     log = opened(etcd, "n1")
     log.append("a", [b"no command"])
@@ -160,7 +160,7 @@ def test_another_history_is_refused(is_refounded: bool) -> None:
 
 @pytest.mark.parametrize("seed", seeds(10, 500))
 def test_all_nodes_see_one_history_whatever_gets_lost(seed: int) -> None:
-    """Nodes write, read, cut the log and start anew, while requests and answers get lost."""
+    """Nodes write, read, cut the log and restart, while requests and answers get lost."""
     rng, etcd = random.Random(seed), FakeEtcd()
     logs = {node: MapLog("app", node, etcd.call) for node in ("n1", "n2", "n3")}
     history: dict[int, str] = {}

@@ -82,7 +82,7 @@ def test_a_withdrawn_report_does_not_count() -> None:
     assert "n1" in up(report(state, 3, 1))
 
 
-def test_the_reports_of_who_goes_down_are_forgotten() -> None:
+def test_the_reports_of_a_member_that_goes_down_are_forgotten() -> None:
     state = stop(report(cluster(5), 2, 1), 2)
     member = state.map.member("n1")
     assert member is not None
@@ -103,7 +103,7 @@ def test_two_that_report_each_other_are_not_both_voted_out() -> None:
     assert up(stop(state, 3)) == ["n2"]
 
 
-def test_who_is_only_late_stays_where_as_many_are_out_as_the_guard_allows() -> None:
+def test_a_member_that_is_only_late_stays_where_as_many_are_out_as_the_guard_allows() -> None:
     """One of five; the second goes when a majority has waited for much longer."""
     state = stop(cluster(5), 5)
     for by in (2, 3, 4):

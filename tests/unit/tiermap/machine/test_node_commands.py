@@ -150,7 +150,9 @@ def test_the_first_to_join_sets_the_limit_of_the_guard() -> None:
 
 
 @pytest.mark.parametrize("cluster", ["c", ""])
-def test_who_joins_later_with_another_limit_is_told_and_changes_nothing(cluster: str) -> None:
+def test_a_member_that_joins_later_with_another_limit_is_told_and_changes_nothing(
+    cluster: str,
+) -> None:
     first = joined(expected="", cluster=cluster, max_unavailable=0.25)
     second = joined(id="d", node="n2", expected="", cluster=cluster, max_unavailable=0.5)
     after = apply(apply(MapState(), first), second)
@@ -260,7 +262,7 @@ def test_a_drain_outlives_a_restart(tier: Tier, admin: AdminState) -> None:
     assert state.map.members[0].tier(tier).admin is admin
 
 
-def test_who_was_removed_joins_again_only_when_taken_back_and_then_afresh() -> None:
+def test_a_member_that_was_removed_joins_again_only_when_taken_back_and_then_afresh() -> None:
     tiers = tuple(TierRecord(t, Health.DOWN, AdminState.OUT, generation=3) for t in Tier)
     removed = world(n1(NodeState.LEFT, tiers=tiers, reason="removed by op"))
     refused = apply(removed, joined()).outcomes[-1]
@@ -282,7 +284,7 @@ def test_suspicion_ends_with_the_process(tier: Tier) -> None:
 
 
 @pytest.mark.parametrize("command", ["stopped", "removed_by_force"])
-def test_who_goes_away_while_draining_is_drained(command: str) -> None:
+def test_a_member_that_goes_away_while_draining_is_drained(command: str) -> None:
     tiers = (
         TierRecord(Tier.HOT),
         TierRecord(Tier.WARM),
@@ -297,7 +299,7 @@ def test_who_goes_away_while_draining_is_drained(command: str) -> None:
     assert [(e.ref, e.to_state) for e in state.events][1:] == [("n1/cold", "DRAINED")]
 
 
-def test_a_full_cluster_refuses_newcomers_but_forgets_who_left_the_longest_ago() -> None:
+def test_a_full_cluster_refuses_newcomers_but_forgets_the_member_that_left_first() -> None:
     up = [Member(f"m{i:04}", "a:1") for i in range(MAX_MEMBERS - 2)]
     gone = [
         Member("w1", "a:1", state=NodeState.LEFT, since_version=9),
@@ -319,6 +321,6 @@ def test_a_cluster_is_told_by_the_first_node_that_ever_joined() -> None:
     first = apply(MapState(), joined(node="n1", expected="", incarnation="a#1"))
     second = apply(first, joined(id="d", node="n2", expected="", incarnation="b#1"))
     assert first.map.founded == second.map.founded == "a#1"
-    anew = apply(MapState(), joined(node="n1", expected="", incarnation="z#1"))
-    assert anew.map.identity != first.map.identity
-    assert anew.map.cluster == first.map.cluster
+    recreated = apply(MapState(), joined(node="n1", expected="", incarnation="z#1"))
+    assert recreated.map.identity != first.map.identity
+    assert recreated.map.cluster == first.map.cluster

@@ -82,7 +82,7 @@ def test_the_third_that_comes_fills_before_it_serves() -> None:
     assert filled.map.ring_version == filled.map.version > ring
 
 
-def test_a_member_that_starts_anew_fills_anew_even_if_it_was_up() -> None:
+def test_a_restarted_member_fills_again_even_if_it_was_up() -> None:
     state = cluster(joined("n2", "i2", "i1"))
     assert member(state, "n2").fills
 
@@ -95,7 +95,7 @@ def test_a_member_that_starts_anew_fills_anew_even_if_it_was_up() -> None:
         (NodeFilled(id="f", by="n2", node="n2", incarnation="i1", known=99), OutcomeCode.NOOP),
     ],
 )
-def test_who_is_another_or_serves_already_is_not_filled(
+def test_a_member_that_is_another_or_serves_already_is_not_filled(
     command: NodeFilled, expected: OutcomeCode
 ) -> None:
     before = cluster()
@@ -112,11 +112,11 @@ def test_a_node_that_was_called_apart_while_it_said_so_has_not_all_that_it_will_
     assert (code(refused), member(refused, "n2").fills) == (OutcomeCode.STALE, True)
     state = apply(state, replace(together(node="n2", by="n1"), incarnation="i2"))
     assert code(apply(state, replace(late, id="later"))) == OutcomeCode.STALE
-    anew = replace(late, id="anew", known=state.map.version)
-    assert member(apply(state, anew), "n2").serves
+    renewed = replace(late, id="renewed", known=state.map.version)
+    assert member(apply(state, renewed), "n2").serves
 
 
-def test_where_nobody_is_left_who_serves_all_who_fill_do() -> None:
+def test_when_no_serving_member_is_left_the_filling_ones_serve() -> None:
     state = cluster(joined("n2", "i2", "i1"), joined("n3", "i2", "i1"))
     assert [m.fills for m in state.map.members] == [False, True, True]
     state = apply(state, NodeStopped(id="s", by="n1", node="n1", incarnation="i1"))
@@ -145,7 +145,7 @@ def test_with_too_few_members_for_copies_nobody_fills_and_nobody_is_apart() -> N
 # --- apart ----------------------------------------------------------------------------------------
 
 
-def test_who_confirms_no_writes_is_apart_until_it_does() -> None:
+def test_a_member_that_confirms_no_writes_is_apart_until_it_does() -> None:
     state = cluster(apart())
     since = state.map.version
     assert (member(state, "n2").apart, member(state, "n2").apart_version) == (("n1",), since)
@@ -242,7 +242,7 @@ def test_a_drain_that_is_called_off_hands_nothing_over() -> None:
     assert not member(handed_over(state, stops=True), "n2").serves
 
 
-def test_who_has_handed_over_fills_before_it_serves_again() -> None:
+def test_a_member_that_has_handed_over_fills_before_it_serves_again() -> None:
     state = restored(handed_over(cluster(drain())))
     assert not member(state, "n2").has_tier, "its tiers may be closed by now"
     for tier in TIERS:
@@ -253,7 +253,7 @@ def test_who_has_handed_over_fills_before_it_serves_again() -> None:
     assert member(apply(stopped, joined("n2", "i2", "i1")), "n2").fills
 
 
-def test_nothing_is_handed_over_to_who_may_lack_it() -> None:
+def test_nothing_is_handed_over_to_a_member_that_may_lack_it() -> None:
     state = cluster(drain())
     assert code(handed_over(cluster(drain(), apart("n1", "n2")))) is OutcomeCode.STALE
     changed = apply(state, NodeStopped(id="s", by="n3", node="n3", incarnation="i1"))

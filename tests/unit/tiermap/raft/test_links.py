@@ -163,7 +163,7 @@ def test_garbage_is_counted_and_nothing_else(b: End) -> None:
     assert b.log == []
 
 
-def test_who_speaks_another_version_gets_no_link_and_is_named_once(
+def test_a_peer_that_speaks_another_version_gets_no_link_and_is_named_once(
     b: End, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(3):
@@ -225,7 +225,9 @@ def test_a_peer_that_speaks_and_does_not_hear_us_is_looked_for_elsewhere(a: End,
     assert "up" in a.log
 
 
-def test_who_missed_that_the_voters_changed_is_told_and_gets_no_link(a: End, b: End) -> None:
+def test_a_peer_that_missed_that_the_voters_changed_is_told_and_gets_no_link(
+    a: End, b: End
+) -> None:
     later = End("b", "a", group=7)
     a.links.on_successor = lambda peer: a.log.append(f"{peer} has moved on")
     for end in (a, later):

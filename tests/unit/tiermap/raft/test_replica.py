@@ -136,7 +136,7 @@ def test_a_full_disk_takes_one_member_out_and_it_heals(
     assert three.ears[sick].state[-1] == "while one is sick"
 
 
-def test_h18_a_loop_that_ends_by_a_bug_says_so_and_begins_anew(
+def test_h18_a_loop_that_ends_by_a_bug_says_so_and_restarts(
     make: MakeLoopback, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     alone = make(1, heal_first_s=0.05, heal_max_s=0.1)

@@ -25,7 +25,7 @@ def test_states_that_differ_at_one_index_are_counted(
     assert digests.mismatches == mismatches
 
 
-def test_who_differs_from_a_majority_gives_up() -> None:
+def test_a_node_that_differs_from_a_majority_gives_up() -> None:
     digests = Digests(voters=3)
     digests.applied(5, "x")
     digests.told("b", 5, "y")

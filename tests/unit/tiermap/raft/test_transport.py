@@ -130,7 +130,7 @@ def test_connections_of_one_name_are_all_heard_and_let_go(port: Port) -> None:
 
 
 @pytest.mark.parametrize("name", [b"", b"n3", b"\xff"])
-def test_who_names_no_peer_is_not_heard(port: Port, name: bytes) -> None:
+def test_a_sender_that_names_no_peer_is_not_heard(port: Port, name: bytes) -> None:
     stranger, peer = port.connect(name), port.connect(b"n2")
     stranger.send(b"mine")
     assert not port.until(lambda: bool(port.heard), 0.2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tiercluster.tiermap.raft import Places
 
 
-def test_who_is_one_too_many_goes() -> None:
+def test_a_connection_beyond_the_limit_is_dropped() -> None:
     places = Places(3)
     assert [places.accepted(fd) for fd in (7, 8, 9, 10)] == [(), (), (), (10,)]
     places.gone(10)
@@ -15,7 +15,7 @@ def test_who_is_one_too_many_goes() -> None:
     assert len(places) == 3
 
 
-def test_who_is_one_too_many_stays_until_he_is_told_or_has_room() -> None:
+def test_a_connection_beyond_the_limit_stays_until_it_is_told_or_has_room() -> None:
     places = Places(2, surplus=2)
     assert [places.accepted(fd) for fd in (1, 2, 3, 4)] == [(), (), (), ()]
     assert places.without_room() == {3, 4}
