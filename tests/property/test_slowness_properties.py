@@ -5,6 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.harness.joins import joined
 from tiercluster.node.control.slow_tiers import SlowTiers
 from tiercluster.node.latency import IDLE, LatencyMeter, Pace
 from tiercluster.node.messages import PeerPaced
@@ -12,7 +13,6 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     Command,
     MapState,
-    NodeJoined,
     Tier,
     TierRecovered,
     TierRef,
@@ -25,11 +25,10 @@ paces = st.sampled_from([Pace(), Pace(0.001, 50), Pace(0.02, 50), Pace(0.2, 50),
 seconds = st.lists(st.tuples(*[paces] * len(NODES)), min_size=1, max_size=60)
 
 
-def joined(count: int) -> MapState:
+def state_of(count: int) -> MapState:
     state = MapState()
     for node in NODES[:count]:
-        state = apply(state, NodeJoined(id=f"j{node}", by=node, node=node, cluster="c",
-                                        address=f"{node}:1", incarnation=f"{node}#1"))  # fmt: skip
+        state = apply(state, joined(node))
     return state
 
 
@@ -37,7 +36,7 @@ class Cluster:
     """Every member judges itself, and its proposals are applied at once."""
 
     def __init__(self, count: int) -> None:
-        self.state, self.now, self.proposed = joined(count), 0.0, 0
+        self.state, self.now, self.proposed = state_of(count), 0.0, 0
         self.nodes = {n: SlowTiers(NodeSettings(id=n, listen="a:1")) for n in NODES[:count]}
 
     def second(self, told: tuple[Pace, ...]) -> None:

@@ -13,19 +13,15 @@ from typing import Any
 
 import pytest
 
+from tests.harness.joins import joined
 from tests.unit.node.core_world import CoreWorld
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.latency import IDLE, Pace
 from tiercluster.node.messages import PeerHeard, ServingChanged, ShardStats, TierStats
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.http import MAX_CONNECTIONS, HttpServer
-from tiercluster.tiermap import MapState, NodeJoined, apply
+from tiercluster.tiermap import MapState, apply
 from tiercluster.tiermap.raft import Applied, Counted
-
-
-def joined(node: str) -> NodeJoined:
-    return NodeJoined(id=node, by=node, node=node, cluster="default", address=f"{node}:1",
-                      raft=f"{node}:2", expected="", incarnation=f"{node}#1")  # fmt: skip
 
 
 class Scraped:
@@ -33,7 +29,8 @@ class Scraped:
 
     def __init__(self) -> None:
         self.node = Coordinator(NodeSettings(), "t", lambda: "id", lambda: 0.5, 0.0)
-        self.state = apply(apply(MapState(), joined("n1")), joined("n2"))
+        first, second = (joined(n, cluster="default", raft=f"{n}:2") for n in ("n1", "n2"))
+        self.state = apply(apply(MapState(), first), second)
         self.tell(Applied(self.state))
         self.hangs = False
         self.server = HttpServer("127.0.0.1:0", self.node.view, None, lambda: not self.hangs)

@@ -8,15 +8,14 @@ from typing import Any
 import pytest
 
 from tests.harness.cluster import wait_until
+from tests.harness.joins import joined
 from tests.unit.tiermap.etcd.fake_etcd import FakeEtcd, lost
 from tiercluster.node.workers import map_on_etcd
 from tiercluster.node.workers.map_on_etcd import WITH_ETCD, WITHOUT, MapOnEtcd
-from tiercluster.tiermap import NodeJoined, encode_command
+from tiercluster.tiermap import encode_command
 from tiercluster.tiermap.raft import Applied, BarrierDone, Healed, Sick
 
-JOIN = encode_command(
-    NodeJoined(id="1", by="n1", node="n1", cluster="c", address="n1:1", incarnation="n1#1")
-)
+JOIN = encode_command(joined("n1", id="1"))
 
 
 class FakeGateway:

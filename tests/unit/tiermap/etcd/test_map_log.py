@@ -6,11 +6,11 @@ import random
 
 import pytest
 
+from tests.harness.joins import joined
 from tests.harness.seeds import seeds
 from tiercluster.tiermap import (
     Drain,
     MapState,
-    NodeJoined,
     Restore,
     Tier,
     encode_command,
@@ -30,9 +30,8 @@ def cut_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(map_log, "LONG", LONG)
 
 
-def joined(node: str, id_: str = "") -> bytes:
-    return encode_command(NodeJoined(id=id_ or f"join {node}", by=node, node=node, cluster="c",
-                                     address=f"{node}:1", incarnation=f"{node}#1"))  # fmt: skip
+def join_frame(node: str, id_: str = "") -> bytes:
+    return encode_command(joined(node, id=id_ or f"join {node}"))
 
 
 def turned(number: int) -> bytes:
@@ -62,7 +61,7 @@ def versions(states: list[MapState]) -> list[int]:
 def test_a_command_of_one_node_is_applied_by_all() -> None:
     etcd = FakeEtcd()
     one, other = opened(etcd, "n1"), opened(etcd, "n2")
-    one.append("a", [joined("n1"), joined("n2")])
+    one.append("a", [join_frame("n1"), join_frame("n2")])
     assert versions(one.read()) == versions(other.read()) == [1, 2]
     assert one.state == other.state == opened(etcd, "n3").state
     assert one.read() == []
@@ -73,9 +72,9 @@ def test_a_command_whose_answer_was_lost_is_applied_once() -> None:
     log = opened(etcd, "n1")
     etcd.after = lost
     with pytest.raises(EtcdError):
-        log.append("a", [joined("n1")])
+        log.append("a", [join_frame("n1")])
     etcd.after = lambda: None
-    log.append("b", [joined("n1")])  # its proposer knows no outcome, and proposes it again
+    log.append("b", [join_frame("n1")])  # its proposer knows no outcome, and proposes it again
     assert versions(log.read()) == [1]
     assert len(log.state.outcomes) == 1
 
@@ -83,7 +82,7 @@ def test_a_command_whose_answer_was_lost_is_applied_once() -> None:
 def test_a_long_log_is_cut_and_the_others_still_learn_of_every_version() -> None:
     etcd = FakeEtcd()
     writer, reader = opened(etcd, "n1"), opened(etcd, "n2")
-    writer.append("join", [joined("n1")])
+    writer.append("join", [join_frame("n1")])
     seen = reader.read()
     for number in range(3 * LONG):
         write(writer, number)
@@ -112,7 +111,7 @@ def test_a_node_that_is_too_late_to_cut_the_log_changes_nothing() -> None:
     etcd = FakeEtcd()
     first, late = opened(etcd, "n1"), opened(etcd, "n2")
     for number in range(LONG):
-        late.append(f"e{number}", [joined(f"m{number}")])
+        late.append(f"e{number}", [join_frame(f"m{number}")])
     late.read()
     for number in range(LONG):
         write(first, LONG + number)
@@ -123,7 +122,7 @@ def test_a_node_that_is_too_late_to_cut_the_log_changes_nothing() -> None:
 def test_a_node_that_was_away_for_long_goes_on_with_the_snapshot() -> None:
     etcd = FakeEtcd()
     writer, away = opened(etcd, "n1"), opened(etcd, "n2")
-    writer.append("join", [joined("n1")])
+    writer.append("join", [join_frame("n1")])
     for number in range(3 * LONG):
         write(writer, number)
     found = versions(away.read())
@@ -137,7 +136,7 @@ def test_an_invalid_command_changes_nothing() -> None:
     log.append("a", [b"no command"])
     log.append("b", [])
     etcd.call("/v3/kv/put", {"key": "YXBwL2xvZy94", "value": "Iw=="})  # app/log/x: #
-    log.append("c", [joined("n1")])
+    log.append("c", [join_frame("n1")])
     assert versions(log.read())[-1] == 1
     assert opened(etcd, "n2").state == log.state
 
@@ -146,12 +145,12 @@ def test_an_invalid_command_changes_nothing() -> None:
 def test_another_history_is_refused(is_refounded: bool) -> None:
     etcd = FakeEtcd()
     log = opened(etcd, "n1")
-    log.append("a", [joined("n1")])
+    log.append("a", [join_frame("n1")])
     log.read()
     etcd.pairs.clear()
     if is_refounded:
         other = opened(etcd, "n2")
-        other.append("b", [joined("n2"), joined("n3")])
+        other.append("b", [join_frame("n2"), join_frame("n3")])
     for _ in range(2):
         with pytest.raises(EtcdError, match=OTHER_HISTORY[:40]):
             log.read()
@@ -176,7 +175,7 @@ def test_all_nodes_see_one_history_whatever_gets_lost(seed: int) -> None:
         log, before = logs[node], logs[node].state.map.version
         try:
             if rng.random() < 0.7:
-                log.append(f"e{number}", [joined("n1", "first"), turned(number)])
+                log.append(f"e{number}", [join_frame("n1", "first"), turned(number)])
                 written.append(number)
             found = log.read()
             log.shorten()

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from tests.harness.joins import joined
 from tiercluster.tiermap import (
     MapState,
     Member,
-    NodeJoined,
     NodeState,
     NodeStopped,
     OutcomeCode,
@@ -116,9 +116,7 @@ def test_a_member_that_is_only_late_stays_where_as_many_are_out_as_the_guard_all
 
 def test_a_node_that_comes_back_has_reported_nobody() -> None:
     state = report(cluster(5), 2, 1)
-    back = NodeJoined(
-        id="j", by="n2", node="n2", cluster="c", address="a:1", expected="i2", incarnation="k2"
-    )
+    back = joined("n2", id="j", address="a:1", expected="i2", incarnation="k2")
     state = apply(state, back)
     member = state.map.member("n1")
     assert member is not None

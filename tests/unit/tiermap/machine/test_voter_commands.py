@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.harness.joins import joined
 from tiercluster.tiermap import (
     ChangeVoters,
     MapState,
     Member,
-    NodeJoined,
     NodeState,
     OutcomeCode,
     TierMap,
@@ -69,8 +69,7 @@ def test_nobody_gets_or_loses_a_vote_by_a_restart() -> None:
     for node, raft in (("n1", ""), ("n3", "n3:2"), ("n6", "n6:2")):
         member = changed.map.member(node)
         expected = member.incarnation if member else ""
-        joined = NodeJoined(id=f"j-{node}", by=node, node=node, cluster="c", address="a:1",
-                            raft=raft, expected=expected, incarnation="new#1")  # fmt: skip
-        changed = apply(changed, joined)
+        join = joined(node, address="a:1", raft=raft, expected=expected, incarnation="new#1")
+        changed = apply(changed, join)
         assert changed.outcomes[-1].code is OutcomeCode.DONE
     assert [m.id for m in changed.map.voters] == ["n1", "n2"]
