@@ -25,7 +25,7 @@ from pysyncobj.transport import Transport
 
 from tiercluster.tiermap import other_protocol
 
-from .messages import Body, OtherProtocol, PeerHello, Raft, decode, encode_hello, encode_raft
+from .messages import Body, OtherRaftProtocol, PeerHello, Raft, decode, encode_hello, encode_raft
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +103,7 @@ class Links(Transport):  # type: ignore[misc]
         if peer is not None:
             try:
                 message = decode(data)
-            except OtherProtocol as error:
+            except OtherRaftProtocol as error:
                 _tell_other(peer, error.version)
             except ValueError as error:
                 log.debug("from %s: %s", sender, error)

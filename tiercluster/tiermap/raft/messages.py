@@ -26,7 +26,7 @@ MAX_COUNT = 2**63 - 1
 Body = dict[str, Any]  # a message as pysyncobj sends and receives it
 
 
-class OtherProtocol(ValueError):
+class OtherRaftProtocol(ValueError):
     """A message in another version of the protocol."""
 
     def __init__(self, version: int) -> None:
@@ -169,10 +169,10 @@ def encode_raft(session: int, to_session: int, body: Body) -> bytes:
 
 
 def decode(data: bytes) -> PeerHello | Raft:
-    """ValueError for anything but a valid message; OtherProtocol if it has another version."""
+    """ValueError for anything but a valid message; OtherRaftProtocol if it has another version."""
     match cbor.loads(data, MAX_MESSAGE_BYTES):
         case [int(version), str(_), *_] if version != PROTOCOL:
-            raise OtherProtocol(version)
+            raise OtherRaftProtocol(version)
         case [int(_), "hello", *rest]:
             return PeerHello(*_checked(rest, _HELLO))
         case [int(_), "raft", session, to_session, str(kind), *rest] if kind in SHAPES:

@@ -14,7 +14,7 @@ from tests.harness.bomb import Bomb
 from tiercluster.tiermap.encoding import cbor
 from tiercluster.tiermap.raft import unpickle
 from tiercluster.tiermap.raft.messages import (
-    OtherProtocol,
+    OtherRaftProtocol,
     PeerHello,
     Raft,
     decode,
@@ -60,7 +60,7 @@ def test_a_hello_comes_back_as_it_was() -> None:
 
 
 def test_another_version_is_named() -> None:
-    with pytest.raises(OtherProtocol, match="protocol 2, this node speaks 1"):
+    with pytest.raises(OtherRaftProtocol, match="protocol 2, this node speaks 1"):
         decode(cbor2.dumps([2, "raft", 5, 6, "response_vote", 1]))
 
 
