@@ -156,8 +156,8 @@ class World:
         return [node for at, node in enumerate(self.nodes) if at < first or node.boot]
 
     def _has_begun(self) -> bool:
-        """What can be missed in no world with room for all is kept from the start: a cluster may
-        begin without copies, at the lowest level. On a busy host it is never all well."""
+        """Whether the cluster is healthy, which is not required on a busy host. A roomy world may
+        lose nothing, so it also needs replicas, which a new cluster may lack."""
         is_copied = self.consensus.state.map.copies > 1
         return (self.plan.is_starved or self._is_well()) and (is_copied or not self.plan.is_roomy)
 

@@ -1,4 +1,4 @@
-"""What the page computes, run by Node.js where there is one."""
+"""The page's calculations, run by Node.js if it is installed."""
 
 from __future__ import annotations
 
