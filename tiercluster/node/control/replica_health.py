@@ -102,11 +102,10 @@ class ReplicaHealth:
             self._phase, self._phase_version, self._phase_at = phase, version, now
 
     def _is_cut_off(self, tier_map: TierMap) -> bool:
-        """Whether this node, not its peers, is probably the one cut off. With Raft it could then
-        commit nothing. With etcd it could drop its replicas just before they vote it out, and its
-        keys would be lost."""
+        """Whether this node, not its peers, is probably the one cut off. If it replaced its
+        replicas just before they vote it out, its keys would be lost."""
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
-        return tier_map.is_on_etcd and 2 * sum(map(self._is_out, others)) > len(others)
+        return 2 * sum(map(self._is_out, others)) > len(others)
 
     def _is_out(self, member: Member) -> bool:
         """Whether the shard reports the member's current incarnation unreachable."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tiercluster.node.control.replica_health import (
     CALM_S,
     FILL_PATIENCE_S,
@@ -125,12 +127,11 @@ def test_without_copies_or_as_another_incarnation_it_wants_nothing() -> None:
     assert wanted(watch, map_of(N2, N3), 5.0) == []
 
 
-def test_on_etcd_a_node_that_is_cut_off_calls_nobody_apart() -> None:
-    """With Raft nobody would hear it; with etcd it could spoil the copies of its keys."""
-    watch = ReplicaHealth("n1")
+@pytest.mark.parametrize("raft", ["host:1", "etcd"])
+def test_a_node_that_is_cut_off_keeps_its_replicas(raft: str) -> None:
+    """It may reach the leader again before its peers do, and they may still vote it out."""
+    watch, tier_map = ReplicaHealth("n1"), map_of(*(replace(m, raft=raft) for m in (N1, N2, N3)))
     watch.shard_turned(turn(1.0, "n2", "n3"))
-    assert len(wanted(watch, map_of(N1, N2, N3), 1.0)) == 2
-    on_etcd = map_of(*(replace(member, raft="etcd") for member in (N1, N2, N3)))
-    assert wanted(watch, on_etcd, 1.0) == []
+    assert wanted(watch, tier_map, 1.0) == []
     watch.shard_turned(turn(2.0, "n2"))
-    assert [command.node for command in wanted(watch, on_etcd, 2.0)] == ["n2"]
+    assert [command.node for command in wanted(watch, tier_map, 2.0)] == ["n2"]
