@@ -22,6 +22,7 @@ from .patience import Patience
 
 LOST = 4.0  # times the silence that a report requires
 LEAD_S = 0.05  # how long grants are withheld before the report
+ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +69,7 @@ class _Peer:
     incarnation: str
     heard_at: float
     leased_until: float = 0.0  # by our grants
+    alone_until: float = 0.0  # it may not know of this node, and then needs no grants
     is_leaving: bool = False
     is_silent: bool = False  # found silent, and not heard from since
 
@@ -98,7 +100,7 @@ class FailureDetector:
         peer.heard_at = max(peer.heard_at, at)
         peer.leased_until = max(peer.leased_until, leased_until)
         peer.is_leaving |= leaving
-        peer.is_silent = False
+        peer.is_silent, peer.alone_until = False, 0.0
 
     def shard_turned(self, at: float, withheld: frozenset[str]) -> float:
         """The shard's loop has run, and grants nothing to ``withheld``. Returns how long it was
@@ -110,7 +112,7 @@ class FailureDetector:
     def tick(self, now: float, tier_map: TierMap, unsettled: frozenset[str]) -> Detection:
         """``unsettled``: members about whom a report of ours is in flight."""
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
-        self._follow(others, self._incarnation(tier_map), now)
+        self._follow(others, tier_map, now)
         stalled_s = self._notice_stall(self._ticked_at, now)
         self._ticked_at = now
         patience = self._patience.factor(now)
@@ -124,20 +126,22 @@ class FailureDetector:
         heard_at = min((peer.heard_at for peer in self._peers.values()), default=math.inf)
         return heard_at + self._patience_s - LEAD_S
 
-    def _incarnation(self, tier_map: TierMap) -> str:
-        """Our incarnation while we are UP, else empty: before that, nobody pings us."""
+    def _follow(self, others: list[Member], tier_map: TierMap, now: float) -> None:
+        """Start a fresh timer for a member that has just come UP, or for all if this node has:
+        before that, nobody pings us."""
         me = tier_map.member(self._node)
-        return me.incarnation if me is not None and me.state is NodeState.UP else ""
-
-    def _follow(self, others: list[Member], incarnation: str, now: float) -> None:
-        """Start a fresh timer for a member that has just come UP, or for all if this node has."""
+        incarnation = me.incarnation if me is not None and me.state is NodeState.UP else ""
         if incarnation != self._my_incarnation:
             self._my_incarnation, self._peers = incarnation, {}
         peers = {}
         for member in others:
             peer = self._peers.get(member.id)
-            is_new = peer is None or peer.incarnation != member.incarnation
-            peers[member.id] = _Peer(member.incarnation, now) if is_new or not peer else peer
+            if peer is None or peer.incarnation != member.incarnation:
+                peer = _Peer(member.incarnation, now)
+                # With etcd a node can join without the knowledge of the only member.
+                if me and member.since_version < me.since_version and tier_map.is_on_etcd:
+                    peer.alone_until = now + ETCD_BLIND_S
+            peers[member.id] = peer
         self._peers = peers
 
     def _notice_stall(self, before: float | None, now: float) -> float:
@@ -160,7 +164,8 @@ class FailureDetector:
 
     def _is_overdue(self, member: Member, now: float) -> bool:
         peer = self._peers[member.id]
-        is_silent = now - peer.heard_at > self._patience_s and now > peer.leased_until + LEAD_S
+        serves_until = max(peer.leased_until, peer.alone_until)
+        is_silent = now - peer.heard_at > self._patience_s and now > serves_until + LEAD_S
         return is_silent or (peer.is_leaving and not member.handed_over)
 
     def _is_withheld(self, member: Member, now: float, unsettled: frozenset[str]) -> bool:

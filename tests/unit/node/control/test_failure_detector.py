@@ -7,7 +7,14 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.control.failure_detector import LEAD_S, Back, FailureDetector, Leaving, Silent
+from tiercluster.node.control.failure_detector import (
+    ETCD_BLIND_S,
+    LEAD_S,
+    Back,
+    FailureDetector,
+    Leaving,
+    Silent,
+)
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import (
     MapState,
@@ -64,6 +71,26 @@ def test_a_silent_member_is_reported_after_the_timeout_and_the_heard_one_is_not(
     assert isinstance(found, Silent)
     assert (found.node, found.incarnation) == ("n2", "n2#1")
     assert found.silent_s > RULES.down_after_s
+
+
+def newcomer_on_etcd() -> Run:
+    """n1 has joined n2, which had been alone."""
+    me = Member("n1", "a:1", "etcd", incarnation="n1#1", since_version=2)
+    return Run(TierMap(members=(me, replace(N2, raft="etcd", since_version=1))))
+
+
+def test_on_etcd_a_member_that_may_think_itself_alone_has_time_to_notice_that_it_lost_etcd() -> (
+    None
+):
+    run = newcomer_on_etcd()
+    assert run.run(ETCD_BLIND_S - 0.1) == ()
+    assert [found.node for found in run.run(0.2)] == ["n2"]
+
+
+def test_on_etcd_a_member_that_has_pinged_us_gets_no_extra_time() -> None:
+    run = newcomer_on_etcd()
+    run.run(0.05, "n2")
+    assert [found.node for found in run.run(0.6)] == ["n2"]
 
 
 def test_grants_stop_before_the_report() -> None:
