@@ -64,12 +64,12 @@ class ReplicaHealth:
             filled = NodeFilled(id="", by=self._node, node=self._node, incarnation=incarnation,
                                 known=tier_map.version, evidence=facts)  # fmt: skip
             found.append(Desire("filled", (incarnation, me.apart_version), filled))
-        changes = self._changes(tier_map, incarnation, now)
+        changes = self._changes(tier_map, me, now)
         return found + self._damper.due(changes, tier_map, patience, now)
 
-    def _changes(self, tier_map: TierMap, incarnation: str, now: float) -> list[Desire]:
+    def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Desire]:
         """The replicas to replace, and those to reinstate."""
-        found, is_cut_off = [], self._is_cut_off(tier_map)
+        found, incarnation, is_cut_off = [], me.incarnation, self._is_cut_off(tier_map, me)
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
                 continue
@@ -101,11 +101,13 @@ class ReplicaHealth:
         if phase != self._phase:
             self._phase, self._phase_version, self._phase_at = phase, version, now
 
-    def _is_cut_off(self, tier_map: TierMap) -> bool:
+    def _is_cut_off(self, tier_map: TierMap, me: Member) -> bool:
         """Whether this node, not its peers, is probably the one cut off. If it replaced its
-        replicas just before they vote it out, its keys would be lost."""
+        replicas just before they vote it out, its keys would be lost. With Raft it can commit only
+        once it is back, and by then the map shows their reports."""
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
-        return 2 * sum(map(self._is_out, others)) > len(others)
+        is_suspected = tier_map.is_on_etcd or bool(me.unreachable_by)
+        return is_suspected and 2 * sum(map(self._is_out, others)) > len(others)
 
     def _is_out(self, member: Member) -> bool:
         """Whether the shard reports the member's current incarnation unreachable."""

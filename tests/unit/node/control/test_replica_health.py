@@ -127,11 +127,17 @@ def test_without_copies_or_as_another_incarnation_it_wants_nothing() -> None:
     assert wanted(watch, map_of(N2, N3), 5.0) == []
 
 
-@pytest.mark.parametrize("raft", ["host:1", "etcd"])
-def test_a_node_that_is_cut_off_keeps_its_replicas(raft: str) -> None:
-    """It may reach the leader again before its peers do, and they may still vote it out."""
-    watch, tier_map = ReplicaHealth("n1"), map_of(*(replace(m, raft=raft) for m in (N1, N2, N3)))
+@pytest.mark.parametrize("me", [replace(N1, raft="etcd"), replace(N1, unreachable_by=("n2",))])
+def test_a_node_that_is_cut_off_keeps_its_replicas(me: Member) -> None:
+    """It may reach etcd or the leader without its peers, and they may still vote it out."""
+    watch, tier_map = ReplicaHealth("n1"), map_of(me, N2, N3)
     watch.shard_turned(turn(1.0, "n2", "n3"))
     assert wanted(watch, tier_map, 1.0) == []
     watch.shard_turned(turn(2.0, "n2"))
     assert [command.node for command in wanted(watch, tier_map, 2.0)] == ["n2"]
+
+
+def test_a_node_that_nobody_reports_replaces_all_replicas_that_confirm_nothing() -> None:
+    watch = ReplicaHealth("n1")
+    watch.shard_turned(turn(1.0, "n2", "n3"))
+    assert len(wanted(watch, map_of(N1, N2, N3), 1.0)) == 2
