@@ -6,7 +6,7 @@
                      on a Redis with one replica; nothing is pinned to a CPU
 
 Servers of one dict, without deadline, lease, owner, version, generation or TTL, and a client that
-does no more than pack its keys and cut the answer. What `peers.py` and `crowd.py` show for us above
+does no more than pack its keys and cut the answer. What `speed.py` shows for us above
 this is what our promises cost.
 
 Needs memcached and redis-server on the PATH, and `pip install 'tiercluster[bench]'`.
@@ -32,9 +32,9 @@ from socket import socket as tcp_socket
 import cbor2
 import cpu_cost
 import zmq
-from crowd import VALUE, redis_with_replica, repeated
 from peers import BULK, KEYS, VALUE_BYTES, memcached_subject
 from servers import READY_S, free_port
+from speed import VALUE, redis_with_replica, repeated
 
 from tiercluster import Client
 

@@ -41,8 +41,6 @@ PORT = "redis-py, us"  # Redis's client at our Redis port
 PROGRAMS = {REDIS: "redis-server", MEMCACHED: "memcached", PORT: sys.executable}
 MODULES = {REDIS: "redis", MEMCACHED: "pymemcache", PORT: "redis"}
 INSTALL = "apt-get install redis-server memcached && pip install 'redis[hiredis]' pymemcache"
-AIMS = (("get 100", MEMCACHED, 2.0), ("get", REDIS, 0.5))  # their median over ours, at least
-MOST = 1.7  # redis-py's median at our port over that at Redis
 
 Call = Callable[[list[str]], Any]
 
@@ -254,15 +252,6 @@ def ratios(figures: list[Figure]) -> dict[str, dict[str, float]]:
     return found
 
 
-def aims(found: dict[str, dict[str, float]]) -> list[dict[str, Any]]:
-    return [
-        {"verb": verb, "peer": peer, "at_least": least, "is": found[verb][peer],
-         "met": found[verb][peer] >= least}
-        for verb, peer, least in AIMS
-        if peer in found[verb]
-    ]  # fmt: skip
-
-
 def beside_redis(found: dict[str, dict[str, float]]) -> dict[str, float]:
     """For each verb: how much longer redis-py takes at our port than at Redis."""
     return {verb: round(peers[PORT] / peers[REDIS], 2) for verb, peers in found.items()
@@ -275,15 +264,8 @@ def table(figures: list[Figure], found: dict[str, dict[str, float]]) -> str:
         ratio = found[f.verb].get(f.subject)
         shown = f"{ratio:.2f}" if ratio is not None else ""
         rows.append(f"{f.verb:10} {f.subject:12} {f.p50_us:8.1f}  {f.p99_us:8.1f}   {shown:>14}")
-    for aim in aims(found):
-        word = "met" if aim["met"] else "MISSED"
-        rows.append(
-            f"aim: {aim['verb']}: {aim['peer']} / ours >= {aim['at_least']}: "
-            f"{aim['is']:.2f}, {word}"
-        )
     for verb, ratio in beside_redis(found).items():
-        word = "met" if ratio <= MOST else "MISSED"
-        rows.append(f"redis-py, {verb}: our port / Redis: {ratio:.2f} (aim: {MOST}, {word})")
+        rows.append(f"redis-py, {verb}: our port / Redis: {ratio:.2f}")
     return "\n".join(rows)
 
 
@@ -298,8 +280,8 @@ def placed(placement: str) -> int | None:
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--seconds", type=float, default=0.5, help="of each verb in a round")
+    parser.add_argument("--rounds", type=int, default=40)
+    parser.add_argument("--seconds", type=float, default=0.05, help="of each verb in a round")
     parser.add_argument(
         "--placement", choices=("split", "same", "free"), default="split",
         help="servers on a CPU of their own (default), on the client's, or where they like",
@@ -328,7 +310,7 @@ def main() -> None:
         rows = [{"verb": f.verb, "client": f.subject, "p50_us": round(f.p50_us, 1), "p99_us": round(f.p99_us, 1)} for f in figures]  # fmt: skip # noqa: E501
         document = {"placement": asked.placement, "servers": asked.servers}
         document |= {"rounds": asked.rounds, "figures": rows}
-        document |= {"ratios": found, "aims": aims(found), "beside_redis": beside_redis(found)}
+        document |= {"ratios": found, "beside_redis": beside_redis(found)}
         print(json.dumps(document, indent=2))
     else:
         what = f"{asked.servers} server(s) each, placement {asked.placement}, {asked.rounds} rounds"

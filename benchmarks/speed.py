@@ -1,12 +1,10 @@
-"""Many calls at once, and writes with a replica, beside Redis: `python benchmarks/crowd.py`.
+"""Every aim for speed, beside the peer that it is set against: `python benchmarks/speed.py`.
 
-    64 gets      by one asyncio client, begun together: milliseconds for all of them
-    16 clients   each a process of its own that reads one key after the other: calls a second
-    replicated   one set that is answered when a second server has it, too: redis-py with `WAIT 1`
-                 on a Redis with one replica, and a cluster of three nodes with two copies
+The two sides of a row take turns in many short rounds. Its ratio is the median of the rounds'
+ratios, so a slow spell of the machine cancels out. Values have 1 KiB. In the rows that `peers.py`
+also has, the servers share one CPU and the client has another; in the others nothing is pinned.
 
-All take turns, in rounds; the figures are medians. Values of 1 KiB. Needs redis-server on the PATH,
-and `pip install 'tiercluster[bench]'`.
+Needs redis-server and memcached on the PATH, and `pip install 'tiercluster[bench]'`.
 """
 
 from __future__ import annotations
@@ -15,31 +13,43 @@ import argparse
 import asyncio
 import multiprocessing
 import os
+import random
 import statistics
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from peers import VALUE_BYTES, our_subject, redis_subject
+import peers
+from peers import BULK, VALUE_BYTES, our_subject, redis_subject
 from servers import free_port, server
 
 GETS = 64
 CLIENTS = 16
 KEYS = [f"key{number}" for number in range(GETS)]
 VALUE = os.urandom(VALUE_BYTES)
-# What is compared, and by how much ours may be slower (0.5: it must be twice as fast).
-AIMS = {"64 gets": 0.5, "16 clients": 1 / 0.8, "replicated": 2.0}
+ROUND_S = 0.05
+CROWD_ROUND_S = 0.3
 
-Measure = Callable[[float], float]
+Measure = Callable[[float], float]  # takes about so many seconds; returns the seconds of one call
 
 
-def asked_by(connect: Callable[[], Any], seconds: float, count: Any) -> None:
-    """One of many clients: reads until the time is up."""
+class Row(NamedTuple):
+    """``aim``: the most that our time may be, as a multiple of theirs."""
+
+    name: str
+    theirs: Measure
+    ours: Measure
+    aim: float
+
+
+def asked_by(connect: Callable[[], Any], seconds: float, start: Any, count: Any) -> None:
+    """One of many clients: once all are connected, reads until the time is up."""
     client = connect()
     client.get(KEYS[0])
+    start.wait()
     done, until = 0, time.monotonic() + seconds
     while time.monotonic() < until:
         client.get(KEYS[done % GETS])
@@ -50,14 +60,12 @@ def asked_by(connect: Callable[[], Any], seconds: float, count: Any) -> None:
 
 
 def crowd(connect: Callable[[], Any]) -> Measure:
-    """Seconds for each call of many clients."""
+    """Seconds for each call of many clients, each a process of its own."""
 
     def measure(seconds: float) -> float:
-        fork = multiprocessing.get_context("fork")
-        count = fork.Value("q", 0)
-        clients = [
-            fork.Process(target=asked_by, args=(connect, seconds, count)) for _ in range(CLIENTS)
-        ]
+        fork, seconds = multiprocessing.get_context("fork"), max(seconds, CROWD_ROUND_S)
+        shared = connect, seconds, fork.Barrier(CLIENTS), (count := fork.Value("q", 0))
+        clients = [fork.Process(target=asked_by, args=shared) for _ in range(CLIENTS)]
         for client in clients:
             client.start()
         for client in clients:
@@ -113,51 +121,77 @@ def redis_with_replica(stack: ExitStack, directory: Path) -> Measure:
     return repeated(store)
 
 
-def measures(stack: ExitStack, directory: Path) -> dict[str, tuple[Measure, Measure]]:
-    """For each row: theirs and ours."""
+def of_verb(subject: peers.Subject, verb: str) -> Measure:
+    size, rng = BULK if verb.endswith("100") else 1, random.Random(1)
+    return lambda seconds: statistics.median(peers.timed(subject.calls[verb], size, seconds, rng))
+
+
+def pinned_rows(stack: ExitStack, directory: Path) -> Iterator[Row]:
+    if hasattr(os, "sched_getaffinity"):
+        stack.callback(os.sched_setaffinity, 0, os.sched_getaffinity(0))
+    cpu = peers.placed("split")
+    redis, port, ours = (
+        make(stack, directory, cpu, 1) for make in (redis_subject, peers.port_subject, our_subject)
+    )
+    for subject in (redis, port, ours):
+        peers.fill(subject)
+    for name, subject, verb, aim in (
+        ("GET by redis-py at our port, beside Redis", port, "get", 1.7),
+        ("SET by redis-py at our port, beside Redis", port, "set", 1.7),
+        ("`Client.get`, beside redis-py with Redis", ours, "get", 1.7),
+        ("`get_many` of 100, beside MGET", ours, "get 100", 1.3),
+        ("`set_many` of 100, beside MSET", ours, "set 100", 1.3),
+    ):
+        yield Row(name, of_verb(redis, verb), of_verb(subject, verb), aim)
+    memcached = peers.memcached_subject(stack, directory, cpu, 3)
+    cluster = our_subject(stack, directory / "cluster", cpu, 3)
+    name = "`set_many` of 100 with a replica, beside three memcached without"
+    yield Row(name, of_verb(memcached, "set 100"), of_verb(cluster, "set 100"), 1.0)
+
+
+def free_rows(stack: ExitStack, directory: Path) -> Iterator[Row]:
     import redis
     from redis import asyncio as aredis
 
     from tiercluster import AsyncClient, Client
 
-    theirs = redis_subject(stack, directory, None, 1)
-    ours = our_subject(stack, directory, None, 1)
-    cluster = our_subject(stack, directory / "cluster", None, 3)
+    theirs, ours = redis_subject(stack, directory, None, 1), our_subject(stack, directory, None, 1)
     for subject in (theirs, ours):
         subject.calls["set 100"](KEYS)
-    redis_port, our_port = theirs.port, ours.port
-    loop = asyncio.new_event_loop()
+    address, loop = f"127.0.0.1:{ours.port}", asyncio.new_event_loop()
     stack.callback(loop.close)
-    redis_client, our_client = aredis.Redis(port=redis_port), AsyncClient(f"127.0.0.1:{our_port}")
+    redis_client, our_client = aredis.Redis(port=theirs.port), AsyncClient(address)
     stack.callback(lambda: loop.run_until_complete(redis_client.aclose()))
     stack.callback(lambda: loop.run_until_complete(our_client.close()))
-    return {
-        "64 gets": (together(loop, redis_client), together(loop, our_client)),
-        "16 clients": (
-            crowd(lambda: redis.Redis(port=redis_port)),
-            crowd(lambda: Client(f"127.0.0.1:{our_port}")),
-        ),
-        "replicated": (
-            redis_with_replica(stack, directory),
-            repeated(lambda: cluster.calls["set"](KEYS[:1])),
-        ),
-    }
+    name = f"{GETS} concurrent gets with asyncio, beside redis-py's"
+    yield Row(name, together(loop, redis_client), together(loop, our_client), 0.5)
+    crowds = crowd(lambda: redis.Redis(port=theirs.port)), crowd(lambda: Client(address))
+    yield Row(f"a get among {CLIENTS} clients, beside Redis", *crowds, 1 / 0.8)
+    cluster = our_subject(stack, directory / "cluster", None, 3)
+    store = repeated(lambda: cluster.calls["set"](KEYS[:1]))
+    name = "`set` with a replica, beside Redis with `WAIT 1`"
+    yield Row(name, redis_with_replica(stack, directory), store, 2.0)
+
+
+def play(row: Row, rounds: int) -> str:
+    """Measure a row, and return its line of the table."""
+    pairs = [(row.theirs(ROUND_S), row.ours(ROUND_S)) for _ in range(max(rounds, 2))]
+    theirs, ours = (statistics.median(column) * 1e6 for column in zip(*pairs, strict=True))
+    low, ratio, high = statistics.quantiles([ours / theirs for theirs, ours in pairs])
+    aim = f"{row.aim:g}" + ("" if ratio <= row.aim else ", missed")
+    ratios = f"{ratio:.2f} ({low:.2f} to {high:.2f})"
+    return f"| {row.name} | {theirs:.0f} | {ours:.0f} | {ratios} | {aim} |"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of each in a round")
-    args = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
-        rows = measures(stack, Path(directory))
-        print(f"{'':12}{'redis-py us':>12}{'ours us':>10}{'ours / theirs':>15}{'aim':>7}")
-        for name, pair in rows.items():
-            rounds = [[measure(args.seconds) for measure in pair] for _ in range(args.rounds)]
-            theirs, ours = (statistics.median(column) * 1e6 for column in zip(*rounds, strict=True))
-            word = "met" if ours / theirs <= AIMS[name] else "MISSED"
-            print(f"{name:12}{theirs:12.1f}{ours:10.1f}{ours / theirs:15.2f}"
-                  f"{AIMS[name]:7.2f} {word}", flush=True)  # fmt: skip
+    parser.add_argument("--rounds", type=int, default=30)
+    rounds = parser.parse_args().rounds
+    print("| | theirs, us | ours, us | ours / theirs (quartiles) | aim |\n" + "| --- " * 5 + "|")
+    for rows in (pinned_rows, free_rows):
+        with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+            for row in rows(stack, Path(directory)):
+                print(play(row, rounds), flush=True)
 
 
 if __name__ == "__main__":

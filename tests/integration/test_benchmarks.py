@@ -21,7 +21,6 @@ LOST_POINTS = 1.5
 SHORT: dict[str, tuple[str, ...]] = {
     "busy_host": ("--busy", "0", "--seconds", "9"),
     "cpu_cost": ("--rounds", "1"),
-    "crowd": ("--rounds", "1", "--seconds", "0.2"),
     "drains": (str(TRACES),),
     "floor": (),
     "heaps": ("--minutes", "0.05"),
@@ -33,6 +32,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "policies": (str(TRACES),),
     "raft_commit": ("--commits", "20", "--failovers", "1"),
     "sick_stores": ("--only", "our log", "eio"),
+    "speed": ("--rounds", "2"),
     "stores": ("--mib", "8"),
     "switch_interval": (),
     "bulk_load": ("--mb", "2"),
@@ -40,7 +40,8 @@ SHORT: dict[str, tuple[str, ...]] = {
     "tiers": ("--entries", "5000", "--small", "5000"),
 }
 NEEDS = {
-    "crowd": ("redis-server", "redis"), "floor": ("memcached redis-server", "pymemcache redis"),
+    "floor": ("memcached redis-server", "pymemcache redis"),
+    "speed": ("memcached redis-server", "pymemcache redis"),
     "sick_stores": ("gcc", "rocksdict"), "stores": ("gcc", "rocksdict"),
 }  # fmt: skip
 
