@@ -129,7 +129,6 @@ class ColdProcess:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 link.process.wait(DEATH_PATIENCE_S)
             self._bury(link)
-            self._watch()
 
     # --- the process ----------------------------------------------------------------------------
 
@@ -143,8 +142,9 @@ class ColdProcess:
             return None
 
     def _bury(self, link: _Link) -> ColdDied:
-        link.close()
         self._link = None
+        self._watch()  # while the descriptor is still open
+        link.close()
         code = link.process.poll()
         if code is None:  # stuck in disk I/O
             link.process.kill()

@@ -179,7 +179,7 @@ class ShardWorker:
             ready = self._poller.wait(0.0 if waiting else due - time.monotonic())
             now, requests, kinds = time.monotonic(), 0, set(map(type, ready))
             self._bulk_until = 0.0 if waiting else now + TURN_S
-            if now >= core.due or int in kinds:
+            if now >= core.due or now >= self._look_at_all_at or int in kinds:
                 self._hear_workers(ready, now)
             if zmq.Socket in kinds:
                 requests = self._hear_sockets(ready, now)
