@@ -82,11 +82,8 @@ class Space:
     def wires(self, keys: Sequence[Key]) -> list[bytes]:
         """`wire` for each key; strings are encoded and checked together."""
         found = self._wires_of_texts(keys)
-        if (
-            len(found) == len(keys) > 0
-            and min(map(len, found)) > len(self.prefix)
-            and max(map(len, found)) <= len(self.prefix) + MAX_KEY_BYTES
-        ):
+        sizes = {size - len(self.prefix) for size in set(map(len, found))}
+        if len(found) == len(keys) > 0 and 0 < min(sizes) <= max(sizes) <= MAX_KEY_BYTES:
             return found
         return [self.wire(key) for key in keys]
 

@@ -237,7 +237,7 @@ class ValueCodec:
     ) -> Iterable[tuple[K, Any]]:
         """`decode` for each item that is not None, with its key. If one cannot be read,
         SerializationError comes at the end."""
-        if flags.count(RAW) == len(flags) and None not in datas:
+        if flags.count(RAW) == len(flags) and all(datas):
             return zip(keys, datas, strict=True)
         return self._decode_each(keys, datas, flags)
 

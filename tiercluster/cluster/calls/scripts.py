@@ -89,7 +89,7 @@ class Api:
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def _reading(self, wires: Sequence[bytes]) -> GetOp:
+    def reading(self, wires: Sequence[bytes]) -> GetOp:
         return GetOp(wires) if self.near is None else self.near.reading(wires)
 
     def fetch(self, operation: GetOp) -> Script[dict[int, Notes]]:
@@ -109,10 +109,18 @@ class Api:
 
     def get(self, key: Key, default: Any) -> Script[Any]:
         """Ask the owner: the clients have already looked in the near cache."""
-        operation = self._reading((self.space.wire(key),))
+        operation = self.reading((self.space.wire(key),))
         yield operation
         if operation.flags[0] == ENVELOPE:
-            yield from self.tags.put_back(operation, take_out(operation))
+            yield from self.unseal(operation)
+        return self.value_in(operation, default)
+
+    def unseal(self, operation: GetOp) -> Script[object]:
+        """Unwrap the values that were read; those with an invalidated tag become absent."""
+        return self.tags.put_back(operation, take_out(operation))
+
+    def value_in(self, operation: GetOp, default: Any) -> Any:
+        """The value that a read of one key has found."""
         data = operation.datas[0]
         return default if data is None else self.values.decode(data, operation.flags[0])
 
@@ -280,7 +288,7 @@ class Api:
         near = ABSENT if self.near is None else self.near.find_wire(wire)
         if near is not ABSENT:
             return Just(near)
-        operation = self._reading((wire,))
+        operation = self.reading((wire,))
         yield from self.fetch(operation)
         data = operation.datas[0]
         return None if data is None else Just(self.values.decode(data, operation.flags[0]))

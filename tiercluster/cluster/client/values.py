@@ -13,7 +13,7 @@ from tiercluster.cluster.errors import TierclusterError, Unavailable
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.near_cache.copies import ABSENT
 from tiercluster.cluster.results import Item
-from tiercluster.cluster.serialization import DEFAULT, TTL, Default
+from tiercluster.cluster.serialization import DEFAULT, ENVELOPE, TTL, Default
 from tiercluster.cluster.session.blocking import call
 from tiercluster.cluster.session.operation import Operation
 from tiercluster.cluster.session.pool import Pool
@@ -35,7 +35,17 @@ class ValueCalls(Handle[Pool]):
             value = self._near.find(self._api.space.prefix, key)
             if value is not ABSENT:
                 return value
-        return self._read(self._api.get(key, default), default)
+        api = self._api
+        operation = api.reading((api.space.wire(key),))
+        try:  # `Api.get` without its generator, which would take 5 % of the call's time
+            self._carry_out(operation)
+            if operation.flags[0] == ENVELOPE:
+                self._run(api.unseal(operation))
+            return api.value_in(operation, default)
+        except TierclusterError as error:
+            if not api.swallows(error):
+                raise
+            return default
 
     def gets(self, key: Key) -> Item[Any] | None:
         """Return the value with its version, remaining TTL and location, or None if absent."""

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from tiercluster.cluster.errors import ProtocolError, SerializationError
 from tiercluster.cluster.wire import (
     LEFT_OUT,
+    MISS,
     Count,
     Counter,
     Delete,
@@ -88,7 +89,7 @@ class GetOp(Operation):
         return Fetched(data, self.flags[index], *meta, node)
 
     def hits_and_misses(self) -> tuple[int, int]:
-        misses = self.datas.count(None)
+        misses = 0 if all(self.datas) else self.datas.count(None)
         return len(self.datas) - misses, misses
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
@@ -97,10 +98,12 @@ class GetOp(Operation):
     def take(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
         assert type(fields) is Values
-        is_one = len(self.keys) == len(fields.flags) == 1 and not self.meta
-        if is_one and fields.sizes == (len(reply.body),):
-            self.datas, self.flags = [reply.body], bytearray(fields.flags)
-            return ()
+        if len(self.keys) == len(fields.flags) == 1 and not self.meta:
+            if fields.sizes == (len(reply.body),):
+                self.datas[0], self.flags[0] = reply.body, fields.flags[0]
+                return ()
+            if fields.sizes == (MISS,) and not reply.body:
+                return ()
         n = len(part)
         told = n if self.meta else 0
         lengths = [*map(len, (fields.sizes, fields.flags, fields.versions, fields.ttls))]

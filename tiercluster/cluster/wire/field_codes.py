@@ -80,6 +80,7 @@ def _many(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | No
 _BETWEEN_KEYS = b"\xff"
 _BETWEEN = _BETWEEN_KEYS[0]
 _BYTES = frozenset((bytes,))
+_KEY_SIZES = frozenset(range(2, MAX_WIRE_KEY_BYTES + 1))
 
 
 def _pack_keys(keys: tuple[bytes, ...]) -> bytes | tuple[bytes, ...]:
@@ -102,7 +103,7 @@ def _unpack_keys(value: Any) -> tuple[bytes, ...]:
         keys = value
     else:
         raise WireError("invalid field of keys")
-    if keys and (min(map(len, keys)) < 2 or max(map(len, keys)) > MAX_WIRE_KEY_BYTES):
+    if not _KEY_SIZES.issuperset(map(len, keys)):
         raise WireError("a key is empty or too long")
     return keys
 

@@ -24,7 +24,7 @@ _NEWLINE = ord("\n")
 _NESTING = b"*%~>|"  # RESP's aggregate types
 _NEXT = re.compile(rb"\n[*%~>|][0-9]")
 _HEAD = re.compile(rb"\*([0-9]{1,7})\r\n")
-_SHORT = re.compile(rb"\*[1-9]\r\n")
+_SHORT = frozenset(b"*%d\r\n" % count for count in range(1, 10))
 _LONGEST_HEAD = len(b"*1234567\r\n")
 _BYTES = frozenset((bytes,))
 
@@ -59,7 +59,7 @@ class RequestReader:
             or self._kept
             or data[-1] != _NEWLINE
             or _NEXT.search(data)
-            or not _SHORT.match(data)
+            or data[:4] not in _SHORT
         ):
             return self._feed(data)
         # The usual case: a request of few arguments, and nothing else.

@@ -50,7 +50,8 @@ class _Writes:
             if type(fields) is Flags:
                 keys = len(fields.found)
             elif type(fields) is Stored and (keys := len(fields.versions)) > 1:
-                answer = replace(answer, fields=Stored(_compact(fields.versions)))
+                fields = Stored(_compact(fields.versions))
+                answer = SavedAnswer(answer.status, fields, answer.body, answer.slot, answer.era)
         self._keys += keys - by_name[name][3] if name in by_name else keys
         by_name[name] = deadline, answer, at, keys
         while len(by_name) > self._limit or self._keys > self._keys_limit:
