@@ -78,10 +78,10 @@ def redis_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int
 
 
 def port_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
-    port, door = free_port(), free_port()
+    port, redis_port = free_port(), free_port()
     command = start_command(directory / "port", port)
-    stack.enter_context(server([*command, "--redis", f"127.0.0.1:{door}"], door, cpu))
-    return _redis_client(stack, PORT, door)
+    stack.enter_context(server([*command, "--redis", f"127.0.0.1:{redis_port}"], redis_port, cpu))
+    return _redis_client(stack, PORT, redis_port)
 
 
 def _redis_client(stack: ExitStack, name: str, port: int) -> Subject:

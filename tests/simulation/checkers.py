@@ -217,7 +217,7 @@ class Checkers:
         if is_alone:
             self._judge_minority(node)
         # A request that waited may be answered just after it.
-        if is_alone or core._streams.is_suspended:
+        if is_alone or core._sender.is_suspended:
             self._weak.add((client, reply.rid))
         is_weak = (client, reply.rid) in self._weak  # or a retry of one
         self._loop.note(

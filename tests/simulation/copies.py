@@ -206,7 +206,7 @@ class ReplicationReceiver:
                 return f"{member.id} is filling {member.filling}, apart from {member.apart}"
         for node in filter(lambda node: node.boot, self.nodes):
             shard = _core(node)._engine
-            if not shard.replica_state.is_whole or shard.streams.is_busy:
+            if not shard.replica_state.is_whole or shard.sender.is_busy:
                 return f"{node.name} misses {shard.replica_state.missing} slots, or sends"
         return ""
 

@@ -55,11 +55,11 @@ def _hasty(original: Any) -> Any:
     """The short way of a read waits for no replica."""
 
     def answer(self: HotReads, *args: Any) -> Any:
-        streams, self._streams = self._streams, SimpleNamespace(is_suspended=False, is_busy=False)
+        sender, self._sender = self._sender, SimpleNamespace(is_suspended=False, is_busy=False)
         try:
             return original(self, *args)
         finally:
-            self._streams = streams
+            self._sender = sender
 
     return answer
 

@@ -37,7 +37,7 @@ def _in_any_order(original: Any) -> Any:
 
 
 def _only_says_filled(self: Backfill, node: str, slots: tuple[int, ...], version: int) -> None:
-    self._streams.filled(node, slots)
+    self._sender.filled(node, slots)
 
 
 def _from_anybody(original: Any) -> Any:

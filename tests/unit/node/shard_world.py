@@ -98,8 +98,8 @@ class World:
     def start(self, token: str) -> ShardEngine:
         with patch("tiercluster.node.shard.engine.ReplicationSender", Replicas):
             shard = ShardEngine(self.config, token)
-        assert isinstance(shard.streams, Replicas)
-        shard.streams.peer = None if self.is_alone else self.peer
+        assert isinstance(shard.sender, Replicas)
+        shard.sender.peer = None if self.is_alone else self.peer
         return shard
 
     # --- the map --------------------------------------------------------------------------------

@@ -69,7 +69,7 @@ class Kind(IntEnum):
 
 
 class OpKind(IntEnum):
-    """What happened to a key, in a Replicate."""
+    """The kind of a change to a key, in a Replicate."""
 
     PUT = 0
     DROP = 1

@@ -53,7 +53,7 @@ from .node_view import NodeView
 from .peer_health import PeerHealth
 from .proposals import Desire, Proposals, facts_of
 from .quorum import QuorumStatus
-from .rebalance import RebalanceWatch
+from .rebalance import Rebalancer
 from .replica_health import ReplicaHealth
 from .slow_tiers import SlowTiers
 from .tier_failover import TierFailover
@@ -86,7 +86,7 @@ class Coordinator:
         self._slow = SlowTiers(settings)
         self._peers = PeerHealth(settings)
         self._copies = ReplicaHealth(settings.id)
-        self._rebalance = RebalanceWatch(settings.id)
+        self._rebalance = Rebalancer(settings.id)
         self._proposals = Proposals(new_id)
         self._admin = AdminRequests()
         self._serving = ServingChanged(False, "starting", 0)

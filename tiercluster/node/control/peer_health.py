@@ -32,18 +32,18 @@ class PeerHealth:
     def __init__(self, settings: NodeSettings) -> None:
         self._node = settings.id
         self._detector = FailureDetector(settings.detector, settings.id)
-        self._watch = Detection((), frozenset(), 0.0)
+        self._detection = Detection((), frozenset(), 0.0)
         self._told_split_at = -1
 
     @property
     def withheld(self) -> frozenset[str]:
         """The members whose pings get no grant."""
-        return self._watch.withheld
+        return self._detection.withheld
 
     @property
     def patience(self) -> float:
         """The current factor for all times of the detector and the lease."""
-        return self._watch.patience
+        return self._detection.patience
 
     def next_silence(self) -> float:
         """When the next member loses its grants if no member is heard any more."""
@@ -52,7 +52,7 @@ class PeerHealth:
     @property
     def is_at_ease(self) -> bool:
         """Whether no member is silent and the map needs no report or withdrawal."""
-        return not (self._watch.withheld or self._watch.findings)
+        return not (self._detection.withheld or self._detection.findings)
 
     def heard(self, heard: PeerHeard, mine: TierMap) -> bool:
         """True if the peer's map differs from ours at the same version, once for each version."""
@@ -70,12 +70,12 @@ class PeerHealth:
 
     def tick(self, now: float, tier_map: TierMap, unsettled: frozenset[str]) -> float:
         """How long this node was stalled, 0 if it was not."""
-        self._watch = self._detector.tick(now, tier_map, unsettled)
-        return self._watch.stalled_s
+        self._detection = self._detector.tick(now, tier_map, unsettled)
+        return self._detection.stalled_s
 
     def desires(self, incarnation: str) -> list[Desire]:
         """The reports and withdrawals that the map lacks; ``incarnation`` is this node's."""
-        return [self._desire(finding, incarnation) for finding in self._watch.findings]
+        return [self._desire(finding, incarnation) for finding in self._detection.findings]
 
     def _desire(self, finding: Silent | Leaving | Back, incarnation: str) -> Desire:
         node, theirs = finding.node, finding.incarnation

@@ -68,7 +68,7 @@ Wish = AskProbe | WantRecovering | WantRecovered | WantFailed
 
 
 @dataclass(slots=True)
-class _Watch:
+class _Probing:
     """The state of one tier. Each ``level`` doubles the hold-down; ``due`` is the earliest time for
     the next probe."""
 
@@ -93,19 +93,19 @@ class Prober:
 
     def __init__(self, settings: RecoverySettings) -> None:
         self._settings = settings
-        self._watches = {tier: _Watch(tier) for tier in TIERS}
+        self._probings = {tier: _Probing(tier) for tier in TIERS}
 
     def phase(self, tier: Tier) -> Phase:
-        return self._watches[tier].phase
+        return self._probings[tier].phase
 
     @property
     def latched(self) -> tuple[Tier, ...]:
         """The tiers that only an operator can bring back."""
-        return tuple(t for t, watch in self._watches.items() if watch.phase is Phase.LATCHED)
+        return tuple(t for t, probing in self._probings.items() if probing.phase is Phase.LATCHED)
 
     def hold_down_s(self, tier: Tier) -> float:
         """The current hold-down, without jitter."""
-        level = self._watches[tier].level
+        level = self._probings[tier].level
         return min(self._settings.hold_down_s * 2.0**level, self._settings.hold_down_max_s)
 
     # --- events ---------------------------------------------------------------------------------
@@ -113,142 +113,142 @@ class Prober:
     def use_record(self, record: TierRecord, is_tripped: bool, now: float, jitter: float) -> None:
         """``record``: our tier in the map. ``is_tripped``: whether the shard avoids it. ``jitter``:
         a random number from 0 to 1."""
-        watch = self._watches[record.tier]
-        was, is_new = watch.health, record.since_version != watch.since_version
-        watch.health, watch.since_version = record.health, record.since_version
+        probing = self._probings[record.tier]
+        was, is_new = probing.health, record.since_version != probing.since_version
+        probing.health, probing.since_version = record.health, record.since_version
         if record.admin is not AdminState.IN:
-            watch.phase = Phase.IN_USE
-            self._forget_probes(watch)
+            probing.phase = Phase.IN_USE
+            self._forget_probes(probing)
         elif record.health is Health.UP and not record.suspect and not is_tripped:
-            self._come_back(watch, now)
+            self._come_back(probing, now)
         elif is_new and record.health is Health.RECOVERING and not record.evidence:
-            self._start_over(watch, now)
-        elif watch.phase is Phase.IN_USE:
-            self._go_out(watch, now, jitter)
-        elif is_new and watch.streak and record.health is Health.DOWN and was is not Health.UP:
+            self._start_over(probing, now)
+        elif probing.phase is Phase.IN_USE:
+            self._go_out(probing, now, jitter)
+        elif is_new and probing.streak and record.health is Health.DOWN and was is not Health.UP:
             # It came back and failed again between two maps: earlier probes no longer count.
-            self._fail(watch, "", now, jitter)
-        elif watch.phase is Phase.LATCHED and record.suspect:
-            self._hold(watch, now, jitter)
+            self._fail(probing, "", now, jitter)
+        elif probing.phase is Phase.LATCHED and record.suspect:
+            self._hold(probing, now, jitter)
 
     def tripped(self, tier: Tier, now: float) -> None:
         """Requests failed in the tier. If it is being probed already, as a suspect one is while it
         serves, the probes so far prove nothing and the hold-down begins again."""
-        watch = self._watches[tier]
-        if watch.phase in (Phase.HOLDING, Phase.PROBING):
-            watch.phase, watch.asked_at, watch.streak = Phase.HOLDING, None, 0
-            watch.due = max(watch.due, now + self.hold_down_s(tier))
+        probing = self._probings[tier]
+        if probing.phase in (Phase.HOLDING, Phase.PROBING):
+            probing.phase, probing.asked_at, probing.streak = Phase.HOLDING, None, 0
+            probing.due = max(probing.due, now + self.hold_down_s(tier))
 
     def probed(self, tier: Tier, failure: str, now: float, jitter: float) -> None:
         """The result of a probe; ``failure`` is empty if it succeeded."""
-        watch = self._watches[tier]
-        if watch.asked_at is None or watch.phase is not Phase.PROBING:
+        probing = self._probings[tier]
+        if probing.asked_at is None or probing.phase is not Phase.PROBING:
             return
-        watch.asked_at = None
+        probing.asked_at = None
         if failure:
-            self._fail(watch, failure, now, jitter)
+            self._fail(probing, failure, now, jitter)
             return
-        watch.first_success_at = watch.first_success_at if watch.streak else now
-        watch.streak += 1
-        watch.failure = ""
-        watch.due = now + self._settings.probe_interval_s
+        probing.first_success_at = probing.first_success_at if probing.streak else now
+        probing.streak += 1
+        probing.failure = ""
+        probing.due = now + self._settings.probe_interval_s
 
     def denied(self, tier: Tier, wait_s: float, now: float) -> None:
         """The probe did not run: the tier's breaker is open for another ``wait_s``. Some other
         probe must have failed, so successes are counted from zero again."""
-        watch = self._watches[tier]
-        if watch.asked_at is None or watch.phase is not Phase.PROBING:
+        probing = self._probings[tier]
+        if probing.asked_at is None or probing.phase is not Phase.PROBING:
             return
-        watch.asked_at = None
-        watch.streak = 0
-        watch.due = now + wait_s
+        probing.asked_at = None
+        probing.streak = 0
+        probing.due = now + wait_s
 
     def traffic(self, tier: Tier, hits: int, now: float) -> None:
         """``hits``: the number of reads that the tier has answered since the start."""
-        watch = self._watches[tier]
-        grew, watch.hits = hits > watch.hits, hits
-        if watch.phase is not Phase.IN_USE or not watch.has_recovered or not grew:
+        probing = self._probings[tier]
+        grew, probing.hits = hits > probing.hits, hits
+        if probing.phase is not Phase.IN_USE or not probing.has_recovered or not grew:
             return
-        if now - watch.calm_since >= max(CALM_S, self.hold_down_s(tier)):
-            watch.calm_since = now
-            watch.has_recovered = watch.level > 0
-            watch.level = max(0, watch.level - 1)
+        if now - probing.calm_since >= max(CALM_S, self.hold_down_s(tier)):
+            probing.calm_since = now
+            probing.has_recovered = probing.level > 0
+            probing.level = max(0, probing.level - 1)
 
     def tick(self, now: float, jitter: float) -> tuple[Wish, ...]:
         """The actions due now, in the order of the tiers."""
         wishes: list[Wish] = []
-        for watch in self._watches.values():
-            if watch.asked_at is not None and now - watch.asked_at > PROBE_TIMEOUT_S:
-                self.probed(watch.tier, "the probe was not answered", now, jitter)
-            wishes += self._wishes(watch, now)
+        for probing in self._probings.values():
+            if probing.asked_at is not None and now - probing.asked_at > PROBE_TIMEOUT_S:
+                self.probed(probing.tier, "the probe was not answered", now, jitter)
+            wishes += self._wishes(probing, now)
         return tuple(wishes)
 
     # --- decisions ------------------------------------------------------------------------------
 
-    def _wishes(self, watch: _Watch, now: float) -> list[Wish]:
+    def _wishes(self, probing: _Probing, now: float) -> list[Wish]:
         wishes: list[Wish] = []
-        if watch.phase is Phase.HOLDING and now >= watch.due:
-            watch.phase = Phase.PROBING
-        if watch.health is Health.RECOVERING and watch.failure:
-            wishes.append(WantFailed(watch.tier, watch.failure))
-        if watch.phase is not Phase.PROBING:
+        if probing.phase is Phase.HOLDING and now >= probing.due:
+            probing.phase = Phase.PROBING
+        if probing.health is Health.RECOVERING and probing.failure:
+            wishes.append(WantFailed(probing.tier, probing.failure))
+        if probing.phase is not Phase.PROBING:
             return wishes
-        stable_s = now - watch.first_success_at
-        if watch.streak >= self._settings.successes and stable_s >= self._settings.stable_s:
-            wishes.append(WantRecovered(watch.tier, watch.streak, stable_s))
-        elif watch.streak and watch.health is Health.DOWN:
-            wishes.append(WantRecovering(watch.tier))
-        if watch.asked_at is None and now >= watch.due:
-            watch.asked_at = now
-            wishes.append(AskProbe(watch.tier))
+        stable_s = now - probing.first_success_at
+        if probing.streak >= self._settings.successes and stable_s >= self._settings.stable_s:
+            wishes.append(WantRecovered(probing.tier, probing.streak, stable_s))
+        elif probing.streak and probing.health is Health.DOWN:
+            wishes.append(WantRecovering(probing.tier))
+        if probing.asked_at is None and now >= probing.due:
+            probing.asked_at = now
+            wishes.append(AskProbe(probing.tier))
         return wishes
 
-    def _come_back(self, watch: _Watch, now: float) -> None:
-        if watch.phase is Phase.IN_USE:
+    def _come_back(self, probing: _Probing, now: float) -> None:
+        if probing.phase is Phase.IN_USE:
             return
-        watch.phase = Phase.IN_USE
-        watch.has_recovered = True
-        watch.calm_since = now
-        self._forget_probes(watch)
+        probing.phase = Phase.IN_USE
+        probing.has_recovered = True
+        probing.calm_since = now
+        self._forget_probes(probing)
 
-    def _start_over(self, watch: _Watch, now: float) -> None:
+    def _start_over(self, probing: _Probing, now: float) -> None:
         """An operator restored the tier: clear its hold-down, latch and history."""
-        watch.phase = Phase.PROBING
-        watch.level = 0
-        watch.has_recovered = False
-        watch.relapses.clear()
-        watch.due = now
-        self._forget_probes(watch)
+        probing.phase = Phase.PROBING
+        probing.level = 0
+        probing.has_recovered = False
+        probing.relapses.clear()
+        probing.due = now
+        self._forget_probes(probing)
 
-    def _go_out(self, watch: _Watch, now: float, jitter: float) -> None:
-        self._forget_probes(watch)
-        if watch.has_recovered:
-            self._relapse(watch, now)
-        if watch.phase is not Phase.LATCHED:
-            self._hold(watch, now, jitter)
+    def _go_out(self, probing: _Probing, now: float, jitter: float) -> None:
+        self._forget_probes(probing)
+        if probing.has_recovered:
+            self._relapse(probing, now)
+        if probing.phase is not Phase.LATCHED:
+            self._hold(probing, now, jitter)
 
-    def _fail(self, watch: _Watch, failure: str, now: float, jitter: float) -> None:
-        if watch.streak:
-            self._relapse(watch, now)
-        self._forget_probes(watch)
-        watch.failure = failure
-        if watch.phase is not Phase.LATCHED:
-            self._hold(watch, now, jitter)
+    def _fail(self, probing: _Probing, failure: str, now: float, jitter: float) -> None:
+        if probing.streak:
+            self._relapse(probing, now)
+        self._forget_probes(probing)
+        probing.failure = failure
+        if probing.phase is not Phase.LATCHED:
+            self._hold(probing, now, jitter)
 
-    def _relapse(self, watch: _Watch, now: float) -> None:
-        watch.level += self.hold_down_s(watch.tier) < self._settings.hold_down_max_s
-        watch.relapses.append(now)
-        while watch.relapses[0] <= now - self._settings.latch_window_s:
-            watch.relapses.popleft()
-        if len(watch.relapses) > self._settings.latch_relapses:
-            watch.relapses.popleft()
-            watch.phase = Phase.LATCHED
+    def _relapse(self, probing: _Probing, now: float) -> None:
+        probing.level += self.hold_down_s(probing.tier) < self._settings.hold_down_max_s
+        probing.relapses.append(now)
+        while probing.relapses[0] <= now - self._settings.latch_window_s:
+            probing.relapses.popleft()
+        if len(probing.relapses) > self._settings.latch_relapses:
+            probing.relapses.popleft()
+            probing.phase = Phase.LATCHED
 
-    def _hold(self, watch: _Watch, now: float, jitter: float) -> None:
-        watch.phase = Phase.HOLDING
-        watch.due = now + self.hold_down_s(watch.tier) * (1 + self._settings.jitter * jitter)
+    def _hold(self, probing: _Probing, now: float, jitter: float) -> None:
+        probing.phase = Phase.HOLDING
+        probing.due = now + self.hold_down_s(probing.tier) * (1 + self._settings.jitter * jitter)
 
-    def _forget_probes(self, watch: _Watch) -> None:
-        watch.asked_at = None
-        watch.streak = 0
-        watch.failure = ""
+    def _forget_probes(self, probing: _Probing) -> None:
+        probing.asked_at = None
+        probing.streak = 0
+        probing.failure = ""

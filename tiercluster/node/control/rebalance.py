@@ -20,7 +20,7 @@ def is_new(tier_map: TierMap, member: Member) -> bool:
     return member.fills and all(node != member.id for node, _ in tier_map.ring)
 
 
-class RebalanceWatch:
+class Rebalancer:
     """``node`` is this node's id."""
 
     def __init__(self, node: str) -> None:

@@ -1,4 +1,4 @@
-"""What to do about a SLOW tier of this node (`slowness`): take it out, and judge its return.
+"""Takes a SLOW tier of this node out of service (`slowness`), and judges its return.
 
     SLOW --two peers, none of the class out--> TierFailed proposed until the map shows it
          --otherwise--> logged once, and used as before

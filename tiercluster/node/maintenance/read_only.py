@@ -19,7 +19,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import COLD
 
 
-class ReadOnlyWatch:
+class ReadOnlyProber:
     def __init__(
         self, store: EntryStore, queue: ColdQueue, recovery: Recovery, settings: NodeSettings
     ) -> None:

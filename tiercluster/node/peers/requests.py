@@ -16,7 +16,7 @@ Finish = Callable[[Reply | None, float], None]
 
 
 @dataclass(slots=True)
-class _Asked:
+class _Pending:
     finish: Finish
     due: float
     size: int
@@ -29,7 +29,7 @@ class PeerRequests:
     def __init__(self, deadline_s: float, effects: Effects) -> None:
         self._deadline_s = deadline_s
         self._effects = effects
-        self._asked: dict[int, _Asked] = {}
+        self._asked: dict[int, _Pending] = {}
         self._bytes = 0
         self._token = 0
         self.failures = 0
@@ -41,7 +41,7 @@ class PeerRequests:
         if len(self._asked) >= MAX_ASKED or self._bytes + len(body) > MAX_BYTES:
             return False
         self._token += 1
-        self._asked[self._token] = _Asked(finish, now + self._deadline_s, len(body))
+        self._asked[self._token] = _Pending(finish, now + self._deadline_s, len(body))
         self._bytes += len(body)
         self._effects.waiting.append(ToPeer(node, kind, fields, body, self._token))
         return True

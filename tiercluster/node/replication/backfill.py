@@ -46,12 +46,12 @@ class Backfill:
         self,
         store: EntryStore,
         reads: BlockReads,
-        streams: ReplicationSender,
+        sender: ReplicationSender,
         bytes_per_s: float = FILL_BYTES_PER_S,
     ) -> None:
         self._store = store
         self._reads = reads
-        self._streams = streams
+        self._sender = sender
         self._bytes_per_s = bytes_per_s
         self._fills: dict[str, _Fill] = {}
         self._last = 0.0
@@ -61,7 +61,7 @@ class Backfill:
         """Send these slots to a node, skipping those already in progress. ``version``: the map
         version of its request. A newer one restarts the current bucket, as the node may have
         discarded the entries sent so far."""
-        epoch = self._streams.epoch(node)
+        epoch = self._sender.epoch(node)
         fill = self._fills.get(node)
         if fill is None or fill.epoch != epoch:
             fill = self._fills[node] = _Fill(epoch, version)
@@ -82,11 +82,11 @@ class Backfill:
     def tick(self, now: float) -> None:
         elapsed, self._last = min(now - self._last, BURST_S), now
         for node, fill in list(self._fills.items()):
-            if not fill.epoch or self._streams.epoch(node) != fill.epoch:
+            if not fill.epoch or self._sender.epoch(node) != fill.epoch:
                 del self._fills[node]  # the node will ask the current owner again
                 continue
             allowance = self._bytes_per_s * elapsed
-            while allowance > 0 and self._streams.backlog(node) < MOST_AHEAD_BYTES:
+            while allowance > 0 and self._sender.backlog(node) < MOST_AHEAD_BYTES:
                 if fill.items is None and not self._next_bucket(fill):
                     del self._fills[node]
                     break
@@ -127,7 +127,7 @@ class Backfill:
                 return sent
         if fill.reading:
             return 0
-        self._streams.filled(node, tuple(sorted(fill.at_work)))
+        self._sender.filled(node, tuple(sorted(fill.at_work)))
         fill.items, fill.at_work = None, frozenset()
         return ENTRY_BYTES
 
@@ -153,7 +153,7 @@ class Backfill:
             return 0
         self.entries += 1
         self.bytes += len(found.value)
-        self._streams.fill(node, slot, key, found.version, found.flags, found.expires, found.value)
+        self._sender.fill(node, slot, key, found.version, found.flags, found.expires, found.value)
         return len(found.value) + len(key) + ENTRY_BYTES
 
     def _read(self, node: str, fill: _Fill, below: Below, now: float) -> int:

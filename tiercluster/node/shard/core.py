@@ -75,11 +75,11 @@ class ShardCore:
         self.view = view = engine.view
         self._lease = lease = ServingLease(detector, is_voter=not settings.follows)
         self._ownership = ownership = SlotOwnership(settings.id, token, detector.down_after_s)
-        self._streams = engine.streams
+        self._sender = engine.sender
         self._gate = gate = Gate(view, ownership, lease, settings.on_quorum_loss)
         self.reports = StatusReports(settings, token, view, now)
         self._replies = Replies(view, outbox)
-        self._heartbeats = Heartbeats(settings, view, outbox, lease, ownership, self._streams)
+        self._heartbeats = Heartbeats(settings, view, outbox, lease, ownership, self._sender)
         self._serving = Serving(settings, engine, outbox, gate, lease, ownership, self._heartbeats)
         self._pipeline = RequestPipeline(engine, gate, lease, self._replies, self.reports, outbox)
         self._hot = HotReads(engine, gate, self._replies)
@@ -125,7 +125,7 @@ class ShardCore:
         self._engine.held_up(gap_s - LONG_TURN_S)
         if gap_s > self._stall_s:
             self._lease.stalled(now)
-            self._streams.stalled(now)
+            self._sender.stalled(now)
 
     def _end_turn(self, now: float, is_answered: bool) -> None:
         """Answers may let background work continue; requests alone leave little to do."""
@@ -135,7 +135,7 @@ class ShardCore:
         else:
             self._flush(now)
         self._is_working = self._engine.is_working
-        is_busy = self._is_working or self._streams.is_busy
+        is_busy = self._is_working or self._sender.is_busy
         self.due = self._ticked_at + TICK_S if is_busy else self._pulse.due
 
     def _tick(self, now: float) -> None:
@@ -163,7 +163,7 @@ class ShardCore:
         if is_untidy or self._engine.is_working:
             self._engine.tick(now)
         else:
-            self._streams.tick(now)
+            self._sender.tick(now)
         self._flush(now)
 
     def _flush(self, now: float) -> None:
@@ -172,7 +172,7 @@ class ShardCore:
         if self._has_new_ring:
             self._has_new_ring = False
             self._heartbeats.ping_all(now, self._engine.replica_state.is_whole)
-        self._streams.flush(now)
+        self._sender.flush(now)
         self._pipeline.carry_out(now)
 
     def _check_replication(self, now: float) -> None:
@@ -180,7 +180,7 @@ class ShardCore:
         if state is LeaseState.HELD:
             self._pipeline.resume(now)
         elif state is LeaseState.MINORITY and self._settings.on_quorum_loss == "serve":
-            self._streams.suspend()
+            self._sender.suspend()
         self._serving.tell_turn(now)
 
     # --- requests -------------------------------------------------------------------------------
@@ -272,7 +272,7 @@ class ShardCore:
                 self._heartbeats.ponged(node, pong, reply.clock_ms, now)
                 return
             case Confirmed() as confirmed:
-                self._streams.confirmed(node, confirmed, now)
+                self._sender.confirmed(node, confirmed, now)
             case _:
                 self._engine.peer_answer(reply.rid, reply, now)
         self._pipeline.carry_out(now)
@@ -286,7 +286,7 @@ class ShardCore:
             case ToPeer(node, Kind.PEER_PING):
                 self._heartbeats.not_pinged(node)
             case ToPeer(node, _, Replicate(seq=seq)):
-                self._streams.not_sent(node, seq, now)
+                self._sender.not_sent(node, seq, now)
             case ToPeer(token=token):
                 self._engine.peer_answer(token, None, now)
             case ToCold(command):
@@ -332,7 +332,7 @@ class ShardCore:
         changed = self._ownership.use_map(new, now)
         self._engine.use_ownership(self._ownership.incarnation, changed, now)
         if changed:
-            self._engine.watches.drop_all()
+            self._engine.invalidations.drop_all()
             if self._engine.locks.use_map(new, self._ownership):
                 told = self._engine.locks.farewell(now, is_last=False)
                 self._heartbeats.tell_all(Kind.LOCKS_TELL, told)

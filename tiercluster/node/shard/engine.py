@@ -53,7 +53,7 @@ from tiercluster.node.locks.requests import LockRequests, is_about_locks
 from tiercluster.node.maintenance.cold_adoption import ColdAdoption
 from tiercluster.node.maintenance.drain import Drains
 from tiercluster.node.maintenance.probe import Probes
-from tiercluster.node.maintenance.read_only import ReadOnlyWatch
+from tiercluster.node.maintenance.read_only import ReadOnlyProber
 from tiercluster.node.maintenance.shutdown import Shutdown
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ShardStats
@@ -92,25 +92,25 @@ class ShardEngine:
         self._recovery = Recovery(settings, self._tier_health, self._effects)
         self._queue = ColdQueue(cold_s, self._tier_health, self._recovery, self._effects, pace_s)
         self.held_up = self._queue.held_up
-        self.watches = InvalidationTable(first_subscription(token))
-        self._store = store = EntryStore(settings, self._tier_health, self.watches)
+        self.invalidations = InvalidationTable(first_subscription(token))
+        self._store = store = EntryStore(settings, self._tier_health, self.invalidations)
         self._peers = PeerRequests(cold_s, self._effects)
         self.replica_state = ReplicaState(settings.id, token)
-        self.streams = ReplicationSender(settings.id, self._effects, settings.write_ack == "all")
+        self.sender = ReplicationSender(settings.id, self._effects, settings.write_ack == "all")
         self._writer = BlockWriter(store.packed, self._queue, self._tier_health)
-        self._tiering = Tiering(store, self._writer, self._recovery, self.streams)
+        self._tiering = Tiering(store, self._writer, self._recovery, self.sender)
         self._recovery.watch((store.hot, store.packed.warm, store.packed.disk), self._tiering.evict)
-        self._readonly = ReadOnlyWatch(store, self._queue, self._recovery, settings)
-        self._reads = BlockReads(self._queue, self._peers, self.streams)
+        self._readonly = ReadOnlyProber(store, self._queue, self._recovery, settings)
+        self._reads = BlockReads(self._queue, self._peers, self.sender)
         self._second_chance = SecondChance(store, self._tiering, self._reads, self._writer)
         lookup = Lookup(store, self._reads, self._effects)
-        placer = Placer(store, self._tiering, self._writer, self.streams)
+        placer = Placer(store, self._tiering, self._writer, self.sender)
         self._read = ReadVerbs(store, self._tiering, lookup, self._effects)
         self.in_hot = self._read.in_hot
-        self._write = WriteVerbs(store, self._tiering, placer, lookup, self._effects, self.streams)
+        self._write = WriteVerbs(store, self._tiering, placer, lookup, self._effects, self.sender)
         walk = BlockWalk(store.packed, self._queue)
-        self._scan = ScanVerbs(store, walk, self.streams, self._effects)
-        self._backfill = Backfill(store, self._reads, self.streams)
+        self._scan = ScanVerbs(store, walk, self.sender, self._effects)
+        self._backfill = Backfill(store, self._reads, self.sender)
         self._receiver = ReplicationReceiver(
             settings.id, self.view, store, self._tiering, placer, self.replica_state, self._effects,
             self._backfill.begin,
@@ -120,7 +120,7 @@ class ShardEngine:
         self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
         self._sweep = ExpirySweep(store)
         self._drains = Drains(
-            self.view, store, self._tiering, self._writer, self._queue, self.streams,
+            self.view, store, self._tiering, self._writer, self._queue, self.sender,
             self._effects, self._read.count,
         )  # fmt: skip
         self._restart = ColdAdoption(store, self._queue)
@@ -151,7 +151,7 @@ class ShardEngine:
             self.set_incarnation(
                 tier_map.ring_version, replica_state.floors, replica_state.era, owned
             )
-        self.streams.use_map(tier_map, incarnation, replica_state.table, now)
+        self.sender.use_map(tier_map, incarnation, replica_state.table, now)
 
     def set_incarnation(
         self, ring_version: int, floors: Sequence[int], era: int, owned: bytes
@@ -210,7 +210,7 @@ class ShardEngine:
                 is_allowed = self._settings.allow_faults
                 return inject(asked, self._store, self._effects, now) if is_allowed else _NO_FAULTS
             case _ if request.kind is Kind.READ_SAMPLE:
-                return sampled(self._read.sample, self._store, self._tiering, self.streams.is_on)
+                return sampled(self._read.sample, self._store, self._tiering, self.sender.is_on)
             case _:
                 return _NOT_OURS
 
@@ -265,7 +265,7 @@ class ShardEngine:
         self._peers.tick(now)
         self._receiver.tick(now)
         self._backfill.tick(now)
-        self.streams.tick(now)
+        self.sender.tick(now)
         self._auditor.tick(now)
         self.locks.table.tick(now)
         self._sweep.tick(now)
@@ -307,8 +307,8 @@ class ShardEngine:
         writes that caused them. An empty list must not be modified."""
         if self._queue.waiting:
             self._queue.flush(self._now)
-        if self.watches.has_news:
-            self._effects.waiting[:0] = self.watches.take()
+        if self.invalidations.has_news:
+            self._effects.waiting[:0] = self.invalidations.take()
         waiting = self._effects.waiting
         if waiting:
             self._effects.waiting = []
@@ -321,7 +321,7 @@ class ShardEngine:
 
     def _counters(self) -> tuple[tuple[str, int], ...]:
         parts = (
-            self._read, self._write, self._tiering, self._writer, self.streams, self._receiver,
+            self._read, self._write, self._tiering, self._writer, self.sender, self._receiver,
             self._backfill, self._auditor, self._recovery,
         )  # fmt: skip
         return (
@@ -332,8 +332,8 @@ class ShardEngine:
             ("cold_reads_shed", self._reads.shed),
             ("cold_operations_shed", self._queue.sheds),
             ("peer_failures", self._peers.failures),
-            ("near_watches", self.watches.count),
-            ("near_told", self.watches.told),
+            ("near_invalidations", self.invalidations.count),
+            ("near_told", self.invalidations.told),
             ("leases", self.locks.table.count),
             ("leases_refused_unknown", self.locks.table.refused),
         )

@@ -41,12 +41,12 @@ class Heartbeats:
 
     def __init__(self, settings: NodeSettings, view: MapView, outbox: list[Effect],
                  lease: ServingLease, ownership: SlotOwnership,
-                 streams: ReplicationSender) -> None:  # fmt: skip
+                 sender: ReplicationSender) -> None:  # fmt: skip
         self._settings = settings
         self._outbox = outbox
         self._lease = lease
         self._ownership = ownership
-        self._streams = streams
+        self._sender = sender
         self._view = view
         self._grants = Grants(settings.detector)
         self._renewals = Renewals(settings.detector)
@@ -151,8 +151,8 @@ class Heartbeats:
         self._renewals.granted(node, lease_s)
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
         self._ownership.confirm(node, pong.incarnation, pong.map_version, now)
-        self._streams.contact.heard(node, now, pong.map_version)
-        self._streams.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
+        self._sender.contact.heard(node, now, pong.map_version)
+        self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def paced(self, paced: Paced) -> tuple[Status, Result]:
         """Forward a peer's latency report to control, unless it is invalid."""

@@ -17,15 +17,15 @@ from .replies import Replies
 class HotReads:
     def __init__(self, engine: ShardEngine, gate: Gate, replies: Replies) -> None:
         self._find = engine.in_hot
-        self._streams = engine.streams
+        self._sender = engine.sender
         self._gate = gate
         self._replies = replies
 
     def answer(self, identity: bytes, request: Request, now: float) -> bool:
         """Answer a GET; False, with no side effects, if it needs the slow path."""
-        asked, streams = request.fields, self._streams
+        asked, sender = request.fields, self._sender
         assert type(asked) is Get
-        if len(asked.keys) != 1 or asked.meta or streams.is_suspended or streams.is_busy:
+        if len(asked.keys) != 1 or asked.meta or sender.is_suspended or sender.is_busy:
             return False
         key = asked.keys[0]
         slot = slot_of(key)

@@ -67,11 +67,11 @@ class RequestPipeline:
         outbox: list[Effect],
     ) -> None:
         self._engine = engine
-        self._streams = engine.streams
+        self._sender = engine.sender
         self._gate = gate
         self._lease = lease
-        self._watches = engine.watches
-        self._near = NearCacheRequests(engine.watches, gate, lease)
+        self._invalidations = engine.invalidations
+        self._near = NearCacheRequests(engine.invalidations, gate, lease)
         self._view = engine.view
         self._replies = replies
         self._reports = reports
@@ -84,7 +84,7 @@ class RequestPipeline:
         self._writes.expire(now - CLOCK_SLACK_S)
         self._sets.expire(now - CLOCK_SLACK_S)
         self._again = {name: o for name, o in self._again.items() if self._writes.knows(*name)}
-        self._watches.expire(now)
+        self._invalidations.expire(now)
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -110,9 +110,9 @@ class RequestPipeline:
             self._reports.count_refused(admission.status)
             self._turn_down(origin, request, admission.status, admission.text, now)
             return
-        if self._streams.is_suspended:
+        if self._sender.is_suspended:
             self.resume(now)
-        if self._streams.is_suspended and request.kind is Kind.PEEK and request.client == _NOBODY:
+        if self._sender.is_suspended and request.kind is Kind.PEEK and request.client == _NOBODY:
             # A replica audits its entries, but in a minority this node does not replicate.
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
@@ -128,14 +128,14 @@ class RequestPipeline:
     def _apply(self, origin: Origin, request: Request, slots: Sequence[int], deadline: float,
                now: float) -> None:  # fmt: skip
         if request.kind in WRITES:
-            if self._streams.is_full(slots):
+            if self._sender.is_full(slots):
                 self._reports.count_refused(Status.SHED)
                 self._turn_down(origin, request, Status.SHED, "these keys' replicas lag", now)
                 return
             self._writes.begin(request.client, request.rid, deadline, now)
             origin.deadline, origin.client = deadline, request.client
         answer = self._engine.handle(request, origin, now, slots)
-        if self._watches.has_news:
+        if self._invalidations.has_news:
             self.carry_out(now)  # the recalls go before the answer
         if answer is not None:
             self._answer(origin, answer, now)
@@ -222,18 +222,18 @@ class RequestPipeline:
 
     def resume(self, now: float) -> None:
         """Replicate again after a minority, in which answers did not wait for the replicas."""
-        if self._streams.is_suspended and now < self._lease.held_until:
-            self._streams.resume(now)
-            self._streams.flush(now)  # a read may wait for these, and no other flush is due
+        if self._sender.is_suspended and now < self._lease.held_until:
+            self._sender.resume(now)
+            self._sender.flush(now)  # a read may wait for these, and no other flush is due
 
     def _answer(self, origin: Origin, answered: Answered, now: float) -> None:
         """Answer once the replicas have the data, so that the answer holds if this node dies."""
         if origin.done:
             answered = answered[0], whole(answered[1], origin.done), answered[2]
-        if self._streams.is_suspended:
+        if self._sender.is_suspended:
             self.resume(now)
-        if self._streams.concerns(origin):
-            self._streams.hold(origin, answered)
+        if self._sender.concerns(origin):
+            self._sender.hold(origin, answered)
         else:
             self._finish(origin, *answered, now)
 
@@ -244,7 +244,7 @@ class RequestPipeline:
         if origin.under > self._view.last_replicated:
             return False
         slots = slots_of(origin.keys)
-        is_ours = self._streams.owned.has_all(origin.keys)
+        is_ours = self._sender.owned.has_all(origin.keys)
         return not is_ours or self._gate.has_gained(slots, origin.under)
 
     def _say_moved(self, origin: Origin, fields: Result, now: float) -> None:

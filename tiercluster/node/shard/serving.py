@@ -58,7 +58,7 @@ class Serving:
         return state is not LeaseState.WAITING, f"lease {state.value}{settling}"
 
     def _awaited(self) -> str:
-        """What this node waits for until it is in the map and has the newest version."""
+        """The reason for waiting, until this node is in the map and has the newest version."""
         if source := self._settings.follows or self._settings.map:
             return f"waiting for the tier map, from {source}"
         others = ", ".join(node for node, _ in self._settings.peers)
@@ -78,7 +78,7 @@ class Serving:
             self._heartbeats.withheld,
             self._view.version,
             self._engine.replica_state.is_whole,
-            self._engine.streams.unreachable(now, after_s),
+            self._engine.sender.unreachable(now, after_s),
         )
         self._outbox.append(ToControl(ShardTurn(now, *facts, facts != self._told_turn)))
         self._told_turn = facts

@@ -107,7 +107,7 @@ class SetRetries:
         if entry.version not in eras:
             return 0 if entry.version < min(eras) else None
         # It came back with the slot, so a replica may never have got it.
-        self._engine.streams.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
+        self._engine.sender.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
         return entry.version
 
 

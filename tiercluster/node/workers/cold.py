@@ -56,7 +56,7 @@ class ColdProcess:
     def __init__(self, directory: Path, poller: zmq.Poller | None = None) -> None:
         self._directory = directory
         self._poller = poller
-        self._link: _Link | None = None
+        self._link: _Child | None = None
         self._watched = (-1, 0)
         self._was_mounted = False
         self._unreaped: list[subprocess.Popen[bytes]] = []
@@ -132,16 +132,16 @@ class ColdProcess:
 
     # --- the process ----------------------------------------------------------------------------
 
-    def _start(self) -> _Link | None:
+    def _start(self) -> _Child | None:
         """Start the process. Blocks for a few milliseconds, until its exec."""
         self._unreaped = [process for process in self._unreaped if process.poll() is None]
         try:
-            return _Link(self._directory, self._was_mounted)
+            return _Child(self._directory, self._was_mounted)
         except OSError as error:
             log.error("cold_process_not_started", error=str(error))
             return None
 
-    def _bury(self, link: _Link) -> ColdDied:
+    def _bury(self, link: _Child) -> ColdDied:
         self._link = None
         self._watch()  # while the descriptor is still open
         link.close()
@@ -166,7 +166,7 @@ class ColdProcess:
         self._watched = wanted
 
 
-class _Link:
+class _Child:
     """One running process and the sockets to it. OSError if it cannot be started."""
 
     def __init__(self, directory: Path, was_mounted: bool) -> None:

@@ -26,7 +26,7 @@ class DirectPort:
     def __init__(self, poller: Poller, serve: Serve, limit: int, counters: Counter[str]) -> None:
         self._serve = serve
         self.clients = TcpClients("direct", poller, limit, self._greet, counters)
-        self._speakers: dict[bytes, _Speaker] = {}
+        self._speakers: dict[bytes, _DirectSpeaker] = {}
         self._last_client = 0
 
     def reply(self, identity: bytes, frames: list[bytes]) -> bool:
@@ -39,14 +39,16 @@ class DirectPort:
             self.clients.flush(speaker.client)
         return True
 
-    def _greet(self, client: TcpClient) -> _Speaker:
+    def _greet(self, client: TcpClient) -> _DirectSpeaker:
         self._last_client += 1
         identity = self._last_client.to_bytes(ID_BYTES, "big")
-        speaker = self._speakers[identity] = _Speaker(identity, client, self._serve, self._speakers)
+        speaker = self._speakers[identity] = _DirectSpeaker(
+            identity, client, self._serve, self._speakers
+        )
         return speaker
 
 
-class _Speaker:
+class _DirectSpeaker:
     """``is_heard``: its requests are being served; the answers are sent together afterwards."""
 
     __slots__ = ("_identity", "_reader", "_serve", "_speakers", "client", "is_heard", "is_idle",
@@ -55,7 +57,11 @@ class _Speaker:
     is_cut = False
 
     def __init__(
-        self, identity: bytes, client: TcpClient, serve: Serve, speakers: dict[bytes, _Speaker]
+        self,
+        identity: bytes,
+        client: TcpClient,
+        serve: Serve,
+        speakers: dict[bytes, _DirectSpeaker],
     ) -> None:
         self._identity = identity
         self._serve = serve

@@ -63,7 +63,7 @@ from tiercluster.tiermap.sockets.frames import is_readable, receive_parts, send_
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
 from .poller import Poller
-from .redis_door import RedisDoor
+from .redis_port import RedisPort
 
 REQUEST_TURN = 64  # requests handled before timers and inboxes are checked again
 REPLY_TURN = 100  # replies read from one link before the others get their turn
@@ -116,7 +116,7 @@ class ShardWorker:
         self._backlog = Backlog(self.request, time.monotonic)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._redis = (
-            RedisDoor(settings, self._context, self._poller, self, keys,
+            RedisPort(settings, self._context, self._poller, self, keys,
                       self._core.reports.counters, tcp_places())
             if settings.redis else None
         )  # fmt: skip

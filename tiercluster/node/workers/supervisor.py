@@ -52,9 +52,9 @@ class Supervisor:
         """Send these lines. Errors are ignored: the watchdog notices missing messages."""
         if not self.is_there:
             return
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as door:
-            door.setblocking(False)
-            door.sendto("\n".join(lines).encode(), self._path)
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
+            notifier.setblocking(False)
+            notifier.sendto("\n".join(lines).encode(), self._path)
 
     def _run(self) -> None:
         pause_s = min(LOOK_S, self._patience_s / LOOKS)

@@ -54,7 +54,7 @@ def test_nothing_is_taken_from_a_replica_that_may_lack_the_last_write(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(type(world.shard.streams), "is_behind", lambda self, key: True)
+        patch.setattr(type(world.shard.sender), "is_behind", lambda self, key: True)
         assert world.get(0) is None
     assert world.get(0) == noise(0)
 
@@ -65,7 +65,7 @@ def test_nor_from_one_that_has_it_when_its_answer_arrives(
     """The answer may predate the write."""
     world.hold_peers = True
     with monkeypatch.context() as patch:
-        patch.setattr(type(world.shard.streams), "is_behind", lambda self, key: True)
+        patch.setattr(type(world.shard.sender), "is_behind", lambda self, key: True)
         read = world.send(Get((key(0),), False))
     world.release_peers()
     world.tick()

@@ -31,7 +31,7 @@ COUNT_S = 1.0  # between two updates of the counter of commands
 FULL = b"-ERR max number of clients reached\r\n"
 
 
-class RedisDoor:
+class RedisPort:
     def __init__(
         self,
         settings: NodeSettings,
@@ -127,20 +127,20 @@ class RedisDoor:
             else:
                 run.lane.take_output()  # it has hung up
 
-    def _greet(self, client: TcpClient) -> _Speaker:
+    def _greet(self, client: TcpClient) -> _RedisSpeaker:
         here = self._here
         self._last_client = number = self._last_client + 1
         self._by_number[number] = client
         talk = Talk(number, here, client.address, not here.password, began=here.wall)
         here.talks[number] = talk
-        return _Speaker(talk, self._operations, self._by_number)
+        return _RedisSpeaker(talk, self._operations, self._by_number)
 
     def close(self) -> None:
         self._clients.close()
         self._operations.close()
 
 
-class _Speaker(Lane):
+class _RedisSpeaker(Lane):
     """The lane of a connection, with the reader of its requests."""
 
     def __init__(self, talk: Talk, asks: Operations, by_number: dict[int, TcpClient]) -> None:
