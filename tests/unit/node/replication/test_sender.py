@@ -6,8 +6,9 @@ from dataclasses import replace
 
 from tests.unit.node.maps import map_of
 from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
+from tiercluster.cluster.routing.ring import SLOTS, slot_of, slots_of
 from tiercluster.cluster.wire import Confirmed
+from tiercluster.node.changes import Batch
 from tiercluster.node.replication.stream import (
     MAX_BYTES,
     MESSAGE_OPS,
@@ -16,6 +17,7 @@ from tiercluster.node.replication.stream import (
     RESEND_S,
 )
 from tiercluster.node.tiers.entry import NEVER
+from tiercluster.node.write_names import NO_NAME
 
 from .sender_world import N1, N2, N3, World
 
@@ -210,3 +212,19 @@ def test_a_replica_that_has_missed_writes_is_not_asked_until_it_knows() -> None:
     for message in world.flush():
         world.confirm(message)
     assert world.streams.replica_of(slot) == "n2"
+
+
+def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order() -> None:
+    world = World()
+    first, other, second = world.key_to("n2"), world.key_to("n3"), world.key_to("n2", number=1)
+    keys, expiries = (first, other, second, first), (NEVER, 105.0, NEVER, 101.0)
+    values = b"a", b"bb", b"ccc", b"dddd"
+    world.streams.put_all(Batch(slots_of(keys), keys, range(7, 11), b"\1\2\3\4", expiries, values),
+                          NO_NAME)  # fmt: skip
+    assert sorted(
+        (to, m.keys, m.versions, m.flags, m.sizes, m.ttls) for to, m in world.flush()
+    ) == [
+        ("n2", (first, second, first), (7, 9, 10), b"\1\3\4", (1, 3, 4), (None, None, 1.0)),
+        ("n3", (other,), (8,), b"\2", (2,), (5.0,)),
+    ]
+    assert all(map(world.streams.is_behind, keys))

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import select
 from contextlib import closing
+from socket import socketpair
 from unittest.mock import patch
 
+import pytest
 import zmq
 
 from tiercluster.node.workers import poller as module
-from tiercluster.node.workers.poller import Poller
+from tiercluster.node.workers.poller import READ, WRITE, Poller
 from tiercluster.tiermap.sockets.frames import is_readable
 
 
@@ -35,3 +38,24 @@ def test_of_a_hundred_sockets_only_the_used_one_is_looked_at() -> None:
             assert {look.args[0] for look in looks.call_args_list} == {used}
     finally:
         context.destroy(0)
+
+
+@pytest.mark.parametrize("has_epoll", [True, False])
+def test_a_descriptor_is_ready_for_what_it_is_watched_for(
+    has_epoll: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_epoll:
+        monkeypatch.delattr(select, "epoll", raising=False)
+    ours, theirs = socketpair()
+    with closing(Poller()) as poller, ours, theirs:
+        poller.watch(ours.fileno(), READ, "ours")
+        assert poller.wait(-1.0) == {}
+        theirs.send(b"x")
+        for events in (READ, WRITE, READ | WRITE):
+            poller.watch(ours.fileno(), events, "ours")
+            assert poller.wait(10.0) == {"ours": events}
+        poller.watch(ours.fileno(), WRITE, "ours")
+        theirs.close()
+        assert poller.wait(10.0) == {"ours": WRITE}
+        poller.watch(ours.fileno(), 0, None)
+        assert poller.wait(0.0) == {}

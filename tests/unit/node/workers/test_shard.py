@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import queue
 import time
 from collections.abc import Callable
+from unittest.mock import patch
 
 import zmq
 
 from tests.unit.node.shard_world import settings
 from tiercluster.node.messages import ShardReport, ShardStats, StopServing, UseMap
+from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.workers.shard import ShardWorker
 from tiercluster.tiermap import MapState, Member, TierMap
 
@@ -41,5 +44,18 @@ def test_answers_of_a_peer_that_are_none_are_counted_and_told() -> None:
         for _ in range(3):
             peer.send_multipart([identity, b"nonsense"])
         until(reports, lambda report: bad_replies(report) == 3)
+        worker.orders.tell(StopServing(0.0))
+        worker.join(PATIENCE_S)
+
+
+def test_the_timers_of_the_shell_do_not_depend_on_those_of_the_core() -> None:
+    """On a saturated shard the core's are due in mid-turn, never when a turn begins."""
+    worker, ticks = ShardWorker(settings(), "t", lambda report: True), queue.SimpleQueue[float]()
+    worker.tell_cold = lambda command: False  # type: ignore[method-assign]
+    never = property(lambda core: math.inf, lambda core, due: None)
+    with patch.object(worker._faults, "tick", ticks.put):
+        with patch.object(ShardCore, "due", never, create=True):
+            worker.start()
+            assert ticks.get(timeout=PATIENCE_S)
         worker.orders.tell(StopServing(0.0))
         worker.join(PATIENCE_S)
