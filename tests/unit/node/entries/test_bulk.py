@@ -30,7 +30,7 @@ def test_a_bulk_write_of_several_parts_equals_its_single_writes() -> None:
         (number % 100, b"%d" % number * (number % 7), number % 5, (None, 5.0, 50.0)[number % 3])
         for number in range(2 * ROOM_EACH + 30)
     ]
-    writes[ROOM_EACH + 5] = 1000, bytes(100_000), 1, None
+    writes[-1] = 1000, bytes(100_000), 1, None
     bulk, single = World(), World()
     versions = [
         single.store(name, value, flags=flags, ttl=ttl) for name, value, flags, ttl in writes

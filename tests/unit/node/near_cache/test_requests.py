@@ -91,6 +91,7 @@ def test_a_watched_read_says_what_a_copy_needs() -> None:
 
 WRITES: list[tuple[Fields, bytes]] = [
     (Store(int(Mode.SET), (key("k"),), (1,), b"\0", (None,), ()), b"2"),
+    (Store(int(Mode.SET), (key("k"), key("k")), (1, 1), b"\0\0", (None,), ()), b"23"),
     (Store(int(Mode.REPLACE), (key("k"),), (1,), b"\0", (None,), ()), b"2"),
     (Delete((key("k"),)), b""),
     (Incr(key("k"), 1, None, None), b""),
