@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import repeat
 
 from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.node.tiers.entry import Entry
-from tiercluster.node.tiers.hot import NO_ROW, HotTier, pick
+from tiercluster.node.tiers.hot import HotTier
 
 NOBODYS = 1 << 40  # floor of a slot that is not kept: above every era, so it hides all entries
 BUCKETS = 256
@@ -22,12 +21,11 @@ class Directory:
     entries are invisible (`replica_state`). ``owned``: 1 for each slot that this node owns,
     otherwise 0."""
 
-    __slots__ = ("_by_slot", "_hot", "buckets", "era", "floors", "owned", "version")
+    __slots__ = ("_hot", "buckets", "era", "floors", "owned", "version")
 
     def __init__(self, hot: HotTier) -> None:
         self._hot = hot
         self.buckets: tuple[dict[bytes, int], ...] = tuple({} for _ in range(BUCKETS))
-        self._by_slot = [self.buckets[slot >> BUCKET_SHIFT] for slot in range(SLOTS)]
         self.floors: list[int] = [0] * SLOTS
         self.era = 0
         self.owned = bytes((1,)) * SLOTS
@@ -64,10 +62,6 @@ class Directory:
     def get(self, key: bytes, slot: int) -> Entry | None:
         row = self.buckets[slot >> BUCKET_SHIFT].get(key)
         return self._hot.entry(row) if row else None
-
-    def rows_of(self, keys: Sequence[bytes], slots: Sequence[int]) -> list[int]:
-        """The row of each key, or NO_ROW."""
-        return list(map(dict.get, pick(self._by_slot, slots), keys, repeat(NO_ROW)))
 
     def entries(self, bucket: int, prefix: bytes = b"") -> Iterator[Entry]:
         """A bucket's entries with this prefix. The bucket must not change during the iteration."""

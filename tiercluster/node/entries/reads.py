@@ -10,15 +10,15 @@ from tiercluster.cluster.wire import (
     MAX_BODY_BYTES,
     MAX_VALUE_BYTES,
     MISS,
-    OK,
     Get,
     Peek,
     Peeked,
+    Status,
     Values,
 )
 from tiercluster.node.effects import Answered, Effects, Origin
 from tiercluster.node.tiers.entry import COLD, HOT, NEVER, REMOTE, Entry
-from tiercluster.node.tiers.hot import pick
+from tiercluster.node.tiers.eviction import MOST_FREQ
 
 from .directory import BUCKET_SHIFT
 from .lookup import Lookup
@@ -53,11 +53,11 @@ class _Gathering:
             self._trim()
         body = b"".join(self.chunks)
         if not self.meta:
-            return OK, Values(tuple(self.sizes), bytes(self.flags)), body
+            return Status.OK, Values(tuple(self.sizes), bytes(self.flags)), body
         nothing = Found(0, 0, NEVER, b"", 0)
         found = [self.entries.get(i, nothing) for i in range(len(self.sizes))]
         return (
-            OK,
+            Status.OK,
             Values(
                 tuple(self.sizes),
                 bytes(self.flags),
@@ -131,14 +131,28 @@ class ReadVerbs:
         if asked.meta or store.hot.faults.is_on:
             gathering = _Gathering(asked.meta, [MISS] * count, [0] * count, [b""] * count)
             return self._gather(gathering, asked.keys, slots, range(count), origin, now)
-        hot = store.hot
-        known = store.directory.rows_of(asked.keys, slots)
-        rows = store.visible_rows(known, slots, now)
-        is_lost = rows != known  # hot may be out, and a replica may have the entry
-        hot.policy.hit_all(rows)
-        chunks, flags = [*pick(hot.values, rows)], [*pick(hot.flags, rows)]
+        directory, live = store.directory, store.tier_health.live[HOT]
+        buckets, floors, hot = directory.buckets, directory.floors, store.hot
+        stamps, expires, freq = hot.stamps, hot.expires, hot.policy.freq
+        flags: list[int] = []
+        chunks: list[bytes] = []
+        holes: list[int] = []  # indices of keys that are not in hot
+        is_lost = False
+        for key, slot in zip(asked.keys, slots, strict=True):
+            row = buckets[slot >> BUCKET_SHIFT].get(key)
+            if row is not None:
+                born, generation = stamps[row]
+                if generation == live and expires[row] > now and born >= floors[slot]:
+                    if freq[row] < MOST_FREQ:  # S3Fifo.hit, inlined
+                        freq[row] += 1
+                    flags.append(hot.flags[row])
+                    chunks.append(hot.values[row])
+                    continue
+                is_lost = True  # hot may be out, and a replica may have the entry
+            holes.append(len(chunks))
+            flags.append(0)
+            chunks.append(b"")
         sizes = list(map(len, chunks))
-        holes = [] if all(rows) else [index for index, row in enumerate(rows) if not row]
         for index in holes:
             sizes[index] = MISS
         if hits := count - len(holes):
@@ -149,7 +163,7 @@ class ReadVerbs:
         if is_all and sum(sizes) + count <= MAX_BODY_BYTES:
             self.misses += len(holes)
             body = chunks[0] if count == 1 else b"".join(chunks)
-            return OK, Values(tuple(sizes), bytes(flags)), body
+            return Status.OK, Values(tuple(sizes), bytes(flags)), body
         gathering = _Gathering(False, sizes, flags, chunks)
         return self._gather(gathering, asked.keys, slots, holes, origin, now)
 
@@ -185,7 +199,7 @@ class ReadVerbs:
     ) -> Answered | None:
         def answer(found: list[Found | None], now: float) -> Answered:
             return (
-                OK,
+                Status.OK,
                 Peeked(
                     tuple(one.version if one else 0 for one in found),
                     tuple(seconds_left(one.expires, now) if one else None for one in found),

@@ -11,7 +11,7 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, Entry
-from tiercluster.node.tiers.hot import NO_ROW, HotTier, pick
+from tiercluster.node.tiers.hot import HotTier
 
 from .directory import BUCKET_SHIFT, Directory
 from .packed import PackedEntries
@@ -73,21 +73,6 @@ class EntryStore:
             and entry.generation == self.tier_health.live[HOT]
             and entry.born >= self.directory.floors[slot]
         )
-
-    def visible_rows(self, rows: list[int], slots: Sequence[int], now: float) -> list[int]:
-        """`is_visible` for many rows: NO_ROW takes the place of the others."""
-        hot, era, live = self.hot, self.directory.era, self.tier_health.live[HOT]
-        expiries, stamps = pick(hot.expires, rows), pick(hot.stamps, rows)
-        floors = pick(self.directory.floors, slots)
-        is_fresh = stamps.count((era, live)) == len(rows) > 0
-        if is_fresh and min(expiries) > now and era >= max(floors):
-            return rows  # the usual case, found without a loop
-        return [
-            row if expires > now and generation == live and born >= floor else NO_ROW
-            for row, expires, (born, generation), floor in zip(
-                rows, expiries, stamps, floors, strict=True
-            )
-        ]
 
     def is_garbage(self, entry: Entry, slot: int, now: float) -> bool:
         """Whether the entry has expired or is below its slot's floor."""

@@ -9,7 +9,6 @@ from tiercluster.cluster.wire import Incr, Request, Route, Status, Store, kinds_
 from tiercluster.node.map_view import MapView
 from tiercluster.node.ownership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership, SlotState
-from tiercluster.node.tiers.hot import pick
 
 WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
 DATA = WRITES | kinds_for(Route.READ, Route.READ_ALL)
@@ -104,7 +103,7 @@ class Gate:
         slots, gained = self._ownership.slots, self._ownership.gained
         # A request sent before this incarnation began may be a write from before an outage.
         checks_gain = version < self._ownership.newest_gain
-        if not checks_gain and set(pick(slots, asked)) <= {_SERVED}:
+        if not checks_gain and set(map(slots.__getitem__, asked)) <= {_SERVED}:
             return PASS
         for slot in asked:
             state = slots[slot]

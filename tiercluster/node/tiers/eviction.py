@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from xxhash import xxh3_64_intdigest
 
@@ -81,7 +81,7 @@ class S3Fifo:
     scans, and where only recency counts it comes within 5 % of LRU.
 
     An entry is identified by its *row*, a positive number that is reused after its removal. A hit
-    only raises ``freq[row]``.
+    only raises ``freq[row]``, which readers may do themselves.
     """
 
     __slots__ = (
@@ -137,13 +137,6 @@ class S3Fifo:
         """The entry was read."""
         if self.freq[row] < MOST_FREQ:
             self.freq[row] += 1
-
-    def hit_all(self, rows: Iterable[int]) -> None:
-        """`hit` for each row. A hit of row 0, a queue's sentinel, has no effect."""
-        freq = self.freq
-        for row in rows:
-            if freq[row] < MOST_FREQ:
-                freq[row] += 1
 
     def is_new(self, row: int) -> bool:
         """Whether the entry is still on probation. For a victim, this means it was never read."""

@@ -7,9 +7,6 @@ garbage collector nothing to track. `Directory` finds the row of a key.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
-from operator import itemgetter
-from typing import TypeVar
 
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import TierSettings
@@ -22,16 +19,8 @@ from .warm import LARGEST_SHARE
 ROW_BYTES = 70  # stay allocated after an entry is removed
 FREE_ROWS = 1024  # this many unused rows are not charged
 
-NO_ROW = 0  # stands for a miss: its value is empty
-
-T = TypeVar("T")
 Stamp = tuple[int, int]
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
-
-
-def pick(column: Sequence[T], indices: Sequence[int]) -> Sequence[T]:
-    """The items at these indices, in a third of the time of a loop."""
-    return itemgetter(*indices)(column) if len(indices) > 1 else [column[at] for at in indices]
 
 
 class HotTier:
@@ -52,7 +41,6 @@ class HotTier:
         self.versions, self.flags, self.expires = array("Q"), bytearray(), array("d")
         self.stamps: list[Stamp] = []
         self._stamp = 0, 0  # the latest
-        self._grow(NO_ROW + 1)
 
     @property
     def size_bytes(self) -> int:
