@@ -22,7 +22,7 @@ from tiercluster.tiermap import NodeState, TierState
 from .busy_host import HELD_UP_S
 from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
-from .consensus_model import Consensus, Etcd
+from .consensus_model import USUAL_LAGS, Consensus, Etcd
 from .loop import Loop
 from .nemesis import Nemesis
 from .network import Network
@@ -33,7 +33,7 @@ from .workload import TIMEOUTS_S, Operators, Workload
 
 SLOTS = 64  # instead of 1024: nothing depends on it but the time that a new ring takes
 JOIN_S = 12.0
-BUSY_JOIN_S = 60.0  # while all nodes stall repeatedly, several attempts may fail in a row
+BUSY_JOIN_S = 60.0  # while nodes stall or lag all the time, several attempts may fail in a row
 WELL_S = 9.0  # until all must be well after everything is healed
 DECIDED_S = 9.0  # until the outcome of every operator's request is certain
 STOPPED_S = 9.0  # until a stopping node has handed over its data
@@ -144,8 +144,8 @@ class World:
             self.loop.after(self.loop.uniform(0.0, 0.3), node.start)
         if self.plan.is_starved and not self.plan.is_roomy:
             return  # that is a part of it
-        longest_s = BUSY_JOIN_S if self.plan.is_starved else JOIN_S
-        self._wait(self._has_begun, longest_s, "joining")
+        is_calm = not self.plan.is_starved and self.plan.lags <= USUAL_LAGS
+        self._wait(self._has_begun, JOIN_S if is_calm else BUSY_JOIN_S, "joining")
         for node in late:
             delay_s = self.loop.uniform(0.0, self.plan.rough_s / 2)
             self.loop.after(delay_s, lambda node=node: None if node.is_up else node.start())
