@@ -47,7 +47,7 @@ class Lifecycle:
         self._leave_by: float | None = None
         self._is_finished = False
         self._refusal = ""
-        self._has_vote = settings.has_vote
+        self._stays = settings.has_vote  # keeps running after it was removed
 
     @property
     def is_stopping(self) -> bool:
@@ -95,18 +95,20 @@ class Lifecycle:
         level = "info" if stage is JoinStage.JOINED else "warning"
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
-        self._has_vote, self._refusal = me is not None and me.votes, ""
+        self._stays, self._refusal = me is not None and me.votes, ""
         return [decided(level, f"membership_{stage}", incarnation=self._membership.incarnation,
                         map_version=tier_map.version, reason=why)]  # fmt: skip
 
     def _removed(self, tier_map: TierMap, now: float) -> list[Action]:
-        """A voter keeps running, because Raft counts it; any other node stops. Call this only after
-        catching up: the node may have been restored since."""
+        """A voter keeps running, because Raft counts it. So does the last node on etcd, as no other
+        could take a `node restore`. Any other node stops. Call this only after catching up: the
+        node may have been restored since."""
+        self._stays |= tier_map.is_on_etcd and not tier_map.present
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
         self._refusal = REMOVED.format(node=self._settings.id, why=why or "removed")
         removed = decided("error", "removed", remedy=self._refusal)
-        return [removed, *([] if self._has_vote else self.stop(now))]
+        return [removed, *([] if self._stays else self.stop(now))]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
         if self.is_ready or self._joined_at is None or not is_caught_up:
@@ -162,6 +164,6 @@ class Lifecycle:
             return []
         self._is_finished = True
         ok = not self._counters["shard_failures"]
-        is_refused = self._membership.stage is JoinStage.REMOVED and not self._has_vote
+        is_refused = self._membership.stage is JoinStage.REMOVED and not self._stays
         finish = Finish(ok, self._refusal if is_refused else "")
         return [decided("info", "stopped", told_the_cluster=has_left), finish]

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.control.membership import Membership
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, Member, NodeState, TierMap
+from tiercluster.tiermap import ON_ETCD, MapState, Member, NodeState, TierMap
 
 SETTINGS = NodeSettings(id="n4", join="a:1")
 
@@ -19,8 +20,10 @@ class Process:
         self._membership = Membership(SETTINGS, "t")
         self._lifecycle = Lifecycle(SETTINGS, self._membership, Counter(), 0.0)
 
-    def is_stopped_by(self, version: int, state: NodeState, *, is_caught_up: bool) -> bool:
-        tier_map = TierMap("c", version, version, (Member("n4", "d:4", state=state),))
+    def is_stopped_by(
+        self, version: int, state: NodeState, *others: Member, is_caught_up: bool
+    ) -> bool:
+        tier_map = TierMap("c", version, version, (*others, Member("n4", "d:4", state=state)))
         before = self._membership.stage
         self._membership.use_map(tier_map, 1.0)
         if self._membership.stage is not before:
@@ -39,3 +42,10 @@ def test_the_newest_map_does() -> None:
     process = Process()
     assert not process.is_stopped_by(7, NodeState.LEFT, is_caught_up=False)
     assert process.is_stopped_by(7, NodeState.LEFT, is_caught_up=True)
+
+
+def test_on_etcd_the_last_node_stays_so_that_it_can_be_restored() -> None:
+    other = Member("n1", "a:1", ON_ETCD)
+    assert Process().is_stopped_by(7, NodeState.LEFT, other, is_caught_up=True)
+    gone = replace(other, state=NodeState.LEFT)
+    assert not Process().is_stopped_by(7, NodeState.LEFT, gone, is_caught_up=True)
