@@ -17,6 +17,7 @@ from tiercluster.cluster.session.operations import (
 )
 from tiercluster.cluster.wire import Fault, Incr, Kind, Mode, Propose
 from tiercluster.node.control.admin_requests import DECIDE_S
+from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.tiers.injected_faults import FAULT_KINDS
 from tiercluster.tiermap import (
     TIERS,
@@ -260,7 +261,8 @@ class Operators:
         """Restore everything on the node; the operator retries after a failure."""
         for tier in TIERS:
             self._ask(Kind.FAULT, node, Fault(tier, "", 0.0, 1.0))
-        self._restore(node, self._loop.now + PATIENCE_S)
+        # A restarted voter may need ALONE_S to find the others, and the quorum may need that voter.
+        self._restore(node, self._loop.now + PATIENCE_S + ALONE_S * bool(self._plan.voters))
 
     def _restore(self, node: str, until: float) -> None:
         def ended(call: Call) -> None:
