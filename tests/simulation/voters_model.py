@@ -221,6 +221,10 @@ class ConsensusOfGroups(Consensus):
         had_vote = part.has_replica and part.has_vote
         part.group = group
         if me is None or not me.raft:
+            if had_vote and not part.is_following and part.on_disk is not None:
+                # The replica is closed, which records all that it knows to be decided.
+                applied, end = self.seats[name].applied, self._logs[part.on_disk].end
+                part.known = max(part.known, min(applied, end or applied))
             self.follow(name, True)
             return
         was_there = me.process == token
