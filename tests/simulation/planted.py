@@ -165,7 +165,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | {
         wrapped(Heartbeats, "_other_voters", _first_voters), 4, only(OWNER), ("alone",), ("n1",),
         every_s=2.0, replicas=1, voters=1),
     "who was away when the voters changed asks nobody": Bug(
-        set_to(quorum, "ALONE_S", math.inf), 1, only(WELL), ("isolate", "pause", "stop"),
+        set_to(quorum, "ALONE_S", math.inf), 34, only(WELL), ("isolate", "pause", "stop"),
         every_s=0.6, voters=3),
     "a stop taken for silence": Bug(
         set_to(ServingLease, "stalled", lambda self, now: None), 41,
