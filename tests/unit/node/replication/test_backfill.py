@@ -103,7 +103,7 @@ class World:
     def tick(self, seconds: float = BURST_S, is_confirmed: bool = True) -> None:
         self.now += seconds
         self.shard.tick(self.now)
-        self.shard.streams.flush(self.now)
+        self.shard.sender.flush(self.now)
         self.run()
         if is_confirmed:
             self.confirm()
@@ -111,14 +111,14 @@ class World:
     def confirm(self) -> None:
         for message in self.messages:
             confirmed = Confirmed(message.to, message.epoch, message.seq, "")
-            self.shard.streams.confirmed("n2", confirmed, self.now)
+            self.shard.sender.confirmed("n2", confirmed, self.now)
         self.messages.clear()
 
     def begin(self, values: dict[bytes, bytes]) -> list[int]:
         """Store these and forget that they were copied."""
         for name, value in values.items():
             self.store(name, value)
-            self.shard.streams.flush(self.now)
+            self.shard.sender.flush(self.now)
             self.run()
             self.confirm()
         self.got.clear()
@@ -176,7 +176,7 @@ def test_it_is_never_far_ahead_of_what_is_confirmed() -> None:
     world.ask(world.begin({name: bytes(100_000) for name in names}))
     for _ in range(100):
         world.tick(is_confirmed=False)
-    assert world.shard.streams.backlog("n2") <= MOST_AHEAD_BYTES + 200_000
+    assert world.shard.sender.backlog("n2") <= MOST_AHEAD_BYTES + 200_000
     assert 0 < len(world.got) < 60
 
 
@@ -186,8 +186,8 @@ def test_a_new_stream_is_filled_only_when_the_node_asks_again() -> None:
     slots = world.begin({name: bytes(100_000) for name in names})
     world.ask(slots)
     world.tick()
-    world.shard.streams.suspend()
-    world.shard.streams.resume(world.now)
+    world.shard.sender.suspend()
+    world.shard.sender.resume(world.now)
     world.filled.clear()
     world.got.clear()
     for _ in range(20):
