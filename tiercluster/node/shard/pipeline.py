@@ -110,8 +110,7 @@ class RequestPipeline:
             self._reports.count_refused(admission.status)
             self._turn_down(origin, request, admission.status, admission.text, now)
             return
-        if self._sender.is_suspended:
-            self.resume(now)
+        self.resume(now)
         if self._sender.is_suspended and request.kind is Kind.PEEK and request.client == _NOBODY:
             # A replica audits its entries, but in a minority this node does not replicate.
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
@@ -230,8 +229,7 @@ class RequestPipeline:
         """Answer once the replicas have the data, so that the answer holds if this node dies."""
         if origin.done:
             answered = answered[0], whole(answered[1], origin.done), answered[2]
-        if self._sender.is_suspended:
-            self.resume(now)
+        self.resume(now)
         if self._sender.concerns(origin):
             self._sender.hold(origin, answered)
         else:
@@ -270,7 +268,7 @@ class RequestPipeline:
                 self._say(again, answered, now)
         if origin.watching is not None:
             fields = watched(fields, origin.watching)
-        self._replies.say(origin.identity, origin.rid, origin.kind, status, fields, body, now)
+        self._replies.send(origin, status, fields, body, now)
 
     # --- the engine's effects -------------------------------------------------------------------
 

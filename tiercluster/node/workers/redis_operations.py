@@ -107,12 +107,11 @@ class Operations:
         """See `lane.Asks`."""
         here, keys = self._here, operation.keys
         part, router = _ONE, here.router
-        if len(keys) == 1:
-            owner = operation.node or router.owner_of(keys[0])
-        else:
+        if len(keys) > 1:
             part = tuple(range(len(keys)))
-            owner = router.sole_owner(keys) if fits_one_message(operation) else None
-        if owner != here.node:
+        if (operation.node or router.sole_owner(keys)) != here.node or (
+            len(keys) > 1 and not fits_one_message(operation)
+        ):
             return self._pass_on(operation, run, None)
         fields, body = operation.ask(part)
         kind = operation.kind
