@@ -17,7 +17,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.node.entries.directory import BUCKET_SHIFT, Directory
+from tiercluster.node.entries.directory import Directory
 from tiercluster.node.settings import TierSettings
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.tiers.eviction import S3Fifo
@@ -77,10 +77,10 @@ def bytes_an_entry() -> float:
     del keys, values
     tracemalloc.start()
     hot = HotTier(TierSettings(2**30, 5))
-    buckets = Directory(hot).buckets
+    buckets = Directory(hot).rows
     for number in range(ENTRIES):
         key, value = b"\0key-%08d" % number, b"%0100d" % number
-        buckets[slot_of(key) >> BUCKET_SHIFT][key] = hot.put(0, key, number, 0, NEVER, value, 0, 0)
+        buckets[slot_of(key)][key] = hot.put(0, key, number, 0, NEVER, value, 0, 0)
     taken, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     return (taken - payload) / ENTRIES

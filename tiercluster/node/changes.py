@@ -38,11 +38,11 @@ class Replication(Protocol):
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None: ...
 
-    def replica_of(self, slot: int) -> str: ...  # a node that has all of its entries; "" for none
-
-    def is_behind(self, key: bytes) -> bool: ...  # a replica may lack the key's last change
-
-    def clear(self, prefix: bytes, buckets: tuple[int, ...]) -> None: ...
+    def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None: ...
+    def can_keep(self, slot: int, needs_disk: bool) -> bool: ...  # a replica can, if we cannot
+    @property
+    def is_pressed(self) -> bool: ...  # some replica holds up writes
+    def pressure(self, slots: Sequence[int]) -> int: ...  # of their replicas together
 
 
 class Invalidation(Protocol):
@@ -52,4 +52,4 @@ class Invalidation(Protocol):
 
     def fire(self, key: bytes, slot: int) -> None: ...
 
-    def fire_bucket(self, index: int, prefix: bytes) -> None: ...
+    def fire_prefix(self, prefix: bytes, slots: Sequence[int]) -> None: ...

@@ -26,11 +26,13 @@ class ColdWrite:
 @dataclass(frozen=True, slots=True)
 class ColdRead:
     """Read blocks or, with ``ordinals``, one entry from each (`Packer.cut`); answered by
-    ColdBlocks. Without numbers it only tests that the disk can be read."""
+    ColdBlocks. ``heads``: without their values. Without numbers it only tests that the disk can be
+    read."""
 
     token: int
     numbers: tuple[int, ...]
     ordinals: tuple[int, ...] = ()
+    heads: bool = False
 
 
 @dataclass(frozen=True, slots=True)

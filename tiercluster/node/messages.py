@@ -88,7 +88,8 @@ class ShardTurn:
     """A turn of the shard's loop at ``at`` (monotonic seconds), reported with every heartbeat and
     after each Withhold. ``withheld``: members that get no grant from now on. ``whole``: this node
     has all entries that map ``version`` assigns to it. ``unreachable``: members that have stopped
-    answering our pings or confirming our writes. ``is_news``: this report differs from the last."""
+    answering our pings or confirming our writes. ``is_news``: this report differs from the last.
+    ``is_full``: it is not whole, but has all entries that it has room for."""
 
     at: float
     withheld: frozenset[str]
@@ -96,6 +97,7 @@ class ShardTurn:
     whole: bool = False
     unreachable: frozenset[str] = frozenset()
     is_news: bool = True
+    is_full: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,6 +244,11 @@ class LeaderKnown:
 
 
 @dataclass(frozen=True, slots=True)
+class HandOver:
+    """Tell the other members that this node waits to stop until they have its entries."""
+
+
+@dataclass(frozen=True, slots=True)
 class StopServing:
     """Answer no more data requests, say goodbye to the peers, move what fits to cold within
     ``grace_s``, close the cold store with a clean marker, and end with ShardStopped."""
@@ -265,5 +272,5 @@ class UseRedisSecrets:
 
 ShardOrder = (
     UseKeys | UseRedisSecrets | UseMap | Withhold | RunProbe | AdminAnswer | LeaderKnown
-    | StopServing
+    | HandOver | StopServing
 )  # fmt: skip

@@ -49,6 +49,7 @@ from .protocol import PROTOCOL, other_protocol
 from .types import (
     DEFAULT_MAX_UNAVAILABLE,
     DEFAULT_REPLICAS,
+    FORCED,
     LEAST_FOR_COPIES,
     ON_ETCD,
     STOPPED,
@@ -83,6 +84,7 @@ __all__ = [
     "ON_ETCD",
     "PROTOCOL",
     "SLOW",
+    "FORCED",
     "STOPPED",
     "TIERS",
     "AdminState",

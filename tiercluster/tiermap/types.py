@@ -23,6 +23,7 @@ DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
 LEAST_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
+FORCED = "drain forced"  # reason of a DRAINING tier that waits for no other copies
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
 
 

@@ -31,7 +31,7 @@ KEYS = [NUMBERS[k] for k in itertools.islice(zipf_keys(zipf_weights(2000, 0.8), 
 @cache
 def played(then: Room) -> list[int]:
     """A node's results for the second half of the keys, given this capacity from then on."""
-    tiers = Miniature(ROOM, reads_per_s=1000.0)
+    tiers = Miniature(ROOM)
     tiers.play(KEYS[:HALF])
     tiers.use(then)
     places = tiers.play(KEYS[HALF:])
@@ -104,12 +104,12 @@ def test_hits_that_the_sample_does_not_explain_go_to_the_next_place(
 
 def test_the_miniature_keeps_room_free_in_warm_only_if_it_has_a_disk() -> None:
     keys = [*range(8), 0]
-    assert Miniature(Room(0, 8, 64), 1.0).play(keys)[-1] == COLD
-    assert Miniature(Room(0, 8, 0), 1.0).play(keys)[-1] == WARM
+    assert Miniature(Room(0, 8, 64)).play(keys)[-1] == COLD
+    assert Miniature(Room(0, 8, 0)).play(keys)[-1] == WARM
 
 
 def test_the_miniature_promotes_at_once_what_is_about_to_leave_the_disk() -> None:
-    tiers = Miniature(Room(4, 0, 64), 1.0)
+    tiers = Miniature(Room(4, 0, 64))
     tiers.play(range(4 + 64))
     assert tiers.play([0, 0, 30, 30]) == [COLD, HOT, COLD, COLD]
 

@@ -27,8 +27,10 @@ from tiercluster.cluster.wire import (
     Stored,
     Touch,
 )
-from tiercluster.node.entries.sight import Found
+from tiercluster.node.entries.backpressure import MOST_LENT_BYTES
+from tiercluster.node.entries.packed_index import ALL_WORDS
 from tiercluster.node.failures import FailureKind
+from tiercluster.node.tiers.entry import COLD, WARM
 from tiercluster.tiermap import TIERS, AdminState, Health, MapState, Tier
 
 from .fake_replica import ME
@@ -237,19 +239,22 @@ class ShardAgainstHistories(KeyHistories):
     def books_balance(self) -> None:
         store = self.world.shard._store
         hot, packed = store.hot, store.packed
-        assert sum(e.cost for e in store.directory) == hot.size_bytes <= hot.capacity
-        assert sum(1 for _ in store.directory) == store.directory.count
-        lent = self.world.shard._tiering.backpressure.lent_bytes
-        assert packed.warm.size_bytes <= packed.warm.capacity + lent
-        for entry in store.directory:
-            slot = slot_of(entry.key)
-            assert not isinstance(packed.find(entry.key, slot, self.world.now), Found), entry
-        if packed._unreleased:
+        entries = [entry for slot in range(SLOTS) for entry in store.directory.entries(slot)]
+        assert sum(entry.cost for entry in entries) == hot.size_bytes <= hot.capacity
+        assert len(entries) == store.directory.count
+        lent = MOST_LENT_BYTES if COLD in store.tier_health.writable else 0
+        is_settled = not self.world.shard._tiering.was_full
+        assert packed.warm.size_bytes <= packed.warm.capacity + lent or not is_settled
+        for entry in entries:
+            assert packed.index.find(entry.key, slot_of(entry.key)) is None, entry
+        if packed.unreleased or any(mark.cut for mark in store.clears):
             return
-        words = [packed.address(w) >> 6 for i in packed.indexes.values() for s in range(SLOTS)
-                 for w in i.words(s)]  # fmt: skip
-        assert len(words) == packed.count
-        assert sum(number in packed.warm.blocks for number in words) == packed.warm.blocks.live
+        rows = [row for slot in packed.index.parts for row in packed.index.rows(slot, ALL_WORDS)]
+        assert len(rows) == packed.index.count
+        places = [packed.locate(address)[0] for _, address, _ in rows]
+        assert [places.count(WARM), places.count(COLD)] == [store.count(WARM), store.count(COLD)]
+        disk = packed.disk
+        assert disk.ahead_bytes == sum(disk.stored[disk.hand - disk.first :])
 
     # --- stop and start -------------------------------------------------------------------------
 

@@ -25,7 +25,6 @@ from tiercluster.node.entries.sight import Below, Found
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
-from tiercluster.node.tiers.entry import COLD
 
 
 @dataclass
@@ -71,11 +70,11 @@ class FakeCold:
                 while self.size_bytes > capacity:
                     del self.blocks[min(self.blocks)]
                 return ColdWritten(token, self.oldest, self.size_bytes, 0.001)
-            case ColdRead(token, numbers, ordinals):
+            case ColdRead(token, numbers, ordinals, heads):
                 if self.failing is FailureKind.CORRUPT and numbers:
                     damaged = Failure(FailureKind.CORRUPT)
                     return ColdBlocks(token, (None,) * len(numbers), 0.001, damaged)
-                parts = Packer().cut(map(self.blocks.get, numbers), ordinals)
+                parts = Packer().cut(map(self.blocks.get, numbers), ordinals, heads)
                 return ColdBlocks(token, parts, 0.001)
             case ColdProbe(token):
                 self.closed = False
@@ -107,10 +106,10 @@ class FakeCold:
 def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> bytes | None:
     """This shard's value of the key, in memory or on disk."""
     store, slot = shard._store, slot_of(name)
-    sight = store.find(name, slot, now)
-    if isinstance(sight, Below) and sight.place == COLD:
-        number, ordinal = divmod(sight.address, MOST_ENTRIES)
-        plain = store.packed.packer.unpack(cold.blocks.get(number, b""))
+    sight = store.find(name, slot, now, {})
+    if isinstance(sight, Below):
+        serial, ordinal = store.packed.locate(sight.address)[1], sight.address % MOST_ENTRIES
+        plain = store.packed.packer.unpack(cold.blocks.get(serial, b""))
         record = record_at(plain, ordinal) if isinstance(plain, bytes) else None
         sight = store.find(name, slot, now, {sight.address: record})
     return sight.value if isinstance(sight, Found) else None

@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import MISS, Get, Reply, Status, Values
+from tiercluster.cluster.wire import (
+    MISS,
+    ReplicaGet,
+    ReplicaKeys,
+    ReplicaPage,
+    Reply,
+    Status,
+    Values,
+)
+from tiercluster.node.changes import Batch
 from tiercluster.node.effects import ToPeer
+from tiercluster.node.entries.packed_index import WORD_BITS
+from tiercluster.node.entries.walk import position_of
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.write_names import NO_NAME
 
 ME, OTHER = "n1", "n2"
+PAGE = 50  # keys
 
 
 @dataclass
@@ -22,8 +35,10 @@ class FakePeer:
 
     def do(self, effect: ToPeer, now: float) -> Reply | None:
         asked = effect.fields
-        if self.is_dead or not isinstance(asked, Get):
+        if self.is_dead or not isinstance(asked, ReplicaGet | ReplicaKeys):
             return None
+        if isinstance(asked, ReplicaKeys):
+            return Reply(effect.kind, effect.token, 1, 0, Status.OK, self._page(asked, now))
         rows = [self.rows.get(k) for k in asked.keys]
         found = [row if row and row[2] > now else None for row in rows]
         values = Values(
@@ -36,6 +51,14 @@ class FakePeer:
         body = b"".join(row[3] for row in found if row)
         return Reply(effect.kind, effect.token, 1, 0, Status.OK, values, body)
 
+    def _page(self, asked: ReplicaKeys, now: float) -> ReplicaPage:
+        first, slots = asked.slot << WORD_BITS | asked.word, set(asked.slots)
+        alive = [k for k, row in self.rows.items() if k.startswith(asked.prefix) and row[2] > now]
+        left = [k for k in alive if slot_of(k) in slots and position_of(k) >= first]
+        left.sort(key=position_of)
+        after = divmod(position_of(left[PAGE]), 1 << WORD_BITS) if left[PAGE:] else (-1, 0)
+        return ReplicaPage(tuple(left[:PAGE]), *after)
+
 
 class Replicas(ReplicationSender):
     """Replicates to a FakePeer at once, which has confirmed everything."""
@@ -46,28 +69,41 @@ class Replicas(ReplicationSender):
     def is_on(self) -> bool:
         return self.peer is not None
 
-    def replica_of(self, slot: int) -> str:
-        return OTHER if self.peer is not None else ""
+    def replicas_of(self, slot: int) -> Sequence[str]:
+        return (OTHER,) if self.peer is not None else ()
+
+    def can_keep(self, slot: int, needs_disk: bool) -> bool:
+        return self.peer is not None
+
+    def _change(self, key: bytes) -> None:
+        self._answers.queued((key,))
+        self._answers.arrived((key,))
+
+    def put_all(self, batch: Batch, name: bytes) -> None:
+        for row in zip(*batch, strict=True):
+            self.put(*row)
 
     def put(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
             name: bytes = NO_NAME) -> None:  # fmt: skip
         assert self.peer is not None
+        self._change(key)
         self.peer.rows[key] = version, flags, expires, value
 
     def drop(self, slot: int, key: bytes, was_there: bool = False, name: bytes = NO_NAME) -> None:
         assert self.peer is not None
+        self._change(key)
         self.peer.rows.pop(key, None)
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
         assert self.peer is not None
+        self._change(key)
         row = self.peer.rows.get(key)
         if row is not None and row[0] == version:
             self.peer.rows[key] = *row[:2], expires, row[3]
 
-    def clear(self, prefix: bytes, buckets: tuple[int, ...]) -> None:
-        if self.peer is None:
-            return
-        for name in [
-            k for k in self.peer.rows if k.startswith(prefix) and slot_of(k) >> 2 in buckets
-        ]:
-            del self.peer.rows[name]
+    def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
+        self._spoil(prefix)
+        if self.peer is not None:
+            self.peer.rows = {
+                k: row for k, row in self.peer.rows.items() if not k.startswith(prefix)
+            }

@@ -29,7 +29,7 @@ from tiercluster.node.cold_messages import (
     ColdCommand,
 )
 from tiercluster.node.effects import Answer, Origin, Recall, ToCold, ToControl, ToPeer
-from tiercluster.node.entries.sight import Below, Found
+from tiercluster.node.entries.sight import LACKING, OUT, Below, Found
 from tiercluster.node.messages import ShardReport
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
@@ -150,7 +150,9 @@ class World:
                 self.peers_waiting and not self.hold_peers
             )
             if not effects and not can_release:
-                return
+                if not self.shard.is_ready(self.now):
+                    return
+                self.shard.tick(self.now)
             for effect in effects:
                 match effect:
                     case Answer(origin, status, fields, body):
@@ -233,10 +235,12 @@ class World:
 
     def place(self, name: str | int) -> str | None:
         """Where the entry is."""
-        sight = self.shard._store.find(key(name), slot_of(key(name)), self.now)
-        if not isinstance(sight, Found | Below):
-            return None
-        return ("hot", "warm", "cold", "remote")[sight.place]
+        store, slot = self.shard._store, slot_of(key(name))
+        sight = store.find(key(name), slot, self.now, {})
+        if isinstance(sight, Found | Below):
+            return "cold" if isinstance(sight, Below) else str(TIERS[sight.place])
+        is_asked = sight in (OUT, LACKING) and not self.is_alone
+        return "remote" if is_asked and key(name) in self.peer.rows else None
 
     def delete(self, name: str | int) -> bool:
         result = self.ask(Delete((key(name),)))

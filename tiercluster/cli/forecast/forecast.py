@@ -52,12 +52,11 @@ def forecast(
     earlier = [key for key in array("I", said.get("earlier", b"")) if key < said["share"] * ALL]
     reads, half = [*earlier, *array("I", said["reads"])], len(earlier) + int(said["half"])
     counts, seconds = said["counts"], max(float(said["seconds"]), 1e-9)
-    sampled = sum(counts) * said["share"]  # expected size of the sample if all keys were alike
     room = _room(said, usable, copies)
     left = replace(room, **{str(drained): 0.0})
     if drained is Tier.COLD and said["replicas"]:
         left = replace(left, replica=room.cold)
-    before, after = (_played(room, then, reads, half, sampled / seconds) for then in (room, left))
+    before, after = (_played(room, then, reads, half) for then in (room, left))
     expected = _redistributed(counts, before, after, left)
     return Forecast(_load(counts, seconds), _load(expected, seconds), sum(counts))
 
@@ -69,10 +68,10 @@ def _room(said: Mapping[str, Any], usable: Sequence[Tier], copies: int) -> Room:
     return Room(hot, warm / copies, cold / copies)
 
 
-def _played(room: Room, then: Room, reads: list[int], half: int, reads_per_s: float) -> list[int]:
+def _played(room: Room, then: Room, reads: list[int], half: int) -> list[int]:
     """Warm up on the first half, then drain and play the second. The tiers' contents at the drain
     determine the hits for a long time, especially if reads come in loops."""
-    tiers = Miniature(room, reads_per_s)
+    tiers = Miniature(room)
     tiers.play(reads[:half])
     tiers.use(then)
     return tiers.play(reads[half:])

@@ -17,7 +17,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tiercluster.node.entries.cold_disk import DUE_SHARE
-from tiercluster.node.entries.lost_blocks import REMEMBERED_S
 from tiercluster.node.entries.retention import Promotion
 from tiercluster.node.entries.tiering import LEAVING_SHARE
 from tiercluster.node.tiers.admission import AdmissionFilter
@@ -40,26 +39,21 @@ class Room:
 
 @dataclass(slots=True)
 class Miniature:
-    """``reads_per_s``: the read rate of the sampled keys, which converts seconds to reads."""
-
     room: Room
-    reads_per_s: float
     _policy: S3Fifo = field(default_factory=S3Fifo)
     _hot: dict[int, int] = field(default_factory=dict)  # rows
     _warm: OrderedDict[int, None] = field(default_factory=OrderedDict)  # oldest first
-    _log: dict[int, tuple[int, int]] = field(default_factory=dict)  # position, time
+    _log: dict[int, int] = field(default_factory=dict)  # positions
     _written: list[int] = field(default_factory=list)  # the keys of the log, in order
     _hand: int = 0  # the number of them that have had their second chance
     _marked: set[int] = field(default_factory=set)  # read since they left hot
     _admission: AdmissionFilter | None = None
     _promotion: Promotion = field(default_factory=Promotion)
-    _reads: int = 0
 
     def play(self, keys: Iterable[int]) -> list[int]:
         """Read these keys; return the place that answered each, or MISSED."""
         places = []
         for key in keys:
-            self._reads += 1
             places.append(self._read(key))
             self._give_second_chances()
         return places
@@ -90,7 +84,7 @@ class Miniature:
         return place
 
     def _moves_up(self, key: int, place: int) -> bool:
-        if place == REMOTE or (place == COLD and self._log[key][0] < self._hand):
+        if place == REMOTE or (place == COLD and self._log[key] < self._hand):
             return True
         if key in self._marked and self._admission:
             return self._promotion.note_reread(key.to_bytes(4), place, self.room.hot)
@@ -101,7 +95,7 @@ class Miniature:
         while cold and len(self._written) - self._hand > cold - cold / DUE_SHARE:
             self._admission = self._admission or AdmissionFilter(int(warm + cold) + 1)
             key = self._written[self._hand]
-            if key in self._marked and key in self._log and self._log[key][0] == self._hand:
+            if key in self._marked and key in self._log and self._log[key] == self._hand:
                 self._forget(key)
                 self._append(key)
             self._hand += 1
@@ -110,12 +104,10 @@ class Miniature:
         """The location of a key that is not in hot."""
         if key not in self._log:
             return WARM if key in self._warm else MISSED
-        position, since = self._log[key]
-        age = len(self._written) - position
+        age = len(self._written) - self._log[key]
         if age <= self.room.cold:
             return COLD
-        is_remembered = self._reads - since < REMEMBERED_S * self.reads_per_s
-        return REMOTE if is_remembered and age <= self.room.cold + self.room.replica else MISSED
+        return REMOTE if age <= self.room.cold + self.room.replica else MISSED
 
     def _store(self, key: int, *, is_proven: bool) -> None:
         """Store a key that was promoted, or that the application wrote after a miss."""
@@ -141,7 +133,7 @@ class Miniature:
         free = self.room.warm / LEAVING_SHARE if self.room.cold else 0
         while len(self._warm) > self.room.warm - free:
             key, _ = self._warm.popitem(last=False)
-            self._log[key] = len(self._written), self._reads
+            self._log[key] = len(self._written)
             self._written.append(key)
 
     def _forget(self, key: int) -> None:

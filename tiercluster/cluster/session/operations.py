@@ -110,7 +110,7 @@ class GetOp(Operation):
         check(lengths == [n, n, told, told] and len(fields.places) == told, "sizes of values")
         datas, is_whole = cut(reply.body, fields.sizes), LEFT_OUT not in fields.sizes
         if not is_whole:
-            check(max(fields.sizes) >= 0, "nothing")
+            check(max(fields.sizes) > LEFT_OUT, "nothing")
         if n == len(self.keys):
             self.datas, self.flags = datas, bytearray(fields.flags)
         else:

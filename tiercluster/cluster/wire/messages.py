@@ -68,7 +68,8 @@ KINDS = {
     Kind.PEER_PACE: Spec(requests.Paced, replies.Ack, Role.NODE, Route.HEARTBEATS),
     Kind.REPLICATE: Spec(requests.Replicate, replies.Confirmed, Role.NODE, Route.ENGINE),
     Kind.FILL: Spec(requests.Fill, replies.Ack, Role.NODE, Route.ENGINE),
-    Kind.REPLICA_GET: Spec(requests.Get, replies.Values, Role.NODE, Route.ENGINE),
+    Kind.REPLICA_GET: Spec(requests.ReplicaGet, replies.Values, Role.NODE, Route.ENGINE),
+    Kind.REPLICA_KEYS: Spec(requests.ReplicaKeys, replies.ReplicaPage, Role.NODE, Route.ENGINE),
     Kind.LOCKS_ASK: Spec(requests.LocksAsked, requests.Locks, Role.NODE, Route.ENGINE),
     Kind.LOCKS_TELL: Spec(requests.Locks, replies.Ack, Role.NODE, Route.ENGINE),
 }

@@ -60,7 +60,8 @@ class Kind(IntEnum):
     INVALIDATE = 30  # a reply without a request: rid 0
     READ_SAMPLE = 31
     PEER_PING = 40
-    REPLICA_GET = 42  # a GET from the owner of the keys, which has lost the values
+    REPLICA_GET = 42  # from an owner that lacks entries
+    REPLICA_KEYS = 43
     REPLICATE = 44
     FILL = 45
     PEER_PACE = 46
@@ -74,6 +75,16 @@ class OpKind(IntEnum):
     PUT = 0
     DROP = 1
     TOUCH = 2
+
+
+class Pressure:
+    """What a node cannot take now. A replica reports these bits with each confirmation."""
+
+    NO_ROOM = 1  # no refill: its disk is out, and its memory is full
+    BUSY = 2  # a refill must wait for its disk
+    BEHIND = 4  # so must the answers to writes
+    FULL = 8  # writes must be refused
+    MARKS = 16  # prefix deletes must be refused
 
 
 class Status(IntEnum):

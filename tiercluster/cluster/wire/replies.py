@@ -26,7 +26,7 @@ class Result:
 @message
 class Values(Result):
     """``sizes``: of the values in the body, in the order of the keys. MISS: absent; LEFT_OUT:
-    present, but did not fit beside the others, ask again. The last three fields are empty unless
+    not read, for lack of room or time; ask again. The last three fields are empty unless
     ``meta`` was requested; ttl None: never expires."""
 
     sizes: tuple[int, ...]
@@ -124,6 +124,16 @@ class Page(Result):
 
 
 @message
+class ReplicaPage(Result):
+    """A replica's keys, and where its next page begins; ``slot`` -1: the end."""
+
+    keys: tuple[bytes, ...]
+    slot: int
+    word: int
+    shape: ClassVar[str] = "K i u"
+
+
+@message
 class Count(Result):
     count: int
     cursor: int
@@ -194,13 +204,15 @@ class Pong(Result):
 @message
 class Confirmed(Result):
     """This incarnation of the node has applied the messages of this epoch up to ``applied``.
-    ``why``: the reason if it refused the message that this answers."""
+    ``why``: the reason if it refused the message that this answers. ``pressure``: see
+    `Pressure`."""
 
     incarnation: str
     epoch: int
     applied: int
     why: str
-    shape: ClassVar[str] = "s u u s"
+    pressure: int = 0
+    shape: ClassVar[str] = "s u u s u"
 
 
 @message

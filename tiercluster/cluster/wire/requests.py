@@ -77,16 +77,21 @@ class Peek(Fields):
 
 @message
 class Scan(Fields):
-    """A page of the keys with this wire prefix, from bucket ``cursor`` on."""
+    """A page of the keys with this wire prefix, which begins with a namespace. ``cursor`` is the
+    same on all nodes: ``slot << 24 | hash``. ``to_delete``: also list keys that were evicted here,
+    if a replica still has them."""
 
     prefix: bytes
     cursor: int
     limit: int
-    shape: ClassVar[str] = "y i i"
+    to_delete: bool = False
+    shape: ClassVar[str] = "y i i b"
 
 
 @message
 class DeletePrefix(Fields):
+    """Cursor 0 deletes the keys. The cursor of its answer only counts them, and may be ignored."""
+
     prefix: bytes
     cursor: int
     shape: ClassVar[str] = "y i"
@@ -185,7 +190,7 @@ class Ping(Fields):
     """``sent_ms``: on the sender's clock, returned in the Pong; ``map_version``: of the map that
     the sender's shard has applied; ``whole``: the sender has all entries that this map assigns to
     it; ``long_ms``: how long unusually long leases may still be in force, as far as the sender
-    knows."""
+    knows; ``hands_over``: it was asked to stop, and waits until the others are whole."""
 
     node: str
     incarnation: str
@@ -195,7 +200,8 @@ class Ping(Fields):
     leaving: bool
     whole: bool = False
     long_ms: int = 0
-    shape: ClassVar[str] = "s s i i s b b u"
+    hands_over: bool = False
+    shape: ClassVar[str] = "s s i i s b b u b"
 
 
 @message
@@ -248,8 +254,9 @@ class Replicate(Fields):
     both nodes (``incarnation``, ``to``) and ``epoch`` identify the stream. ``kinds`` (OpKind),
     ``keys``, ``versions``, ``sizes`` (of the values in the body), ``flags`` and ``ttls`` have one
     element per op; ``names`` has 20 bytes per op (client, request id, ms left) or is empty. After
-    these ops, entries with ``prefix`` in the ``cleared`` buckets are gone, and the ``filled`` slots
-    have been sent completely. ``resync``: the receiver must discard its entries from this owner.
+    these ops, entries with ``prefix`` up to ``cleared_version`` are gone from the ``cleared``
+    slots, and the ``filled`` slots have been sent completely, as asked for with ``ticket``.
+    ``resync``: the receiver must discard its entries from this owner.
     ``sent_ms``: the time of sending on the receiver's clock, from which ``ttls`` count; 0 if
     unknown."""
 
@@ -270,15 +277,39 @@ class Replicate(Fields):
     prefix: bytes = b""
     cleared: tuple[int, ...] = ()
     filled: tuple[int, ...] = ()
-    shape: ClassVar[str] = "s s s u u b y K V N y f?* y u y N N"
+    cleared_version: int = 0
+    ticket: int = 0
+    shape: ClassVar[str] = "s s s u u b y K V N y f?* y u y N N u u"
 
 
 @message
 class Fill(Fields):
-    """Send all entries of these slots to ``node``, in the stream of your writes to it."""
+    """Send all entries of these slots to ``node``, in the stream of your writes to it. ``ticket``
+    comes back with each slot that is complete."""
 
     node: str
     incarnation: str
     to: str
     slots: tuple[int, ...]
-    shape: ClassVar[str] = "s s s N"
+    ticket: int = 0
+    shape: ClassVar[str] = "s s s N u"
+
+
+@message
+class ReplicaGet(Fields):
+    """The replica's entries of these keys, with all metadata. ``heads``: without their values."""
+
+    keys: tuple[bytes, ...]
+    heads: bool = False
+    shape: ClassVar[str] = "K b"
+
+
+@message
+class ReplicaKeys(Fields):
+    """A page of a replica's keys with this prefix and slots, from ``slot`` and ``word`` on."""
+
+    prefix: bytes
+    slots: tuple[int, ...]
+    slot: int
+    word: int
+    shape: ClassVar[str] = "y N u u"

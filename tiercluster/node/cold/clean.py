@@ -14,7 +14,7 @@ from tiercluster.files import sync_directory, write_all
 from .blocks import Damaged, Segment
 
 NAME = "clean"
-MAGIC = 0x32_4E_41_45_4C_43  # "CLEAN2"; does not match with a different byte order
+MAGIC = 0x33_4E_41_45_4C_43  # "CLEAN3"; does not match with a different byte order
 HEAD = struct.Struct("=QQQQ")  # magic, checksum of the rest, table size, index size
 FACTS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
 SEGMENT = struct.Struct("=QQQI")  # serial, first number, end, blocks

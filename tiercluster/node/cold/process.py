@@ -155,7 +155,8 @@ class ColdWorker:
             return
         blocks, damaged = found
         by_number = dict(zip(distinct, blocks, strict=True))
-        parts = self._packer.cut(map(by_number.get, command.numbers), command.ordinals)
+        wanted = map(by_number.get, command.numbers)
+        parts = self._packer.cut(wanted, command.ordinals, command.heads)
         self._tell(ColdBlocks(command.token, parts, took_s, damaged))
 
     def _open(self, command: ColdOpen, started: float) -> None:

@@ -254,7 +254,7 @@ class Coordinator:
         if takes_part and is_caught_up:
             desires += self._peers.desires(incarnation)
             desires += self._copies.desires(map_, incarnation, now, self._peers.patience)
-            desires += self._rebalance.desires(map_, now)
+            desires += self._rebalance.desires(map_)
             desires += self._rebalance.going_desires(map_, self.is_stopping)
         own_desires, actions = self._lifecycle.desires(self._state, is_caught_up, now, wall)
         desires += own_desires

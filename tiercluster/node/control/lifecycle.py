@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tiercluster.node.messages import ColdReady, StopServing
+from tiercluster.node.messages import ColdReady, HandOver, StopServing
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, TierMap
 
@@ -125,7 +125,7 @@ class Lifecycle:
         if self.is_stopping:
             return []
         self._hand_over_by = now + HAND_OVER_S
-        return [decided("info", "asked_to_stop")]
+        return [TellShard(HandOver()), decided("info", "asked_to_stop")]
 
     def hand_over(self, others_lack: bool, quorum_lost_s: float, now: float) -> list[Action]:
         """Stop the shard once the other members have copies of all its entries."""

@@ -8,11 +8,9 @@ Members report this with their pings. The first serving member proposes `Rebalan
 
 from __future__ import annotations
 
-from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierMap, evidence
+from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierMap
 
 from .proposals import Desire
-
-FILL_PATIENCE_S = 900.0  # after which members serve with the copies they have
 
 
 def is_new(tier_map: TierMap, member: Member) -> bool:
@@ -27,8 +25,6 @@ class Rebalancer:
         self._node = node
         self._whole: dict[str, tuple[str, int]] = {}  # incarnation, version when complete
         self._leaving: dict[str, str] = {}  # incarnations
-        self._moving: tuple[tuple[str, float], ...] = ()
-        self._since = 0.0
 
     def heard(
         self, node: str, incarnation: str, version: int, is_whole: bool, is_leaving: bool = False
@@ -39,13 +35,11 @@ class Rebalancer:
         if is_leaving:
             self._leaving[node] = incarnation
 
-    def desires(self, tier_map: TierMap, now: float) -> list[Desire]:
+    def desires(self, tier_map: TierMap) -> list[Desire]:
         """`Rebalanced`, if it is due and this node has to propose it. Not while a member is
         reported: right after the move, a new owner has the only valid copy of some keys."""
-        if tier_map.old_ring != self._moving:
-            self._moving, self._since = tier_map.old_ring, now
         serving = tier_map.serving
-        if not self._moving or not serving or serving[0].id != self._node:
+        if not tier_map.old_ring or not serving or serving[0].id != self._node:
             return []
         names, version = {m.id for m in serving}, tier_map.version
         has_all = all(
@@ -53,10 +47,9 @@ class Rebalancer:
             for m in tier_map.members
             if m.serves or is_new(tier_map, m)
         )
-        if not has_all and now - self._since <= FILL_PATIENCE_S:
+        if not has_all:
             return []
-        facts = evidence(whole=int(has_all))
-        command = Rebalanced(id="", by=self._node, known=version, evidence=facts)
+        command = Rebalanced(id="", by=self._node, known=version)
         return [Desire("rebalance", version, command)]
 
     def _has_all(self, member: Member, version: int) -> bool:

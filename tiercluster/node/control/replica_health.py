@@ -18,9 +18,10 @@ from tiercluster.tiermap import (
 )
 
 from .proposals import Desire
-from .rebalance import FILL_PATIENCE_S, is_new
+from .rebalance import is_new
 from .replica_damper import ReplicaDamper
 
+FILL_PATIENCE_S = 900.0  # then a member serves, and asks its replicas for what it lacks
 TOGETHER_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
 LONGEST_AFTER_S = 60.0
 CALM_S = 300.0  # contact after which a peer's relapses are forgotten
@@ -43,7 +44,7 @@ class ReplicaHealth:
 
     def shard_turned(self, turn: ShardTurn) -> None:
         self._told_version = turn.version
-        self._unreachable, self._is_whole = turn.unreachable, turn.whole
+        self._unreachable, self._is_whole = turn.unreachable, turn.whole or turn.is_full
         self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
     def desires(

@@ -1,184 +1,159 @@
-"""Reads the entries that are not in memory: from disk, or from a replica if their tier is out.
+"""Reads packed entries by address, a portion at a time, so that other requests get their turn.
 
-A large request reads one portion at a time, so that other requests get their turn. It continues
-while the disk answers and half its time remains; the remaining entries count as shed.
+A request's reads end early if the disk fails, its time is up, or too much is buffered. The entries
+that are left are then FAILED or LATER, never absent.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
-from tiercluster.cluster.wire import Get, Kind, Reply, Status, Values
-from tiercluster.cluster.wire.codec import values_of
-from tiercluster.node.changes import Replication
+from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
-from tiercluster.node.tiers.entry import COLD, NEVER
 
-from .cold_queue import BATCH, PATIENCE_S, SHED, ColdQueue, Parts
-from .sight import UNREADABLE, Below, Unreadable
+from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Parts
+from .sight import FAILED, GONE, LATER, OUT, Below, Seen, Unknown
+from .store import EntryStore
 
 MAX_WAITING = 100_000  # entries with a pending read
 MAX_HELD_BYTES = 64 * 2**20  # buffered for unfinished requests; no further portions above it
-PORTION = 256  # entries
-
-Results = dict[int, Record | Unreadable | None]
-Then = Callable[[Results, float], None]
+PORTION, PORTION_BYTES = 256, 4 * 2**20  # entries, and the unpacked size of their blocks
 
 
-class _Asked:
-    """One request's pending entries. ``waiting``: how many are being read. ``unsent``: the
-    addresses of later portions, none of which starts after ``until``."""
+@dataclass(slots=True, eq=False)
+class Reading:
+    """One request's reads, whose results go into ``seen``; then ``then`` gets the time. No further
+    portion starts after ``until``, or once it holds ``most_bytes``. ``heads``: without values."""
 
-    __slots__ = ("held_bytes", "results", "then", "unsent", "until", "waiting")
+    wanted: Sequence[Below]
+    seen: Seen
+    then: Callable[[float], None]
+    until: float
+    heads: bool = False
+    most_bytes: int = MAX_HELD_BYTES
+    begun: int = 0  # of the wanted entries
+    waiting: int = 0  # for the disk
+    held_bytes: int = 0
+    is_failed: bool = False
 
-    def __init__(self, then: Then, until: float) -> None:
-        self.then, self.until = then, until
-        self.waiting = self.held_bytes = 0
-        self.unsent: list[int] = []
-        self.results: Results = {}
 
-
-_Joined = list[tuple[_Asked, int]]
+_Batch = dict[Below, int]  # with their blocks' serials
+_Readers = list[tuple[Reading, Below]]
 
 
 class BlockReads:
     """``shed`` counts entries that were not read for lack of room or time."""
 
-    def __init__(self, queue: ColdQueue, peers: PeerRequests, replicas: Replication) -> None:
+    def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
+        self._store = store
         self._queue = queue
-        self._peers = peers
-        self._replicas = replicas
-        # Address being read -> other requests that are waiting for an entry of the same batch.
-        self._on_disk: dict[int, _Joined] = {}
+        # For values and for heads: an address being read -> other readers of the same batch.
+        self._on_disk: tuple[dict[int, _Readers], ...] = {}, {}
+        self.ready: deque[Reading] = deque()  # whose next portion waits for a turn
         self._waiting = self._held_bytes = 0
         self.shed = 0
 
-    def ask(self, wanted: Sequence[Below], then: Then, now: float, deadline: float = 0.0) -> bool:
-        """Read these entries; ``then`` gets the results by address. False, without calling
-        ``then``, if too many are pending. ``deadline``: the request's, in monotonic seconds; 0:
-        none."""
-        if self._waiting + len(wanted) > MAX_WAITING:
-            self.shed += len(wanted)
-            return False
-        asked = _Asked(then, (now + deadline) / 2 if deadline else now + PATIENCE_S)
-        self._waiting += len(wanted)
-        remote: defaultdict[str, list[Below]] = defaultdict(list)
-        for below in wanted:
-            if below.place == COLD:
-                asked.unsent.append(below.address)
+    def ask(self, reading: Reading, now: float) -> None:
+        """Begin to read; ``then`` may be called at once."""
+        self._waiting += len(reading.wanted)
+        if self._waiting > MAX_WAITING:
+            self._end(reading, now)
+        else:
+            self._read_portion(reading, now)
+
+    def tick(self, now: float) -> None:
+        if self.ready:
+            self._read_portion(self.ready.popleft(), now)
+
+    def _read_portion(self, reading: Reading, now: float) -> None:
+        store, on_disk = self._store, self._on_disk[reading.heads]
+        batch: _Batch = {}
+        total = batch_bytes = 0
+        reading.waiting += 1  # until all are asked for
+        for below in reading.wanted[reading.begun : reading.begun + PORTION]:
+            reading.begun += 1
+            place, serial, size_bytes = store.packed.locate(below.address)
+            total += size_bytes
+            if place == GONE or store.tier_health.live[place] == NOT_LIVE:
+                reading.seen[below.address] = None if place == GONE else OUT
+            elif not serial:
+                self._keep(reading, below, store.unpack(*below, place, now))
+            elif below.address in on_disk:
+                reading.waiting += 1
+                on_disk[below.address].append((reading, below))
             else:
-                remote[self._replicas.replica_of(below.slot)].append(below)
-        asked.waiting = len(wanted) - len(asked.unsent) + 1
-        self._ask_portion(asked, now)
-        for node, keys in remote.items():
-            self._ask_replica(node, keys, asked, now)
-        self._done(asked, 1, now)
-        return True
+                batch[below], batch_bytes = serial, batch_bytes + size_bytes
+            if len(batch) >= BATCH or batch_bytes >= BATCH_BYTES:
+                self._ask_disk(reading, batch, batch_bytes, now)
+                batch, batch_bytes = {}, 0
+            if total >= PORTION_BYTES:
+                break
+        if batch:
+            self._ask_disk(reading, batch, batch_bytes, now)
+        self._done(reading, 1, now, may_go_on=False)
 
-    def _arrived(self, asked: _Asked, results: Results, now: float) -> None:
-        size = sum([len(one.value) for one in results.values() if isinstance(one, Record)])
-        asked.results.update(results)
-        asked.held_bytes += size
-        self._held_bytes += size
-        self._waiting -= len(results)
-        self._done(asked, len(results), now)
-
-    def _done(self, asked: _Asked, count: int, now: float) -> None:
-        asked.waiting -= count
-        if asked.waiting:
-            return
-        if asked.unsent and now < asked.until and self._held_bytes < MAX_HELD_BYTES:
-            asked.waiting = 1
-            self._ask_portion(asked, now)
-            self._done(asked, 1, now)
-            return
-        self.shed += len(asked.unsent)
-        self._waiting -= len(asked.unsent)
-        self._held_bytes -= asked.held_bytes
-        asked.then(dict.fromkeys(asked.unsent, UNREADABLE) | asked.results, now)
-
-    # --- the disk -------------------------------------------------------------------------------
-
-    def _ask_portion(self, asked: _Asked, now: float) -> None:
-        portion, asked.unsent = asked.unsent[:PORTION], asked.unsent[PORTION:]
-        asked.waiting += len(portion)
-        on_disk = self._on_disk
-        for start in range(0, len(portion), BATCH):
-            batch: list[int] = []
-            joined: _Joined = []
-            for address in portion[start : start + BATCH]:
-                if address in on_disk:
-                    on_disk[address].append((asked, address))
-                else:
-                    on_disk[address] = joined
-                    batch.append(address)
-            if batch:
-                self._ask_disk(batch, asked, now)
-
-    def _ask_disk(self, batch: list[int], asked: _Asked, now: float) -> None:
-        numbers = [address // MOST_ENTRIES for address in batch]
-        ordinals = [address % MOST_ENTRIES for address in batch]
-        take = partial(self._take, batch, asked)
-        if not self._queue.read(numbers, ordinals, take, now, asked.until):
-            self.shed += len(batch)
+    def _ask_disk(self, reading: Reading, batch: _Batch, size_bytes: int, now: float) -> None:
+        reading.waiting += len(batch)
+        others: _Readers = []
+        addresses = [below.address for below in batch]
+        self._on_disk[reading.heads].update(dict.fromkeys(addresses, others))
+        take = partial(self._take, reading, batch, others)
+        where = [*batch.values()], [address % MOST_ENTRIES for address in addresses]
+        if not self._queue.read(*where, take, now, reading.until, size_bytes, reading.heads):
             take(SHED, now)
 
-    def _take(self, batch: list[int], asked: _Asked, read: Parts | Failure, now: float) -> None:
-        joined = self._on_disk[batch[0]]
-        for address in batch:
-            del self._on_disk[address]
-        results: Results
+    def _take(
+        self, reading: Reading, batch: _Batch, others: _Readers, read: Parts | Failure, now: float
+    ) -> None:
+        results: list[Record | Unknown | None]
         if not isinstance(read, Failure):
-            results = dict(zip(batch, map(record_of, read), strict=True))
-        elif read.kind is FailureKind.CORRUPT:
-            results = dict.fromkeys(batch)
+            results = list(map(record_of, read))
+        elif read.kind is FailureKind.SHED:
+            self.shed += len(batch)
+            results = [LATER] * len(batch)
         else:
-            results = dict.fromkeys(batch, UNREADABLE)
-            asked.until = now  # a failing disk delays a request once, not once per portion
-            for other, _ in joined:
-                other.until = now
-        self._arrived(asked, results, now)
-        for other, address in joined:
-            self._arrived(other, {address: results[address]}, now)
+            results = [None if read.kind is FailureKind.CORRUPT else FAILED] * len(batch)
+        for below, result in zip(batch, results, strict=True):
+            del self._on_disk[reading.heads][below.address]
+            self._keep(reading, below, result)
+            if result is None:  # damaged, unless it has died meanwhile
+                self._store.discard(*below)
+        for other, below in others:
+            self._keep(other, below, reading.seen[below.address])
+        self._done(reading, len(batch), now)
+        for other, _ in others:
+            self._done(other, 1, now)
 
-    # --- replicas -------------------------------------------------------------------------------
+    def _keep(self, reading: Reading, below: Below, result: Record | Unknown | None) -> None:
+        if isinstance(result, Record) and result.value:
+            if reading.heads:
+                result = result._replace(value=b"")
+            reading.held_bytes += len(result.value)
+            self._held_bytes += len(result.value)
+        reading.is_failed |= result is FAILED  # a failing disk delays a request only once
+        reading.seen[below.address] = result
 
-    def _ask_replica(self, node: str, wanted: list[Below], asked: _Asked, now: float) -> None:
-        def finish(reply: Reply | None, now: float) -> None:
-            for below, record in zip(known, _records(reply, known, now), strict=True):
-                self._arrived(asked, {below.address: record}, now)
-
-        # A replica that lacks our last write would return a stale value. Check before asking: by
-        # the time the reply arrives, the replica may have caught up although its reply is stale.
-        known: list[Below] = []
-        for below in wanted:
-            if self._replicas.is_behind(below.key):
-                self._arrived(asked, {below.address: UNREADABLE}, now)
-            else:
-                known.append(below)
-        if not known:
+    def _done(self, reading: Reading, count: int, now: float, may_go_on: bool = True) -> None:
+        reading.waiting -= count
+        if reading.waiting:
             return
-        keys = Get(tuple([below.key for below in known]), True)
-        if not node or not self._peers.ask(node, Kind.REPLICA_GET, keys, b"", finish, now):
-            finish(None, now)
+        has_room = reading.held_bytes < reading.most_bytes and self._held_bytes < MAX_HELD_BYTES
+        is_over = reading.begun == len(reading.wanted) or reading.is_failed or now >= reading.until
+        if is_over or not (has_room or reading.heads):
+            self._end(reading, now)
+        elif may_go_on:
+            self._read_portion(reading, now)
+        else:
+            self.ready.append(reading)
 
-
-def _records(reply: Reply | None, wanted: list[Below], now: float) -> list[Record | None]:
-    """The replica's record for each entry; None if it has none or did not answer."""
-    values = reply.fields if reply is not None and reply.status is Status.OK else None
-    if reply is None or not isinstance(values, Values) or len(values.sizes) != len(wanted):
-        return [None] * len(wanted)
-    sizes = [max(size, 0) for size in values.sizes]
-    return [
-        Record(below.key, version, flags, NEVER if ttl is None else now + ttl, value)
-        if size >= 0
-        else None
-        for below, size, flags, version, ttl, value in zip(
-            wanted, values.sizes, values.flags, values.versions, values.ttls,
-            values_of(reply.body, tuple(sizes)), strict=True,
-        )
-    ]  # fmt: skip
+    def _end(self, reading: Reading, now: float) -> None:
+        left = [below.address for below in reading.wanted[reading.begun :]]
+        reading.seen.update(dict.fromkeys(left, FAILED if reading.is_failed else LATER))
+        self.shed += len(left)
+        self._waiting -= len(reading.wanted)
+        self._held_bytes -= reading.held_bytes
+        reading.then(now)

@@ -1,56 +1,75 @@
-"""Prefix tombstones (marks) for packed entries, whose keys are not in memory.
+"""The marks that prefix deletes leave: range tombstones, as in RocksDB.
 
-A mark hides every entry with its prefix that was packed in a given slot before a given address. It
-takes effect at once, for every kind of read, and is dropped once all older blocks have left the
-node.
+A mark hides the entries with its prefix up to a version, in every tier and for every kind of read,
+from the moment it is added. It goes when `purge` has removed them all.
 """
 
 from __future__ import annotations
 
-from array import array
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
 
-from tiercluster.cluster.routing.ring import SLOTS
+from .packed_index import Part
 
-MOST_MARKS = 64  # 8 KiB each
+MOST_MARKS = 1024  # further prefix deletes wait until some have gone
+
+
+@dataclass(slots=True, eq=False)
+class Mark:
+    """``cut``: the rows of a whole namespace, which left the index at once. ``count``: the removed
+    entries that no caller was told of yet. ``due``: when the next walk for it may begin."""
+
+    prefix: bytes
+    slots: bytearray  # 1 for each that it covers
+    version: int
+    cut: list[Part] = field(default_factory=list)
+    count: int = 0
+    due: float = 0.0
+    is_counted: bool = False
+
+    @property
+    def namespace(self) -> bytes:
+        return self.prefix[: 1 + self.prefix[0]] if self.prefix else b""
 
 
 class Clears:
-    __slots__ = ("_before",)
+    """``by_prefix`` is empty if there are no marks; oldest first."""
 
     def __init__(self) -> None:
-        self._before: dict[bytes, array[int]] = {}  # prefix -> an address per slot
+        self.by_prefix: dict[bytes, list[Mark]] = {}
+        self._lengths: set[int] = set()
+        self.count = 0
 
-    def __len__(self) -> int:
-        return len(self._before)
+    def __iter__(self) -> Iterator[Mark]:
+        return (mark for marks in self.by_prefix.values() for mark in marks)
 
-    def __contains__(self, prefix: bytes) -> bool:
-        return prefix in self._before
+    def add(self, mark: Mark) -> None:
+        self.by_prefix.setdefault(mark.prefix, []).append(mark)
+        self._lengths.add(len(mark.prefix))
+        self.count += 1
 
-    def add(self, prefix: bytes, slots: list[int], address: int) -> bool:
-        """False if there are too many marks to add another."""
-        before = self._before.get(prefix)
-        if before is None:
-            if len(self._before) >= MOST_MARKS:
-                return False
-            before = self._before[prefix] = array("Q", bytes(8 * SLOTS))
-        for slot in slots:
-            before[slot] = address
-        return True
+    def remove(self, done: Collection[Mark]) -> None:
+        kept = [mark for mark in self if mark not in done]
+        self.by_prefix, self._lengths, self.count = {}, set(), 0
+        for mark in kept:
+            self.add(mark)
 
-    def covers(self, key: bytes, slot: int, address: int) -> bool:
-        """Whether a mark hides this key's entry at this address."""
-        return any(
-            address < before[slot] and key.startswith(prefix)
-            for prefix, before in self._before.items()
+    def hiding(self, key: bytes, slot: int, version: int) -> Mark | None:
+        """A mark that hides this entry."""
+        for length in self._lengths:
+            for mark in self.by_prefix.get(key[:length], ()):
+                if version <= mark.version and mark.slots[slot]:
+                    return mark
+        return None
+
+    def may_hide(self, keys: Iterable[bytes]) -> bool:
+        prefixes = self.by_prefix
+        return (
+            any(key[:n] in prefixes for n in self._lengths for key in keys) if prefixes else False
         )
 
-    def forget(self, oldest: int) -> None:
-        """Drop the marks that only cover addresses below ``oldest``."""
-        for prefix in [p for p, before in self._before.items() if max(before) <= oldest]:
-            del self._before[prefix]
-
-    def saved(self) -> list[tuple[bytes, bytes]]:
-        return [(prefix, before.tobytes()) for prefix, before in self._before.items()]
-
-    def restore(self, saved: list[tuple[bytes, bytes]]) -> None:
-        self._before = {prefix: array("Q", before) for prefix, before in saved}
+    def forget_slots(self, slots: Iterable[int]) -> None:
+        """These slots begin anew, with whatever their owners have."""
+        for slot in slots if self.count else ():
+            for mark in self:
+                mark.slots[slot] = 0

@@ -34,8 +34,9 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.latency import LatencyMeter, Pace
 from tiercluster.node.tiers.entry import COLD, NEVER
 
-WINDOW = 8  # read messages in flight
-BATCH = 64  # blocks or entries per read message
+WINDOW, WINDOW_BYTES = 8, 8 * 2**20  # read messages in flight, and all bytes
+BATCH, BATCH_BYTES = 64, 2**20  # entries per read message; one block may be larger
+SLOWEST_BYTES_PER_S = 16 * 2**20  # a deadline grows by this for more than BATCH_BYTES in flight
 MAX_WAITING = 2**17  # blocks or entries that wait to be read
 PATIENCE_S = 2.0  # how long a reader without a deadline waits for room in the window
 SHED_EACH_S = 0.05  # between checks for overdue reads
@@ -62,6 +63,7 @@ class _Sent:
     kind: int
     breaker_epoch: int = 0
     shrinks: int = 0
+    size_bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -70,6 +72,8 @@ class _Wanted:
     ordinals: Sequence[int]
     take: Take
     until: float
+    size_bytes: int
+    heads: bool
 
 
 class ColdQueue:
@@ -99,9 +103,10 @@ class ColdQueue:
     # --- asking ---------------------------------------------------------------------------------
 
     def read(
-        self, numbers: Sequence[int], ordinals: Sequence[int], take: Take, now: float, until: float
-    ) -> bool:
-        """Queue a read of one entry per block, or of WHOLE blocks; at most BATCH. ``take`` gets
+        self, numbers: Sequence[int], ordinals: Sequence[int], take: Take, now: float, until: float,
+        size_bytes: int = 0, heads: bool = False,
+    ) -> bool:  # fmt: skip
+        """Queue a read of one entry per block, from ``size_bytes`` of blocks in all. ``take`` gets
         them or a Failure. False, without calling ``take``, if the queue is full. While the disk
         responds, the read may stay queued up to ``until``, but at least for one operation's
         deadline."""
@@ -109,14 +114,16 @@ class ColdQueue:
             self.sheds += len(numbers)
             return False
         self.waiting += len(numbers)
-        self._wanted.append(_Wanted(numbers, ordinals, take, max(until, now + self._deadline_s)))
+        until = max(until, now + self._deadline_s)
+        self._wanted.append(_Wanted(numbers, ordinals, take, until, size_bytes, heads))
         return True
 
     def write(
         self, blocks: tuple[tuple[int, bytes], ...], capacity_bytes: int, finish: Finish, now: float
     ) -> None:
         """Write these blocks; ``finish`` gets ColdWritten or a Failure."""
-        token = self._begin(finish, now + self._deadline_s, _WRITES)
+        size_bytes = sum([len(data) for _, data in blocks])
+        token = self._begin(finish, now + self._deadline_s, _WRITES, size_bytes)
         self._effects.cold(ColdWrite(token, blocks, capacity_bytes))
 
     def serve(
@@ -134,11 +141,16 @@ class ColdQueue:
         """Close the store without waiting for it. If that fails, the next probe finds out."""
         self.serve(ColdClose, lambda outcome, at: None, now)
 
-    def _begin(self, finish: Finish, due: float, kind: int) -> int:
+    def _begin(self, finish: Finish, due: float, kind: int, size_bytes: int = 0) -> int:
         self._token += 1
-        epoch = self._tier_health.tiers[COLD].breaker.epoch
-        self._in_flight[self._token] = _Sent(finish, due, kind, epoch, self._recovery.begun(COLD))
+        epoch, shrinks = self._tier_health.tiers[COLD].breaker.epoch, self._recovery.begun(COLD)
+        due += max(0, self._bytes_in_flight + size_bytes - BATCH_BYTES) / SLOWEST_BYTES_PER_S
+        self._in_flight[self._token] = _Sent(finish, due, kind, epoch, shrinks, size_bytes)
         return self._token
+
+    @property
+    def _bytes_in_flight(self) -> int:
+        return sum([sent.size_bytes for sent in self._in_flight.values()])
 
     @property
     def is_idle(self) -> bool:
@@ -146,17 +158,25 @@ class ColdQueue:
 
     def flush(self, now: float) -> None:
         """Send queued reads while the window has room."""
-        while self._wanted and self._reading < WINDOW:
-            batch = [self._wanted.popleft()]
-            numbers, ordinals = [*batch[0].numbers], [*batch[0].ordinals]
-            while self._wanted and len(numbers) + len(self._wanted[0].numbers) <= BATCH:
-                batch.append(wanted := self._wanted.popleft())
+        queued = self._wanted
+        while queued and self._reading < WINDOW:
+            if self._reading and self._bytes_in_flight >= WINDOW_BYTES:
+                return
+            batch = [first := queued.popleft()]
+            numbers, ordinals, size = [*first.numbers], [*first.ordinals], first.size_bytes
+            while queued and queued[0].heads == first.heads and size < BATCH_BYTES:
+                if len(numbers) + len(queued[0].numbers) > BATCH:
+                    break
+                batch.append(wanted := queued.popleft())
                 numbers += wanted.numbers
                 ordinals += wanted.ordinals
+                size += wanted.size_bytes
             self.waiting -= len(numbers)
             self._reading += 1
-            token = self._begin(partial(self._hand_out, batch), now + self._deadline_s, _READS)
-            self._effects.cold(ColdRead(token, tuple(numbers), tuple(ordinals)))
+            token = self._begin(
+                partial(self._hand_out, batch), now + self._deadline_s, _READS, size
+            )
+            self._effects.cold(ColdRead(token, tuple(numbers), tuple(ordinals), first.heads))
 
     def _hand_out(self, batch: list[_Wanted], answer: Answered, now: float) -> None:
         assert isinstance(answer, ColdBlocks | Failure)
@@ -191,7 +211,8 @@ class ColdQueue:
         if not isinstance(answer, ColdBlocks | ColdWritten) or sent.kind == _SERVICE:
             return
         is_write = sent.kind == _WRITES
-        self._meters[sent.kind].record(answer.took_s, now)
+        # A large value must not make this disk look slower than those of the peers.
+        self._meters[sent.kind].record(answer.took_s / max(1, sent.size_bytes / BATCH_BYTES), now)
         if isinstance(answer, ColdBlocks) and answer.damaged is not None:
             trial = Trial(is_write, sent.breaker_epoch, sent.shrinks)
             self._recovery.failed(COLD, answer.damaged, now, trial)
@@ -238,7 +259,7 @@ class ColdQueue:
             for meter in self._meters:  # latencies from before an outage are obsolete
                 meter.forget()
         if self._wanted and (is_out or late):
-            self._shed(NEVER, _OUT if is_out else SHED, now)
+            self._shed(NEVER, _OUT if is_out else _LATE, now)
         elif self._wanted and now >= self._shed_at:
             self._shed(now, SHED, now)
         self.flush(now)

@@ -1,4 +1,4 @@
-"""The directory: every key in the hot tier, in 256 buckets by slot."""
+"""The directory: every key in the hot tier, by slot."""
 
 from __future__ import annotations
 
@@ -9,24 +9,22 @@ from tiercluster.node.tiers.entry import Entry
 from tiercluster.node.tiers.hot import HotTier
 
 NOBODYS = 1 << 40  # floor of a slot that is not kept: above every era, so it hides all entries
-BUCKETS = 256
-BUCKET_SHIFT = 2  # slot >> BUCKET_SHIFT is the bucket
 # A version is (ring version << VERSION_SHIFT) + counter: a trillion writes per ring, in 63 bits.
 VERSION_SHIFT = 40
 
 
 class Directory:
-    """Maps keys to rows. Buckets bound the pauses caused by scans, sweeps and dict resizes. ``era``
-    is the current era, which new entries carry. ``floors``: per slot, the era below which its
-    entries are invisible (`replica_state`). ``owned``: 1 for each slot that this node owns,
-    otherwise 0."""
+    """``rows`` maps keys to rows of hot, for each slot. ``era`` is the current era, which new
+    entries carry. ``floors``: per slot, the era below which its entries are invisible
+    (`replica_state`). ``owned``: 1 for each slot that this node owns, otherwise 0."""
 
-    __slots__ = ("_hot", "buckets", "era", "floors", "owned", "version")
+    __slots__ = ("_hot", "era", "floors", "kept", "owned", "rows", "version")
 
     def __init__(self, hot: HotTier) -> None:
         self._hot = hot
-        self.buckets: tuple[dict[bytes, int], ...] = tuple({} for _ in range(BUCKETS))
+        self.rows: tuple[dict[bytes, int], ...] = tuple({} for _ in range(SLOTS))
         self.floors: list[int] = [0] * SLOTS
+        self.kept: list[int] = []
         self.era = 0
         self.owned = bytes((1,)) * SLOTS
         self.version = 0
@@ -44,8 +42,7 @@ class Directory:
         """``floors``: for each slot the era since which this node has kept it, or NOBODYS. Return
         the slots whose earlier entries have become invisible."""
         before, self.floors, self.era = self.floors, list(floors), era
-        if before == self.floors:
-            return []
+        self.kept = [slot for slot, floor in enumerate(floors) if floor != NOBODYS]
         pairs = zip(before, self.floors, strict=True)
         return [slot for slot, (was, floor) in enumerate(pairs) if floor > was]
 
@@ -60,38 +57,18 @@ class Directory:
         return range(self.version - count + 1, self.version + 1)
 
     def get(self, key: bytes, slot: int) -> Entry | None:
-        row = self.buckets[slot >> BUCKET_SHIFT].get(key)
+        row = self.rows[slot].get(key)
         return self._hot.entry(row) if row else None
 
-    def entries(self, bucket: int, prefix: bytes = b"") -> Iterator[Entry]:
-        """A bucket's entries with this prefix. The bucket must not change during the iteration."""
-        entry = self._hot.entry
-        return (entry(row) for key, row in self.buckets[bucket].items() if key.startswith(prefix))
-
-    def is_above_floor(self, entry: Entry, slot: int) -> bool:
-        return entry.born >= self.floors[slot]
+    def entries(self, slot: int) -> Iterator[Entry]:
+        """A slot's entries. They must not change during the iteration."""
+        return map(self._hot.entry, self.rows[slot].values())
 
     def hit(self, key: bytes, slot: int) -> None:
         """Count a read of the key's entry, if it is here."""
-        if row := self.buckets[slot >> BUCKET_SHIFT].get(key):
+        if row := self.rows[slot].get(key):
             self._hot.policy.hit(row)
 
-    def retime(self, key: bytes, slot: int, expires: float) -> None:
-        """Change the expiry of an existing entry."""
-        self._hot.expires[self.buckets[slot >> BUCKET_SHIFT][key]] = expires
-
-    def remove(self, key: bytes, slot: int) -> bool:
-        """Remove the key's entry; False if there is none."""
-        row = self.buckets[slot >> BUCKET_SHIFT].pop(key, 0)
-        if row:
+    def remove(self, key: bytes, slot: int) -> None:
+        if row := self.rows[slot].pop(key, 0):
             self._hot.drop(row)
-        return bool(row)
-
-    def __iter__(self) -> Iterator[Entry]:
-        for bucket in range(BUCKETS):
-            yield from self.entries(bucket)
-
-
-def slots_in(bucket: int) -> range:
-    """The slots of a bucket."""
-    return range(bucket << BUCKET_SHIFT, min((bucket + 1) << BUCKET_SHIFT, SLOTS))

@@ -1,88 +1,111 @@
 """Fetches a request's entries before the request runs.
 
     in memory --> at once
-    on disk, or only on a replica --> read first, then look again: it may have changed meanwhile
+    on disk --> read, then look again: it may have changed meanwhile
+    unreadable, or missing from an incomplete slot --> ask the replicas, then look again
 
-This lets the verbs be written as if everything were in memory: nothing can happen between reading
-an entry and changing it.
+This lets the verbs be written as if everything were in memory: nothing can happen between the last
+look at an entry and its change.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from tiercluster.cluster.wire import Refusal, Status
 from tiercluster.node.effects import Answered, Effects, Origin
 
-from .block_reads import BlockReads, Results
-from .sight import GONE, Below, Found, Sight
+from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
+from .cold_queue import PATIENCE_S
+from .replicas import Replicas
+from .sight import FAILED, LATER, Below, Found, Keys, Seen, Sight, Told, Unknown
 from .store import EntryStore
 
-LOOKS = 3  # after that, an entry that keeps moving is a miss, or the client retries
+LOOKS = 4  # after that, the client retries for an entry that keeps moving
+AT_ONCE_BYTES = 2**20  # unpacked in one look; `block_reads` takes turns for more
 
-UNKNOWN = Found(0, 0, 0.0, b"", GONE)  # the entry exists, but its content is unknown
-_UNREADABLE = Status.RETRY, Refusal("the key cannot be read now"), b""
+NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
+
 _NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
 
-Keys = Sequence[tuple[bytes, int]]  # with their slots
+# FAILED: no copy can be read, because of a fault. LATER: ask again.
+Outcome = Found | Unknown | None
+
+
+@dataclass(slots=True)
+class Looking:
+    """``act`` gets the outcome for each key, and the time; its result answers ``origin``. The wait
+    for disk and replicas ends at ``until``, and happens at most ``looks`` times."""
+
+    keys: Keys
+    act: Callable[[list[Outcome], float], Answered | None]
+    origin: Origin | None
+    until: float
+    heads: bool = False
+    looks: int = LOOKS
+    most_bytes: int = MAX_HELD_BYTES
+    seen: Seen = field(default_factory=dict)
+    told: Told = field(default_factory=dict)
+
+
+def until_of(origin: Origin, now: float) -> float:
+    return origin.deadline or now + PATIENCE_S
 
 
 class Lookup:
-    def __init__(self, store: EntryStore, reads: BlockReads, effects: Effects) -> None:
+    def __init__(
+        self, store: EntryStore, reads: BlockReads, replicas: Replicas, effects: Effects
+    ) -> None:
         self._store = store
         self._reads = reads
+        self._replicas = replicas
         self._effects = effects
 
-    def read(
-        self, keys: Keys, answer: Callable[[list[Found | None], float], Answered], origin: Origin,
-        now: float,
-    ) -> Answered | None:  # fmt: skip
-        """Answer a read-only request; unreadable entries count as misses. None if the answer
-        follows as an effect."""
+    def look(self, looking: Looking, now: float) -> Answered | None:
+        """The result of ``act``; None if the answer follows as an effect."""
+        store, seen = self._store, looking.seen
+        find, most = store.find, store.unpacked_bytes + AT_ONCE_BYTES
+        sights = [
+            find(key, slot, now, seen, store.unpacked_bytes < most) for key, slot in looking.keys
+        ]
+        unsure = [at for at, one in enumerate(sights) if one and type(one) is not Found]
+        if unsure and looking.looks and self._waits(looking, sights, unsure, now):
+            return None
+        outcomes: list[Outcome] = sights  # type: ignore[assignment]
+        for at in unsure:
+            outcomes[at] = self._outcome(*looking.keys[at], sights[at], looking.told, now)
+        self._replicas.forget(looking.told)
+        return looking.act(outcomes, now)
 
-        def act(sights: list[Sight], now: float) -> Answered:
-            return answer([one if isinstance(one, Found) else None for one in sights], now)
+    def _waits(self, looking: Looking, sights: list[Sight], unsure: list[int], now: float) -> bool:
+        """Ask the disk, or else the replicas; False if neither has anything to add."""
 
-        return self._look(keys, act, origin, now, {}, LOOKS)
+        def again(now: float) -> None:
+            self._again(looking, now)
 
-    def change(
-        self, keys: Keys, change: Callable[[list[Found | None], float], Answered | None],
-        origin: Origin, now: float, is_blind: bool = False,
-    ) -> Answered | None:  # fmt: skip
-        """Apply a change that depends on the current entries. It is refused if the keys changed
-        owner during the read, or if an entry is unreadable. With ``is_blind``, an unreadable entry
-        is passed as UNKNOWN instead."""
+        looking.looks -= 1
+        below = {one: None for at in unsure if type(one := sights[at]) is Below}
+        if below:
+            limits = looking.until, looking.heads, looking.most_bytes
+            self._reads.ask(Reading([*below], looking.seen, again, *limits), now)
+            return True
+        doubtful = dict(looking.keys[at] for at in unsure if sights[at] is not LATER)
+        keys = [(key, slot) for key, slot in doubtful.items() if key not in looking.told]
+        return self._replicas.get(keys, looking.told, looking.heads, again, now, looking.until)
 
-        def act(sights: list[Sight], now: float) -> Answered | None:
-            unread = UNKNOWN if is_blind else None
-            found = [one if one is None or isinstance(one, Found) else unread for one in sights]
-            is_known = is_blind or found.count(None) == sights.count(None)
-            return change(found, now) if is_known else _UNREADABLE
+    def _again(self, looking: Looking, now: float) -> None:
+        origin, owned = looking.origin, self._store.directory.owned
+        if origin and origin.client and not all(owned[slot] for _, slot in looking.keys):
+            self._replicas.forget(looking.told)
+            self._effects.answer(origin, _NOT_OWNED)
+        elif (answered := self.look(looking, now)) and origin:
+            self._effects.answer(origin, answered)
 
-        return self._look(keys, act, origin, now, {}, LOOKS)
-
-    def _look(
-        self, keys: Keys, act: Callable[[list[Sight], float], Answered | None], origin: Origin,
-        now: float, seen: Results, looks: int,
-    ) -> Answered | None:  # fmt: skip
-        find = self._store.find
-        sights = [find(key, slot, now, seen) for key, slot in keys]
-        below = [sight for sight in sights if isinstance(sight, Below)]
-        if not below or looks == 1:
-            return act(sights, now)
-
-        def arrived(results: Results, now: float) -> None:
-            answered = self._again(keys, act, origin, now, {**seen, **results}, looks - 1)
-            if answered is not None:
-                self._effects.answer(origin, answered)
-
-        return None if self._reads.ask(below, arrived, now, origin.deadline) else act(sights, now)
-
-    def _again(
-        self, keys: Keys, act: Callable[[list[Sight], float], Answered | None], origin: Origin,
-        now: float, seen: Results, looks: int,
-    ) -> Answered | None:  # fmt: skip
-        owned = self._store.directory.owned
-        if origin.client and not all(owned[slot] for _, slot in keys):
-            return _NOT_OWNED
-        return self._look(keys, act, origin, now, seen, looks)
+    def _outcome(self, key: bytes, slot: int, sight: Sight, told: Told, now: float) -> Outcome:
+        if type(sight) is Below or sight is LATER:
+            return LATER
+        theirs = told.get(key, LATER) if self._replicas.exist(slot) else None
+        if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
+            return FAILED if sight is FAILED else None
+        return theirs

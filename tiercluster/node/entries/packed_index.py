@@ -1,159 +1,177 @@
-"""The index of the packed entries: 8 bytes per entry, without its key.
+"""The index of the packed entries: a row of 24 bytes for each, without its key.
 
-A word is ``tag (30 bits) | block (28) | ordinal (6)``. The tag is part of the key's hash. A slot's
-words are kept sorted in a few arrays, selected by the tag's top bits. A word is only a hint: the
-key stored with the entry must match. So keys with the same tag are never confused, and an outdated
-word finds nothing.
+    word:     hash of the namespace (39 bits) | hash of the key (24)
+    location: more of the key's hash (24)     | address (40)
+    expiry:   monotonic seconds. It is stored nowhere else, so a touch needs no disk.
+
+A slot's rows are sorted by word, so those of a namespace are neighbours. The key in the block is
+compared on every read: a row can be wrong about what is there, never about a value.
 """
 
 from __future__ import annotations
 
+import math
 from array import array
-from bisect import bisect_left, insort
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from operator import attrgetter
 
 from xxhash import xxh3_64_intdigest
 
-TAG_BITS = 30
-BLOCK_BITS = 28
-ORDINAL_BITS = 6
-BLOCK_MASK = (1 << BLOCK_BITS) - 1
-ADDRESS_BITS = BLOCK_BITS + ORDINAL_BITS
-WORD_BYTES = 10  # includes the arrays' spare capacity and heap fragmentation
-SLOT_BYTES = 280  # overhead of each non-empty slot of a namespace
-MOST_WORDS = 4096  # per array: longer ones are split, as an insertion moves half the words
+from tiercluster.node.tiers.blocks import MOST_ENTRIES
+from tiercluster.node.tiers.warm import Numbers
+
+WORD_BITS, TAG_BITS, ADDRESS_BITS = 63, 24, 40
+ALL_WORDS = range(1 << WORD_BITS)
+ROW_BYTES = 26  # includes the arrays' spare capacity
+PART_BYTES = 400
+MOST_ROWS = 2048  # in a part: an insertion moves half of them
+
+_TAG_MASK, _ADDRESS_MASK = (1 << TAG_BITS) - 1, (1 << ADDRESS_BITS) - 1
+_first = attrgetter("first")
 
 
-def tag_of(key: bytes) -> int:
-    return xxh3_64_intdigest(key) >> (64 - TAG_BITS)
+def word_of(key: bytes) -> int:
+    namespace = xxh3_64_intdigest(key[: 1 + key[0]]) >> TAG_BITS + 1
+    return namespace << TAG_BITS | xxh3_64_intdigest(key) >> ADDRESS_BITS
 
 
-@dataclass(slots=True)
-class IndexSize:
-    """The total size of the indexes of all namespaces."""
+def words_of(prefix: bytes) -> range:
+    """The words that keys with this prefix can have. It is empty, or begins with a namespace."""
+    if not prefix:
+        return ALL_WORDS
+    first = word_of(prefix) & ~_TAG_MASK
+    return range(first, first + _TAG_MASK + 1)
 
-    words: int = 0
-    slots: int = 0
 
-    @property
-    def size_bytes(self) -> int:
-        return self.words * WORD_BYTES + self.slots * SLOT_BYTES
+@dataclass(slots=True, eq=False)
+class Part:
+    """Rows from the word ``first`` on, as columns. None expires before ``earliest``."""
+
+    first: int = 0
+    earliest: float = math.inf
+    words: array[int] = field(default_factory=lambda: array("Q"))
+    locations: array[int] = field(default_factory=lambda: array("Q"))
+    expiries: array[float] = field(default_factory=lambda: array("d"))
+
+    def cut(self, start: int, stop: int) -> Part:
+        """Remove these rows, and return them."""
+        rows = slice(start, stop)
+        columns = self.words[rows], self.locations[rows], self.expiries[rows]
+        del self.words[rows], self.locations[rows], self.expiries[rows]
+        return Part(columns[0][0], self.earliest, *columns)
 
 
 class PackedIndex:
-    """The words of one namespace, by slot. They are counted in ``total``."""
+    """``parts``: by slot, in order; each slot's first one begins at word 0. ``shift_s`` converts
+    the stored expiries, which may be from an earlier process, to this one's clock."""
 
-    __slots__ = ("_slots", "_total")
-
-    def __init__(self, total: IndexSize) -> None:
-        self._slots: dict[int, list[array[int]]] = {}
-        self._total = total
+    def __init__(self, numbers: Numbers) -> None:
+        self._numbers = numbers
+        self.parts: dict[int, list[Part]] = {}
+        self.count = 0
+        self.shift_s = 0.0
 
     @property
-    def slots(self) -> Collection[int]:
-        """The slots that may have words."""
-        return self._slots.keys()
+    def size_bytes(self) -> int:
+        return self.count * ROW_BYTES + len(self.parts) * PART_BYTES
 
-    def add(self, slot: int, tag: int, address: int) -> None:
-        """``address``: block and ordinal, without their higher bits."""
-        if slot not in self._slots:
-            self.restore(slot, b"")
-        parts = self._slots[slot]
-        part = parts[tag * len(parts) >> TAG_BITS]
-        insort(part, tag << ADDRESS_BITS | address)
-        self._total.words += 1
-        if len(part) > MOST_WORDS:
-            self._slots[slot] = _split(parts)
+    def address(self, location: int) -> int:
+        """The full address; its missing high bits are inferred from the newest block."""
+        highest = self._numbers.last * MOST_ENTRIES + MOST_ENTRIES - 1
+        return highest - (highest - location & _ADDRESS_MASK)
 
-    def find(self, slot: int, tag: int) -> Sequence[int]:
-        """The words with this tag, nearly always none or one."""
-        parts = self._slots.get(slot)
-        if parts is None:
-            return ()
-        part = parts[tag * len(parts) >> TAG_BITS]
-        return _same(part, bisect_left(part, tag << ADDRESS_BITS), tag)
+    def _search(self, parts: list[Part], key: bytes) -> tuple[Part, int, int, int, bool]:
+        """Where the key's row is or belongs, its word and check, and whether it is there."""
+        word, check = word_of(key), xxh3_64_intdigest(key) & _TAG_MASK
+        part = parts[bisect_right(parts, word, key=_first) - 1] if len(parts) > 1 else parts[0]
+        words = part.words
+        at = bisect_left(words, word)
+        while at < len(words) and words[at] == word:
+            if part.locations[at] >> ADDRESS_BITS == check:
+                return part, at, word, check, True
+            at += 1
+        return part, at, word, check, False
 
-    def remove(self, slot: int, tag: int) -> Sequence[int]:
-        """Remove and return the words with this tag."""
-        parts = self._slots.get(slot)
-        if parts is None:
-            return ()
-        part = parts[tag * len(parts) >> TAG_BITS]
-        at = bisect_left(part, tag << ADDRESS_BITS)
-        words = _same(part, at, tag)
-        if words:
-            del part[at : at + len(words)]
-            self._total.words -= len(words)
-        return words
+    def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
+        """The address and the expiry of the key's entry."""
+        if parts := self.parts.get(slot):
+            part, at, _, _, is_there = self._search(parts, key)
+            if is_there:
+                return self.address(part.locations[at]), part.expiries[at] + self.shift_s
+        return None
 
-    def words(self, slot: int) -> Iterator[int]:
-        for part in self._slots.get(slot, ()):
-            yield from part
+    def put(self, key: bytes, slot: int, address: int, expires: float) -> None:
+        """Add the key's row, or overwrite it."""
+        parts = self.parts.get(slot) or self.parts.setdefault(slot, [Part()])
+        part, at, word, check, is_there = self._search(parts, key)
+        location, expires = check << ADDRESS_BITS | address & _ADDRESS_MASK, expires - self.shift_s
+        part.earliest = min(part.earliest, expires)
+        if is_there:
+            part.locations[at], part.expiries[at] = location, expires
+            return
+        part.words.insert(at, word)
+        part.locations.insert(at, location)
+        part.expiries.insert(at, expires)
+        self.count += 1
+        size = len(part.words)
+        if size > MOST_ROWS and (middle := bisect_left(part.words, part.words[size // 2])):
+            parts.insert(bisect_right(parts, word, key=_first), part.cut(middle, size))
 
-    def size(self, slot: int) -> int:
-        return sum(map(len, self._slots.get(slot, ())))
+    def remove(self, key: bytes, slot: int) -> int:
+        """Remove the key's row and return its address; 0 if there is none."""
+        if parts := self.parts.get(slot):
+            part, at, _, _, is_there = self._search(parts, key)
+            if is_there:
+                del part.words[at], part.expiries[at]
+                self.count -= 1
+                return self.address(part.locations.pop(at))
+        return 0
 
-    def joined(self, slot: int) -> bytes:
-        """All words of the slot, for `restore`."""
-        return b"".join([part.tobytes() for part in self._slots.get(slot, ())])
+    def _spans(self, slot: int, words: range) -> Iterator[tuple[Part, int, int]]:
+        parts = self.parts.get(slot, [])
+        first = max(0, bisect_right(parts, words.start, key=_first) - 1)
+        for part in parts[first : bisect_left(parts, words.stop, key=_first)]:
+            start, stop = bisect_left(part.words, words.start), bisect_left(part.words, words.stop)
+            if start < stop:
+                yield part, start, stop
 
-    def restore(self, slot: int, joined: bytes) -> None:
-        """Load the words of an empty slot."""
-        parts = [array("Q", joined)]
-        self._total.words += len(parts[0])
-        self._total.slots += 1
-        while len(parts[0]) > MOST_WORDS:
-            parts = _split(parts)
-        self._slots[slot] = parts
+    def rows(self, slot: int, words: range) -> Iterator[tuple[int, int, float]]:
+        """Word, address and expiry of the rows in this range. The index must not change."""
+        for part, start, stop in self._spans(slot, words):
+            for at in range(start, stop):
+                address = self.address(part.locations[at])
+                yield part.words[at], address, part.expiries[at] + self.shift_s
 
-    def clear(self, slot: int) -> list[array[int]]:
-        """Remove all words of the slot at once, and return them."""
-        parts = self._slots.pop(slot, [])
-        self._total.words -= sum(map(len, parts))
-        self._total.slots -= bool(parts)
-        return parts
+    def cut(self, slot: int, words: range) -> list[Part]:
+        """Remove the rows in this range at once, and return them."""
+        if words == ALL_WORDS:
+            gone = self.parts.pop(slot, [])
+        else:
+            gone = [part.cut(start, stop) for part, start, stop in self._spans(slot, words)]
+        self.count -= sum([len(part.words) for part in gone])
+        return gone
 
-    def arrays(self, slot: int) -> int:
-        """How many arrays hold the words of the slot."""
-        return len(self._slots.get(slot, ()))
-
-    def prune(self, slot: int, at: int, on_disk: range, newest: range) -> int:
-        """In one array of the slot, keep only the words of these blocks; ``newest`` must end with
-        the latest block. Return how many words were examined."""
-        parts, last = self._slots[slot], newest.stop - 1
-        part, young = parts[at], len(newest)
-        least, most = last - on_disk.stop, last - on_disk.start
-        kept = [
-            word for word in part
-            if least < (age := last - (word >> ORDINAL_BITS) & BLOCK_MASK) <= most or age < young
-        ]  # fmt: skip
-        if len(kept) < len(part):
-            parts[at] = array("Q", kept)
-            self._total.words -= len(part) - len(kept)
-        if not any(parts):
-            self.clear(slot)
-        return len(part)
-
-
-def _same(part: array[int], at: int, tag: int) -> Sequence[int]:
-    """The run of words with this tag that starts at ``at``."""
-    try:
-        if part[at] >> ADDRESS_BITS != tag:
-            return ()
-        following = at + 1
-        while part[following] >> ADDRESS_BITS == tag:
-            following += 1
-    except IndexError:
-        following = len(part)
-    return part[at:following]
-
-
-def _split(parts: list[array[int]]) -> list[array[int]]:
-    """Twice as many arrays, with the same words."""
-    halves: list[array[int]] = []
-    for number, part in enumerate(parts):
-        middle = (2 * number + 1 << TAG_BITS) // (2 * len(parts)) << ADDRESS_BITS
-        at = bisect_left(part, middle)
-        halves += part[:at], part[at:]
-    return halves
+    def prune(
+        self, slot: int, part: Part, before: float, sure: range, is_dead: Callable[[int], bool]
+    ) -> list[int]:
+        """Remove the rows that expired ``before`` or are dead, and return their addresses. Those in
+        the blocks ``sure`` are known not to be dead."""
+        before -= self.shift_s
+        first, size = sure.start * MOST_ENTRIES, len(sure) * MOST_ENTRIES
+        rows = enumerate(zip(part.locations, part.expiries, strict=True))
+        gone = [
+            at
+            for at, (location, expires) in rows
+            if expires <= before
+            or (location - first & _ADDRESS_MASK >= size and is_dead(self.address(location)))
+        ]
+        addresses = [self.address(part.locations[at]) for at in gone]
+        for at in reversed(gone):
+            del part.words[at], part.locations[at], part.expiries[at]
+        self.count -= len(gone)
+        part.earliest = min(part.expiries, default=math.inf)
+        if part.first and not part.words:
+            self.parts[slot].remove(part)
+        return addresses

@@ -8,7 +8,6 @@ from itertools import accumulate
 from tiercluster.cluster.wire import (
     LEFT_OUT,
     MAX_BODY_BYTES,
-    MAX_VALUE_BYTES,
     MISS,
     Get,
     Peek,
@@ -16,21 +15,20 @@ from tiercluster.cluster.wire import (
     Status,
     Values,
 )
-from tiercluster.node.effects import Answered, Effects, Origin
+from tiercluster.node.effects import Answered, Origin
 from tiercluster.node.tiers.entry import COLD, HOT, NEVER, REMOTE, Entry
 from tiercluster.node.tiers.eviction import MOST_FREQ
 
-from .directory import BUCKET_SHIFT
-from .lookup import Lookup
+from .lookup import LOOKS, NOT_NOW, Looking, Lookup, Outcome, until_of
 from .read_sample import ReadSample
-from .sight import Found
+from .sight import LATER, Found
 from .store import EntryStore
 from .tiering import Tiering
 
-_SAFE_KEYS = MAX_BODY_BYTES // MAX_VALUE_BYTES  # this many values always fit into one body
+_NOTHING = Found(0, 0, NEVER, b"", 0)
 
 
-class _Gathering:
+class Gathering:
     """The values of a GET that are known so far."""
 
     __slots__ = ("chunks", "entries", "flags", "meta", "sizes")
@@ -48,14 +46,15 @@ class _Gathering:
         if self.meta:
             self.entries[index] = found
 
-    def answer(self, now: float) -> Answered:
-        if len(self.sizes) > _SAFE_KEYS:
-            self._trim()
+    def answer(self, now: float, most_bytes: int = MAX_BODY_BYTES) -> Answered:
+        """Values beyond ``most_bytes``, which is at least the largest value, are left out."""
+        for index, total in enumerate(accumulate(map(len, self.chunks))):
+            if total > most_bytes and self.sizes[index] > 0:
+                self.sizes[index], self.chunks[index] = LEFT_OUT, b""
         body = b"".join(self.chunks)
         if not self.meta:
             return Status.OK, Values(tuple(self.sizes), bytes(self.flags)), body
-        nothing = Found(0, 0, NEVER, b"", 0)
-        found = [self.entries.get(i, nothing) for i in range(len(self.sizes))]
+        found = [self.entries.get(i, _NOTHING) for i in range(len(self.sizes))]
         return (
             Status.OK,
             Values(
@@ -68,13 +67,6 @@ class _Gathering:
             body,
         )
 
-    def _trim(self) -> None:
-        """Leave out the values that do not fit into one body."""
-        for index, total in enumerate(accumulate(map(len, self.chunks))):
-            if total > MAX_BODY_BYTES and self.sizes[index] > 0:
-                self.sizes[index] = LEFT_OUT
-                self.chunks[index] = b""
-
 
 def seconds_left(expires: float, now: float) -> float | None:
     """The remaining time to live; None if the entry never expires."""
@@ -84,13 +76,10 @@ def seconds_left(expires: float, now: float) -> float | None:
 class ReadVerbs:
     """``hits`` are counted by place; ``misses`` are keys answered without a value."""
 
-    def __init__(
-        self, store: EntryStore, tiering: Tiering, lookup: Lookup, effects: Effects
-    ) -> None:
+    def __init__(self, store: EntryStore, tiering: Tiering, lookup: Lookup) -> None:
         self._store = store
         self._tiering = tiering
         self._lookup = lookup
-        self._effects = effects
         self.hits = [0, 0, 0, 0]
         self.misses = self._cold_bytes = 0
         self.sample = ReadSample(lambda: (*self.hits, self.misses), lambda: store.held)
@@ -110,7 +99,7 @@ class ReadVerbs:
     def in_hot(self, key: bytes, slot: int, now: float) -> Entry | None:
         """The key's entry if hot has it, counted as a hit like those of `get`."""
         store, hot = self._store, self._store.hot
-        row = store.directory.buckets[slot >> BUCKET_SHIFT].get(key)
+        row = store.directory.rows[slot].get(key)
         if row is None or hot.faults.is_on:
             return None
         entry = hot.entry(row)
@@ -128,18 +117,18 @@ class ReadVerbs:
         store, count = self._store, len(asked.keys)
         if self.sample.is_on:
             self.sample.note(asked.keys, now)
-        if asked.meta or store.hot.faults.is_on:
-            gathering = _Gathering(asked.meta, [MISS] * count, [0] * count, [b""] * count)
-            return self._gather(gathering, asked.keys, slots, range(count), origin, now)
+        if asked.meta or store.hot.faults.is_on or store.clears.may_hide(asked.keys):
+            gathering = Gathering(asked.meta, [MISS] * count, [0] * count, [b""] * count)
+            return self._gather(gathering, asked, slots, range(count), origin, now)
         directory, live = store.directory, store.tier_health.live[HOT]
-        buckets, floors, hot = directory.buckets, directory.floors, store.hot
+        rows, floors, hot = directory.rows, directory.floors, store.hot
         stamps, expires, freq = hot.stamps, hot.expires, hot.policy.freq
         flags: list[int] = []
         chunks: list[bytes] = []
         holes: list[int] = []  # indices of keys that are not in hot
-        is_lost = False
+        is_doubtful = bool(store.packed.index.count or store.completeness.incomplete)
         for key, slot in zip(asked.keys, slots, strict=True):
-            row = buckets[slot >> BUCKET_SHIFT].get(key)
+            row = rows[slot].get(key)
             if row is not None:
                 born, generation = stamps[row]
                 if generation == live and expires[row] > now and born >= floors[slot]:
@@ -148,7 +137,7 @@ class ReadVerbs:
                     flags.append(hot.flags[row])
                     chunks.append(hot.values[row])
                     continue
-                is_lost = True  # hot may be out, and a replica may have the entry
+                is_doubtful = True  # hot may be out, and a replica may have the entry
             holes.append(len(chunks))
             flags.append(0)
             chunks.append(b"")
@@ -159,26 +148,31 @@ class ReadVerbs:
             self.hits[HOT] += hits
             store.tier_health.succeeded(HOT, now)
         # A miss counts as -1.
-        is_all = not holes or not (is_lost or store.packed.indexes or store.writing)
-        if is_all and sum(sizes) + count <= MAX_BODY_BYTES:
+        if not (holes and is_doubtful) and sum(sizes) + count <= MAX_BODY_BYTES:
             self.misses += len(holes)
             body = chunks[0] if count == 1 else b"".join(chunks)
             return Status.OK, Values(tuple(sizes), bytes(flags)), body
-        gathering = _Gathering(False, sizes, flags, chunks)
-        return self._gather(gathering, asked.keys, slots, holes, origin, now)
+        gathering = Gathering(False, sizes, flags, chunks)
+        return self._gather(gathering, asked, slots, holes, origin, now)
 
     def _gather(
-        self, gathering: _Gathering, keys: Sequence[bytes], slots: Sequence[int],
-        holes: Sequence[int], origin: Origin, now: float,
+        self, gathering: Gathering, asked: Get, slots: Sequence[int], holes: Sequence[int],
+        origin: Origin, now: float,
     ) -> Answered | None:  # fmt: skip
-        """Look up the keys at these indices, then answer the whole request."""
+        """Look up the keys at these indices, then answer the whole request. Those that are not read
+        within half of its time, or for ``at_once`` without a wait, are left out."""
         self.sample.go_on()  # a new sample is useless while all reads hit hot
-        wanted = [(keys[index], slots[index]) for index in holes]
+        wanted = [(asked.keys[index], slots[index]) for index in holes]
         retention = self._tiering.retention
 
-        def answer(found: list[Found | None], now: float) -> Answered:
+        def answer(found: list[Outcome], now: float) -> Answered:
+            if not asked.at_once and found.count(LATER) == len(slots) > 0:
+                return NOT_NOW
             for index, (key, slot), one in zip(holes, wanted, found, strict=True):
-                if one is None:
+                if one is LATER:
+                    gathering.sizes[index] = LEFT_OUT
+                    continue
+                if not isinstance(one, Found):
                     self.misses += 1
                     retention.note_miss(key)
                     continue
@@ -192,20 +186,19 @@ class ReadVerbs:
                     self._tiering.promote(key, slot, one, now)
             return gathering.answer(now)
 
-        return self._lookup.read(wanted, answer, origin, now)
+        until, looks = (now + until_of(origin, now)) / 2, 0 if asked.at_once else LOOKS
+        return self._lookup.look(Looking(wanted, answer, origin, until, looks=looks), now)
 
     def peek(
         self, asked: Peek, slots: Sequence[int], origin: Origin, now: float
     ) -> Answered | None:
-        def answer(found: list[Found | None], now: float) -> Answered:
-            return (
-                Status.OK,
-                Peeked(
-                    tuple(one.version if one else 0 for one in found),
-                    tuple(seconds_left(one.expires, now) if one else None for one in found),
-                    bytes([one.flags if one else 0 for one in found]),
-                ),
-                b"",
-            )
+        def answer(outcomes: list[Outcome], now: float) -> Answered:
+            if LATER in outcomes:
+                return NOT_NOW
+            found = [one if isinstance(one, Found) else _NOTHING for one in outcomes]
+            versions, flags = tuple(one.version for one in found), bytes(one.flags for one in found)
+            ttls = tuple(seconds_left(one.expires, now) for one in found)
+            return Status.OK, Peeked(versions, ttls, flags), b""
 
-        return self._lookup.read(list(zip(asked.keys, slots, strict=True)), answer, origin, now)
+        keys = list(zip(asked.keys, slots, strict=True))
+        return self._lookup.look(Looking(keys, answer, origin, until_of(origin, now), True), now)

@@ -6,7 +6,6 @@ Until the disk is full, everything is kept. Then `admission` and `second_chance`
 from __future__ import annotations
 
 from tiercluster.node.tiers.admission import AdmissionFilter
-from tiercluster.node.tiers.blocks import MOST_ENTRIES
 from tiercluster.node.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
 from tiercluster.node.tiers.eviction import Ghosts
 
@@ -43,21 +42,15 @@ class Retention:
 
     @property
     def size_bytes(self) -> int:
-        history = self.admission.history.size_bytes if self.admission else 0
-        return history + self._packed.marks.size_bytes
+        return self.admission.history.size_bytes if self.admission else 0
 
     def tick(self) -> None:
-        packed, disk = self._packed, self._packed.disk
-        room_bytes, entry_bytes = disk.capacity + packed.warm.capacity, disk.entry_bytes
-        # Deleting keys does not shrink the log.
-        used_bytes = min(disk.size_bytes, packed.count * entry_bytes)
-        if (
-            used_bytes <= disk.capacity * ROOMY_SHARE
-            or COLD not in self._store.tier_health.writable
-        ):
+        disk, is_open = self._packed.disk, COLD in self._store.tier_health.writable
+        if disk.live_bytes <= disk.capacity * ROOMY_SHARE or not is_open:
             self.admission = None
-        elif disk.due_bytes > 0:
-            entries = int(room_bytes / entry_bytes) + 1
+        elif disk.is_crowded and disk.is_full:
+            room_bytes = disk.capacity + self._packed.warm.capacity
+            entries = room_bytes * disk.count // disk.live_bytes + 1
             before = self.admission.entries if self.admission else 0
             if not before / RESIZE_FACTOR < entries < before * RESIZE_FACTOR:
                 self.admission = AdmissionFilter(entries)
@@ -73,11 +66,11 @@ class Retention:
         """
         if found.place == REMOTE:
             return True
-        was_read = self._packed.marks.mark(found.address)
+        was_read = self._packed.mark(found.address)
         if self.admission is None:
             return was_read
         self.admission.note_read(key, is_miss=False)
-        if found.place == COLD and found.address // MOST_ENTRIES < self._packed.disk.hand:
+        if 0 < self._packed.locate(found.address)[1] < self._packed.disk.hand:
             return True  # the hand has passed its block, which is about to be evicted
         hot_entries = self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES)
         return was_read and self._promotion.note_reread(key, found.place, hot_entries)

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from enum import Enum
+from enum import Enum, auto
 from typing import NamedTuple
 
 from tiercluster.node.tiers.blocks import Record
 
-GONE = -1  # the place of a block that no longer exists
+GONE = -1  # the place of an entry that is in no tier
+
+Keys = list[tuple[bytes, int]]  # with their slots
 
 
 class Found(NamedTuple):
-    """An entry that may be read now, with its value."""
+    """An entry that may be read now. ``value`` may be left out if only heads were asked for."""
 
     version: int
     flags: int
@@ -22,26 +23,27 @@ class Found(NamedTuple):
     address: int = 0  # of a packed entry
 
     def record(self, key: bytes) -> Record:
-        return Record(key, self.version, self.flags, self.expires, self.value)
+        return Record(key, self.version, self.flags, self.value)
 
 
 class Below(NamedTuple):
-    """Only the disk, or a replica, can say whether this is the key's entry."""
+    """A packed entry that has to be read first."""
 
-    key: bytes
     slot: int
     address: int
-    place: int  # COLD or REMOTE
 
 
-class Unreadable(Enum):
-    """The tier has the key's entry and could not read it."""
+class Unknown(Enum):
+    """Why this node cannot say what a key holds. None of these means that it is absent."""
 
-    NOW = "now"
+    FAILED = auto()  # its tier is in service, and the read failed
+    OUT = auto()  # its tier is out of service
+    LACKING = auto()  # it is not here, but its slot is incomplete
+    LATER = auto()  # there was no room or time to read it
 
 
-UNREADABLE = Unreadable.NOW
-Sight = Found | Below | Unreadable | None
-# The results of reading each Below, by address; None if nothing was found.
-Seen = Mapping[int, Record | Unreadable | None]
-NOTHING: Seen = {}
+FAILED, OUT, LACKING, LATER = Unknown
+
+Sight = Found | Below | Unknown | None
+Seen = dict[int, Record | Unknown | None]  # what was read, by address; None: it is gone
+Told = dict[bytes, Found | Unknown | None]  # what the replicas said, by key

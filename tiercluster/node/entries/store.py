@@ -2,26 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 
-from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.node.changes import Invalidation
-from tiercluster.node.failover.tier_health import TierHealth
+from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, Entry
+from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
 from tiercluster.node.tiers.hot import HotTier
 
-from .directory import BUCKET_SHIFT, Directory
+from .clears import Clears
+from .completeness import Completeness
+from .directory import Directory
 from .packed import PackedEntries
-from .sight import NOTHING, UNREADABLE, Below, Found, Seen, Sight
+from .sight import FAILED, GONE, LACKING, OUT, Below, Found, Seen, Sight, Unknown
+
+# A replica keeps an expired entry this long: a touch that came in time may still be on its way.
+GRACE_S = 10.0
+# Why entries leave, other than by expiry or a client. Only the first two leave a slot complete.
+REASONS = "evicted", "not_admitted", "dropped", "dropped_disk_too_slow", "unreadable", "tier_lost"
+
+_new = tuple.__new__  # half the time of a named tuple's own constructor
 
 
 class EntryStore:
-    """Invariant: a lookup finds a key's newest value or nothing. A key is either in the directory,
-    packed, or being written to disk because no memory tier accepts it (``writing`` holds its
-    version until then)."""
+    """Invariant: a key is in the directory, or packed, or neither, and a lookup finds its newest
+    value or none. ``left`` counts entries by REASONS; ``unpacked_bytes`` measures the work of reads
+    from memory."""
 
     def __init__(
         self, settings: NodeSettings, tier_health: TierHealth, invalidation: Invalidation
@@ -30,41 +39,87 @@ class EntryStore:
         self.invalidation = invalidation  # notified of every write before its value can be read
         self.hot = HotTier(settings.hot)
         self.directory = Directory(self.hot)
-        self.packed = PackedEntries(settings, tier_health)
-        self.writing: dict[bytes, int] = {}
+        self.packed = PackedEntries(settings)
+        self.clears = Clears()
+        self.completeness = Completeness()
+        self.left = Counter(dict.fromkeys(REASONS, 0))
+        self.unpacked_bytes = 0
+        self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place, when last looked at
 
     # --- finding --------------------------------------------------------------------------------
 
-    def find(self, key: bytes, slot: int, now: float, seen: Seen = NOTHING) -> Sight:
-        """The key's entry, if it may be read. See `PackedEntries.find`."""
+    def find(self, key: bytes, slot: int, now: float, seen: Seen, may_unpack: bool = True) -> Sight:
+        """The key's entry, if it may be read. A Below must be read first (`block_reads`), and the
+        result added to ``seen``. With ``may_unpack``, only entries on disk are Below."""
         entry = self.directory.get(key, slot)
         if entry is None:
-            if key in self.writing:
-                return UNREADABLE
-            return self.packed.find(key, slot, now, seen) if self.packed.indexes else None
-        if not self.is_visible(entry, slot, now):
-            return self._lost(entry, slot, now, seen)
-        value = self.hot.read(entry)
-        if isinstance(value, Failure):
-            if value.kind is FailureKind.CORRUPT:
-                self.forget(key, slot)
-            self.tier_health.failed(HOT, value, now)
-            return None if value.kind is FailureKind.CORRUPT else UNREADABLE
-        self.tier_health.succeeded(HOT, now)
-        return Found(entry.version, entry.flags, entry.expires, value, HOT)
+            row = self.packed.index.find(key, slot)
+            if row is not None and row[1] > now:
+                return self._find_packed(key, slot, *row, now, seen, may_unpack)
+        elif self.is_visible(entry, slot, now):
+            return self._read_hot(entry, slot, now)
+        elif entry.expires > now and not self.is_garbage(entry, slot, now):
+            return OUT
+        return self._absent(slot)
 
-    def _lost(self, entry: Entry, slot: int, now: float, seen: Seen) -> Sight:
-        """Fall back to a replica for an entry that is unreadable because hot is out or was
-        reset."""
-        if entry.expires <= now or not self.directory.is_above_floor(entry, slot):
-            return None
-        address = -entry.version  # cannot collide with a real address
+    def _absent(self, slot: int) -> Unknown | None:
+        return LACKING if slot in self.completeness.incomplete else None
+
+    def _read_hot(self, entry: Entry, slot: int, now: float) -> Sight:
+        value = self.hot.read(entry)
+        if not isinstance(value, Failure):
+            self.tier_health.succeeded(HOT, now)
+            return Found(entry.version, entry.flags, entry.expires, value, HOT)
+        self.tier_health.failed(HOT, value, now)
+        if value.kind is not FailureKind.CORRUPT:
+            return FAILED
+        self.directory.remove(entry.key, slot)
+        self.lose((slot,), "unreadable")
+        return LACKING
+
+    def _find_packed(
+        self, key: bytes, slot: int, address: int, expires: float, now: float, seen: Seen,
+        may_unpack: bool,
+    ) -> Sight:  # fmt: skip
+        place, serial, size_bytes = self.packed.locate(address)
+        if place == GONE:
+            return self._absent(slot)
+        if self.tier_health.live[place] == NOT_LIVE:
+            return OUT
         if address not in seen:
-            return Below(entry.key, slot, address, REMOTE)
+            if serial or not may_unpack:
+                return _new(Below, (slot, address))
+            self.unpacked_bytes += size_bytes
+            seen[address] = self.unpack(slot, address, place, now)
         record = seen[address]
-        if not isinstance(record, Record) or record.expires <= now:
-            return None
-        return Found(record.version, record.flags, record.expires, record.value, REMOTE)
+        if isinstance(record, Unknown):
+            return record
+        if record is None or record.key != key or self.is_cleared(key, slot, record.version):
+            return self._absent(slot)
+        return _new(Found, (record.version, record.flags, expires, record.value, place, address))
+
+    def unpack(self, slot: int, address: int, place: int, now: float) -> Record | Unknown | None:
+        """Read a live entry from its block in memory."""
+        record = (self.packed.warm if place == WARM else self.packed.leaving).read(address)
+        if not isinstance(record, Failure):
+            if place == WARM:
+                self.tier_health.succeeded(WARM, now)
+            return record
+        self.tier_health.failed(place, record, now)
+        if record.kind is not FailureKind.CORRUPT:
+            return FAILED
+        self.discard(slot, address)
+        return None
+
+    def place_of(self, key: bytes, slot: int, now: float) -> int:
+        """The tier that has an entry of the key, in service or not; GONE if none. Reads nothing."""
+        if entry := self.directory.get(key, slot):
+            return GONE if self.is_garbage(entry, slot, now) else HOT
+        row = self.packed.index.find(key, slot)
+        return self.packed.locate(row[0])[0] if row and row[1] > now else GONE
+
+    def is_cleared(self, key: bytes, slot: int, version: int) -> bool:
+        return bool(self.clears.count and self.clears.hiding(key, slot, version))
 
     def is_visible(self, entry: Entry, slot: int, now: float) -> bool:
         """Whether an entry of the directory may be read: alive, kept, and hot in service."""
@@ -72,68 +127,104 @@ class EntryStore:
             entry.expires > now
             and entry.generation == self.tier_health.live[HOT]
             and entry.born >= self.directory.floors[slot]
+            and not (self.clears.count and self.clears.hiding(entry.key, slot, entry.version))
         )
 
     def is_garbage(self, entry: Entry, slot: int, now: float) -> bool:
-        """Whether the entry has expired or is below its slot's floor."""
-        return entry.expires <= now or not self.directory.is_above_floor(entry, slot)
+        """Whether an entry of the directory can never be read again."""
+        return (
+            entry.expires <= self.expired_before(slot, now)
+            or entry.generation != self.tier_health.generation(HOT)
+            or entry.born < self.directory.floors[slot]
+            or self.is_cleared(entry.key, slot, entry.version)
+        )
 
-    def is_lost(self, entry: Entry) -> bool:
-        """Whether the entry belongs to an earlier generation of hot."""
-        return entry.generation != self.tier_health.generation(HOT)
-
-    def clean(self, entry: Entry, slot: int, now: float) -> bool:
-        """Remove the entry if this node can never read it again; return whether it was removed.
-        Replicas may still have an entry that hot has lost."""
-        is_garbage, is_lost = self.is_garbage(entry, slot, now), self.is_lost(entry)
-        if is_garbage or is_lost:
-            self.directory.remove(entry.key, slot)
-            if not is_garbage:
-                self.packed.lose(entry.key, slot, now)
-        return is_garbage or is_lost
-
-    # --- changes --------------------------------------------------------------------------------
-
-    def set_incarnation(
-        self, ring_version: int, floors: Sequence[int], era: int, owned: bytes
-    ) -> None:
-        self.directory.set_incarnation(ring_version, owned)
-        self.set_floors(floors, era)
-
-    def set_floors(self, floors: Sequence[int], era: int) -> None:
-        hidden = self.directory.set_floors(floors, era)
-        if hidden:
-            self.packed.forget_slots(hidden)
-
-    def forget(self, key: bytes, slot: int) -> bool:
-        """Remove the key from all tiers; False if it was not there."""
-        was_hot = self.directory.remove(key, slot)
-        was_written = self.writing.pop(key, None) is not None
-        return self.packed.forget(key, slot) or was_hot or was_written
-
-    def forget_writing(self, prefix: bytes, slots: Collection[int]) -> None:
-        """Forget the values with this prefix that wait for the disk, in these slots."""
-        for key in [key for key in self.writing if key.startswith(prefix)]:
-            if slot_of(key) in slots:
-                del self.writing[key]
-
-    def put_hot(self, record: Record, slot: int, proven: bool = False) -> Failure | None:
-        """Store an entry, whose key is not in the directory, in hot."""
-        entry = Entry(*record, self.directory.era, self.tier_health.generation(HOT))
-        row = self.hot.store(entry, proven)
-        if isinstance(row, Failure):
-            return row
-        self.directory.buckets[slot >> BUCKET_SHIFT][record.key] = row
-        return None
-
-    @property
-    def held(self) -> int:
-        """The estimated entry count. The index overcounts, as it outlives evicted blocks."""
-        warm, on_disk = self.packed.warm.blocks, self.packed.entries(COLD)
-        if warm.live:
-            on_disk = min(on_disk, self.packed.disk.size_bytes * warm.live // warm.size_bytes)
-        return self.directory.count + warm.live + on_disk
+    def expired_before(self, slot: int, now: float) -> float:
+        """Entries that expired by this time may be removed."""
+        return now if self.directory.owned[slot] else now - GRACE_S
 
     def count(self, place: int) -> int:
         """How many entries a tier has."""
-        return self.directory.count if place == HOT else self.packed.entries(place)
+        return self.directory.count if place == HOT else self.packed.count(place)
+
+    @property
+    def held(self) -> int:
+        return sum(map(self.count, (HOT, WARM, COLD)))
+
+    # --- changes --------------------------------------------------------------------------------
+
+    def set_floors(self, floors: Sequence[int], era: int) -> None:
+        hidden = self.directory.set_floors(floors, era)
+        self.packed.forget_slots(hidden)
+        self.clears.forget_slots(hidden)
+
+    def put_hot(
+        self, record: Record, slot: int, expires: float, proven: bool = False
+    ) -> Failure | None:
+        """Store an entry, whose key is not in the directory, in hot."""
+        key, version, flags, value = record
+        stamp = self.directory.era, self.tier_health.generation(HOT)
+        row = self.hot.store(Entry(key, version, flags, expires, value, *stamp), proven)
+        if isinstance(row, Failure):
+            return row
+        self.directory.rows[slot][key] = row
+        return None
+
+    def retime(self, key: bytes, slot: int, expires: float) -> None:
+        """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""
+        if row := self.directory.rows[slot].get(key):
+            self.hot.expires[row] = expires
+        elif found := self.packed.index.find(key, slot):
+            self.packed.index.put(key, slot, found[0], expires)
+
+    def forget(self, key: bytes, slot: int) -> None:
+        """Remove the key from all tiers, in service or not."""
+        self.directory.remove(key, slot)
+        self.packed.forget(key, slot)
+
+    def clean(self, entry: Entry, slot: int, now: float) -> bool:
+        """Remove an entry of the directory if it is garbage; return whether it was."""
+        if not self.is_garbage(entry, slot, now):
+            return False
+        if mark := self.clears.hiding(entry.key, slot, entry.version):
+            is_live = entry.generation == self.tier_health.live[HOT] and entry.expires > now
+            mark.count += is_live and entry.born >= self.directory.floors[slot]
+        self.directory.remove(entry.key, slot)
+        return True
+
+    # --- losses ---------------------------------------------------------------------------------
+
+    def lose(self, slots: Iterable[int] | None, reason: str, count: int = 1) -> None:
+        """Entries of these slots, or of any (None), have left although they were alive."""
+        if count:
+            self.left[reason] += count
+            self.completeness.lose(self.directory.kept if slots is None else slots)
+
+    def discard(self, slot: int, address: int) -> None:
+        """Give up a packed entry that cannot be read."""
+        self.lose((slot,), "unreadable", self.packed.release(address))
+
+    def watch_tiers(self) -> None:
+        """Take note of the tiers that went out, came back, or began a new generation."""
+        for place, live in enumerate(self.tier_health.live):
+            if self._generations[place] != self.tier_health.generation(place):
+                self._generations[place] = self.tier_health.generation(place)
+                self.abandon(place)
+            was, self._live[place] = self._live[place], live
+            if was == NOT_LIVE and live != NOT_LIVE:
+                self.completeness.end_outage(place, is_kept=True)
+            elif was != NOT_LIVE and live == NOT_LIVE and self.count(place):
+                self.completeness.lose(self.directory.kept, place)
+
+    def abandon(self, place: int) -> None:
+        """The tier's entries are gone for good. Those in hot are invisible, and left to others."""
+        count = self.count(place)
+        self.left["tier_lost"] += count
+        if count and self._live[place] != NOT_LIVE:
+            self.completeness.lose(self.directory.kept)
+        self.completeness.end_outage(place, is_kept=False)
+        if place != HOT:
+            blocks = self.packed.warm.blocks if place == WARM else self.packed.leaving
+            self.packed.drop(blocks, blocks.by_number)
+        if place == COLD:
+            self.packed.disk.clear()

@@ -105,8 +105,12 @@ class TierHealth:
         for place, tier_health in enumerate(self.tiers):
             self.live[place] = self.generation(place) if tier_health.is_readable else NOT_LIVE
         usable = tuple(p for p, s in enumerate(self.tiers) if s.is_usable)
-        self.writable = usable or tuple(
-            p for p, s in enumerate(self.tiers) if s.is_readable and not s.is_read_only
+        is_open = [s.is_readable and not s.is_read_only for s in self.tiers]
+        # A draining disk is written to until it closes: that may take long, and it is the last.
+        self.writable = tuple(
+            place
+            for place, tier in enumerate(self.tiers)
+            if place in usable or (is_open[place] and (not usable or tier.tier is Tier.COLD))
         )
         self.is_emergency = not self._has_any
 

@@ -23,13 +23,14 @@ class ColdAdoption:
     ) -> None:
         """Restore the index of the entries on disk, except those in other nodes' slots. Call this
         before anything is stored."""
-        packed, directory = self._store.packed, self._store.directory
-        packed.disk.oldest, packed.disk.size_bytes = opened.oldest, opened.size_bytes
-        version = restore(packed, opened.index, is_mine, wall_offset_s)
-        directory.version = max(directory.version, version)
-        self._close_if_drained(now)
+        if restore(self._store, opened.index, is_mine, wall_offset_s):
+            self._close_if_drained(now)
+        else:
+            self.wipe(now)
 
     def wipe(self, now: float) -> None:
+        if self._store.count(COLD):
+            self._store.abandon(COLD)
         self._queue.serve(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
 
     def _wiped(self, outcome: Answered, now: float) -> None:

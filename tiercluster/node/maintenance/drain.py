@@ -1,7 +1,12 @@
-"""The node's part of a drain: move the hottest entries of a tier away, then stop using it.
+"""The node's part of a drain: move the entries of a tier away, then stop using it.
 
-    DRAINING in the map --> moving --all moved, or the deadline--> closing --> closed, DrainDone
+    DRAINING in the map --> moving --> waiting for other copies --> closing --> closed, DrainDone
                               (a failed tier is closed at once)
+
+Entries that stay behind, as all of cold do, live on in their other copies. So the drain waits until
+all other members say that they lack nothing, unless it is forced. Two members must not rely on each
+other for that. So a drain also waits for those that began earlier and for members that are leaving,
+and once it is its turn, this node no longer says that it is whole.
 
 A closed tier is neither read nor written until the map shows another generation, or shows the tier
 in service with the same one: then the drain was cancelled just as it ended. DrainDone is repeated
@@ -14,7 +19,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.node.changes import Replication
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.effects import Effects
 from tiercluster.node.entries.block_writer import BlockWriter
@@ -24,14 +28,14 @@ from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failures import Failure
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import DrainDone
+from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
-from tiercluster.tiermap import TIERS, AdminState
+from tiercluster.tiermap import FORCED, TIERS, AdminState
 
 from .evacuation import Evacuation, HotEvacuation, WarmEvacuation
 
 DRAIN_BYTES_PER_S = 32 * 2**20
 DRAIN_STEP_BYTES = 2**20  # at most, per tick
-DRAIN_S = 30.0
 TELL_AGAIN_S = 2.0
 FORGET_A_TICK = 2000  # entries left behind
 
@@ -41,7 +45,6 @@ class _Drain:
     place: int
     generation: int
     work: Evacuation | None
-    deadline: float
     last: float
     is_closing: bool = False
     told_at: float | None = None
@@ -59,7 +62,7 @@ class Drains:
         tiering: Tiering,
         writer: BlockWriter,
         queue: ColdQueue,
-        replicas: Replication,
+        replicas: ReplicationSender,
         effects: Effects,
         count: Callable[[], tuple[int, int]],
     ) -> None:
@@ -96,7 +99,7 @@ class Drains:
 
     def _begin(self, place: int, generation: int, now: float) -> _Drain:
         work = self._evacuation(place) if self._tier_health.tiers[place].is_draining else None
-        return _Drain(place, generation, work, now + DRAIN_S, now)
+        return _Drain(place, generation, work, now)
 
     def _evacuation(self, place: int) -> Evacuation | None:
         """The evacuation of a tier; None for cold, whose entries are read from replicas instead."""
@@ -111,7 +114,7 @@ class Drains:
         for tier_health, place in zip(self._tier_health.tiers, range(len(TIERS)), strict=True):
             if tier_health.closed_generation is None:
                 continue
-            if self._is_forgotten(place, now):
+            if self._is_forgotten(place):
                 self._reopen_if_called_off(place, now)
             else:
                 self._is_forgetting = True
@@ -120,12 +123,12 @@ class Drains:
         if drain.told_at is not None:
             if now >= drain.told_at + TELL_AGAIN_S:
                 self._tell(drain, now)
-        elif not drain.is_closing and self._is_moved(drain, now):
+        elif not drain.is_closing and self._is_moved(drain, now) and self._may_close(drain):
             self._close(drain, now)
 
     def _is_moved(self, drain: _Drain, now: float) -> bool:
-        """Move a slice; True if the move is over: complete, out of time, or impossible."""
-        if drain.work is None or now >= drain.deadline:
+        """Move a slice; True if the move is over: complete or impossible."""
+        if drain.work is None:
             return True
         if not self._tier_health.tiers[drain.place].is_draining:
             return True
@@ -136,10 +139,54 @@ class Drains:
 
     # --- letting go -----------------------------------------------------------------------------
 
+    @property
+    def is_letting_go(self) -> bool:
+        """Whether entries may be left behind at any moment, so others must not rely on them."""
+        return any(
+            not drain.is_closing and self._needs_copies(drain) and self._has_turn(drain)
+            for drain in self._drains.values()
+        )
+
+    def _needs_copies(self, drain: _Drain) -> bool:
+        tier, me = self._tier_health.tiers[drain.place], self._view.me
+        is_forced = tier.record is not None and tier.record.reason == FORCED
+        if me is None or not me.serves or self._view.map.copies == 1 or is_forced:
+            return False
+        is_moved = drain.work is None or drain.work.is_done
+        return tier.is_draining and is_moved and self._store.count(drain.place) > 0
+
+    def _has_turn(self, drain: _Drain) -> bool:
+        me, leaving = self._view.me, self._replicas.contact.handing_over
+        assert me is not None
+        mine = me.tiers[drain.place].since_version, me.id
+        return not any(
+            member.is_going
+            or member.id in leaving
+            or any(
+                record.admin is AdminState.DRAINING and (record.since_version, member.id) < mine
+                for record in member.tiers
+            )
+            for member in self._view.map.serving
+            if member is not me
+        )
+
+    def _may_close(self, drain: _Drain) -> bool:
+        if not self._needs_copies(drain):
+            return True
+        me, whole_in = self._view.me, self._replicas.contact.whole_in
+        others = [member for member in self._view.map.serving if member is not me]
+        are_whole = all(
+            whole_in.get(member.id) == self._view.version and me and me.id not in member.apart
+            for member in others
+        )
+        return self._replicas.is_on and bool(others) and are_whole and self._has_turn(drain)
+
     def _close(self, drain: _Drain, now: float) -> None:
         drain.is_closing = True
         drain.left_behind, drain.counts = self._store.count(drain.place), self._count()
+        self._store.abandon(drain.place)
         self._tier_health.close(drain.place)
+        self._store.watch_tiers()
         if drain.place == COLD:
             self._close_store(drain, now)
         else:
@@ -152,7 +199,6 @@ class Drains:
         def closed(outcome: Answered, now: float) -> None:
             self._tell(drain, now)
 
-        self._store.packed.disk_was_emptied(now)
         self._queue.serve(lambda token: ColdOpen(token, wipe=True), _ignore, now)
         self._queue.serve(ColdClose, closed, now)
 
@@ -180,10 +226,8 @@ class Drains:
         if isinstance(outcome, Failure):
             self._tier_health.is_dead_now(COLD, outcome, now)
 
-    def _is_forgotten(self, place: int, now: float) -> bool:
+    def _is_forgotten(self, place: int) -> bool:
         """Drop a batch of a closed tier's entries; True if none are left."""
-        if place == WARM:
-            self._store.packed.drop_warm(now)
         if place != HOT:
             return True
         policy = self._store.hot.policy

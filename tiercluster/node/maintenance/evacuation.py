@@ -45,7 +45,7 @@ class HotEvacuation:
                 self._order = None
             elif entry := self._store.directory.get(key, slot := slot_of(key)):  # else it has left
                 allowance -= entry.cost
-                if self._store.is_visible(entry, slot, now):
+                if not self._store.clean(entry, slot, now):
                     self._moved += self._tiering.demote(entry, slot, now)
         self._tiering.make_room(now)
 

@@ -98,7 +98,7 @@ def _probe_hot(tier: HotTier) -> Failure | None:
 
 
 def _probe_warm(tier: WarmTier, packer: Packer) -> Failure | None:
-    record = Record(PROBE_KEY, 1, 0, NEVER, PROBE_VALUE)
+    record = Record(PROBE_KEY, 1, 0, PROBE_VALUE)
     failure = tier.faults.on_write()
     block = packer.pack([record])
     plain = failure or tier.faults.on_read() or packer.unpack(block)

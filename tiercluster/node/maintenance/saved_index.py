@@ -7,44 +7,69 @@ from typing import Any
 
 import cbor2
 
-from tiercluster.node.entries.packed import PackedEntries
-from tiercluster.node.entries.packed_index import PackedIndex
+from tiercluster.node.entries.clears import Mark
+from tiercluster.node.entries.packed_index import Part
+from tiercluster.node.entries.store import EntryStore
+
+_COLUMNS = "live", "read", "stored", "raw_kib", "counts", "run_numbers", "run_serials", "run_sizes"
+_FIGURES = "size_bytes", "live_bytes", "ahead_bytes", "count", "first", "oldest", "hand", "longest"
 
 
-def saved(packed: PackedEntries, owned: bytes, version: int, wall_offset_s: float) -> bytes:
-    """The serialized index of the owned slots. ``version``: that of the newest write.
-    ``wall_offset_s``: the wall clock minus the monotonic clock, which expiry times use."""
-    for key in list(packed.retimed):  # their expiry on disk is outdated
-        packed.forget_key(key)
-    indexes = {
-        namespace: {slot: index.joined(slot) for slot in index.slots if owned[slot]}
-        for namespace, index in packed.indexes.items()
-    }
+def saved(store: EntryStore, wall_offset_s: float) -> bytes:
+    """The serialized index. ``wall_offset_s``: the wall clock minus the monotonic clock, which
+    expiry times use."""
+    packed, disk, index = store.packed, store.packed.disk, store.packed.index
+    dead = [*packed.unreleased, *(part for mark in store.clears for part in mark.cut)]
     return cbor2.dumps(
         {
-            "version": version, "wall": wall_offset_s, "last": packed.numbers.last,
-            "first": packed.disk.first, "newest": packed.disk.newest, "clocks": packed.clocks,
-            "clears": packed.clears.saved(), "indexes": indexes,
+            "version": store.directory.version,
+            "wall": wall_offset_s + index.shift_s,
+            "last": packed.numbers.last,
+            "owned": store.directory.owned,
+            "figures": [getattr(disk, name) for name in _FIGURES],
+            "columns": [getattr(disk, name).tobytes() for name in _COLUMNS],
+            "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
+            "parts": {slot: list(map(_plain, parts)) for slot, parts in index.parts.items()},
+            "dead": list(map(_plain, dead)),
         }
-    )  # fmt: skip
+    )
 
 
 def restore(
-    packed: PackedEntries, index: bytes, is_mine: Callable[[int], bool], wall_offset_s: float
-) -> int:
-    """Restore the previous process's index for this node's slots. Return the version of its newest
-    write."""
-    found: dict[str, Any] = cbor2.loads(index)
-    packed.numbers.last = max(packed.numbers.last, found["last"])
-    packed.disk.first, packed.disk.newest = found["first"], found["newest"]
-    packed.clears.restore(found["clears"])
-    # Each process has its own monotonic clock.
-    shift = found["wall"] - wall_offset_s
-    packed.clocks = [(last, before + shift) for last, before in found["clocks"]]
-    packed.clocks.append((found["last"], shift))
-    for namespace, slots in found["indexes"].items():
-        restored = packed.indexes.setdefault(namespace, PackedIndex(packed.index_size))
-        for slot, words in slots.items():
-            if is_mine(slot):
-                restored.restore(slot, words)
-    return int(found["version"])
+    store: EntryStore, data: bytes, is_mine: Callable[[int], bool], wall_offset_s: float
+) -> bool:
+    """Restore the previous process's entries in the slots that it owned and that this one owns.
+    False, with nothing restored, if there are none."""
+    found: dict[str, Any] = cbor2.loads(data)
+    packed, disk, index = store.packed, store.packed.disk, store.packed.index
+    store.directory.version = max(store.directory.version, found["version"])
+    others = [slot for slot in found["parts"] if not (found["owned"][slot] and is_mine(slot))]
+    if len(others) == len(found["parts"]) or packed.numbers.last:
+        return False
+    packed.numbers.last, packed.dropped_from = found["last"], 1  # some blocks were left in memory
+    for name, figure in zip(_FIGURES, found["figures"], strict=True):
+        setattr(disk, name, figure)
+    for name, column in zip(_COLUMNS, found["columns"], strict=True):
+        getattr(disk, name).frombytes(column)
+    for prefix, slots, version in found["marks"]:
+        store.clears.add(Mark(prefix, bytearray(slots), version))
+    index.shift_s = found["wall"] - wall_offset_s  # each process has its own monotonic clock
+    index.parts = {slot: list(map(_part, parts)) for slot, parts in found["parts"].items()}
+    index.count = sum(len(part.words) for parts in index.parts.values() for part in parts)
+    packed.unreleased += map(_part, found["dead"])
+    packed.forget_slots(others)
+    return True
+
+
+def _plain(part: Part) -> tuple[object, ...]:
+    columns = part.words, part.locations, part.expiries
+    return part.first, part.earliest, *(column.tobytes() for column in columns)
+
+
+def _part(plain: list[Any]) -> Part:
+    part = Part(*plain[:2])
+    words, locations, expiries = plain[2:]
+    part.words.frombytes(words)
+    part.locations.frombytes(locations)
+    part.expiries.frombytes(expiries)
+    return part

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.node.cold_messages import ColdClose
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import Answered, ColdQueue
-from tiercluster.node.entries.directory import BUCKETS
 from tiercluster.node.entries.expiry import ExpirySweep
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
@@ -23,7 +23,7 @@ from tiercluster.node.tiers.entry import COLD
 from .evacuation import Evacuation, HotEvacuation, WarmEvacuation
 from .saved_index import saved
 
-SWEEP_A_TICK = 32  # buckets
+SWEEP_A_TICK = 128  # slots
 STOP_STEP_BYTES = 4 * 2**20  # per tick
 
 
@@ -95,11 +95,11 @@ class Shutdown:
 
     def _sweep_some(self, now: float) -> None:
         for _ in range(SWEEP_A_TICK):
-            self._sweep.sweep_bucket(now)
+            self._sweep.sweep_slot(now)
         self._swept += SWEEP_A_TICK
         if not self._cold_is_usable:
             self._close(now)
-        elif self._swept >= BUCKETS:
+        elif self._swept >= SLOTS:
             self._phase = _Phase.MOVING
             self._work = [
                 HotEvacuation(self._store, self._tiering),
@@ -119,8 +119,7 @@ class Shutdown:
         marker, index = None, b""
         if self._cold_is_usable and self._writer.is_idle:
             marker = (self._incarnation, store.tier_health.generation(COLD))
-            directory = store.directory
-            index = saved(store.packed, directory.owned, directory.version, self.wall_offset_s)
+            index = saved(store, self.wall_offset_s)
         self._queue.serve(lambda token: ColdClose(token, marker, index), self._closed, now)
 
     def _closed(self, outcome: Answered, now: float) -> None:

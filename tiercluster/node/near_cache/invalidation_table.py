@@ -12,10 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.wire import Invalidated
 from tiercluster.node.effects import Recall, Watching
-from tiercluster.node.entries.directory import BUCKET_SHIFT, BUCKETS
 
 MAX_WATCHERS = 1000
 MAX_A_WATCHER = 100_000  # keys; above it the client is told to drop everything
@@ -53,9 +52,9 @@ class InvalidationTable:
         self.has_news = False
         self._subscription = subscription
         self._watchers: dict[bytes, Watcher] = {}
-        # Most keys have one watcher, some have several. In buckets, like the directory.
+        # Most keys have one watcher, some have several. By slot, like the directory.
         self._buckets: tuple[dict[bytes, Watcher | dict[Watcher, None]], ...] = tuple(
-            {} for _ in range(BUCKETS)
+            {} for _ in range(SLOTS)
         )
         self._open: dict[Watcher, None] = {}  # those with something to report
         self._sealed: list[Recall] = []
@@ -109,7 +108,7 @@ class InvalidationTable:
     def _add(self, watcher: Watcher, key: bytes, slot: int) -> bool:
         if key in watcher.keys:
             return False
-        bucket = self._buckets[slot >> BUCKET_SHIFT]
+        bucket = self._buckets[slot]
         held = bucket.get(key)
         if held is None:
             bucket[key] = watcher
@@ -130,7 +129,7 @@ class InvalidationTable:
                     self._remove(watcher, key)
 
     def _remove(self, watcher: Watcher, key: bytes) -> None:
-        bucket = self._buckets[slot_of(key) >> BUCKET_SHIFT]
+        bucket = self._buckets[slot_of(key)]
         held = bucket[key]
         if isinstance(held, dict):
             del held[watcher]
@@ -147,7 +146,7 @@ class InvalidationTable:
 
     def fire(self, key: bytes, slot: int) -> None:
         """The key is being written or deleted: tell each client that watches it, once."""
-        held = self._buckets[slot >> BUCKET_SHIFT].pop(key, None)
+        held = self._buckets[slot].pop(key, None)
         if held is None:
             return
         for watcher in held if isinstance(held, dict) else (held,):
@@ -159,12 +158,12 @@ class InvalidationTable:
                 self._seal(watcher)
             self.has_news = True
 
-    def fire_bucket(self, index: int, prefix: bytes) -> None:
-        """Report all watched keys of a bucket with this prefix, whether or not they still have an
-        entry."""
-        bucket = self._buckets[index]
-        for key in [key for key in bucket if key.startswith(prefix)]:
-            self.fire(key, index << BUCKET_SHIFT)
+    def fire_prefix(self, prefix: bytes, slots: Sequence[int]) -> None:
+        """Report all watched keys with this prefix in these slots, whether or not they still have
+        an entry."""
+        for slot in slots if self.count else ():
+            for key in [key for key in self._buckets[slot] if key.startswith(prefix)]:
+                self.fire(key, slot)
 
     def drop_all(self) -> None:
         """Key owners have changed: tell all clients to drop everything, and forget their

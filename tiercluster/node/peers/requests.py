@@ -20,6 +20,7 @@ class _Pending:
     finish: Finish
     due: float
     size: int
+    node: str
 
 
 class PeerRequests:
@@ -35,13 +36,22 @@ class PeerRequests:
         self.failures = 0
 
     def ask(
-        self, node: str, kind: Kind, fields: Fields, body: bytes, finish: Finish, now: float
+        self,
+        node: str,
+        kind: Kind,
+        fields: Fields,
+        body: bytes,
+        finish: Finish,
+        now: float,
+        patience_s: float = 0.0,
     ) -> bool:
-        """Send a request. False, without a call of ``finish``, if too much is in progress."""
+        """Send a request. False, without a call of ``finish``, if too much is in progress.
+        ``patience_s`` extends the usual deadline, for an answer that may need a disk."""
         if len(self._asked) >= MAX_ASKED or self._bytes + len(body) > MAX_BYTES:
             return False
         self._token += 1
-        self._asked[self._token] = _Pending(finish, now + self._deadline_s, len(body))
+        due = now + max(self._deadline_s, patience_s)
+        self._asked[self._token] = _Pending(finish, due, len(body), node)
         self._bytes += len(body)
         self._effects.waiting.append(ToPeer(node, kind, fields, body, self._token))
         return True
@@ -57,6 +67,11 @@ class PeerRequests:
         self._bytes -= asked.size
         self.failures += reply is None
         asked.finish(reply, now)
+
+    def give_up(self, is_gone: Callable[[str], bool], now: float) -> None:
+        """Wait no longer for the nodes that are gone."""
+        for token in [token for token, asked in self._asked.items() if is_gone(asked.node)]:
+            self.answered(token, None, now)
 
     def tick(self, now: float) -> None:
         late = [token for token, asked in self._asked.items() if asked.due <= now]

@@ -1,6 +1,6 @@
 """The stale-read auditor: compares replicas with their owners, a few keys at a time, for ever.
 
-    copies of a bucket --Peek--> owner: its versions --older here, still?--> counted as stale
+    copies of a slot   --Peek--> owner: its versions --older here, still?--> counted as stale
 
 An owner answers for a key only when all replicas have confirmed the value in that answer. So a
 replica that is older when the answer arrives, under the same map, is a broken promise and not a
@@ -13,9 +13,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.wire import Kind, Peek, Peeked, Reply, Status
-from tiercluster.node.entries.directory import BUCKETS
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.map_view import MapView
 from tiercluster.node.peers.requests import PeerRequests
@@ -38,7 +37,7 @@ class Auditor:
         self._replica_state = replica_state
         self._peers = peers
         self._view = view
-        self._bucket = 0
+        self._slot = 0
         self._due = 0.0
         self.checked = self.stale = 0
 
@@ -52,15 +51,15 @@ class Auditor:
             self._ask(owner, entries, now)
 
     def _next(self, now: float) -> dict[str, list[Entry]]:
-        """Some replicated entries from the next buckets that have any, by owner."""
+        """Some replicated entries from the next slots that have any, by owner."""
         node_of, keeps = self._replica_state.owner_of, self._store.directory
         found: defaultdict[str, list[Entry]] = defaultdict(list)
         count = 0
-        for _ in range(BUCKETS):
-            self._bucket = (self._bucket + 1) % BUCKETS
-            for entry in keeps.entries(self._bucket):
-                slot = slot_of(entry.key)
-                if not keeps.owned[slot] and self._store.is_visible(entry, slot, now):
+        for _ in range(SLOTS):
+            self._slot = (self._slot + 1) % SLOTS
+            slot = self._slot
+            for entry in () if keeps.owned[slot] else keeps.entries(slot):
+                if self._store.is_visible(entry, slot, now):
                     found[node_of(slot)].append(entry)
                     count += 1
                     if count >= KEYS:

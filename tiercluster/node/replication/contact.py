@@ -15,6 +15,8 @@ class Contact:
         self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
         self._offsets: dict[str, float] = {}  # by member: its clock minus ours
         self._version, self._version_at = _NO_MAP  # of this node
+        self.whole_in: dict[str, int] = {}  # by member: the map under which it lacks nothing, or 0
+        self.handing_over: set[str] = set()  # members that wait for that, to stop
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
         """Take the members that are UP in this map. A new incarnation has not been pinged yet."""
@@ -27,6 +29,14 @@ class Contact:
         }
         self._maps = {node: seen for node, seen in self._maps.items() if node in incarnations}
         self._offsets = {n: s for n, s in self._offsets.items() if known[n] == incarnations.get(n)}
+        self.whole_in = {n: v for n, v in self.whole_in.items() if n in incarnations}
+        self.handing_over = {n for n in self.handing_over if known.get(n) == incarnations.get(n)}
+
+    def pinged(self, node: str, whole_in: int, hands_over: bool) -> None:
+        """Take what a member's ping says of its copies."""
+        self.whole_in[node] = whole_in
+        if hands_over:
+            self.handing_over.add(node)
 
     def clear(self) -> None:
         """Reset for a new incarnation of this node, which has pinged nobody yet."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from tiercluster.node.effects import Answered, Effects, Origin, Release
+from tiercluster.node.entries.sight import Told
 
 
 class PendingAnswer:
@@ -24,6 +25,7 @@ class PendingAcks:
         self._dirty: dict[bytes, int] = {}  # by key: how many changes are unconfirmed
         self._held: dict[PendingAnswer, None] = {}  # in order
         self._effects = effects
+        self.watches: dict[int, Told] = {}  # by id(); a key that changes is removed from each
 
     def __len__(self) -> int:
         return len(self._held)
@@ -41,6 +43,9 @@ class PendingAcks:
         dirty = self._dirty
         for key in keys:
             dirty[key] = dirty.get(key, 0) + 1
+            if self.watches:
+                for told in self.watches.values():
+                    told.pop(key, None)
 
     def arrived(self, keys: Iterable[bytes]) -> None:
         """Count one unconfirmed change less for each of these keys."""

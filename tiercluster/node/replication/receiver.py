@@ -7,10 +7,10 @@ own entries, but clients cannot read them until this node owns the slot.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tiercluster.cluster.routing.ring import slot_of, slots_of
+from tiercluster.cluster.routing.ring import slots_of
 from tiercluster.cluster.wire import (
     CLIENT_ID_BYTES,
     NAME_BYTES,
@@ -20,9 +20,9 @@ from tiercluster.cluster.wire import (
     Counter,
     Fill,
     Flags,
-    Get,
     Kind,
     OpKind,
+    Pressure,
     Refusal,
     Replicate,
     Request,
@@ -33,23 +33,24 @@ from tiercluster.cluster.wire import (
 from tiercluster.cluster.wire.codec import values_of
 from tiercluster.node.changes import Batch
 from tiercluster.node.effects import Answered, Effects, Remembered, ToPeer
-from tiercluster.node.entries.directory import slots_in
 from tiercluster.node.entries.placement import Placer
-from tiercluster.node.entries.scans import starting_with
+from tiercluster.node.entries.purge import Purge
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.writes import integer_of
-from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.map_view import MapView
-from tiercluster.node.tiers.entry import COLD, NEVER
+from tiercluster.node.tiers.blocks import Record
+from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.write_names import BY_KEY, NO_NAME, read_name, sets_in
 from tiercluster.tiermap import NodeState
 
+from .contact import Contact
+from .refill import Refill
 from .replica_state import ReplicaState
+from .stand_ins import StandIns
 
 ASK_AGAIN_S = 1.0  # for slots that have not been filled
 ASK_SOON_S = 0.1  # while no messages arrive
-ASKED_SLOTS = 4096  # per message
 
 _PUT, _DROP = int(OpKind.PUT), int(OpKind.DROP)
 _BEHIND = "this node has not applied that map yet"
@@ -71,8 +72,8 @@ class _Source:
 
 
 class ReplicationReceiver:
-    """Applies the changes that owners send. ``begin_fill`` is called with (node, slots, map
-    version) when a node wants all entries of these slots."""
+    """Applies the changes that owners send, and asks them for what is missing. ``is_asking``: a
+    refill was due at the last look; ``is_put_off``: some slots wait for a restart instead."""
 
     def __init__(
         self,
@@ -83,7 +84,9 @@ class ReplicationReceiver:
         placer: Placer,
         replica_state: ReplicaState,
         effects: Effects,
-        begin_fill: Callable[[str, tuple[int, ...], int], None],
+        purge: Purge,
+        refill: Refill,
+        contact: Contact,
     ) -> None:
         self._node = node
         self._store = store
@@ -91,21 +94,25 @@ class ReplicationReceiver:
         self._placer = placer
         self._replica_state = replica_state
         self._effects = effects
-        self._begin_fill = begin_fill
+        self._purge = purge
+        self._refill = refill
+        self._contact = contact
+        self._stand_ins = StandIns(node)
         self._view = view
         self._sources: dict[str, _Source] = {}
         self._ask_at = 0.0
-        self._memory: tuple[int, ...] = (NOT_LIVE,) * COLD  # the live generations of hot and warm
+        self.is_asking = self.is_put_off = False
         self._taken_then = 0
         self.messages = self.taken = self.refused = 0
 
-    def forget_departed(self) -> None:
+    def use_map(self, now: float) -> None:
         """Forget the streams of owners that the newest map shows as gone or restarted."""
         known = {m.id: m.incarnation for m in self._view.map.members if m.state is NodeState.UP}
         for node, source in list(self._sources.items()):
             if known.get(node) != source.incarnation:
                 del self._sources[node]
-        self._ask_at = 0.0
+        self._stand_ins.use_map(self._view.map, now)
+        self._ask_at, self.is_asking = 0.0, True
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -126,15 +133,14 @@ class ReplicationReceiver:
                 why = _GAP
         if why:
             self.refused += 1
-        return OK, Confirmed(mine, asked.epoch, applied, why), b""
+        return OK, Confirmed(mine, asked.epoch, applied, why, self._tiering.pressure), b""
 
-    def may_tell(self, request: Request) -> bool:
-        """Whether this node may answer an owner's read: it has all of its acknowledged writes."""
-        asked = request.fields
-        assert isinstance(asked, Get)
-        table = self._replica_state.table
-        is_kept = all(self._node in table[slot][1:] for slot in slots_of(asked.keys))
-        return request.map_version <= self._view.version and is_kept
+    def may_tell(self, slots: Sequence[int], version: int) -> bool:
+        """Whether this node replicates these slots, and their holders are the same in its map and
+        in that of this version."""
+        state = self._replica_state
+        is_kept = all(self._node in state.table[slot][1:] for slot in slots)
+        return is_kept and state.since_version <= version <= self._view.version
 
     def _refusal(self, asked: Replicate, version: int, mine: str) -> str:
         if version > self._view.version:
@@ -160,15 +166,18 @@ class ReplicationReceiver:
             if asked.resync:
                 self._replica_state.missed_writes(asked.node, now)
                 self._store.set_floors(self._replica_state.floors, self._replica_state.era)
-                self._ask_at = 0.0
+                self._ask_at, self.is_asking = 0.0, True
         source.applied = asked.seq
         self.messages += 1
         self._replica_state.witness.heard(asked.node, now)
         self._take_ops(asked, body, now)
-        for bucket in asked.cleared:
-            self._clear(asked.node, asked.prefix, bucket)
+        if asked.cleared:
+            table = enumerate(self._replica_state.table)
+            its = {slot for slot, holders in table if holders[:1] == (asked.node,)}
+            slots = sorted(its.intersection(asked.cleared))
+            self._purge.clear(asked.prefix, slots, asked.cleared_version, now)
         if asked.filled:
-            self._replica_state.filled(asked.node, asked.filled)
+            self._replica_state.filled(asked.node, asked.filled, asked.ticket)
         self._tiering.make_room(now)
 
     def _take_ops(self, asked: Replicate, body: bytes, now: float) -> None:
@@ -184,11 +193,12 @@ class ReplicationReceiver:
                 asked.kinds, *columns, strict=True
             ):
                 if kind == _PUT:
-                    placer.keep(key, slot, value, flags, expires, version, now)
+                    if not placer.put_in_hot(key, slot, value, flags, expires, version):
+                        placer.keep(Record(key, version, flags, value), slot, expires, now)
                 elif kind == _DROP:
                     self._store.forget(key, slot)
                 else:
-                    self._touch(key, slot, version, expires)
+                    self._store.retime(key, slot, expires)
         marks = asked.names[CLIENT_ID_BYTES::NAME_BYTES]
         if BY_KEY in marks:
             self._effects.waiting += sets_in(asked)
@@ -199,22 +209,6 @@ class ReplicationReceiver:
             if name != NO_NAME:
                 self._remember(name, slots[at], asked.kinds[at], asked.versions[at],
                                asked.flags[at], values[at])  # fmt: skip
-
-    def _touch(self, key: bytes, slot: int, version: int, expires: float) -> None:
-        entry = self._store.directory.get(key, slot)
-        if entry is None:
-            self._store.packed.retime(key, slot, version, expires)
-        elif entry.version == version:
-            self._store.directory.retime(key, slot, expires)
-
-    def _clear(self, owner: str, prefix: bytes, bucket: int) -> None:
-        table, store = self._replica_state.table, self._store
-        slots = [slot for slot in slots_in(bucket) if table[slot][:1] == (owner,)]
-        for entry in starting_with(store.directory, prefix, bucket):
-            slot = slot_of(entry.key)
-            if slot in slots:
-                store.directory.remove(entry.key, slot)
-        store.packed.forget_prefix(prefix, slots)
 
     def _remember(self, name: bytes, slot: int, kind: int, version: int, flags: int,
                   value: bytes) -> None:  # fmt: skip
@@ -234,38 +228,36 @@ class ReplicationReceiver:
     # --- missing entries ------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Ask the owners for entries of slots that this node has begun to replicate, or has lost
-        with a tier. Replicas are kept in memory: without a memory tier, nobody is asked."""
-        self._look_at_memory()
-        if self._replica_state.is_whole or now < self._ask_at or not self._has_memory:
+        """Ask the owners for the entries of incomplete slots, if there is room for them."""
+        me = self._view.me
+        if self._replica_state.is_whole or me is None:
+            self.is_asking = self.is_put_off = False
+            return
+        if now < self._ask_at:
             return
         has_come, self._taken_then = self.messages > self._taken_then, self.messages
         self._ask_at = now + (ASK_AGAIN_S if has_come else ASK_SOON_S)
-        me = self._view.me
-        if me is None:
+        self.is_asking = self.is_put_off = False
+        if self._tiering.pressure & Pressure.NO_ROOM:
             return
-        for owner, slots in self._replica_state.wanted().items():
-            member = self._view.map.member(owner)
-            if member is None:
-                continue
-            for start in range(0, len(slots), ASKED_SLOTS):
-                part = tuple(slots[start : start + ASKED_SLOTS])
-                fields = Fill(self._node, me.incarnation, member.incarnation, part)
+        put_off = self._stand_ins.slots(self._view.map, self._contact.handing_over, now)
+        for owner, wanted in self._replica_state.wanted(now).items():
+            member, slots = self._view.map.member(owner), [s for s in wanted if s not in put_off]
+            self.is_put_off |= len(slots) < len(wanted)
+            if member is not None and slots:
+                self.is_asking, ticket = True, self._store.completeness.ticket
+                fields = Fill(self._node, me.incarnation, member.incarnation, tuple(slots), ticket)
                 self._effects.waiting.append(ToPeer(owner, Kind.FILL, fields, b"", 0))
 
-    def _look_at_memory(self) -> None:
-        before, self._memory = self._memory, tuple(self._store.tier_health.live[:COLD])
-        if any(
-            was not in (NOT_LIVE, is_now) for was, is_now in zip(before, self._memory, strict=True)
-        ):
-            self._replica_state.lost_some()
-
     @property
-    def _has_memory(self) -> bool:
-        return any(place < COLD for place in self._store.tier_health.writable)
+    def waits_for_room(self) -> bool:
+        """Whether slots are incomplete, and this node has all of them that it can take."""
+        state, postponed = self._store.completeness, self._store.completeness.postponed
+        is_full = bool(self._tiering.pressure & Pressure.NO_ROOM)
+        return bool(state.incomplete) and (is_full or state.incomplete <= postponed.keys())
 
     def fill(self, request: Request) -> Answered:
-        """Start a backfill for a replica that asks for slots owned by this node."""
+        """Start a refill for a replica that asks for slots owned by this node."""
         asked = request.fields
         assert isinstance(asked, Fill)
         me, sender = self._view.me, self._view.map.member(asked.node)
@@ -278,7 +270,7 @@ class ReplicationReceiver:
             if 0 <= s < len(table) and table[s][:1] == (self._node,) and asked.node in table[s]
         )  # fmt: skip
         if good:
-            self._begin_fill(asked.node, good, request.map_version)
+            self._refill.begin(asked.node, good, asked.ticket)
         return _ACK
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -287,4 +279,6 @@ class ReplicationReceiver:
             ("copies_not_taken", self.refused),
             ("slots_kept", self._replica_state.kept),
             ("slots_to_fill", self._replica_state.missing),
+            ("refill_waits_for_room", int(self.waits_for_room)),
+            ("refill_waits_for_restart", int(self.is_put_off)),
         )

@@ -18,12 +18,12 @@ A pure core, and the last of the rules in decision 0004 that keep old data from 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Sequence
 
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import SLOTS, Choices
 from tiercluster.cluster.wire import PRIOR_S
+from tiercluster.node.entries.completeness import Completeness
 from tiercluster.node.entries.directory import NOBODYS
 from tiercluster.tiermap import NodeState, TierMap
 
@@ -36,7 +36,7 @@ class ReplicaState:
     """The slots that one process of ``node`` keeps. ``table`` has the owner and the replicas of
     each slot, ``floors`` are eras, and ``era`` is the current one."""
 
-    def __init__(self, node: str, token: str) -> None:
+    def __init__(self, node: str, token: str, completeness: Completeness | None = None) -> None:
         self._node = node
         self._token = token
         self._map = TierMap()
@@ -49,7 +49,7 @@ class ReplicaState:
         # clean stop of its last owner, this node.
         self._had = bytearray(SLOTS)
         self.era = 1
-        self._missing: set[int] = set()  # kept, but some entries are not here yet
+        self._completeness = completeness or Completeness()
         self._since = [0] * SLOTS  # the era in which each slot began to be kept
         self._began: dict[int, float] = {}  # when the newest eras began
         self._noted = 0
@@ -58,12 +58,12 @@ class ReplicaState:
     @property
     def is_whole(self) -> bool:
         """Whether this node has all entries of the slots that it keeps."""
-        return not self._missing
+        return not self._completeness.incomplete
 
     @property
     def missing(self) -> int:
-        """The number of slots whose entries are still on their way."""
-        return len(self._missing)
+        """The number of slots that are incomplete."""
+        return len(self._completeness.incomplete)
 
     @property
     def kept(self) -> int:
@@ -76,11 +76,12 @@ class ReplicaState:
         kept_by = self.table[slot]
         return kept_by[0] if kept_by else ""
 
-    def wanted(self) -> dict[str, list[int]]:
-        """The slots that lack entries, by the owner that has them."""
-        by_owner: defaultdict[str, list[int]] = defaultdict(list)
-        for slot in sorted(self._missing):
-            by_owner[self.owner_of(slot)].append(slot)
+    def wanted(self, now: float = math.inf) -> dict[str, list[int]]:
+        """The incomplete slots that other nodes own, by owner."""
+        by_owner: dict[str, list[int]] = {}
+        for slot in self._completeness.due(now):
+            by_owner.setdefault(self.owner_of(slot), []).append(slot)
+        by_owner.pop(self._node, None)
         return by_owner
 
     # --- the map --------------------------------------------------------------------------------
@@ -108,7 +109,7 @@ class ReplicaState:
         self.incarnation, self._signature = "", None
         self.table = ((),) * SLOTS
         self.floors = [NOBODYS] * SLOTS
-        self._missing.clear()
+        self._completeness.complete(range(SLOTS))
         return had_any
 
     def _compare(self, before: Choices, has_gap: bool) -> None:
@@ -123,16 +124,14 @@ class ReplicaState:
             if node not in kept_by:
                 if floors[slot] != NOBODYS:
                     floors[slot] = NOBODYS
-                    self._missing.discard(slot)
+                    self._completeness.complete((slot,))
                 continue
             was, is_owner = before[slot], kept_by[0] == node
             if node in was and (
                 (is_owner and was[0] == node) or not (has_gap or _may_differ(node, was, kept_by[0]))
             ):
                 # An owner can ignore the skipped maps: nobody else served before this node had
-                # confirmed the map that says so.
-                if is_owner:
-                    self._missing.discard(slot)
+                # confirmed the map that says so. An incomplete slot stays so with a new owner.
                 continue
             if not is_new_era:
                 is_new_era, self.era = True, self.era + 1
@@ -144,9 +143,9 @@ class ReplicaState:
         self._had[slot] = True
         self.witness.begin(slot)
         if is_owner:
-            self._missing.discard(slot)  # no other node has more
+            self._completeness.complete((slot,))  # no other node has more
         else:
-            self._missing.add(slot)
+            self._completeness.lose((slot,))
 
     def note_time(self, now: float) -> None:
         """Note when a new era began (monotonic seconds); call this after a change."""
@@ -163,14 +162,10 @@ class ReplicaState:
 
     # --- the writes of the owners ---------------------------------------------------------------
 
-    def filled(self, owner: str, slots: tuple[int, ...]) -> None:
-        """The owner has sent all its entries in these slots."""
-        self._missing -= {s for s in self._missing.intersection(slots) if self.owner_of(s) == owner}
-
-    def lost_some(self) -> None:
-        """A tier was lost, so replicated slots need a backfill. Other entries stay valid."""
-        node = self._node
-        self._missing.update(s for s, kept_by in enumerate(self.table) if node in kept_by[1:])
+    def filled(self, owner: str, slots: tuple[int, ...], ticket: int | None = None) -> None:
+        """The owner has sent all its entries in these slots, as asked for with this ticket."""
+        its = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
+        self._completeness.complete(its, ticket)
 
     def missed_writes(self, owner: str, now: float) -> None:
         """Some writes of this owner have not reached this node: start again with its slots."""

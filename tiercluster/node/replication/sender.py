@@ -24,19 +24,23 @@ from functools import partial
 from itertools import repeat
 
 from tiercluster.cluster.routing.ring import Choices
-from tiercluster.cluster.wire import Confirmed, Kind, OpKind
+from tiercluster.cluster.wire import Confirmed, Kind, OpKind, Pressure
 from tiercluster.node.changes import Batch
 from tiercluster.node.effects import Answered, Effects, Origin, ToPeer
+from tiercluster.node.entries.sight import Told
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.write_names import NO_NAME
-from tiercluster.tiermap import NodeState, TierMap
+from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .contact import Contact
 from .owned_slots import OwnedSlots
 from .pending_acks import PendingAcks
 from .stream import Message, Op, Stream, key_of, packed
 
+POLL_S = 0.005  # between two empty messages to a peer under pressure
+
 _PUT, _DROP, _TOUCH = map(int, (OpKind.PUT, OpKind.DROP, OpKind.TOUCH))
+_OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS))  # about slots that are not ours
 _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
 
 
@@ -55,6 +59,9 @@ class ReplicationSender:
         self._epoch = 0
         self.is_suspended = False
         self._lost: set[str] = set()  # peers that lack writes of ours and do not know it yet
+        self._pressure: dict[str, int] = {}  # of the peers that report any
+        self._with_disk: set[str] = set()
+        self.is_pressed = False
         self.contact = Contact()
         self._answers = PendingAcks(effects)
         self.now = 0.0
@@ -68,11 +75,15 @@ class ReplicationSender:
         self.now = now
         if incarnation != self._incarnation:
             self._answers.fail_all()
+            self._spoil(b"")
             self._streams.clear()
             self._lost.clear()
             self.contact.clear()
             self._incarnation, self.is_suspended = incarnation, False
-        self.owned = OwnedSlots(self._node, table)
+        before, self.owned = self.owned, OwnedSlots(self._node, table)
+        if before.replicas != self.owned.replicas:
+            self._spoil(b"")
+        self._with_disk = {m.id for m in tier_map.members if m.tier(Tier.COLD).is_readable}
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
         self._give_up_moved(is_same_ring)
@@ -89,8 +100,11 @@ class ReplicationSender:
             if node not in self._streams:
                 self._begin(node, up[node].incarnation, now)
         self._forget_moved()
+        for node in self._pressure.keys() - self._streams.keys():
+            self._press(node, 0)
 
     def _begin(self, node: str, to: str, now: float) -> None:
+        self._press(node, 0)
         self._epoch += 1
         self._streams[node] = Stream(node, to, self._epoch, now, node in self._lost)
         if node in self._lost and not self.is_suspended:
@@ -126,16 +140,52 @@ class ReplicationSender:
         """Whether changes are replicated to any node now."""
         return bool(self._streams) and not self.is_suspended
 
-    def replica_of(self, slot: int) -> str:
-        """A replica of the slot that is not known to have missed writes; "" if there is none."""
-        if self.is_suspended:
-            return ""
-        others = self.owned.replicas.get(slot, ())
-        return next((node for node in others if node not in self._lost), "")
+    def replicas_of(self, slot: int) -> Sequence[str]:
+        """The replicas of an owned slot that are not known to have missed writes."""
+        others = () if self.is_suspended else self.owned.replicas.get(slot, ())
+        return [node for node in others if node not in self._lost] if self._lost else others
 
-    def is_behind(self, key: bytes) -> bool:
-        """Whether a replica has not confirmed the key's last change yet."""
-        return self._answers.is_dirty((key,))
+    def can_keep(self, slot: int, needs_disk: bool) -> bool:
+        return any(not needs_disk or node in self._with_disk for node in self.replicas_of(slot))
+
+    def watch(self, told: Told, keys: Sequence[bytes]) -> None:
+        """Enter the keys whose changes all replicas have confirmed, and remove each again as soon
+        as it changes, until `unwatch`."""
+        messages = [message for stream in self._streams.values() for message in stream.unconfirmed]
+        cleared = tuple([message.clear[0] for message in messages if message.clear])
+        for key in keys:
+            if not self._answers.is_dirty((key,)) and not key.startswith(cleared):
+                told[key] = None
+        if told:
+            self._answers.watches[id(told)] = told
+
+    def unwatch(self, told: Told) -> None:
+        self._answers.watches.pop(id(told), None)
+
+    def _spoil(self, prefix: bytes) -> None:
+        for told in self._answers.watches.values():
+            for key in [key for key in told if key.startswith(prefix)]:
+                del told[key]
+
+    def pressure(self, slots: Sequence[int]) -> int:
+        """What the replicas of these slots cannot take now, as `Pressure` flags."""
+        flags = 0
+        for node, its in self._pressure.items():
+            if any(self.owned.is_kept_by(node, slot) for slot in slots):
+                flags |= its
+        return flags
+
+    def pressure_of(self, node: str) -> int:
+        return self._pressure.get(node, 0)
+
+    def has_room(self, node: str) -> None:
+        """The node has asked for entries, so it has room again."""
+        self._press(node, self.pressure_of(node) & ~Pressure.NO_ROOM)
+
+    def _press(self, node: str, flags: int) -> None:
+        self._pressure[node] = flags
+        self._pressure = {node: flags for node, flags in self._pressure.items() if flags}
+        self.is_pressed = any(flags & Pressure.BEHIND for flags in self._pressure.values())
 
     def is_full(self, slots: Sequence[int]) -> bool:
         """Whether a replica of one of these slots is too far behind to take more."""
@@ -176,25 +226,29 @@ class ReplicationSender:
                 self._streams[node].put(op, self.now)
                 self._answers.queued((op.key,))
 
-    def clear(self, prefix: bytes, buckets: tuple[int, ...]) -> None:
-        """Replicate the removal of all entries with this prefix from our slots in these buckets."""
+    def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
+        """Replicate the removal of the entries with this prefix, up to this version."""
         if self.is_suspended:
             return
-        for stream in self._streams.values():
-            stream.message(self.now).clear = prefix, buckets
+        self._spoil(prefix)
+        for node, stream in self._streams.items():
+            its = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
+            stream.message(self.now).clear = prefix, its, version
 
     def fill(self, node: str, slot: int, key: bytes, version: int, flags: int, expires: float,
              value: bytes) -> None:  # fmt: skip
-        """Send an existing entry to one node, as part of a backfill."""
+        """Send an existing entry to one node, as part of a refill."""
         if node in self._streams and self.owned.is_kept_by(node, slot):
             self._queue(Op(_PUT, slot, key, version, flags, expires, value, NO_NAME), (node,))
 
-    def filled(self, node: str, slots: tuple[int, ...]) -> None:
+    def filled(self, node: str, slots: tuple[int, ...], ticket: int = 0) -> None:
         """Tell the node that it has been sent all entries of these slots."""
         stream = self._streams.get(node)
         good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
         if stream is not None and good and not self.is_suspended:
-            stream.message(self.now).filled += good  # after the ops of the message
+            message = stream.message(self.now)
+            message.ticket = min(message.ticket, ticket) if message.filled else ticket
+            message.filled += good  # after the ops of the message
 
     def backlog(self, node: str) -> int:
         """Unconfirmed bytes; -1 if there is no stream to the node."""
@@ -212,6 +266,8 @@ class ReplicationSender:
         """Whether the answer to this request must wait. That holds for a PEEK even with ``waits``
         False: replicas use it to check that they are up to date."""
         if not self._waits and origin.kind is not Kind.PEEK:
+            return False
+        if origin.kind in _OF_OWNERS:
             return False
         if not origin.keys or (self._lost and self._is_forgotten):
             return any(stream.unconfirmed for stream in self._streams.values())
@@ -266,6 +322,8 @@ class ReplicationSender:
             return
         messages = stream.take_confirmed(answer.applied, bool(answer.why), now)
         self.refused += bool(answer.why)
+        if (answer.pressure or node in self._pressure) and not self.is_suspended:
+            self._press(node, answer.pressure)
         if messages:
             self._lost.discard(node)
             self._settle(messages)
@@ -277,10 +335,13 @@ class ReplicationSender:
             self._answers.settle(message.held)
 
     def tick(self, now: float) -> None:
-        """Send unconfirmed messages again."""
+        """Send unconfirmed messages again. Ask a peer under pressure whether it still is."""
         if self.is_suspended:
             return
         for stream in self._streams.values():
+            is_awaited = self.pressure_of(stream.node) > Pressure.NO_ROOM
+            if is_awaited and not stream.unconfirmed and now >= stream.first_at + POLL_S:
+                stream.message(now)
             for message in stream.to_send_again(now):
                 self.resent += bool(message.sent_at)
                 self._send(stream, message, now)
@@ -309,6 +370,8 @@ class ReplicationSender:
             return
         self.is_suspended = True
         self._lost.update(self._streams)
+        self._spoil(b"")
+        self._pressure, self.is_pressed = {}, False
         # A replica must not be told that it has a value which it lacks.
         self._answers.give_up(lambda held: held.origin.kind is Kind.PEEK)
         for stream in self._streams.values():

@@ -60,13 +60,14 @@ def cost_of(ops: Sequence[Op]) -> int:
 class Message:
     """One message; ``held`` are the answers that wait for its confirmation."""
 
-    __slots__ = ("clear", "filled", "held", "ops", "sent_at", "seq", "size")
+    __slots__ = ("clear", "filled", "held", "ops", "sent_at", "seq", "size", "ticket")
 
     def __init__(self, seq: int) -> None:
         self.seq = seq
         self.ops: list[Op] = []
-        self.clear: tuple[bytes, tuple[int, ...]] | None = None  # prefix, buckets
+        self.clear: tuple[bytes, tuple[int, ...], int] | None = None  # prefix, slots, version
         self.filled: tuple[int, ...] = ()
+        self.ticket = 0  # the lowest of the filled slots
         self.held: list[PendingAnswer] = []
         self.size = 0
         self.sent_at = 0.0
@@ -226,7 +227,7 @@ class Stream:
 def packed(stream: Stream, message: Message, node: str, incarnation: str,
            now: float, sent_ms: int) -> tuple[Replicate, bytes]:  # fmt: skip
     """A message of ``node`` in its wire format: fields and body."""
-    prefix, cleared = message.clear or (b"", ())
+    prefix, cleared, version = message.clear or (b"", (), 0)
     columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
     kinds, _, keys, versions, flags, expiries, values, names = columns
     fields = Replicate(
@@ -234,7 +235,7 @@ def packed(stream: Stream, message: Message, node: str, incarnation: str,
         bytes(kinds), keys, versions, tuple(map(len, values)), bytes(flags),
         _ttls(expiries, now),
         b"" if names.count(NO_NAME) == len(names) else b"".join(names),
-        sent_ms, prefix, cleared, message.filled,
+        sent_ms, prefix, cleared, message.filled, version, message.ticket,
     )  # fmt: skip
     return fields, values[0] if len(values) == 1 else b"".join(values)
 

@@ -33,6 +33,7 @@ from tiercluster.node.effects import (
 from tiercluster.node.messages import (
     AdminAnswer,
     AdminAsked,
+    HandOver,
     LeaderKnown,
     RunProbe,
     ShardOrder,
@@ -137,13 +138,15 @@ class ShardCore:
         self._is_working = self._engine.is_working
         is_busy = self._is_working or self._sender.is_busy
         self.due = self._ticked_at + TICK_S if is_busy else self._pulse.due
+        if self._is_working and self._engine.is_ready(now):
+            self.due = now
 
     def _tick(self, now: float) -> None:
         """Run everything that is due: pings, expiries, reports, the shard's background work."""
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)
-            self._heartbeats.ping_due(now, self._pulse.due, self._engine.replica_state.is_whole)
+            self._heartbeats.ping_due(now, self._pulse.due, self._engine.is_whole)
             self._check_replication(now)
             self._ownership.tick(now)
             if self._ownership.is_settled:
@@ -171,7 +174,7 @@ class ShardCore:
         confirm it to the other members; one ping covers all maps of the turn."""
         if self._has_new_ring:
             self._has_new_ring = False
-            self._heartbeats.ping_all(now, self._engine.replica_state.is_whole)
+            self._heartbeats.ping_all(now, self._engine.is_whole)
         self._sender.flush(now)
         self._pipeline.carry_out(now)
 
@@ -313,6 +316,8 @@ class ShardCore:
             case LeaderKnown():
                 self.reports.leader_status = order
                 self._lease.use_quorum(order.quorum)
+            case HandOver():
+                self._heartbeats.hands_over = True
             case StopServing(grace_s):
                 self._stop(grace_s, now)
 
@@ -321,7 +326,7 @@ class ShardCore:
         self._serving.open_gate()  # shuts it, so no lock is granted after the farewell
         self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.farewell(now, is_last=True))
         self._engine.begin_stop(now, grace_s)
-        self._heartbeats.ping_all(now, self._engine.replica_state.is_whole)
+        self._heartbeats.ping_all(now, self._engine.is_whole)
 
     def _use_map(self, state: MapState, now: float) -> None:
         """Tiers, members, slots; then everything that follows from a change of slots."""

@@ -23,6 +23,8 @@ from tiercluster.cluster.wire import (
     LocksAsked,
     Peek,
     Refusal,
+    ReplicaGet,
+    ReplicaKeys,
     Replicate,
     Reply,
     Request,
@@ -34,17 +36,18 @@ from tiercluster.cluster.wire import (
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdOpened
 from tiercluster.node.effects import Answered, Effects, EngineEffect, Origin
 from tiercluster.node.entries.block_reads import BlockReads
-from tiercluster.node.entries.block_walk import BlockWalk
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import ColdQueue
 from tiercluster.node.entries.expiry import ExpirySweep
 from tiercluster.node.entries.lookup import Lookup
 from tiercluster.node.entries.placement import Placer
+from tiercluster.node.entries.purge import Purge
 from tiercluster.node.entries.reads import ReadVerbs
 from tiercluster.node.entries.scans import ScanVerbs
 from tiercluster.node.entries.second_chance import SecondChance
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
+from tiercluster.node.entries.walk import Walk
 from tiercluster.node.entries.writes import WriteVerbs
 from tiercluster.node.failover.recovery import Recovery
 from tiercluster.node.failover.tier_health import TierHealth
@@ -61,21 +64,20 @@ from tiercluster.node.near_cache.invalidation_table import InvalidationTable
 from tiercluster.node.near_cache.requests import first_subscription
 from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.node.replication.auditor import Auditor
-from tiercluster.node.replication.backfill import Backfill
 from tiercluster.node.replication.receiver import ReplicationReceiver
+from tiercluster.node.replication.refill import Refill
+from tiercluster.node.replication.replica_reads import ReplicaAnswers, ReplicaReads
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import MapState, Tier
 
-from .at_once import read_at_once
 from .fault_injection import inject
 from .tier_stats import sampled, shard_stats
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
-_NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
 _NOTHING: list[EngineEffect] = []
 
 
@@ -95,26 +97,29 @@ class ShardEngine:
         self.invalidations = InvalidationTable(first_subscription(token))
         self._store = store = EntryStore(settings, self._tier_health, self.invalidations)
         self._peers = PeerRequests(cold_s, self._effects)
-        self.replica_state = ReplicaState(settings.id, token)
+        self.replica_state = ReplicaState(settings.id, token, store.completeness)
         self.sender = ReplicationSender(settings.id, self._effects, settings.write_ack == "all")
-        self._writer = BlockWriter(store.packed, self._queue, self._tier_health)
+        self._writer = BlockWriter(store, self._queue)
         self._tiering = Tiering(store, self._writer, self._recovery, self.sender)
         self._recovery.watch((store.hot, store.packed.warm, store.packed.disk), self._tiering.evict)
         self._readonly = ReadOnlyProber(store, self._queue, self._recovery, settings)
-        self._reads = BlockReads(self._queue, self._peers, self.sender)
-        self._second_chance = SecondChance(store, self._tiering, self._reads, self._writer)
-        lookup = Lookup(store, self._reads, self._effects)
-        placer = Placer(store, self._tiering, self._writer, self.sender)
-        self._read = ReadVerbs(store, self._tiering, lookup, self._effects)
+        self._reads = BlockReads(store, self._queue)
+        self._second_chance = SecondChance(store, self._tiering, self._queue, self._writer)
+        replicas = ReplicaReads(self.sender, self._peers, settings.detector.down_after_s)
+        lookup = Lookup(store, self._reads, replicas, self._effects)
+        walk = Walk(store, self._reads, replicas)
+        placer = Placer(store, self._tiering, self.sender)
+        self._read = ReadVerbs(store, self._tiering, lookup)
         self.in_hot = self._read.in_hot
         self._write = WriteVerbs(store, self._tiering, placer, lookup, self._effects, self.sender)
-        walk = BlockWalk(store.packed, self._queue)
-        self._scan = ScanVerbs(store, walk, self.sender, self._effects)
-        self._backfill = Backfill(store, self._reads, self.sender)
+        self._purge = Purge(store, walk)
+        self._scan = ScanVerbs(store, walk, self._purge, self.sender, self._effects)
+        self._refill = Refill(store, self._tiering, placer, lookup, walk, replicas, self.sender)
         self._receiver = ReplicationReceiver(
             settings.id, self.view, store, self._tiering, placer, self.replica_state, self._effects,
-            self._backfill.begin,
+            self._purge, self._refill, self.sender.contact,
         )  # fmt: skip
+        self._as_replica = ReplicaAnswers(lookup, walk, self._effects, self._receiver.may_tell)
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
         self.locks = LockRequests(settings.id, store.directory, self._peers)
         self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
@@ -135,14 +140,14 @@ class ShardEngine:
         self.view.advance(state, now)
         self._tier_health.update(now)
         self._recovery.restore_recovered()
-        self._store.packed.drop_old_generations(now)
+        self._store.watch_tiers()
         self._drains.update(now)
 
     def use_ownership(self, incarnation: str, changed: bool, now: float) -> None:
         """Update the slots that this node keeps, and its replication streams. The arguments come
         from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
         tier_map, replica_state = self.view.map, self.replica_state
-        self._receiver.forget_departed()
+        self._receiver.use_map(now)
         is_new_table = replica_state.use_map(tier_map)
         replica_state.note_time(now)
         if changed or is_new_table:
@@ -152,13 +157,17 @@ class ShardEngine:
                 tier_map.ring_version, replica_state.floors, replica_state.era, owned
             )
         self.sender.use_map(tier_map, incarnation, replica_state.table, now)
+        if is_new_table:
+            self._refill.stop()
+        self._peers.give_up(lambda node: node not in self.view.others_up, now)
 
     def set_incarnation(
         self, ring_version: int, floors: Sequence[int], era: int, owned: bytes
     ) -> None:
         """New versions are above ``ring_version << 40``. An entry is invisible if it was stored in
         an era before ``floors[slot]``."""
-        self._store.set_incarnation(ring_version, floors, era, owned)
+        self._store.directory.set_incarnation(ring_version, owned)
+        self._store.set_floors(floors, era)
 
     def use_wall(self, offset_s: float) -> None:
         """Set wall clock minus monotonic clock, for expiry times that outlive the process."""
@@ -179,11 +188,6 @@ class ShardEngine:
             case Store() if not is_about_locks(asked):
                 slots = slots or slots_of(asked.keys)
                 return self._write.store(asked, slots, request.body, origin, now)
-            case Get() if request.kind is Kind.REPLICA_GET and not self._receiver.may_tell(request):
-                return _NO_REPLICA
-            case Get(at_once=True):
-                slots = slots or slots_of(asked.keys)
-                return read_at_once(self._store, self._read, asked, slots, origin, now)
             case Get():
                 return self._read.get(asked, slots or slots_of(asked.keys), origin, now)
             case Store() | Delete() | Peek() if is_about_locks(asked):
@@ -204,6 +208,10 @@ class ShardEngine:
                 return self.locks.answer(asked, now)
             case Locks():
                 return self.locks.hear(asked, now)
+            case ReplicaGet():
+                return self._as_replica.get(request, origin, now)
+            case ReplicaKeys():
+                return self._as_replica.keys(request, origin, now)
             case Fill():
                 return self._receiver.fill(request)
             case Fault():
@@ -219,8 +227,8 @@ class ShardEngine:
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
         self._now = now
         self._queue.answered(answer, now)
-        self._tiering.tick(now)
         self._second_chance.tick(now)
+        self._tiering.tick(now)
 
     def cold_shed(self, command: ColdCommand, now: float) -> None:
         """Handle a command that did not fit into the cold worker's inbox."""
@@ -239,39 +247,55 @@ class ShardEngine:
     def is_working(self) -> bool:
         """True while there is background work that `tick` can continue when an answer arrives."""
         is_idle = (
-            (self._queue.is_idle and self._peers.is_idle)
-            and (self._writer.is_idle and self._tiering.backpressure.is_idle)
-            and self._backfill.is_idle
+            (self._queue.is_idle and self._peers.is_idle and not self._reads.ready)
+            and (self._writer.is_idle and not self._tiering.backpressure.waiting)
+            and not (self._purge.is_ready or self._second_chance.is_needed)
+            and (self._refill.is_idle and not self._receiver.is_asking)
             and self._drains.is_idle
-            and self.replica_state.is_whole
         )
         return not is_idle or self._stopping.is_begun
+
+    def is_ready(self, now: float) -> bool:
+        """True if background work waits only for the next turn."""
+        return bool(self._reads.ready) or self._purge.is_ready or self._refill.is_ready(now)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether this node lacks no entry of its slots, and is not about to."""
+        self._store.watch_tiers()
+        return self.replica_state.is_whole and not self._drains.is_letting_go
+
+    @property
+    def waits_for_room(self) -> bool:
+        return self._receiver.waits_for_room
 
     @property
     def is_still(self) -> bool:
         """True if no I/O or effect is pending, so an answered read needs no follow-up."""
         is_idle = self._queue.is_idle and self._writer.is_idle and self._peers.is_idle
-        return is_idle and not self._effects.waiting
+        return is_idle and not (self._effects.waiting or self._reads.ready)
 
     def tick(self, now: float) -> None:
-        """Run what is due: deadlines, a bucket of the sweep, a slice of each drain."""
+        """Run what is due: deadlines, a slice of the sweep, of each drain and of each walk."""
         self._now = now
         self._store.hot.faults.tick(now)
         self._store.packed.warm.faults.tick(now)
         self._recovery.tick(now)
         self._readonly.tick(now)
         self._queue.tick(now)
-        self._writer.tick(now)
+        self._store.watch_tiers()
+        self._reads.tick(now)
+        self._purge.tick(now)
         self._peers.tick(now)
         self._receiver.tick(now)
-        self._backfill.tick(now)
+        self._refill.tick(now)
         self.sender.tick(now)
         self._auditor.tick(now)
         self.locks.table.tick(now)
         self._sweep.tick(now)
         self._drains.tick(now)
-        self._tiering.tick(now)
         self._second_chance.tick(now)
+        self._tiering.tick(now)
         self._stopping.tick(now)
 
     def probe(self, tier: Tier, now: float) -> None:
@@ -293,7 +317,7 @@ class ShardEngine:
     def begin_stop(self, now: float, grace_s: float) -> None:
         """Move hot and warm to cold within ``grace_s``, then close the store with a clean marker.
         No requests may follow."""
-        self._second_chance.stop()
+        self._second_chance.is_stopped = True
         self._stopping.begin(now, grace_s)
 
     @property
@@ -315,6 +339,7 @@ class ShardEngine:
         return waiting or _NOTHING
 
     def stats(self) -> ShardStats:
+        self._store.watch_tiers()
         return shard_stats(
             self._store, self._queue, self._read, self._recovery, self._counters(), self._now
         )
@@ -322,12 +347,14 @@ class ShardEngine:
     def _counters(self) -> tuple[tuple[str, int], ...]:
         parts = (
             self._read, self._write, self._tiering, self._writer, self.sender, self._receiver,
-            self._backfill, self._auditor, self._recovery,
+            self._refill, self._auditor, self._recovery,
         )  # fmt: skip
         return (
-            ("entries", self._store.directory.count + self._store.packed.count),
+            ("entries", self._store.held),
             *(counter for part in parts for counter in part.counters()),
             ("second_chances", self._second_chance.kept),
+            ("compacted", self._second_chance.compacted),
+            ("prefix_marks", self._store.clears.count),
             ("swept", self._sweep.swept),
             ("cold_reads_shed", self._reads.shed),
             ("cold_operations_shed", self._queue.sheds),

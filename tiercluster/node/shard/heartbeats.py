@@ -52,7 +52,7 @@ class Heartbeats:
         self._renewals = Renewals(settings.detector)
         self.withheld: frozenset[str] = frozenset()
         self.grants = False
-        self.is_leaving = False
+        self.is_leaving = self.hands_over = False
 
     def update_members(self, now: float) -> None:
         """Forget the grants of members that have left or restarted with the newest map."""
@@ -106,7 +106,7 @@ class Heartbeats:
         self._lease.pinged(now)
         version = self._view.version
         ping = Ping(self._settings.id, me, int(now * 1000), version, self._view.map.digest,
-                    self.is_leaving, is_whole, self._long_ms(now))  # fmt: skip
+                    self.is_leaving, is_whole, self._long_ms(now), self.hands_over)  # fmt: skip
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
             self._renewals.asked(node, now)
@@ -135,6 +135,8 @@ class Heartbeats:
             report = PeerHeard(ping.node, ping.incarnation, now, ping.map_version, ping.digest,
                                ping.leaving, ping.whole, now + lease_s)  # fmt: skip
             self._outbox.append(ToControl(report))
+            whole_in = ping.map_version if ping.whole and not ping.leaving else 0
+            self._sender.contact.pinged(ping.node, whole_in, ping.hands_over)
             self._ownership.confirm(ping.node, ping.incarnation, ping.map_version, now)
         return Pong(self._settings.id, self._ownership.incarnation, ping.sent_ms,
                     self._view.version, self._view.map.digest, int(lease_s * 1000),

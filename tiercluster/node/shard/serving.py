@@ -77,8 +77,9 @@ class Serving:
         facts = (
             self._heartbeats.withheld,
             self._view.version,
-            self._engine.replica_state.is_whole,
+            self._engine.is_whole,
             self._engine.sender.unreachable(now, after_s),
         )
-        self._outbox.append(ToControl(ShardTurn(now, *facts, facts != self._told_turn)))
-        self._told_turn = facts
+        is_full = self._engine.waits_for_room
+        is_news, self._told_turn = (facts, is_full) != self._told_turn, (facts, is_full)
+        self._outbox.append(ToControl(ShardTurn(now, *facts, is_news, is_full)))

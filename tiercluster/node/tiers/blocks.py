@@ -4,12 +4,12 @@ disk.
     checksum (8 bytes) | method (1) | number of entries (1), where each ends, the entries
 
 The method says whether the rest is compressed, and seeds the checksum. An entry is its head
-(version, expiry, flags, length of the key), its key and its value.
+(version, flags, length of the key), its key and its value.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from struct import Struct
 from struct import error as StructError
@@ -23,8 +23,7 @@ from tiercluster.node.failures import Failure, FailureKind
 LEVEL = 1
 LEAST_SAVING = 8  # a block that shrinks by less than 1 / LEAST_SAVING is not worth decompressing
 MOST_ENTRIES = 64  # so that an ordinal fits in 6 bits
-WHOLE = -1  # in place of an ordinal: the block itself
-_HEAD = Struct("<QdBH")
+_HEAD = Struct("<QBH")
 _HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
 _ENDS = tuple(Struct(f"<{count}I") for count in range(MOST_ENTRIES + 1))
@@ -38,12 +37,11 @@ _Data = TypeVar("_Data", bytes, memoryview)
 
 
 class Record(NamedTuple):
-    """An entry, independent of its tier. ``expires`` is in monotonic seconds."""
+    """What a block holds of an entry. Its expiry is in the index."""
 
     key: bytes
     version: int
     flags: int
-    expires: float
     value: bytes
 
 
@@ -65,7 +63,7 @@ class Packer:
         return b"".join((xxh3_64_digest(plain, 0), _STORED, plain))
 
     def unpack(self, block: _Data) -> _Data | bytes | Failure:
-        """The entries of a block, for `record_at` and `records_of`."""
+        """The entries of a block, for `record_at`."""
         head, rest = bytes(block[: _CHECK_BYTES + 1]), block[_CHECK_BYTES + 1 :]
         method = head[_CHECK_BYTES:]
         if xxh3_64_digest(rest, method == _PACKED) != head[:_CHECK_BYTES]:
@@ -81,20 +79,24 @@ class Packer:
         return plain
 
     def cut(
-        self, blocks: Iterable[Buffer | None], ordinals: Iterable[int]
+        self, blocks: Iterable[Buffer | None], ordinals: Iterable[int], heads: bool = False
     ) -> tuple[bytes | None, ...]:
         """Extract one entry per block by ordinal, for `record_of`; None if it is missing or the
-        block is damaged. For WHOLE, or once the ordinals run out, return the block itself."""
+        block is damaged. ``heads``: without its value. Once the ordinals run out, return the block
+        itself."""
         parts: list[bytes | None] = []
         unpacked: Buffer | None = None
         plain: Buffer | Failure = b""
         for block, ordinal in zip_longest(blocks, ordinals):
-            if block is None or ordinal is None or ordinal == WHOLE:
+            if block is None or ordinal is None:
                 parts.append(None if block is None else bytes(block))
                 continue
             if block is not unpacked:  # neighbours are often read together
                 unpacked, plain = block, self.unpack(memoryview(block))
-            parts.append(None if isinstance(plain, Failure) else _entry_at(plain, ordinal))
+            entry = None if isinstance(plain, Failure) else _entry_at(plain, ordinal)
+            parts.append(
+                entry[: _HEAD_BYTES + _HEAD.unpack_from(entry)[2]] if heads and entry else entry
+            )
         return tuple(parts)
 
 
@@ -102,8 +104,8 @@ def _joined(records: Sequence[Record]) -> bytes:
     parts: list[bytes] = []
     ends: list[int] = []
     end = 0
-    for key, version, flags, expires, value in records:
-        parts += _HEAD.pack(version, expires, flags, len(key)), key, value
+    for key, version, flags, value in records:
+        parts += _HEAD.pack(version, flags, len(key)), key, value
         end += _HEAD_BYTES + len(key) + len(value)
         ends.append(end)
     return b"".join((_COUNT.pack(len(ends)), _ENDS[len(ends)].pack(*ends), *parts))
@@ -127,19 +129,11 @@ def record_of(entry: bytes | None) -> Record | None:
     """Decode an entry extracted from its block; None if it is missing or invalid."""
     if entry is None or len(entry) < _HEAD_BYTES:
         return None
-    version, expires, flags, key_size = _HEAD.unpack_from(entry)
+    version, flags, key_size = _HEAD.unpack_from(entry)
     value_at = _HEAD_BYTES + key_size
-    return _new(Record, (entry[_HEAD_BYTES:value_at], version, flags, expires, entry[value_at:]))
+    return _new(Record, (entry[_HEAD_BYTES:value_at], version, flags, entry[value_at:]))
 
 
 def record_at(plain: Buffer, ordinal: int) -> Record | None:
     """The entry with this ordinal, from 0; None if the block has fewer."""
     return record_of(_entry_at(plain, ordinal))
-
-
-def records_of(plain: Buffer) -> Iterator[Record]:
-    """All entries of a block, in the order of their ordinals."""
-    for ordinal in range(plain[0] if plain else 0):
-        record = record_at(plain, ordinal)
-        if record is not None:
-            yield record

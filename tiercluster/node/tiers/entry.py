@@ -32,7 +32,7 @@ class Entry(NamedTuple):
     @property
     def record(self) -> Record:
         """The fields that the lower tiers store."""
-        return tuple.__new__(Record, self[:5])
+        return tuple.__new__(Record, (self.key, self.version, self.flags, self.value))
 
     @property
     def cost(self) -> int:

@@ -15,6 +15,7 @@ from tiercluster.tiermap.commands import (
 )
 from tiercluster.tiermap.limits import brief
 from tiercluster.tiermap.types import (
+    FORCED,
     TIERS,
     AdminState,
     Health,
@@ -151,15 +152,15 @@ def _refusal_of_drain(before: TierMap, after: TierMap, member: Member) -> str:
 
 
 def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
+    if record.admin is AdminState.DRAINING and command.force:
+        return replace(record, reason=FORCED)
     if record.admin is not AdminState.IN:
         return record
-    readable = member.state is NodeState.UP and record.health is Health.UP
-    return replace(
-        record,
-        admin=AdminState.DRAINING if readable else AdminState.OUT,
-        reason="drain requested" + ("" if readable else "; nothing there could be read"),
-        evidence=command.evidence,
-    )
+    if member.state is NodeState.UP and record.health is Health.UP:
+        admin, reason = AdminState.DRAINING, FORCED if command.force else "drain requested"
+    else:
+        admin, reason = AdminState.OUT, "drain requested; nothing there could be read"
+    return replace(record, admin=admin, reason=reason, evidence=command.evidence)
 
 
 def drained(tier_map: TierMap, command: Drained) -> Verdict:

@@ -1,0 +1,159 @@
+"""Goes through the keys of some slots, a page at a time: for scans, refills and prefix deletes.
+
+The order is by *position*: the slot, then the key's word in the index. That does not depend on the
+tier or the node, so a key that exists throughout is on exactly one page, however it moves. Only the
+entries of the prefix's namespace are read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from heapq import merge, nsmallest
+from operator import itemgetter
+
+from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.tiers.blocks import Record
+from tiercluster.node.tiers.entry import HOT, Entry
+
+from .block_reads import PORTION_BYTES, BlockReads, Reading
+from .cold_queue import PATIENCE_S
+from .lookup import LOOKS
+from .packed_index import WORD_BITS, word_of, words_of
+from .replicas import Listed, Replicas
+from .sight import GONE, OUT, Below, Seen, Unknown
+from .store import EntryStore
+
+END = 1 << 80  # the position after all slots
+PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
+PAGE_LOOKS = 50_000  # keys of hot whose prefix is checked; a page completes the slot that it began
+
+_Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
+
+
+def position_of(key: bytes) -> int:
+    return slot_of(key) << WORD_BITS | word_of(key)
+
+
+@dataclass(slots=True)
+class Listing:
+    """A page of ``slots`` (ascending), from the position ``first`` up to ``end``. It ends after the
+    slot in which it has ``enough`` entries, or at ``most``. ``hot`` and ``below`` are its entries
+    at one moment, including garbage; ``seen`` is what was read of the latter."""
+
+    prefix: bytes
+    slots: Sequence[int]
+    first: int
+    heads: bool = True
+    enough: int = PAGE
+    most: int = PAGE
+    end: int = END
+    looks: int = LOOKS
+    hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
+    below: list[Below] = field(default_factory=list)
+    seen: Seen = field(default_factory=dict)
+
+
+class Walk:
+    def __init__(self, store: EntryStore, reads: BlockReads, replicas: Replicas) -> None:
+        self._store = store
+        self._reads = reads
+        self._replicas = replicas
+
+    def read(self, listing: Listing, then: Callable[[float], None], now: float) -> None:
+        """Fill in the page from this node's tiers."""
+
+        def arrived(now: float) -> None:
+            # An entry that is gone from its address may be at another one now.
+            results = [(below.address, listing.seen[below.address]) for below in listing.below]
+            again = [at for at, one in results if not isinstance(one, Record) and one is not OUT]
+            listing.looks -= 1
+            if again and listing.looks:
+                for address in again:
+                    del listing.seen[address]
+                self.read(listing, then, now)
+            else:
+                then(now)
+
+        self._choose(listing, now)
+        unread = [below for below in listing.below if below.address not in listing.seen]
+        until = now + PATIENCE_S
+        self._reads.ask(Reading(unread, listing.seen, arrived, until, listing.heads), now)
+
+    def _choose(self, listing: Listing, now: float) -> None:
+        store, words, prefix = self._store, words_of(listing.prefix), listing.prefix
+        listing.hot, listing.below, listing.end = [], [], END
+        count = size_bytes = looks = 0
+        for slot in listing.slots:
+            base, rows = slot << WORD_BITS, store.directory.rows[slot]
+            if listing.first >= base + words.stop or not (rows or slot in store.packed.index.parts):
+                continue
+            if count >= listing.enough or looks >= PAGE_LOOKS:
+                listing.end = base
+                return
+            span, last = range(max(words.start, listing.first - base), words.stop), -1
+            looks += len(rows)
+            hot: list[_Row] = [(word_of(key), key, 0.0) for key in rows if key.startswith(prefix)]
+            hot = nsmallest(2 * listing.most, [one for one in hot if one[0] >= span.start])
+            packed: Iterable[_Row] = store.packed.index.rows(slot, span)
+            for word, which, expires in merge(hot, packed, key=itemgetter(0)):
+                if word != last and (count >= listing.most or size_bytes >= PORTION_BYTES):
+                    listing.end = base + word
+                    return
+                count, last = count + 1, word
+                if isinstance(which, bytes):
+                    listing.hot.append((slot, entry := store.hot.entry(rows[which])))
+                    size_bytes += 0 if listing.heads else len(entry.value)
+                elif expires > store.expired_before(slot, now):
+                    place, _, block_bytes = store.packed.locate(which)
+                    size_bytes += block_bytes
+                    listing.below += [Below(slot, which)] * (place != GONE)
+
+    def keys(self, listing: Listing, then: Listed, now: float, everywhere: bool = False) -> None:
+        """``then`` gets the page's keys and its end; None if that cannot be known now. The replicas
+        add their keys in incomplete slots, or with ``everywhere`` in all."""
+
+        def arrived(now: float) -> None:
+            mine, incomplete = self._own_keys(listing, now), self._store.completeness.incomplete
+            doubtful = [
+                slot
+                for slot in (listing.slots if everywhere or incomplete else ())
+                if listing.first >> WORD_BITS <= slot and slot << WORD_BITS < listing.end
+                if (everywhere or slot in incomplete) and self._replicas.exist(slot)
+            ]
+            if mine is None or not doubtful:
+                then(None if mine is None else (mine, listing.end), now)
+                return
+
+            def joined(theirs: tuple[list[bytes], int] | None, now: float) -> None:
+                if theirs is not None:
+                    end, keys = min(listing.end, theirs[1]), dict.fromkeys(mine + theirs[0])
+                    theirs = [key for key in keys if position_of(key) < end], end
+                then(theirs, now)
+
+            self._replicas.keys(listing.prefix, doubtful, listing.first, joined, now)
+
+        self.read(listing, arrived, now)
+
+    def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:
+        """Entries in a tier that is out are given up. Else they could return with it, after a scan
+        and a delete of all that it found, or beside a replica that was filled without them."""
+        store, keys = self._store, []
+        for slot, entry in listing.hot:
+            if store.tier_health.live[HOT] != NOT_LIVE:
+                keys += [entry.key] * store.is_visible(entry, slot, now)
+            elif store.place_of(entry.key, slot, now) == HOT:
+                store.directory.remove(entry.key, slot)
+                store.lose((slot,), "unreadable")
+        for slot, address in listing.below:
+            record = listing.seen[address]
+            if record is OUT:
+                store.discard(slot, address)
+            elif record is None or isinstance(record, Unknown):
+                return None
+            elif record.key.startswith(listing.prefix):
+                is_cleared = store.is_cleared(record.key, slot, record.version)
+                if not is_cleared and store.place_of(record.key, slot, now) != GONE:
+                    keys.append(record.key)
+        return keys

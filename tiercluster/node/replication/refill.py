@@ -1,0 +1,198 @@
+"""Makes slots complete, whatever made them incomplete (`entries/completeness`). The owner does it.
+
+    for a replica that asks:  a page of keys --> their entries --> into its stream
+    for itself:               a page of the replicas' keys --> those that it lacks --> stored
+
+Keys and entries are looked up as for a client, so an owner that is incomplete itself passes on what
+its other replicas have. Writes made meanwhile reach a replica through the stream. The pace is the
+receiver's: a page waits until the earlier ones are confirmed, and its disk has taken them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+
+from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.wire import Pressure
+from tiercluster.node.entries.block_reads import PORTION, PORTION_BYTES
+from tiercluster.node.entries.cold_queue import PATIENCE_S
+from tiercluster.node.entries.lookup import Looking, Lookup, Outcome
+from tiercluster.node.entries.packed_index import WORD_BITS
+from tiercluster.node.entries.placement import Placer
+from tiercluster.node.entries.sight import GONE, Found, Keys, Seen, Unknown
+from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.tiering import Tiering
+from tiercluster.node.entries.walk import END, Listing, Walk
+from tiercluster.node.tiers.blocks import Record
+from tiercluster.node.tiers.entry import REMOTE
+
+from .replica_reads import ReplicaReads
+from .sender import ReplicationSender
+
+MOST_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not wait long
+PAUSE_S = 0.05  # after a page that could not be read
+
+_SELF = ""  # in place of a node
+
+
+@dataclass(slots=True, eq=False)
+class _Fill:
+    """The refill of one node. ``tickets``: by slot that is still to come. ``page``: the slots of
+    the page at work, which ends at ``position``; ``keys`` are left of it."""
+
+    node: str
+    epoch: int  # of the stream
+    tickets: dict[int, int] = field(default_factory=dict)
+    page: list[int] = field(default_factory=list)
+    position: int = 0
+    keys: Keys = field(default_factory=list)
+    seen: Seen = field(default_factory=dict)
+    is_busy: bool = False
+    due: float = 0.0
+
+
+class Refill:
+    """``entries`` and ``bytes`` count what was copied, in either direction."""
+
+    def __init__(
+        self, store: EntryStore, tiering: Tiering, placer: Placer, lookup: Lookup, walk: Walk,
+        replicas: ReplicaReads, sender: ReplicationSender,
+    ) -> None:  # fmt: skip
+        self._store = store
+        self._completeness = store.completeness
+        self._tiering = tiering
+        self._placer = placer
+        self._lookup = lookup
+        self._walk = walk
+        self._replicas = replicas
+        self._sender = sender
+        self._fills: dict[str, _Fill] = {}
+        self.entries = self.bytes = 0
+
+    def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
+        """Refill these slots of a node. Those that have been begun keep their older ticket."""
+        epoch = self._sender.epoch(node)
+        fill = self._fills.get(node)
+        if fill is None or fill.epoch != epoch:
+            fill = self._fills[node] = _Fill(node, epoch)
+        fill.tickets.update(dict.fromkeys(set(slots).difference(fill.page), ticket))
+        self._sender.has_room(node)
+
+    def stop(self) -> None:
+        """Slots have other holders now, who will ask for what they lack."""
+        self._fills.clear()
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._fills
+
+    def is_ready(self, now: float) -> bool:
+        """Whether `tick` would do something at once."""
+        return any(self._may_go_on(fill, now) for fill in self._fills.values())
+
+    def _pressure(self, fill: _Fill) -> int:
+        return self._sender.pressure_of(fill.node) if fill.node else self._tiering.pressure
+
+    def _may_go_on(self, fill: _Fill, now: float) -> bool:
+        is_waiting = fill.is_busy or now < fill.due or self._pressure(fill) & Pressure.BUSY
+        return not is_waiting and self._sender.backlog(fill.node) < MOST_AHEAD_BYTES
+
+    def tick(self, now: float) -> None:
+        """Take one step of each refill."""
+        if self._completeness.incomplete and _SELF not in self._fills:
+            self._begin_own(now)
+        for node, fill in list(self._fills.items()):
+            is_cut = node and not 0 < fill.epoch == self._sender.epoch(node)
+            if is_cut or not fill.tickets or self._pressure(fill) & Pressure.NO_ROOM:
+                del self._fills[node]
+            elif self._may_go_on(fill, now):
+                fill.is_busy = True
+                (self._fetch if fill.keys else self._list)(fill, now)
+
+    def _begin_own(self, now: float) -> None:
+        owned = [
+            slot for slot in self._completeness.incomplete if self._store.directory.owned[slot]
+        ]
+        if not owned:
+            return
+        # Where this node is the only holder, nobody has more than it has.
+        self._completeness.complete([slot for slot in owned if not self._replicas.exist(slot)])
+        if due := set(owned).intersection(self._completeness.due(now)):
+            self.begin(_SELF, tuple(due), self._completeness.ticket)
+
+    def _list(self, fill: _Fill, now: float) -> None:
+        if not any(slot >= fill.position >> WORD_BITS for slot in fill.tickets):
+            fill.position = 0
+        fill.page = sorted(slot for slot in fill.tickets if slot >= fill.position >> WORD_BITS)
+        listing = Listing(b"", fill.page, fill.position, False, PORTION, PORTION)
+        listed = partial(self._listed, fill, listing.seen)
+        if fill.node:
+            self._walk.keys(listing, listed, now)
+        else:
+            self._replicas.keys(b"", fill.page, fill.position, listed, now)
+
+    def _listed(
+        self, fill: _Fill, seen: Seen, page: tuple[list[bytes], int] | None, now: float
+    ) -> None:
+        if page is None or self._fills.get(fill.node) is not fill:
+            fill.is_busy, fill.due = False, now + PAUSE_S
+            return
+        keys, fill.position = page
+        fill.page = [slot for slot in fill.page if slot << WORD_BITS < fill.position]
+        fill.keys = [(key, slot_of(key)) for key in keys]
+        fill.seen = {address: one for address, one in seen.items() if isinstance(one, Record)}
+        self._fetch(fill, now)
+
+    def _fetch(self, fill: _Fill, now: float) -> None:
+        if not fill.node:
+            fill.keys = [(key, slot) for key, slot in fill.keys if self._lacks(key, slot, now)]
+        act, seen, fill.seen = partial(self._deliver, fill), fill.seen, {}
+        looking = Looking(fill.keys, act, None, now + 2 * PATIENCE_S, seen=seen)
+        looking.most_bytes = PORTION_BYTES
+        self._lookup.look(looking, now)
+
+    def _lacks(self, key: bytes, slot: int, now: float) -> bool:
+        place = self._store.place_of(key, slot, now)
+        return place == GONE or not self._store.tier_health.tiers[place].is_readable
+
+    def _deliver(self, fill: _Fill, outcomes: list[Outcome], now: float) -> None:
+        fill.is_busy = False
+        if self._fills.get(fill.node) is not fill:
+            return
+        keys, fill.keys = fill.keys, []
+        for (key, slot), one in zip(keys, outcomes, strict=True):
+            if isinstance(one, Unknown):
+                fill.keys.append((key, slot))
+            elif one is not None and (fill.node or one.place == REMOTE):
+                self._copy(fill.node, key, slot, one, now)
+        self._tiering.make_room(now)
+        if not fill.keys:
+            self._end_page(fill)
+        elif len(fill.keys) == len(keys):
+            fill.due = now + PAUSE_S
+
+    def _copy(self, node: str, key: bytes, slot: int, found: Found, now: float) -> None:
+        self.entries += 1
+        self.bytes += len(found.value)
+        if node:
+            self._sender.fill(node, slot, key, *found[:4])
+        else:
+            self._placer.keep(found.record(key), slot, found.expires, now)
+
+    def _end_page(self, fill: _Fill) -> None:
+        done = tuple(slot for slot in fill.page if slot + 1 << WORD_BITS <= fill.position)
+        fill.page = fill.page[len(done) :]
+        fill.position %= END
+        ticket = min(map(fill.tickets.pop, done), default=0)
+        if fill.node:
+            self._sender.filled(fill.node, done, ticket)
+        else:
+            self._completeness.complete(done, ticket)
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("filled_entries", self.entries),
+            ("filled_bytes", self.bytes),
+            ("slots_being_filled", sum(len(fill.tickets) for fill in self._fills.values())),
+        )

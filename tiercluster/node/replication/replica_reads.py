@@ -1,0 +1,199 @@
+"""An owner's questions to its replicas about entries that it lacks, and a replica's answers.
+
+A replica has every acknowledged change of a key, deletes included. So what it says is the newest
+value, unless a change was on its way when the owner asked, or has been made since. The sender
+removes such a key from the answers (`ReplicationSender.watch`), and the owner asks again.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from tiercluster.cluster.routing.ring import SLOTS, slots_of
+from tiercluster.cluster.wire import (
+    LEFT_OUT,
+    MAX_VALUE_BYTES,
+    MISS,
+    OK,
+    Kind,
+    Refusal,
+    ReplicaGet,
+    ReplicaKeys,
+    ReplicaPage,
+    Reply,
+    Request,
+    Status,
+    Values,
+)
+from tiercluster.cluster.wire.codec import values_of
+from tiercluster.node.effects import Answered, Effects, Origin
+from tiercluster.node.entries.block_reads import PORTION_BYTES
+from tiercluster.node.entries.cold_queue import PATIENCE_S
+from tiercluster.node.entries.lookup import NOT_NOW, Looking, Lookup, Outcome
+from tiercluster.node.entries.packed_index import WORD_BITS
+from tiercluster.node.entries.reads import Gathering
+from tiercluster.node.entries.replicas import Listed
+from tiercluster.node.entries.sight import FAILED, LATER, Found, Keys, Told
+from tiercluster.node.entries.walk import END, Listing, Walk
+from tiercluster.node.peers.requests import PeerRequests
+from tiercluster.node.tiers.entry import NEVER, REMOTE
+
+from .sender import ReplicationSender
+
+ASKED_KEYS = 1000  # in one message
+
+_NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
+
+
+class ReplicaReads:
+    """The owner's side. A replica that answers no ping for ``silent_s`` counts as failed."""
+
+    def __init__(self, sender: ReplicationSender, peers: PeerRequests, silent_s: float) -> None:
+        self._sender = sender
+        self._peers = peers
+        self._silent_s = silent_s
+        self.forget = sender.unwatch
+
+    def exist(self, slot: int) -> bool:
+        return bool(self._sender.replicas_of(slot))
+
+    def get(
+        self, keys: Keys, told: Told, heads: bool, then: Callable[[float], None], now: float,
+        until: float,
+    ) -> bool:  # fmt: skip
+        by_node = defaultdict[str, list[bytes]](list)
+        for key, slot in keys:
+            for node in self._sender.replicas_of(slot):
+                by_node[node].append(key)
+        asks = [
+            (node, some[at : at + ASKED_KEYS])
+            for node, some in by_node.items()
+            for at in range(0, len(some), ASKED_KEYS)
+        ]
+        waiting, sent_at = len(asks), now
+
+        def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
+            nonlocal waiting
+            is_silent = reply is None and node in self._sender.contact.silent(now, self._silent_s)
+            found = _found(reply, len(asked), sent_at) or [FAILED if is_silent else LATER] * len(
+                asked
+            )
+            for key, one in zip(asked, found, strict=True):
+                if one is not None and key in told and not isinstance(told[key], Found):
+                    told[key] = one
+            waiting -= 1
+            if not waiting:
+                then(now)
+
+        self._sender.watch(told, [key for _, asked in asks for key in asked])
+        for node, asked in asks:
+            fields, done = ReplicaGet(tuple(asked), heads), partial(finish, node, asked)
+            patience_s = min((until - now) / 2, PATIENCE_S)
+            if not self._peers.ask(node, Kind.REPLICA_GET, fields, b"", done, now, patience_s):
+                done(None, now)
+        return bool(asks)
+
+    def keys(
+        self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float
+    ) -> None:
+        by_node = defaultdict[str, list[int]](list)
+        for slot in slots:
+            for node in self._sender.replicas_of(slot):
+                by_node[node].append(slot)
+        pages: list[ReplicaPage | None] = []
+
+        def finish(reply: Reply | None, now: float) -> None:
+            fields = reply.fields if reply else None
+            pages.append(fields if isinstance(fields, ReplicaPage) else None)
+            if len(pages) == len(by_node):
+                then(_joined(pages), now)
+
+        for node, its in by_node.items():
+            asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS))
+            if not self._peers.ask(node, Kind.REPLICA_KEYS, asked, b"", finish, now, PATIENCE_S):
+                finish(None, now)
+        if not by_node:
+            then(([], END), now)
+
+
+def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
+    """The replica's entries; empty if this is no answer. Their TTLs count from the question."""
+    values = reply.fields if reply else None
+    if reply is None or not isinstance(values, Values):
+        return []
+    columns = values.sizes, values.flags, values.versions, values.ttls
+    sizes = [max(size, 0) for size in values.sizes]
+    if {*map(len, columns)} != {count} or sum(sizes) != len(reply.body):
+        return []
+    return [
+        Found(version, flags, NEVER if ttl is None else sent_at + ttl, value, REMOTE)
+        if size >= 0
+        else (None if size == MISS else LATER)
+        for size, flags, version, ttl, value in zip(
+            *columns, values_of(reply.body, sizes), strict=True
+        )
+    ]
+
+
+def _joined(pages: list[ReplicaPage | None]) -> tuple[list[bytes], int] | None:
+    given = [page for page in pages if page is not None]
+    if len(given) < len(pages):
+        return None
+    end = min(END if page.slot < 0 else page.slot << WORD_BITS | page.word for page in given)
+    return [*{key: None for page in given for key in page.keys}], end
+
+
+class ReplicaAnswers:
+    """The replica's side. ``may_tell`` takes slots and the version of the asker's map."""
+
+    def __init__(
+        self, lookup: Lookup, walk: Walk, effects: Effects,
+        may_tell: Callable[[Sequence[int], int], bool],
+    ) -> None:  # fmt: skip
+        self._lookup = lookup
+        self._walk = walk
+        self._effects = effects
+        self._may_tell = may_tell
+
+    def get(self, request: Request, origin: Origin, now: float) -> Answered | None:
+        asked = request.fields
+        assert isinstance(asked, ReplicaGet)
+        slots, count = slots_of(asked.keys), len(asked.keys)
+
+        def answer(outcomes: list[Outcome], now: float) -> Answered:
+            if not self._may_tell(slots, request.map_version):
+                return _NO_REPLICA
+            sizes = [MISS if one is None else LEFT_OUT for one in outcomes]
+            gathering = Gathering(True, sizes, [0] * count, [b""] * count)
+            for index, one in enumerate(outcomes):
+                if isinstance(one, Found):
+                    gathering.fill(index, one._replace(value=b"") if asked.heads else one)
+            return gathering.answer(now, MAX_VALUE_BYTES)
+
+        if not self._may_tell(slots, request.map_version):
+            return _NO_REPLICA
+        keys, until = list(zip(asked.keys, slots, strict=True)), now + PATIENCE_S / 2
+        looking = Looking(keys, answer, origin, until, asked.heads, most_bytes=PORTION_BYTES)
+        return self._lookup.look(looking, now)
+
+    def keys(self, request: Request, origin: Origin, now: float) -> Answered | None:
+        asked = request.fields
+        assert isinstance(asked, ReplicaKeys)
+        slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
+
+        def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
+            if page is None or not self._may_tell(slots, request.map_version):
+                self._effects.answer(origin, NOT_NOW)
+                return
+            keys, end = page
+            after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
+            self._effects.answer(origin, (OK, ReplicaPage(tuple(keys), *after), b""))
+
+        if not self._may_tell(slots, request.map_version):
+            return _NO_REPLICA
+        self._walk.keys(
+            Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word), listed, now
+        )
+        return None
