@@ -260,7 +260,7 @@ def cold_markers() -> tuple[bytes, ...]:
 def blocks() -> tuple[bytes, ...]:
     """Warm and cold blocks without their checksums, and zstd frames that no tier would write."""
     values = (bytes(100), b"ab" * 50_000, b"x", random.Random(1).randbytes(300))
-    records = [Record(b"\0k%d" % n, n, n, 1e9 + n, value) for n, value in enumerate(values)]
+    records = [Record(b"\0k%d" % n, n, n, value) for n, value in enumerate(values)]
     made = [Packer().pack(some)[8:] for some in (records, records[:1], records[2:])]
     text = b"".join(b"%d;" % number for number in range(200))
     other = zstandard.ZstdCompressor(level=3, write_checksum=True, write_content_size=False)

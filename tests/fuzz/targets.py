@@ -33,7 +33,7 @@ from tiercluster.cluster.wire.codec import (
 from tiercluster.node.cold import clean
 from tiercluster.node.cold.blocks import Damaged
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.tiers.blocks import Packer, records_of
+from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
 from tiercluster.node.workers.http import HEADERS, _handler
 from tiercluster.node.workers.member_reports import MemberReports
 from tiercluster.node.workers.page import StatusPage
@@ -223,7 +223,7 @@ def block(data: bytes) -> None:
     if isinstance(plain, Failure):
         assert plain.kind is FailureKind.CORRUPT
         return
-    for record in records_of(plain):
+    for record in filter(None, (record_at(plain, at) for at in range(MOST_ENTRIES))):
         assert type(record.key) is type(record.value) is bytes
         assert 0 <= record.flags < 256
 

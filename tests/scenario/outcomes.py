@@ -25,7 +25,7 @@ all        stored@hot        stored@hot        stored@remote     stored@remote  
 add        UP                DRAINING          DRAINED           DOWN              RECOVERING
 hot        refused@hot       refused@hot       refused@warm      refused@remote    refused@remote
 warm       refused@warm      refused@warm      refused@cold      refused@remote    refused@remote
-cold       refused@cold      refused@cold      refused@remote    refused@remote    refused@remote
+cold       refused@cold      refused@cold      refused@hot       refused@remote    refused@remote
 all        refused@hot       refused@hot       refused@remote    refused@remote    refused@remote
 
 replace    UP                DRAINING          DRAINED           DOWN              RECOVERING
@@ -54,26 +54,26 @@ all        6@hot             6@hot             6@remote          6@remote       
 
 touch      UP                DRAINING          DRAINED           DOWN              RECOVERING
 hot        touched@hot       touched@hot       touched@warm      touched@remote    touched@remote
-warm       touched@hot       touched@hot       touched@hot       touched@hot       touched@hot
-cold       touched@hot       touched@hot       touched@hot       touched@hot       touched@hot
+warm       touched@warm      touched@warm      touched@cold      touched@remote    touched@remote
+cold       touched@cold      touched@cold      touched@hot       touched@remote    touched@remote
 all        touched@hot       touched@hot       touched@remote    touched@remote    touched@remote
 
 peek       UP                DRAINING          DRAINED           DOWN              RECOVERING
 hot        seen@hot          seen@hot          seen@warm         seen@remote       seen@remote
 warm       seen@warm         seen@warm         seen@cold         seen@remote       seen@remote
-cold       seen@cold         seen@cold         seen@remote       seen@remote       seen@remote
+cold       seen@cold         seen@cold         seen@hot          seen@remote       seen@remote
 all        seen@hot          seen@hot          seen@remote       seen@remote       seen@remote
 
 scan       UP                DRAINING          DRAINED           DOWN              RECOVERING
-hot        listed@hot        listed@hot        listed@warm       unlisted@remote   unlisted@remote
-warm       listed@warm       listed@warm       listed@cold       unlisted@remote   unlisted@remote
-cold       listed@cold       listed@cold       unlisted@remote   unlisted@remote   unlisted@remote
-all        listed@hot        listed@hot        unlisted@remote   unlisted@remote   unlisted@remote
+hot        listed@hot        listed@hot        listed@warm       listed@remote     listed@remote
+warm       listed@warm       listed@warm       listed@cold       listed@remote     listed@remote
+cold       listed@cold       listed@cold       listed@hot        listed@remote     listed@remote
+all        listed@hot        listed@hot        listed@remote     listed@remote     listed@remote
 
 clear      UP                DRAINING          DRAINED           DOWN              RECOVERING
 hot        cleared-1         cleared-1         cleared-1         cleared-0         cleared-0
-warm       cleared-1         cleared-1         cleared-1         cleared-0         cleared-0
-cold       cleared-1         cleared-1         cleared-0         cleared-0         cleared-0
+warm       cleared-1         cleared-1         cleared-1         cleared-1         cleared-1
+cold       cleared-1         cleared-1         cleared-1         cleared-1         cleared-1
 all        cleared-1         cleared-1         cleared-0         cleared-0         cleared-0
 
 promote    UP                DRAINING          DRAINED           DOWN              RECOVERING
@@ -85,11 +85,11 @@ all        5@hot             5@hot             5@remote          5@remote       
 demote     UP                DRAINING          DRAINED           DOWN              RECOVERING
 hot        5@warm            5@hot             5@cold            5@remote          5@remote
 warm       5@cold            5@warm            5@cold            5@hot             5@hot
-cold       miss              5@cold            5@hot             5@hot             5@hot
+cold       miss              miss              5@hot             5@hot             5@hot
 all        5@warm            5@warm            5@remote          5@remote          5@remote
 
 hand-off   UP                DRAINING          DRAINED           DOWN              RECOVERING
-hot        5@hot             5@warm            5@warm            5@remote          5@remote
+hot        5@hot             5@warm            5@warm            5@warm            5@warm
 warm       5@warm            5@cold            5@cold            5@hot             5@hot
 cold       5@cold            5@hot             5@hot             5@hot             5@hot
 all        5@hot             5@hot             5@remote          5@remote          5@remote
@@ -106,10 +106,10 @@ replace     stored@hot      stored@warm     stored@hot      refused         refu
 cas         stored@hot      stored@warm     stored@hot      refused         refused         refused         refused         refused         refused         refused
 delete      deleted         deleted         deleted         absent          absent          absent          absent          absent          absent          absent
 incr        6@hot           6@warm          6@hot           absent          absent          absent          absent          absent          absent          absent
-touch       touched@hot     touched@warm    touched@hot     absent          absent          absent          absent          absent          absent          absent
+touch       touched@cold    touched@warm    touched@cold    absent          absent          absent          absent          absent          absent          absent
 peek        seen@cold       seen@warm       seen@cold       absent          absent          absent          absent          absent          absent          absent
 scan        listed@cold     listed@warm     listed@cold     unlisted      unlisted      unlisted      unlisted      unlisted      unlisted      unlisted
-clear       cleared-1       cleared-1       cleared-1       cleared-0       cleared-0       cleared-0       cleared-0       cleared-0       cleared-0       cleared-0
+clear       cleared-1       cleared-1       cleared-1       cleared-0       cleared-0       cleared-0       cleared-1       cleared-1       cleared-0       cleared-0
 promote     5@hot           5@warm          5@hot           miss            miss            miss            miss            miss            miss            miss
 demote      5@cold          5@cold          5@cold          miss            miss            miss            miss            miss            miss            miss
 hand-off    5@cold          5@warm          5@cold          miss            miss            miss            miss            miss            miss            miss

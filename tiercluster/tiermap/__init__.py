@@ -74,6 +74,7 @@ from .types import (
 __all__ = [
     "DEFAULT_MAX_UNAVAILABLE",
     "DEFAULT_REPLICAS",
+    "FORCED",
     "LEAST_FOR_COPIES",
     "MAX_COMMAND_BYTES",
     "MAX_EVENTS",
@@ -84,7 +85,6 @@ __all__ = [
     "ON_ETCD",
     "PROTOCOL",
     "SLOW",
-    "FORCED",
     "STOPPED",
     "TIERS",
     "AdminState",

@@ -84,9 +84,10 @@ class ShardAgainstHistories(KeyHistories):
     @rule(name=names)
     def cas(self, name: int) -> None:
         status, found = self.at_once(Peek((key(name),)))
+        if status is Status.RETRY:
+            return
         assert isinstance(found, Peeked)
-        version = found.versions[0]
-        if status is not Status.OK or not version:
+        if not (version := found.versions[0]):
             return
         for value in (self.fresh(False), b"old"):
             status, stored = self.at_once(put(key(name), value, Mode.CAS, version), value)
@@ -120,6 +121,9 @@ class ShardAgainstHistories(KeyHistories):
     @rule(chosen=several)
     def delete(self, chosen: list[int]) -> None:
         status, _ = self.at_once(Delete(tuple(map(key, chosen))))
+        if status is Status.RETRY:  # nobody knows whether they exist
+            assert self.world.peer.is_dead
+            return
         assert status is Status.OK
         for name in chosen:
             self.may_be(name, None)
@@ -149,7 +153,10 @@ class ShardAgainstHistories(KeyHistories):
         keys: list[bytes] = []
         cursor = 0
         while cursor >= 0:
-            _, page = self.at_once(Scan(b"\0", cursor, 100))
+            status, page = self.at_once(Scan(b"\0", cursor, 100))
+            if status is Status.RETRY:
+                assert self.world.peer.is_dead or self.world.cold.failing
+                break
             assert isinstance(page, Page)
             keys, cursor = keys + list(page.keys), page.cursor
         return keys
@@ -242,9 +249,8 @@ class ShardAgainstHistories(KeyHistories):
         entries = [entry for slot in range(SLOTS) for entry in store.directory.entries(slot)]
         assert sum(entry.cost for entry in entries) == hot.size_bytes <= hot.capacity
         assert len(entries) == store.directory.count
-        lent = MOST_LENT_BYTES if COLD in store.tier_health.writable else 0
-        is_settled = not self.world.shard._tiering.was_full
-        assert packed.warm.size_bytes <= packed.warm.capacity + lent or not is_settled
+        lent = MOST_LENT_BYTES if self.world.shard._tiering.was_full else 0
+        assert packed.warm.size_bytes <= packed.warm.capacity + lent
         for entry in entries:
             assert packed.index.find(entry.key, slot_of(entry.key)) is None, entry
         if packed.unreleased or any(mark.cut for mark in store.clears):

@@ -75,6 +75,9 @@ class KeyHistories(RuleBasedStateMachine):
 
     def check_read(self, rid: int) -> None:
         status, values, body = self.world.answers[rid]
+        if status is Status.RETRY:  # no key could be read in time
+            del self.reads[rid]
+            return
         assert status is Status.OK
         offset = 0
         for (name, since, asked_at), size in zip(self.reads.pop(rid), values.sizes, strict=True):

@@ -8,7 +8,7 @@ from dataclasses import replace
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.shard_world import CLIENT, KINDS, key, settings
 from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.wire import (
     Confirmed,
     Fields,
@@ -147,6 +147,8 @@ def named(rid: int, counts: bool = False) -> bytes:
 
 
 def taken_over(world: World) -> None:
+    """n3 dies. n1 had all its entries."""
+    world.core._engine.replica_state.filled("n3", tuple(range(SLOTS)))
     world.use(map_of(2, N1, N2, down(N3, 2)))
     world.now += 0.1
     world.granted()

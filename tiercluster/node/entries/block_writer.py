@@ -65,6 +65,8 @@ class BlockWriter:
         leaving.seal()
         for number, block in leaving.by_number.items():
             yield number, block.data, leaving
+        if excess_bytes > 0 and warm.by_number and not warm.by_number[warm.first].data:
+            warm.seal()  # large values have come since it was opened
         for number, block in warm.by_number.items():
             if excess_bytes <= 0:
                 break

@@ -13,7 +13,6 @@ from tiercluster.node.changes import Batch, Replication
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, HOT, REMOTE, WARM
 
-from .completeness import NO_ROOM_S
 from .sight import GONE
 from .store import EntryStore
 from .tiering import Tiering
@@ -47,14 +46,13 @@ class Placer:
             needs_disk and size > store.packed.disk.largest
         ):
             return GONE
-        store.lose((slot,), "dropped")
+        store.drop(slot, now)
         return REMOTE
 
     def keep(self, record: Record, slot: int, expires: float, now: float) -> None:
         """`put` for the copy of an entry that another node has."""
         if self.put(record, slot, expires, now) == GONE:
-            self._store.lose((slot,), "dropped")
-            self._store.completeness.postponed[slot] = now + NO_ROOM_S
+            self._store.drop(slot, now)
 
     def put_in_hot(
         self, key: bytes, slot: int, value: bytes, flags: int, expires: float, version: int = 0

@@ -46,7 +46,7 @@ class Gathering:
         if self.meta:
             self.entries[index] = found
 
-    def answer(self, now: float, most_bytes: int = MAX_BODY_BYTES) -> Answered:
+    def answer(self, now: float, most_bytes: int) -> Answered:
         """Values beyond ``most_bytes``, which is at least the largest value, are left out."""
         for index, total in enumerate(accumulate(map(len, self.chunks))):
             if total > most_bytes and self.sizes[index] > 0:
@@ -184,7 +184,7 @@ class ReadVerbs:
                     self._store.directory.hit(key, slot)
                 elif retention.note_hit(key, one):
                     self._tiering.promote(key, slot, one, now)
-            return gathering.answer(now)
+            return gathering.answer(now, MAX_BODY_BYTES)
 
         until, looks = (now + until_of(origin, now)) / 2, 0 if asked.at_once else LOOKS
         return self._lookup.look(Looking(wanted, answer, origin, until, looks=looks), now)

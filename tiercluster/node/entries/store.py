@@ -14,7 +14,7 @@ from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
 from tiercluster.node.tiers.hot import HotTier
 
 from .clears import Clears
-from .completeness import Completeness
+from .completeness import NO_ROOM_S, Completeness
 from .directory import Directory
 from .packed import PackedEntries
 from .sight import FAILED, GONE, LACKING, OUT, Below, Found, Seen, Sight, Unknown
@@ -199,6 +199,11 @@ class EntryStore:
         if count:
             self.left[reason] += count
             self.completeness.lose(self.directory.kept if slots is None else slots)
+
+    def drop(self, slot: int, now: float) -> None:
+        """No tier took an entry of this slot. A refill would only bring it here to be dropped."""
+        self.lose((slot,), "dropped")
+        self.completeness.postponed[slot] = now + NO_ROOM_S
 
     def discard(self, slot: int, address: int) -> None:
         """Give up a packed entry that cannot be read."""

@@ -168,7 +168,8 @@ class Tiering:
     ) -> bool:
         """Pack an entry that has left its place; False if it is lost, as no tier takes it."""
         is_moved = self.put(record, slot, expires, now, to or (WARM, COLD)) != GONE
-        self._store.lose((slot,), "dropped", not is_moved)
+        if not is_moved:
+            self._store.drop(slot, now)
         return is_moved
 
     def put(self, record: Record, slot: int, expires: float, now: float, to: Sequence[int]) -> int:
@@ -208,11 +209,11 @@ class Tiering:
         """What this node cannot take now, as `Pressure` flags."""
         writable, leaving = self._tier_health.writable, self._packed.leaving.size_bytes
         flags = Pressure.MARKS * (self._store.clears.count >= 2 * MOST_MARKS)
+        if COLD not in writable:  # half of a tier is kept for what is on its way, and for writes
+            in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
+            in_warm = WARM in writable and self._above(2) < 0
+            return flags | Pressure.NO_ROOM * (not (in_hot or in_warm))
         excess = self._above(LEAVING_SHARE)
-        if COLD not in writable:
-            hot, room = self._store.hot, self.room_bytes[HOT]
-            in_hot = HOT in writable and hot.size_bytes < room - room // LEAVING_SHARE
-            return flags | Pressure.NO_ROOM * (not in_hot and (WARM not in writable or excess > 0))
         if excess <= 0 and not leaving:
             return flags
         lent = max(0, self._above()) + leaving

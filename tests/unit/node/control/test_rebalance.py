@@ -16,4 +16,4 @@ def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], mov
     for member in members:
         watch.heard(member.id, member.incarnation, 9, is_whole=True)
     tier_map = TierMap("c", 9, 9, members, old_ring=(("n1", 1.0), ("n2", 1.0)))
-    assert bool(watch.desires(tier_map, 0.0)) is moves
+    assert bool(watch.desires(tier_map)) is moves

@@ -41,4 +41,4 @@ def test_a_bulk_write_replaces_values_below_hot() -> None:
     store_all(world, [(name, b"old", 1, None) for name in range(3)])
     world.recover(Tier.HOT)
     store_all(world, [(name, b"new", 1, None) for name in range(3)])
-    assert world.shard._store.packed.count == 0
+    assert world.shard._store.packed.index.count == 0

@@ -7,13 +7,12 @@ import random
 
 import pytest
 
-from tests.unit.node.shard_world import NOISE, World, key, noise, only
+from tests.unit.node.shard_world import World, counter, key, noise, only
 from tests.unit.node.shard_world import settings as node_settings
-from tiercluster.cluster.wire import Get, Store, Stored
+from tiercluster.cluster.wire import Get, Status, Store, Stored
 from tiercluster.node.cold_messages import ColdDied, ColdRead, ColdWrite
-from tiercluster.node.entries import backpressure
+from tiercluster.node.entries import tiering
 from tiercluster.node.entries.block_reads import PORTION
-from tiercluster.node.entries.block_writer import MOST_LEAVING_BYTES
 from tiercluster.node.entries.cold_queue import BATCH, WINDOW
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.latency import IDLE
@@ -119,14 +118,15 @@ def test_what_waits_too_long_for_the_window_is_shed_and_does_not_count() -> None
     assert world.shard.stats().paces[2][0].operations == WINDOW
 
 
-def test_a_disk_that_takes_no_more_answers_not_stored_and_the_old_value_is_gone() -> None:
-    world = only(Tier.COLD, config=node_settings(cold=64 * MiB))
+def test_a_value_that_only_a_failing_disk_took_is_not_stored_and_the_old_one_is_gone() -> None:
+    world = only(Tier.COLD)
     world.store("k", b"old")
-    world.hold_cold = True
-    for number in range(20):
-        world.send(Store(0, (key(number),), (MiB // 2,), b"\0", (None,)), NOISE[: MiB // 2])
+    world.cold.failing = FailureKind.IO_ERROR
     refused = world.send(Store(0, (key("k"),), (1,), b"\0", (None,)), b"v")
+    world.tick(0.03, 30)
     assert world.answers[refused][1] == Stored((0,))
+    world.cold.failing = None
+    world.recover(Tier.COLD, keep=True)
     assert world.get("k") is None
 
 
@@ -137,7 +137,7 @@ def test_a_full_inbox_of_the_process_counts_for_nothing() -> None:
     while world.cold_waiting:
         world.shard.cold_shed(world.cold_waiting.popleft(), world.now)
         world.run()
-    assert all(world.answers[rid][1].sizes == (-1,) for rid in rids)
+    assert all(world.answers[rid][0] is Status.RETRY for rid in rids)
     assert tally(world)[0] == 0
     world.hold_cold = False
     assert world.get(0) == b"v"
@@ -193,7 +193,7 @@ def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() ->
     world.run()
     assert all(rid in world.answers for rid in waiting)
     assert all(world.get(one) == noise(one)[:30_000] for one in range(number))
-    assert world.shard._tiering.outrun == world.shard._tiering.dropped == 0
+    assert counter(world, "dropped_disk_too_slow") == counter(world, "dropped") == 0
 
 
 def test_a_writer_waits_no_longer_than_its_deadline_allows() -> None:
@@ -228,32 +228,30 @@ def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> Non
     world.hold_cold = False
     world.run()
     assert all(rid in world.answers for rid in rids)
-    assert world.shard._tiering.backpressure.lent_bytes == 0
+    assert world.shard._store.packed.warm.size_bytes <= MiB
     assert all(world.get(number) == noise(number) for number in range(1000, 1800))
 
 
 @pytest.mark.parametrize("below", [(Tier.WARM, Tier.COLD), (Tier.COLD,)])
-def test_memory_is_lent_only_to_writers_that_still_wait(below: tuple[Tier, ...]) -> None:
+def test_writers_that_wait_no_longer_are_refused_before_anything_is_dropped(
+    below: tuple[Tier, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tiering, "MOST_LENT_BYTES", 32 * MiB)
     world = only(Tier.HOT, *below, config=node_settings(cold=64 * MiB))
-    world.hold_cold = True
-    packed = world.shard._store.packed
-    for number in range(6):
-        rids = burst(world, 4, 400 * number)
+    world.hold_cold, packed = True, world.shard._store.packed
+    rids = []
+    for number in range(10):
+        rids += burst(world, 1, 100 * number)
+        world.shard.held_up(0.11)  # the disk is slow, and never late
         world.tick(0.11)
-        assert all(rid in world.answers for rid in rids)
-        assert packed.warm.size_bytes <= MiB
-        assert packed.leaving.size_bytes <= MOST_LEAVING_BYTES + 12 * MiB
-
-
-def test_a_loan_that_has_ended_is_not_made_again_for_the_next_writer() -> None:
-    world = only(Tier.HOT, Tier.COLD, config=node_settings(cold=64 * MiB))
-    world.hold_cold = True
-    for number in range(600):
-        value = noise(number)
-        world.send(Store(0, (key(number),), (len(value),), b"\0", (None,)), value, world.now + 0.2)
-        world.shard.held_up(0.01)  # the disk is slow, and never late
-        world.tick(0.01)
-    assert world.shard._store.packed.leaving.size_bytes < MOST_LEAVING_BYTES + MiB
+    assert packed.warm.size_bytes + packed.leaving.size_bytes < 21 * MiB
+    statuses = [world.answers[rid][0] for rid in rids]
+    taken = statuses.count(Status.OK)
+    assert statuses[taken:] == [Status.RETRY] * (10 - taken) != []
+    world.hold_cold = False
+    world.run()
+    assert all(world.get(number) == noise(number) for number in range(100 * taken))
+    assert world.store("later", b"v")
 
 
 def test_a_large_value_on_its_way_to_the_disk_holds_up_no_other_write() -> None:
@@ -282,12 +280,13 @@ def test_many_bulk_reads_wait_for_a_disk_that_answers_each_as_long_as_it_can() -
 
 
 def test_no_more_is_lent_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backpressure, "MOST_LENT_BYTES", 2 * MiB)
+    monkeypatch.setattr(tiering, "MOST_LENT_BYTES", MiB // 2)
     world = World()
     world.hold_cold = True
-    burst(world, 4)
-    assert 2 * MiB < world.shard._store.packed.warm.size_bytes <= 3 * MiB
-    assert world.shard._tiering.outrun
+    burst(world, 1)
+    assert MiB < world.shard._store.packed.warm.size_bytes <= 1.5 * MiB
+    assert counter(world, "dropped_disk_too_slow")
+    assert counter(world, "slots_to_fill")
 
 
 def test_a_read_leaves_no_cycle_behind() -> None:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import World, fill, key, noise, only
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import DeletePrefix
-from tiercluster.node.entries.scans import END
+from tiercluster.cluster.wire import DeletePrefix, Touch
+from tiercluster.node.entries.scans import LAST
 from tiercluster.tiermap import Tier
 
 
@@ -27,7 +26,7 @@ def test_blocks_whose_entries_have_all_expired_are_never_written() -> None:
     world.hold_cold = True
     for number in range(25):
         world.store(number, noise(number), ttl=1.0)
-    world.now += 2
+    world.tick(0.25, times=10)
     fill(world, 8)
     world.tick(times=2)
     assert world.cold_waiting == type(world.cold_waiting)()
@@ -45,12 +44,12 @@ def test_what_ticks_have_missed_is_swept_by_the_next_but_never_all_at_once() -> 
 
 
 def touched_in_warm(later: int) -> World:
-    """Only "kept" is alive, by a touch as a replica applies it. ``later`` entries followed it."""
+    """Only "kept" is alive, by a touch. ``later`` entries followed it."""
     world = only(Tier.WARM, Tier.COLD)
-    version = world.store("kept", b"v", ttl=1.0)
+    world.store("kept", b"v", ttl=1.0)
     for number in range(later):
         world.store(number, noise(number), ttl=1.0)
-    world.shard._store.packed.retime(key("kept"), slot_of(key("kept")), version, world.now + 99)
+    world.ask(Touch((key("kept"),), 99.0))
     world.now += 2
     return world
 
@@ -67,6 +66,6 @@ def test_a_touched_entry_outlives_the_expiry_of_its_block(later: int) -> None:
 def test_a_touched_entry_counts_when_its_prefix_is_deleted() -> None:
     world = touched_in_warm(0)
     steps = [world.ask(DeletePrefix(key("ke"), 0))]
-    while steps[-1].cursor != END:
+    while steps[-1].cursor != LAST:
         steps.append(world.ask(DeletePrefix(key("ke"), steps[-1].cursor)))
     assert sum(step.count for step in steps) == 1

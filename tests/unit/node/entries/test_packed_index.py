@@ -2,37 +2,91 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from unittest.mock import patch
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from tests.unit.node.shard_world import World, fill, noise, only, settings
+from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.routing.ring import SLOTS
-from tiercluster.cluster.wire import Delete, Store
-from tiercluster.node.entries.lost_blocks import REMEMBERED_S
-from tiercluster.node.entries.packed_index import BLOCK_MASK, WORD_BYTES, IndexSize, PackedIndex
+from tiercluster.cluster.wire import Delete, Store, wire_key
+from tiercluster.node.entries import packed_index
+from tiercluster.node.entries.cold_disk import ColdDisk
+from tiercluster.node.entries.packed_index import (
+    ADDRESS_BITS,
+    ALL_WORDS,
+    ROW_BYTES,
+    PackedIndex,
+    word_of,
+    words_of,
+)
 from tiercluster.node.entries.tiering import FREE_INDEX_BYTES
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.tier_stats import _room
 from tiercluster.node.tiers.blocks import MOST_ENTRIES
+from tiercluster.node.tiers.entry import NEVER
+from tiercluster.node.tiers.warm import Block, Numbers
 from tiercluster.tiermap import Tier
 
+BLOCKS = 2**ADDRESS_BITS // MOST_ENTRIES  # then addresses wrap around
 
-@pytest.mark.parametrize("base", [0, BLOCK_MASK - 4, 3 * BLOCK_MASK])
-def test_pruning_keeps_the_words_of_the_blocks_that_are_left(base: int) -> None:
-    index = PackedIndex(size := IndexSize())
-    for tag in range(10):
-        index.add(5, tag, (base + tag & BLOCK_MASK) * MOST_ENTRIES + 63)
-    index.prune(5, 0, range(base + 2, base + 5), range(base + 8, base + 10))
-    assert [tag for tag in range(10) if index.find(5, tag)] == [2, 3, 4, 8, 9]
-    assert size == IndexSize(words=5, slots=1)
+
+@pytest.mark.parametrize("base", [0, BLOCKS - 4, 3 * BLOCKS])
+def test_pruning_keeps_the_rows_of_the_blocks_that_are_left(base: int) -> None:
+    index = PackedIndex(numbers := Numbers())
+    numbers.last = base + 10
+    for at in range(10):
+        index.put(key(at), 5, (base + at) * MOST_ENTRIES + 63, 1.0 if at == 9 else NEVER)
+    (part,) = index.parts[5]
+    index.prune(5, part, 2.0, range(base + 6, base + 11), lambda at: at >> 6 != base + 2)
+    assert [at for at in range(10) if index.find(key(at), 5)] == [2, 6, 7, 8]
+    assert index.find(key(6), 5) == ((base + 6) * MOST_ENTRIES + 63, NEVER)
+    assert index.count == 4
+
+
+@given(st.lists(st.tuples(st.sampled_from("ppprc"), st.integers(0, 2), st.integers(0, 20))))
+def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, int, int]]) -> None:
+    index, model = PackedIndex(numbers := Numbers()), dict[bytes, tuple[int, float]]()
+    numbers.last = len(steps) + 1
+    with patch.object(packed_index, "MOST_ROWS", 3):
+        for address, (verb, namespace, number) in enumerate(steps, 1):
+            name = wire_key(b"%d" % namespace, b"%d" % number)
+            if verb == "p":
+                index.put(name, 0, address, address / 2)
+                model[name] = address, address / 2
+            elif verb == "r":
+                assert index.remove(name, 0) == model.pop(name, (0,))[0]
+            else:
+                index.cut(0, words_of(name[:2]))
+                model = {other: row for other, row in model.items() if other[:2] != name[:2]}
+    assert {name: index.find(name, 0) for name in model} == model
+    assert list(index.rows(0, ALL_WORDS)) == sorted((word_of(n), *row) for n, row in model.items())
+    assert index.count == len(model)
+
+
+def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> None:
+    index, disk = PackedIndex(numbers := Numbers()), ColdDisk(2**30)
+    block, count = Block(), 40_000
+    block.count, block.live = 8, 255
+    keys = [key(at) for at in range(count)]
+    tracemalloc.start()
+    for at, name in enumerate(keys):
+        if at % 8 == 0:
+            disk.add(numbers.next(), disk.reserve(1), block)
+        index.put(name, at % 16, numbers.last * MOST_ENTRIES + at % 8, NEVER)
+    size_bytes, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert size_bytes / count <= 32
+    assert index.size_bytes + disk.table_bytes == pytest.approx(size_bytes, rel=0.1)
 
 
 @pytest.mark.parametrize(("index_mib", "excess_mib"), [(0.5, 0), (1.2, 0), (2.0, 0.75)])
 def test_the_index_takes_its_room_from_the_tiers(index_mib: float, excess_mib: float) -> None:
     world = World()  # a MiB of hot, and one of warm
     store = world.shard._store
-    store.packed.index_size.words = int(FREE_INDEX_BYTES + index_mib * MiB) // WORD_BYTES
+    store.packed.index.count = int(FREE_INDEX_BYTES + index_mib * MiB) // ROW_BYTES
     world.tick()
     fill(world, 100)
     held_mib = (store.hot.size_bytes + store.packed.warm.size_bytes) / MiB
@@ -49,10 +103,9 @@ def test_the_index_takes_its_room_from_the_tiers(index_mib: float, excess_mib: f
 def test_the_index_forgets_what_no_tier_has_any_more(tiers: tuple[Tier, ...]) -> None:
     world = only(*tiers, config=settings(cold=MiB))
     fill(world, 200)
-    world.tick(REMEMBERED_S)
     world.tick(0.25, times=SLOTS // 10)
     there = sum(world.get(number) is not None for number in range(200))
-    assert 30 < there == world.shard._store.packed.count < 100
+    assert 30 < there == world.shard._store.packed.index.count < 100
 
 
 def test_a_namespace_without_entries_takes_no_memory() -> None:
@@ -60,16 +113,16 @@ def test_a_namespace_without_entries_takes_no_memory() -> None:
     keys = tuple(b"\3%03dkey" % number for number in range(100))
     world.ask(Store(0, keys, (0,) * 100, bytes(100), (None,)))
     packed = world.shard._store.packed
-    assert len(packed.indexes) == 100
+    assert packed.index.count == 100
     world.ask(Delete(keys))
     world.tick(0.25, times=2)
-    assert (packed.indexes, packed.index_size) == ({}, IndexSize())
+    assert (packed.index.count, packed.warm.size_bytes) == (0, 0)
 
 
 def test_a_node_at_rest_leaves_its_index_alone() -> None:
     world = World()
     fill(world, 300)
-    world.tick(0.25, times=4)
+    world.tick(0.25, times=12)
     with patch.object(PackedIndex, "prune") as prune:
-        world.tick(0.25, times=4)
+        world.tick(0.25, times=12)
     prune.assert_not_called()

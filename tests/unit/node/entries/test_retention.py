@@ -6,13 +6,11 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from tests.unit.node.shard_world import World, counter, fill, key, noise, settings
+from tests.unit.node.shard_world import World, counter, fill, key, noise, only, settings
 from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.wire import DeletePrefix
 from tiercluster.node.cold_messages import ColdRead
-from tiercluster.node.entries.read_marks import PAGE_BLOCKS, PAGE_BYTES, ReadMarks
 from tiercluster.node.settings import MiB
-from tiercluster.node.tiers.blocks import MOST_ENTRIES
 from tiercluster.tiermap import Tier
 
 ROOM = 200  # about this many values of `noise` fit into all tiers, 139 of them on disk
@@ -164,8 +162,7 @@ def being_read() -> World:
 
 def retime(world: World) -> None:
     """As a replica does for a touch."""
-    version = (1 << 40) + 21
-    world.shard._store.packed.retime(key("last"), slot_of(key("last")), version, world.now + 1)
+    world.shard._store.retime(key("last"), slot_of(key("last")), world.now + 1)
 
 
 def write_to_warm(world: World) -> None:
@@ -224,11 +221,26 @@ def test_from_a_full_disk_an_entry_moves_up_at_its_third_read_or_its_last_chance
     assert places == ["cold", "cold", "hot"]
 
 
-def test_marks_take_memory_only_for_blocks_that_are_left() -> None:
-    marks, page = ReadMarks(), PAGE_BLOCKS
-    for number in range(0, 10 * page, page):
-        assert not marks.mark(number * MOST_ENTRIES + 63)
-    assert marks.has_grown
-    marks.prune(range(2 * page + 1, 4 * page), range(9 * page, 10 * page))
-    assert (marks.size_bytes, marks.has_grown) == (3 * PAGE_BYTES, False)
-    assert list(marks.in_block(3 * page)) == [3 * page * MOST_ENTRIES + 63]
+# --- dead bytes ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("size", [100, 3000, 30_000, 200_000])
+def test_dead_bytes_leave_the_disk_before_live_ones(size: int) -> None:
+    world = only(Tier.WARM, Tier.COLD)  # warm does not take the largest
+    count = min(2 * MiB // size, 2000)
+    for number in range(count):
+        world.store(number, noise(number, size))
+    for round_ in range(12):
+        for number in range(40):
+            world.store(f"churn {number}", noise(round_ + number))
+    assert world.cold.oldest > count * size // 200_000 > 0  # the log has gone round
+    assert counter(world, "evicted") == 0 < counter(world, "compacted")
+    assert all(world.get(number) == noise(number, size) for number in range(count))
+
+
+def test_a_disk_that_is_full_of_live_entries_evicts_and_counts_them() -> None:
+    world = World(is_alone=True)
+    fill(world, 2 * ROOM)
+    gone = sum(world.place(number) is None for number in range(2 * ROOM))
+    assert counter(world, "evicted") == gone > 0
+    assert counter(world, "slots_to_fill") == 0

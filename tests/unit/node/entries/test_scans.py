@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.shard_world import World, key
-from tiercluster.cluster.routing.ring import slot_of
+from tests.unit.node.shard_world import World, counter, fill, key, noise, only, put, settings
 from tiercluster.cluster.wire import Count, DeletePrefix, Page, Scan, Status, Store, wire_key
-from tiercluster.node.entries import scans
-from tiercluster.node.entries.directory import BUCKET_SHIFT
+from tiercluster.node.cold_messages import ColdRead
+from tiercluster.node.entries import purge, scans
+from tiercluster.node.entries.purge import AGAIN_S
+from tiercluster.node.entries.walk import PAGE
+from tiercluster.node.settings import MiB
+from tiercluster.tiermap import TIERS, Tier
 
 
 def all_pages(world: World, prefix: bytes, limit: int) -> list[Page]:
@@ -35,28 +38,120 @@ def test_a_scan_gives_each_key_of_its_prefix_once() -> None:
     assert [k for p in all_pages(world, wire_key(b"ns", b""), 50) for k in p.keys] == [other]
 
 
-def test_a_bucket_with_very_many_keys_is_given_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
-    directory = world.shard._store.directory
-    names = [n for n in range(40_000) if _bucket(n) == 0]
-    monkeypatch.setattr(scans, "ENTRIES_A_CALL", len(names) - 1)
-    for name in names:
-        world.store(name, b"")
-    assert len(directory.buckets[0]) > scans.ENTRIES_A_CALL
+@pytest.mark.parametrize("tier", TIERS)
+def test_a_slot_with_very_many_keys_is_given_in_pages(tier: Tier) -> None:
+    world = only(tier)
+    keys = tuple(key(f"{{tag}}{number}") for number in range(2 * PAGE + 10))
+    world.ask(Store(0, keys, (0,) * len(keys), bytes(len(keys)), (None,)))
     pages = all_pages(world, b"\0", 1)
-    assert sorted(k for p in pages for k in p.keys) == sorted(key(n) for n in names)
-    assert max(len(p.keys) for p in pages) < len(names) // 4
+    assert sorted(k for p in pages for k in p.keys) == sorted(keys)
+    assert max(len(p.keys) for p in pages) <= PAGE + 1
 
 
-def _bucket(name: int) -> int:
-    return slot_of(key(name)) >> BUCKET_SHIFT
+def test_a_key_that_moves_between_tiers_during_a_scan_is_listed_once() -> None:
+    world = World(settings(cold=64 * MiB), is_alone=True)
+    fill(world, 100)
+    keys, cursor = list[bytes](), 0
+    while cursor >= 0:
+        page = world.ask(Scan(b"\0", cursor, 1))
+        assert isinstance(page, Page)
+        keys, cursor = keys + list(page.keys), page.cursor
+        world.store(f"other {len(keys) % 20}", noise(0))
+        for _ in range(2):
+            world.get(len(keys) * 7 % 100)
+    assert sorted(k for k in keys if b"other" not in k) == sorted(map(key, range(100)))
 
 
-@pytest.mark.parametrize("cursor", [-2, 256 * 64 + 2, 2**62])
-def test_a_cursor_that_was_never_given_is_refused(cursor: int) -> None:
+def test_a_scan_reads_nothing_of_other_namespaces() -> None:
+    world = only(Tier.COLD)
+    fill(world, 50)
+    world.ask(put(mine := wire_key(b"ns", b"k")), b"v")
+    assert [k for page in all_pages(world, mine[:-1], 100) for k in page.keys] == [mine]
+    assert [len(c.numbers) for c in world.cold.log if isinstance(c, ColdRead)] == [1]
+
+
+@pytest.mark.parametrize("tier", TIERS)
+def test_a_key_that_a_scan_could_not_list_does_not_come_back_with_its_tier(tier: Tier) -> None:
+    world = only(tier)
+    world.store("k", b"v")
+    world.fail(tier)
+    assert [page.keys for page in all_pages(world, b"\0", 100)] == [()]
+    world.recover(tier, keep=True)
+    assert world.get("k") is None
+    assert counter(world, "unreadable") == 1
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        Scan(b"\0", -2, 10),
+        Scan(b"\0", 2**62, 10),
+        Scan(b"", 0, 10),
+        Scan(b"\5ns", 0, 10),
+        DeletePrefix(b"\0", -2),
+        DeletePrefix(b"\5ns", 0),
+    ],
+)
+def test_an_impossible_cursor_or_prefix_is_refused(asked: Scan | DeletePrefix) -> None:
     world = World()
-    assert world.answers[world.send(Scan(b"", cursor, 10))][0] is Status.BAD_REQUEST
-    assert world.answers[world.send(DeletePrefix(b"", cursor))][0] is Status.BAD_REQUEST
+    assert world.answers[world.send(asked)][0] is Status.BAD_REQUEST
+
+
+@pytest.mark.parametrize("tier", TIERS)
+@pytest.mark.parametrize("prefix", [b"\0", b"\0user"], ids=["namespace", "prefix"])
+def test_a_prefix_is_gone_before_anything_is_read_and_later_writes_stay(
+    tier: Tier, prefix: bytes
+) -> None:
+    world = only(tier)
+    for name in ("user 1", "user 2"):
+        world.store(name, b"old")
+    world.ask(put(other := wire_key(b"ns", b"user 1")), b"v")
+    world.hold_cold = True
+    first = world.ask(DeletePrefix(prefix, 0))
+    world.hold_cold = False
+    assert world.get("user 1") is None
+    world.store("user 2", b"new")
+    world.tick(times=3)
+    assert (world.get("user 2"), counter(world, "prefix_marks")) == (b"new", 0)
+    assert [k for page in all_pages(world, other, 10) for k in page.keys] == [other]
+    assert isinstance(first, Count)
+    assert world.ask(DeletePrefix(prefix, first.cursor)) == Count(2, -1)
+
+
+def test_too_many_marks_slow_the_caller_and_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scans, "MOST_MARKS", 4)
+    world = only(Tier.COLD)
+    fill(world, 10)
+    world.hold_cold = True
+    rids = [world.send(DeletePrefix(key(f"user {number}"), 0)) for number in range(5)]
+    assert [world.answers[rid][0] for rid in rids] == [Status.OK] * 4 + [Status.RETRY]
+    world.hold_cold = False
+    world.run()
+    assert counter(world, "prefix_marks") == 0
+    assert all(world.get(number) == noise(number) for number in range(10))
+
+
+def test_a_mark_outlasts_a_disk_that_is_out() -> None:
+    world = only(Tier.COLD)
+    fill(world, 3)
+    world.fail(Tier.COLD)
+    world.ask(DeletePrefix(key(1), 0))
+    world.tick(AGAIN_S, 2)
+    assert counter(world, "prefix_marks") == 1
+    world.recover(Tier.COLD, keep=True)
+    assert [world.get(number) for number in range(3)] == [noise(0), None, noise(2)]
+    world.tick(AGAIN_S, 2)
+    assert (counter(world, "prefix_marks"), world.get(1)) == (0, None)
+
+
+def test_a_dead_disk_does_not_stop_prefix_deletes(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (scans, purge):
+        monkeypatch.setattr(module, "MOST_MARKS", 4)
+    world = only(Tier.COLD)
+    fill(world, 3)
+    world.fail(Tier.COLD)
+    for number in range(10):
+        world.ask(DeletePrefix(key(f"user {number}"), 0))
 
 
 def test_deleting_a_prefix_counts_what_could_be_read() -> None:

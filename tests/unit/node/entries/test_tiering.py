@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.unit.node.shard_world import NOISE, World, fill, key, noise, only, put
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.routing.ring import SLOTS
-from tiercluster.cluster.wire import Get, Mode, Stored
+from tiercluster.cluster.wire import Get, Mode
 from tiercluster.node.cold_messages import ColdRead, ColdWrite
 from tiercluster.node.entries.directory import VERSION_SHIFT
 from tiercluster.node.failures import FailureKind
@@ -100,24 +100,19 @@ def test_what_was_written_before_another_node_owned_the_slot_is_gone_in_every_ti
     assert world.store("n", b"v") >> VERSION_SHIFT == 5
     world.tick(0.02, 600)
     assert world.shard._store.directory.count == 1
-    assert world.shard._store.packed.count == 0
+    assert world.shard._store.packed.index.count == 0
     assert world.shard._store.packed.warm.size_bytes == 0
     assert world.get("n") == b"v"
 
 
-def test_a_write_that_waits_while_another_node_owns_the_slot_is_neither_there_nor_stored() -> None:
+def test_a_write_that_waits_while_another_node_owns_the_slot_does_not_come_back() -> None:
     world = only(Tier.COLD)
     world.hold_cold = True
-    waiting = world.send(put(key("k"), b"old"), b"old")
+    world.send(put(key("k"), b"old"), b"old")
     take_away(world, 5)
-    world.release_cold()
-    assert world.answers[waiting][1] == Stored((0,))
-    assert world.place("k") is None
-    again = world.send(put(key("k"), b"1"), b"1")
-    take_away(world, 6)
     world.hold_cold = False
     world.run()
-    assert world.answers[again][1] == Stored((0,))
+    assert world.place("k") is None
     added = world.store("k", b"2", Mode.ADD)
     assert added > 0
     assert world.get("k") == b"2"

@@ -25,7 +25,7 @@ from tiercluster.cluster.wire import (
 )
 from tiercluster.node.entries import reads
 from tiercluster.node.entries.directory import VERSION_SHIFT
-from tiercluster.node.entries.reads import _Gathering
+from tiercluster.node.entries.reads import Gathering
 from tiercluster.tiermap import TIERS, Tier
 
 BIG = 2**63 - 1
@@ -159,8 +159,8 @@ def test_a_counter_on_disk_is_counted_once_its_value_is_here() -> None:
     world.hold_cold = False
     world.run()
     assert world.answers[first][1].value == 6  # type: ignore[union-attr]
-    assert world.answers[second][0] is Status.RETRY, "the first was not confirmed yet"
-    assert world.get("n") == b"6"
+    assert world.answers[second][1].value == 7  # type: ignore[union-attr]
+    assert world.get("n") == b"7"
 
 
 def test_of_two_adds_at_once_only_one_is_stored() -> None:
@@ -168,12 +168,10 @@ def test_of_two_adds_at_once_only_one_is_stored() -> None:
     world.hold_cold = True
     fields = Store(int(Mode.ADD), (key("k"),), (1,), b"\0", (None,))
     first, second = world.send(fields, b"1"), world.send(fields, b"2")
-    assert world.answers[second][0] is Status.RETRY, "nobody knows yet whether the first is stored"
+    assert world.answers[second][1] == Stored((0,))
     world.hold_cold = False
     world.run()
     assert world.answers[first][1].versions[0]  # type: ignore[union-attr]
-    again = world.send(fields, b"2")
-    assert world.answers[again][1].versions == (0,)  # type: ignore[union-attr]
     assert world.get("k") == b"1"
 
 
@@ -202,8 +200,8 @@ def test_a_counter_written_while_its_old_value_was_read_counts_from_the_new() ->
 
 def test_an_answer_never_has_a_body_above_the_limit() -> None:
     huge = b"x" * (8 * 2**20)
-    gathering = _Gathering(False, [len(huge)] * 9, [0] * 9, [huge] * 9)  # type: ignore[arg-type]
-    _, values, body = gathering.answer(0.0)
+    gathering = Gathering(False, [len(huge)] * 9, [0] * 9, [huge] * 9)  # type: ignore[arg-type]
+    _, values, body = gathering.answer(0.0, reads.MAX_BODY_BYTES)
     assert len(body) == 8 * len(huge)
     assert values.sizes == (len(huge),) * 8 + (LEFT_OUT,)  # type: ignore[union-attr]
 
@@ -228,7 +226,6 @@ def test_what_does_not_fit_into_one_answer_is_left_out_and_the_client_asks_again
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reads, "MAX_BODY_BYTES", 50)
-    monkeypatch.setattr(reads, "_SAFE_KEYS", 1)
     world = World()
     for name, size in (("a", 30), ("b", 30), ("c", 0), ("d", 20)):
         world.store(name, name.encode() * size)

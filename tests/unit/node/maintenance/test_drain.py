@@ -71,14 +71,14 @@ def test_a_drain_is_told_again_until_the_map_shows_it() -> None:
     assert len(world.reported(DrainDone)) == 3
 
 
-def test_a_drain_ends_at_its_deadline_and_says_what_stayed_behind() -> None:
+def test_a_drain_onto_a_disk_that_hangs_ends_and_says_what_stayed_behind() -> None:
     world = World()
     world.fail(Tier.HOT)
     fill(world, 20)
     world.set_tier(Tier.WARM, admin=AdminState.DRAINING)
     world.hold_cold = True
-    world.tick(1.0, 31)
-    assert world.reported(DrainDone) == [DrainDone((Tier.WARM,), 0, 20)]
+    world.tick(0.3, 60)
+    assert set(world.reported(DrainDone)) == {DrainDone((Tier.WARM,), 0, 20)}
 
 
 def test_a_drain_that_is_called_off_leaves_the_tier_as_it_was() -> None:

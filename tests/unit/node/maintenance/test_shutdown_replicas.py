@@ -129,6 +129,7 @@ def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> by
     world.step(Started())
     world.step(UseMap(MapState(before)))
     world.use(after)
+    world.cold.clear()  # the command to open, which this answers
     world.step(disk.opened())
     for _ in range(20):
         world.now += 0.1

@@ -7,7 +7,6 @@ import pytest
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Invalidated
 from tiercluster.node.effects import Watching
-from tiercluster.node.entries.directory import BUCKET_SHIFT
 from tiercluster.node.near_cache import invalidation_table as module
 from tiercluster.node.near_cache.invalidation_table import (
     NOT_WATCHING,
@@ -138,7 +137,7 @@ def test_a_prefix_fires_its_keys_whether_they_have_entries_or_not() -> None:
     node = Node(b"a")
     node.watch(b"a", b"\0x1", b"\0x2", b"\0y")
     for key in (b"\0x1", b"\0x2", b"\0y"):
-        node.watches.fire_bucket(slot_of(key) >> BUCKET_SHIFT, b"\0x")
+        node.watches.fire_prefix(b"\0x", (slot_of(key),))
     (_, first, keys), *more = node.told()
     assert (first, set(keys), more) == (1, {b"\0x1", b"\0x2"}, [])
     assert node.watches.count == 1

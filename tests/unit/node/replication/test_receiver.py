@@ -26,7 +26,7 @@ from tiercluster.cluster.wire import (
     Stored,
 )
 from tiercluster.node.effects import Origin, ToPeer
-from tiercluster.node.entries.directory import BUCKET_SHIFT
+from tiercluster.node.entries.store import GRACE_S
 from tiercluster.node.replication.receiver import ASK_AGAIN_S, ASK_SOON_S
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.write_names import COUNTED
@@ -116,10 +116,9 @@ def test_puts_drops_and_times_are_taken() -> None:
     world.take(3, [b], kind=OpKind.TOUCH, versions=(1,), ttls=(1.0,))
     world.now += 1.1
     assert world.value(b) is None
-    world.take(4, [b], b"new")
-    world.take(5, [b], kind=OpKind.TOUCH, versions=(1,), ttls=(1.0,))  # of an older value
-    world.now += 1.1
-    assert world.value(b) == b"new"
+    world.tick(GRACE_S / 2)
+    world.take(4, [b], kind=OpKind.TOUCH, versions=(1,))  # the owner took it in time
+    assert world.value(b) == b"v"
 
 
 def test_a_clear_takes_what_the_owner_has_and_nothing_of_others() -> None:
@@ -127,15 +126,15 @@ def test_a_clear_takes_what_the_owner_has_and_nothing_of_others() -> None:
     mine, theirs = world.key_of("n1", "n3"), world.key_of("n3", "n1")
     world.take(1, [mine])
     assert world.shard._store.directory.get(mine, slot_of(mine)) is not None
-    world.take(2, prefix=b"\0k", cleared=(slot_of(mine) >> BUCKET_SHIFT,))
+    world.take(2, prefix=b"\0k", cleared=(slot_of(mine),), cleared_version=2)
     assert world.value(mine) is None
     world.take(3, [mine])
-    world.take(4, prefix=b"\0other", cleared=(slot_of(mine) >> 6,))
+    world.take(4, prefix=b"\0other", cleared=(slot_of(mine),), cleared_version=4)
     assert world.value(mine) == b"v"
     assert theirs != mine
 
 
-def test_without_memory_to_keep_it_in_the_older_value_is_gone_all_the_same() -> None:
+def test_without_memory_a_copy_goes_to_the_disk() -> None:
     world = World()
     name = world.key_of("n1", "n3")
     world.take(1, [name], b"old")
@@ -144,7 +143,7 @@ def test_without_memory_to_keep_it_in_the_older_value_is_gone_all_the_same() -> 
     world.use(map_of(2, N1, N2, replace(N3, tiers=tiers), N4))
     assert world.take(2, [name], b"new").applied == 2
     world.use(map_of(3, N1, N2, replace(N3, since_version=1), N4))
-    assert world.value(name) is None
+    assert world.value(name) == b"new"
 
 
 # --- refused --------------------------------------------------------------------------------------
@@ -271,7 +270,7 @@ def test_the_owners_are_asked_for_what_is_missing_until_they_have_sent_it() -> N
     assert {f.to for f in fills} == {"i1", "i2", "i4"}
     assert world.tick(ASK_SOON_S * 0.9) == []
     assert world.tick(ASK_SOON_S * 0.2)
-    world.take(1, filled=tuple(wanted["n1"]))
+    world.take(1, filled=tuple(wanted["n1"]), ticket=fills[0].ticket)
     world.tick(ASK_SOON_S)
     assert world.tick(ASK_AGAIN_S * 0.9) == []  # something comes
     assert {f.to for f in world.tick(ASK_AGAIN_S * 0.2)} == {"i2", "i4"}

@@ -62,14 +62,14 @@ def test_a_clear_is_the_last_of_its_message_and_the_end_of_a_fill_is_not() -> No
     world = World()
     name = world.key_to("n2")
     world.put(name)
-    world.streams.clear(b"\0k", (7, 8))
+    world.streams.clear(b"\0k", (slot_of(name), slot_of(world.key_to("n3"))), 7)
     world.put(name)
     world.streams.filled("n2", (slot_of(name),))
     world.put(name)
     told = [(m.seq, len(m.keys), m.prefix, m.cleared, m.filled)
             for node, m in world.flush() if node == "n2"]  # fmt: skip
     assert told == [
-        (1, 1, b"\0k", (7, 8), ()),
+        (1, 1, b"\0k", (slot_of(name),), ()),
         (2, 2, b"", (), (slot_of(name),)),
     ]
 
@@ -206,12 +206,12 @@ def test_a_replica_that_has_missed_writes_is_not_asked_until_it_knows() -> None:
     world = World()
     slot = slot_of(world.key_to("n2"))
     world.streams.suspend()
-    assert world.streams.replica_of(slot) == ""
+    assert not world.streams.replicas_of(slot)
     world.streams.resume(world.now)
-    assert world.streams.replica_of(slot) == ""
+    assert not world.streams.replicas_of(slot)
     for message in world.flush():
         world.confirm(message)
-    assert world.streams.replica_of(slot) == "n2"
+    assert list(world.streams.replicas_of(slot)) == ["n2"]
 
 
 def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order() -> None:
@@ -227,4 +227,4 @@ def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order(
         ("n2", (first, second, first), (7, 9, 10), b"\1\3\4", (1, 3, 4), (None, None, 1.0)),
         ("n3", (other,), (8,), b"\2", (2,), (5.0,)),
     ]
-    assert all(map(world.streams.is_behind, keys))
+    assert all(world.streams._answers.is_dirty((name,)) for name in keys)

@@ -13,7 +13,7 @@ EVERYBODY = {
 }  # fmt: skip
 ADMINS = {Kind.PROPOSE, Kind.READ_SAMPLE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT}
 NODES = {
-    Kind.PEER_PING, Kind.PEER_PACE, Kind.REPLICA_GET, Kind.REPLICATE,
+    Kind.PEER_PING, Kind.PEER_PACE, Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICATE,
     Kind.FILL, Kind.LOCKS_ASK, Kind.LOCKS_TELL,
 }  # fmt: skip
 

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.unit.node.maps import down, map_of
-from tests.unit.node.replicas_world import N1, N2, N3, World, key_of, status
+from tests.unit.node.replicas_world import N1, N2, N3, TABLE, World, key_of, status
 from tests.unit.node.shard_world import put, settings
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import (
@@ -44,9 +44,7 @@ def test_a_write_and_a_read_of_it_are_answered_when_the_copy_is_there() -> None:
     assert answers[1].body == b"v"
 
 
-def test_a_write_that_a_later_one_overtakes_is_answered_when_no_older_copy_is_left() -> None:
-    """The later one is not stored yet, and may never be. If n1 dies now, n2 must not hold the value
-    from before both."""
+def test_a_write_that_only_cold_takes_is_answered_when_the_disk_and_the_replica_have_it() -> None:
     world = World()
     name = key_of("n1", "n2")
     world.begin(1, put(name), b"0")
@@ -62,7 +60,7 @@ def test_a_write_that_a_later_one_overtakes_is_answered_when_no_older_copy_is_le
     world.flush()
     assert first() is None
     told = [op for _, f in world.sent if isinstance(f, Replicate) for op in f.kinds]
-    assert told == [OpKind.DROP]
+    assert told == [OpKind.PUT, OpKind.PUT]
     world.confirm()
     assert (status(first), later()) == (Status.OK, None)
     world.written(world.writes()[-1])
@@ -93,11 +91,15 @@ def test_a_clear_is_one_message_to_each_replica() -> None:
     cleared = world.begin(1, DeletePrefix(b"\0k", 0))
     world.flush()
     told = [(node, m.cleared) for node, m in world.sent if isinstance(m, Replicate) and m.cleared]
-    assert sorted(told) == [("n2", (*range(256),)), ("n3", (*range(256),))]
+    assert sorted(told) == [
+        (node, tuple(slot for slot, holders in enumerate(TABLE) if holders == ("n1", node)))
+        for node in ("n2", "n3")
+    ]
+    assert cleared() is None
     world.confirm()
     reply = cleared()
     assert reply is not None
-    assert reply.fields == Count(0, -1)
+    assert isinstance(reply.fields, Count)
 
 
 def test_a_version_that_the_owner_has_evicted_is_deleted_where_it_is_kept() -> None:

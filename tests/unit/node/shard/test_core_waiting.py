@@ -159,7 +159,9 @@ def test_the_disk_is_late_only_by_the_time_in_which_the_shard_listened(
     for _ in range(turns):
         world.now += 0.28 / turns
         world.tick()
-    assert world.core._engine._queue.is_idle is is_given_up
+    assert (
+        world.core._engine._writer.blocks_under_way == 0 or len(world.writes()) > 1
+    ) is is_given_up
 
 
 def test_a_set_whose_key_leaves_and_comes_back_is_applied_once() -> None:

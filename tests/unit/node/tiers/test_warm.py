@@ -7,23 +7,26 @@ from tiercluster.node.tiers.warm import Blocks, Numbers
 
 
 def record(name: bytes, size: int = 10) -> Record:
-    return Record(name, 1, 0, float("inf"), bytes(size))
+    return Record(name, 1, 0, bytes(size))
 
 
-def test_the_oldest_block_is_dropped_first_and_the_open_one_last() -> None:
+def test_blocks_are_kept_in_the_order_in_which_they_were_opened() -> None:
     blocks = Blocks(Packer(), Numbers(), block_bytes=1000)
     addresses = [blocks.add(record(b"%d" % i, 600)) for i in range(5)]
-    dropped = [blocks.drop_oldest() for _ in range(3)]
-    assert [count for _, count in dropped] == [2, 2, 1]
-    assert [number for number, _ in dropped] == sorted({address >> 6 for address in addresses})
+    assert list(blocks.by_number) == sorted({address >> 6 for address in addresses})
+    assert [blocks.remove(blocks.first).live.bit_count() for _ in range(3)] == [2, 2, 1]
     assert (blocks.live, blocks.size_bytes) == (0, 0)
 
 
-def test_an_open_block_whose_entries_were_all_forgotten_is_dropped_too() -> None:
-    """It takes memory until then, and may be all there is when the tier must shrink."""
+def test_a_block_goes_with_its_last_entry_even_if_it_is_open() -> None:
     blocks = Blocks(Packer(), Numbers())
-    for address in [blocks.add(record(b"a")), blocks.add(record(b"b"))]:
-        blocks.release(address)
-    assert blocks.size_bytes > 0
-    assert blocks.drop_oldest() == (1, 0)
-    assert (blocks.live, blocks.size_bytes) == (0, 0)
+    addresses = [blocks.add(record(b"a")), blocks.add(record(b"b"))]
+    assert [blocks.release(addresses[at]) for at in (0, 0, 1)] == [True, False, True]
+    assert (blocks.live, blocks.size_bytes, blocks.by_number) == (0, 0, {})
+
+
+def test_a_large_value_shares_its_block_with_no_other() -> None:
+    blocks = Blocks(Packer(), Numbers(), block_bytes=1000)
+    small, large, other = (blocks.add(record(b"k", size)) for size in (10, 1000, 20))
+    assert small >> 6 == other >> 6 != large >> 6
+    assert blocks.read(large) == record(b"k", 1000)

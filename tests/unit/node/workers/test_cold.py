@@ -30,7 +30,7 @@ from tiercluster.node.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.failures import FailureKind
-from tiercluster.node.tiers.blocks import WHOLE, Packer, Record, record_of
+from tiercluster.node.tiers.blocks import Packer, Record, record_of
 from tiercluster.node.workers import cold as cold_module
 from tiercluster.node.workers.cold import ColdProcess
 
@@ -94,14 +94,17 @@ def test_commands_are_carried_out_and_answered_in_the_order_told(shard: Shard) -
 
 def test_entries_are_unpacked_by_the_process(shard: Shard) -> None:
     sizes = (0, 100, MAX_VALUE_BYTES)
-    records = [Record(b"k%d" % size, 1, 2, 3.0, bytes(size)) for size in sizes]
+    records = [Record(b"k%d" % size, 1, 2, bytes(size)) for size in sizes]
     block = Packer().pack(records)
     shard.tell(ColdWrite(2, ((7, block), (8, b"no block")), ROOM))
-    read = shard.ask(ColdRead(3, (7, 7, 8, 7, 7, 9, 7), (0, 1, 0, 2, 3, 0, WHOLE)))
+    read = shard.ask(ColdRead(3, (7, 7, 8, 7, 7, 9, 7), (0, 1, 0, 2, 3, 0)))
     assert isinstance(read, ColdBlocks)
     *entries, whole = read.blocks
     assert list(map(record_of, entries)) == [*records[:2], None, records[2], None, None]
     assert whole == block
+    heads = shard.ask(ColdRead(4, (7,), (2,), heads=True))
+    assert isinstance(heads, ColdBlocks)
+    assert record_of(heads.blocks[0]) == records[2]._replace(value=b"")
 
 
 def test_big_blocks_pass_both_ways_in_pieces(shard: Shard) -> None:

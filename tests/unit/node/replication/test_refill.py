@@ -1,0 +1,220 @@
+"""Slots become complete again, whatever made them incomplete, at the pace of the receiver."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.engines_world import Cluster
+from tests.unit.node.shard_world import key, noise
+from tiercluster.cluster.wire import DeletePrefix, Kind, Status
+from tiercluster.node.entries import tiering
+from tiercluster.node.entries.block_reads import PORTION_BYTES
+from tiercluster.node.messages import DrainDone
+from tiercluster.node.replication.refill import MOST_AHEAD_BYTES
+from tiercluster.node.replication.stand_ins import RESTART_S
+from tiercluster.node.settings import MiB
+from tiercluster.tiermap import FORCED, STOPPED, TIERS, AdminState, NodeState, Tier
+
+MOST_SENT_BYTES = MOST_AHEAD_BYTES + PORTION_BYTES + MiB
+
+
+def filled(count: int = 300, size: int = 30_000, **how: int) -> tuple[Cluster, dict[bytes, bytes]]:
+    """More than memory holds."""
+    cluster = Cluster(**how)
+    return cluster, cluster.fill(map(key, range(count)), size)
+
+
+@pytest.mark.parametrize("size", [10, 30_000, 500_000], ids=["hot", "packed", "only cold"])
+def test_a_replica_has_values_of_any_size(size: int) -> None:
+    cluster, values = filled(30, size)
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
+@pytest.mark.parametrize("tier", TIERS)
+def test_a_tier_that_comes_back_empty_is_refilled_for_own_and_replicated_slots(tier: Tier) -> None:
+    cluster, values = filled()
+    cluster.fail("n1", tier)
+    cluster.recover("n1", tier)
+    assert cluster.lacking(values)
+    assert list(cluster.incomplete) == ["n1"]
+    cluster.settle()
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
+def test_a_tier_that_comes_back_with_its_entries_needs_no_refill() -> None:
+    cluster, values = filled()
+    cluster.fail("n1", Tier.COLD)
+    cluster.settle()
+    assert list(cluster.incomplete) == ["n1"]
+    assert cluster["n1"].counter("refill_waits_for_room") == 1
+    cluster.recover("n1", Tier.COLD, keep=True)
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+    assert sum(node.counter("filled_entries") for node in cluster.nodes.values()) < 10
+
+
+def test_an_owner_without_room_passes_on_what_its_other_replica_has() -> None:
+    cluster, values = filled(count=400)
+    cluster.change("n3", state=NodeState.DOWN)
+    cluster.settle()
+    cluster.fail("n1", Tier.COLD)
+    cluster.change("n3", state=NodeState.UP, incarnation="n3#2", filling=True)
+    cluster.settle()
+    assert {node for node, _ in cluster.lacking(values)} == {"n1"}
+    assert list(cluster.incomplete) == ["n1"]
+
+
+def test_a_loss_during_a_refill_is_not_covered_by_it() -> None:
+    cluster, values = filled()
+    cluster.recover("n2", Tier.COLD)
+    cluster.holds_reply = lambda reply: reply.kind is Kind.REPLICATE
+    cluster.holds = lambda message: bool(getattr(message.fields, "filled", ()))
+    cluster.tick()
+    assert cluster.held
+    cluster.recover("n2", Tier.HOT)
+    cluster.release()
+    cluster.settle()
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
+def test_a_refill_is_never_far_ahead_of_what_is_confirmed() -> None:
+    cluster, _ = filled(1500)
+    cluster.recover("n2", Tier.COLD)
+    cluster.holds = lambda message: message.kind is Kind.REPLICATE
+    cluster.settle()
+    assert 0 < cluster["n1"].shard.sender.backlog("n2") <= MOST_SENT_BYTES
+    assert cluster["n1"].counter("slots_being_filled")
+
+
+def test_a_refill_waits_for_the_receiver_s_disk_and_drops_nothing() -> None:
+    cluster, values = filled(1500)
+    cluster.recover("n2", Tier.COLD)
+    cluster["n2"].holds_cold = True
+    cluster.settle()
+    assert cluster["n2"].shard._store.packed.warm.size_bytes <= 2 * MOST_SENT_BYTES
+    assert list(cluster.incomplete) == ["n2"]
+    cluster["n2"].holds_cold = False
+    cluster.settle()
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
+def test_writers_wait_for_the_disk_of_a_replica_and_are_then_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tiering, "MOST_LENT_BYTES", 4 * MiB)
+    cluster = Cluster()
+    cluster["n2"].holds_cold = True
+    names = cluster.keys_of("n1", "n2", count=200)
+    rids = {name: cluster.store(name, name + noise(0)) for name in names}
+    statuses = [cluster.answers.get(rid, (None,))[0] for rid in rids.values()]
+    assert list(dict.fromkeys(statuses)) == [Status.OK, None, Status.RETRY]
+    assert cluster.store(*cluster.keys_of("n1", "n3"), b"v") in cluster.answers
+    cluster["n2"].holds_cold = False
+    cluster.tick(times=3)
+    taken = [name for name, rid in rids.items() if cluster.answers[rid][0] is Status.OK]
+    assert cluster.lacking({name: name + noise(0) for name in taken}) == []
+    assert cluster.answers[cluster.store(names[-1], b"v")][0] is Status.OK
+
+
+def test_a_replica_with_too_many_marks_slows_prefix_deletes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tiering, "MOST_MARKS", 2)
+    cluster, _ = filled()
+    cluster["n2"].holds_cold = True
+    statuses = [cluster.ask("n1", DeletePrefix(key(f"p{n}"), 0))[0] for n in range(5)]
+    assert statuses == [Status.OK] * 4 + [Status.RETRY]
+    cluster["n2"].holds_cold = False
+    cluster.tick(times=3)
+    assert cluster.ask("n1", DeletePrefix(key("p"), 0))[0] is Status.OK
+
+
+def test_what_is_written_while_it_is_read_is_not_followed_by_the_older_value() -> None:
+    cluster, values = filled()
+    cluster.recover("n2", Tier.COLD)
+    cluster["n1"].holds_cold = True
+    cluster.tick()
+    values |= cluster.fill([name for name in values if cluster.holders(name)[0] == "n1"], size=5)
+    cluster["n1"].holds_cold = False
+    cluster.settle()
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
+def test_a_disk_that_was_replaced_by_an_empty_one_is_noticed_by_the_next_write() -> None:
+    cluster, values = filled()
+    cluster["n1"].cold.blocks.clear()
+    values |= cluster.fill(map(key, range(1000, 1020)))
+    assert list(cluster.incomplete) == ["n1"]
+    cluster.settle()
+    assert cluster.lacking(values) == []
+
+
+# --- planned work -------------------------------------------------------------------------------
+
+
+def drained(cluster: Cluster) -> list[str]:
+    nodes = cluster.nodes.values()
+    return [node.name for node in nodes if any(type(r) is DrainDone for r in node.reports)]
+
+
+def test_a_disk_is_drained_only_when_the_others_are_complete() -> None:
+    cluster, values = filled()
+    cluster.fail("n2", Tier.COLD)
+    cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)
+    cluster.settle()
+    assert drained(cluster) == []
+    cluster.recover("n2", Tier.COLD)
+    cluster.settle()
+    assert drained(cluster) == ["n1"]
+    assert {name: cluster.get(name) for name in values} == values
+
+
+def test_a_forced_drain_does_not_wait() -> None:
+    cluster, _ = filled()
+    cluster.fail("n2", Tier.COLD)
+    cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, reason=FORCED)
+    cluster.settle()
+    assert drained(cluster) == ["n1"]
+
+
+def test_two_drains_do_not_rely_on_each_other() -> None:
+    cluster, values = filled()
+    for node in ("n2", "n1"):
+        cluster.set_tier(node, Tier.COLD, admin=AdminState.DRAINING)
+    assert not cluster["n2"].shard.is_whole
+    cluster.settle()
+    cluster.set_tier("n2", Tier.COLD, admin=AdminState.OUT)
+    cluster.settle()
+    assert drained(cluster) == ["n2"]
+    assert {name: cluster.get(name) for name in values} == values
+
+
+def stopped() -> tuple[Cluster, dict[bytes, bytes]]:
+    cluster, values = filled()
+    cluster.change("n1", handed_over=True)
+    cluster.change("n1", state=NodeState.DOWN, reason=STOPPED)
+    cluster.tick(1.0, 60)
+    return cluster, values
+
+
+def test_a_restart_of_a_minute_copies_nothing_to_the_others() -> None:
+    cluster, values = stopped()
+    assert cluster["n2"].counter("refill_waits_for_restart") == 1
+    cluster.change("n1", state=NodeState.UP, handed_over=False, incarnation="n1#2", filling=True)
+    cluster.tick(RESTART_S, 3)
+    copied = sum(node.counter("filled_entries") for node in cluster.nodes.values())
+    cluster.change("n1", filling=False)
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+    assert copied == sum("n1" in cluster.holders(name) for name in values)
+
+
+@pytest.mark.parametrize("why", ["it stays away", "another stops", "a tier is drained"])
+def test_the_others_copy_after_all(why: str) -> None:
+    cluster, values = stopped()
+    if why == "it stays away":
+        cluster.tick(RESTART_S)
+    elif why == "another stops":
+        cluster["n2"].shard.sender.contact.pinged("n3", 0, True)
+    else:
+        cluster.set_tier("n3", Tier.WARM, admin=AdminState.DRAINING)
+    cluster.settle()
+    assert "n2" not in {node for node, _ in cluster.lacking(values)}

@@ -1,0 +1,207 @@
+"""What an owner lacks comes from its replicas: by key, never old, and never a guess."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from tests.unit.node.engines_world import Cluster
+from tests.unit.node.shard_world import key, put
+from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.wire import (
+    LEFT_OUT,
+    Delete,
+    DeletePrefix,
+    Fault,
+    Fields,
+    Flags,
+    Get,
+    Incr,
+    Kind,
+    Mode,
+    Page,
+    Peek,
+    Scan,
+    Status,
+    Touch,
+    Values,
+)
+from tiercluster.node.failures import FailureKind
+from tiercluster.tiermap import TIERS, NodeState, Tier
+
+
+def without_refill(cluster: Cluster) -> Cluster:
+    cluster.holds = lambda message: message.kind in (Kind.FILL, Kind.REPLICA_KEYS)
+    return cluster
+
+
+def lost(value: bytes = b"old") -> tuple[Cluster, bytes]:
+    """n1 owns the key, and has lost it with its hot tier. n2 has it."""
+    cluster = Cluster()
+    (name,) = cluster.keys_of("n1", "n2")
+    cluster.store(name, value)
+    without_refill(cluster).fail("n1", Tier.HOT)
+    cluster.recover("n1", Tier.HOT)
+    return cluster, name
+
+
+def scanned(cluster: Cluster, node: str, to_delete: bool = False) -> list[bytes]:
+    keys, cursor = list[bytes](), 0
+    while cursor >= 0:
+        _, page, _ = cluster.ask(node, Scan(b"\0", cursor, 30, to_delete))
+        assert isinstance(page, Page)
+        keys, cursor = keys + list(page.keys), page.cursor
+    return keys
+
+
+@pytest.mark.parametrize("keep", [False, True])
+@pytest.mark.parametrize("tier", TIERS)
+def test_a_tier_that_fails_takes_nothing_with_it_that_replicas_have(tier: Tier, keep: bool) -> None:
+    cluster = Cluster()
+    values = cluster.fill(map(key, range(200)))
+    cluster.fail("n1", tier)
+    assert {name: cluster.get(name) for name in values} == values
+    assert sorted(k for node in cluster.nodes for k in scanned(cluster, node)) == sorted(values)
+    cluster.recover("n1", tier, keep)
+    assert {name: cluster.get(name) for name in values} == values
+
+
+def test_keys_with_equal_versions_keep_their_own_values() -> None:
+    cluster = Cluster(replicas=3)
+    names = [*cluster.keys_of("n1", "n2", "n3"), *cluster.keys_of("n3", "n1", "n2")]
+    values = cluster.fill(names, size=10)
+    cluster.change("n3", state=NodeState.DOWN)
+    cluster.settle()
+    without_refill(cluster).fail("n1", Tier.HOT)
+    _, found, body = cluster.ask("n1", Get(tuple(names), meta=True))
+    assert isinstance(found, Values)
+    assert found.versions[0] == found.versions[1]
+    assert body == b"".join(values.values())
+
+
+def test_a_miss_in_a_complete_slot_asks_nobody() -> None:
+    cluster = Cluster()
+    cluster.holds = lambda message: True
+    assert cluster.get(key("never there")) is None
+    assert not cluster.held
+
+
+def test_a_read_that_the_disk_fails_is_answered_by_a_replica() -> None:
+    cluster = Cluster()
+    values = cluster.fill(cluster.keys_of("n1", "n2", count=100))
+    cluster["n1"].cold.failing = FailureKind.IO_ERROR
+    name = next(iter(values))
+    assert cluster.get(name) == values[name]
+
+
+def test_a_damaged_entry_comes_from_a_replica_and_makes_its_slot_incomplete() -> None:
+    cluster = Cluster()
+    values = cluster.fill(cluster.keys_of("n1", "n2", count=100))
+    cluster["n1"].cold.blocks[1] = b"garbage"
+    name = next(iter(values))
+    assert without_refill(cluster).get(name) == values[name]
+    assert (cluster.incomplete, cluster["n1"].counter("unreadable")) == ({"n1": 1}, 1)
+
+
+Change = Callable[[Cluster, bytes], object]
+CHANGES: dict[str, tuple[Change, bytes | None]] = {
+    "a write": (lambda cluster, name: cluster.store(name, b"new"), b"new"),
+    "a clear": (lambda cluster, name: cluster.send("n1", DeletePrefix(name, 0)), None),
+    "a clear of all": (lambda cluster, name: cluster.send("n1", DeletePrefix(b"\0", 0)), None),
+}
+
+
+@pytest.mark.parametrize("what", CHANGES)
+@pytest.mark.parametrize("when", ["unconfirmed at the question", "before the answer arrives"])
+def test_what_a_replica_said_before_a_change_is_not_taken(what: str, when: str) -> None:
+    (cluster, name), (change, expected) = lost(), CHANGES[what]
+
+    def change_and_lose() -> None:
+        change(cluster, name)
+        cluster["n1"].shard._store.forget(name, slot_of(name))
+
+    cluster.holds_reply = lambda reply: reply.kind is Kind.REPLICA_GET
+    if when == "unconfirmed at the question":
+        cluster.holds = lambda message: message.kind is not Kind.REPLICA_GET
+        change_and_lose()
+    read = cluster.send("n1", Get((name,)))
+    if when == "before the answer arrives":
+        change_and_lose()
+    cluster.release()
+    assert cluster.answers[read][2] == (expected or b"")
+    assert cluster.get(name) == expected
+
+
+def dependent(name: bytes) -> dict[str, Fields]:
+    return {
+        "get": Get((name,)),
+        "peek": Peek((name,)),
+        "add": put(name, b"", Mode.ADD),
+        "replace": put(name, b"", Mode.REPLACE),
+        "cas": put(name, b"", Mode.CAS, 1),
+        "incr": Incr(name, 1, None, None),
+        "touch": Touch((name,), 0.0),
+        "delete": Delete((name,)),
+        "scan": Scan(b"\0", 0, 1000),
+    }
+
+
+@pytest.mark.parametrize("verb", dependent(b""))
+def test_no_answer_of_the_replica_is_never_taken_for_absent(verb: str) -> None:
+    cluster, name = lost()
+    cluster.holds = lambda message: True
+    rid = cluster.send("n1", dependent(name)[verb])
+    cluster.tick(0.25, 10)
+    assert cluster.answers[rid][0] is Status.RETRY
+
+
+@pytest.mark.parametrize("verb", ["replace", "cas", "incr", "touch", "delete"])
+def test_a_key_that_a_change_found_absent_is_gone_from_the_replicas_too(verb: str) -> None:
+    cluster = Cluster()
+    (name,) = cluster.keys_of("n1", "n2")
+    cluster.store(name, b"1")
+    cluster["n1"].shard._store.forget(name, slot_of(name))  # as by an eviction
+    assert cluster.ask("n1", dependent(name)[verb])[0] is Status.OK
+    cluster.change("n1", state=NodeState.DOWN)
+    assert cluster.get(name) is None
+
+
+def test_a_scan_for_a_delete_lists_what_only_the_replica_has_not_evicted() -> None:
+    cluster = Cluster(cold=2**20)
+    values = cluster.fill(cluster.keys_of("n1", "n2", count=20))
+    cluster.fill(cluster.keys_of("n1", "n3", count=120))
+    assert set(scanned(cluster, "n1")).isdisjoint(values)
+    assert set(scanned(cluster, "n1", to_delete=True)) >= set(values)
+
+
+@pytest.mark.parametrize("keep", [False, True])
+@pytest.mark.parametrize("ttl", [0.0, 1.0, 100.0])
+def test_a_touch_holds_while_the_tier_is_out_and_afterwards(ttl: float, keep: bool) -> None:
+    cluster = Cluster()
+    (name,) = cluster.keys_of("n1", "n2")
+    cluster.store(name, b"v")
+    cluster.ask("n1", Touch((name,), 5.0))
+    without_refill(cluster).fail("n1", Tier.HOT)
+    assert cluster.ask("n1", Touch((name,), ttl))[1] == Flags((True,))
+    cluster.recover("n1", Tier.HOT, keep)
+    cluster.now += 2.0 if ttl < 5 else 50.0
+    assert cluster.get(name) == (None if ttl < 5 else b"v")
+
+
+def test_touches_of_packed_entries_cost_no_copies() -> None:
+    cluster = Cluster()
+    values = cluster.fill(names := cluster.keys_of("n1", "n2", count=150))
+    written = cluster["n2"].counter("cold_bytes_written")
+    assert cluster.ask("n1", Touch(tuple(names), 60.0))[1] == Flags((True,) * 150)
+    assert (cluster.lacking(values), cluster["n2"].counter("cold_bytes_written")) == ([], written)
+    cluster.now += 61
+    assert len(cluster.lacking(values)) == 300
+
+
+def test_a_merged_read_leaves_out_what_a_failing_tier_cannot_give() -> None:
+    cluster = Cluster()
+    cluster.fail("n1", Tier.HOT)
+    names = tuple(cluster.fill(cluster.keys_of("n1", "n2", count=40), size=10))
+    cluster.ask("n1", Fault("warm", "eio", 0.0, 1.0))
+    assert cluster.ask("n1", Get(names, at_once=True))[1] == Values((LEFT_OUT,) * 40, bytes(40))
