@@ -48,7 +48,7 @@ def trouble(cluster: FakeCluster, what: str) -> None:
         ("a node", "--critical 3", 1, "WARNING - n3 is DOWN: "),
         ("quorum", "", 2, "CRITICAL - no quorum"),
         ("silence", "", 1, "WARNING - n2 does not answer"),
-        ("copies", "", 1, "WARNING - n3 is copying replicas"),
+        ("copies", "", 1, "WARNING - n3 lacks copies of 7 slots, and is copying"),
         ("differ", "", 2, "CRITICAL - n3 finds that members disagree"),
         ("unreachable", "", 2, "CRITICAL - no member answers"),
         ("keys", "", 3, "UNKNOWN - n1 does not accept"),
@@ -81,3 +81,8 @@ def test_it_ends_in_its_time_whatever_hangs() -> None:
         command = [sys.executable, "-m", "tiercluster", "check", "-t", "100ms", "--cluster", where]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stdout) == (2, "TIERCLUSTER CRITICAL - no answer within 0.1 s\n")
+
+
+def test_the_figures_count_the_slots_that_lack_copies(run: Run, cluster: FakeCluster) -> None:
+    cluster.said = {node: {"counters": {"slots_to_fill": 7}} for node in ("n1", "n3")}
+    assert " slots_to_fill=14 " in run("check").out

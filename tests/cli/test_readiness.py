@@ -13,6 +13,8 @@ from .conftest import Run
 from .fakes import UNREACHABLE, FakeCluster, drained, joined, stopped
 
 NOW = ("--wait", "--timeout", "0")
+NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
+COPYING = "lacks copies of 3 slots, and is copying"
 
 
 def change(cluster: FakeCluster, **changes: Any) -> None:
@@ -35,7 +37,12 @@ def test_the_next_node_may_go_where_all_serve_and_have_their_copies(run: Run) ->
     ("said", "text"),
     [
         ({"serving": False, "serving_reason": "lease waiting"}, "serves no keys: lease waiting"),
-        ({"counters": {"slots_to_fill": 3}}, "is copying replicas"),
+        ({"counters": {"slots_to_fill": 1}}, "lacks copies of 1 slot, and is copying"),
+        ({"counters": NO_ROOM}, "lacks copies of 3 slots, and has no room until its disk is back"),
+        (
+            {"counters": {"slots_to_fill": 3, "refill_waits_for_restart": 1}},
+            "lacks copies of 3 slots, and waits up to 90 s for a stopped node to come back",
+        ),
         ({"version": 1}, "has a different version of the map"),
         ({"voting": False, "note": "it catches up"}, "does not vote: it catches up"),
     ],
@@ -102,7 +109,53 @@ def test_a_drain_waits_for_the_replicas_of_those_that_stay(run: Run, cluster: Fa
     assert (ran.code, ran.err) == (0, "")
     cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
     ran = run("node", "drain", "n2", *NOW)
-    assert (ran.code, ran.err) == (5, "error: not ready after 0 s: n3 is copying replicas\n")
+    assert (ran.code, ran.err) == (5, f"error: not ready after 0 s: n3 {COPYING}\n")
+
+
+@pytest.mark.parametrize("drain", ["tier drain n2/cold", "node drain n2"])
+def test_a_drain_that_does_not_end_says_what_it_waits_for(
+    run: Run, cluster: FakeCluster, drain: str
+) -> None:
+    cluster.said = {node: {"counters": {"slots_to_fill": 3}} for node in ("n2", "n3")}
+    ran = run(*drain.split(), *NOW)
+    assert ran.code == 5
+    assert ran.err.endswith(f"n2/cold is DRAINING; n3 {COPYING}\n")
+    cluster.on_watch = cluster.said.clear
+    tiers = ("cold",) if "cold" in drain else ("hot", "warm", "cold")
+    cluster.later = [drained(f"n2/{tier}") for tier in tiers]
+    ran = run(*drain.split(), "--wait")
+    assert (ran.code, ran.err) == (0, f"waiting: n3 {COPYING}\n")
+
+
+def test_a_drained_disk_is_not_waited_for_until_it_is_restored(
+    run: Run, cluster: FakeCluster
+) -> None:
+    cluster.said = {"n2": {"counters": NO_ROOM}}
+    assert run("tier", "restore", "n2/cold", *NOW).code == 5, "the map has its disk in service"
+    cluster.later = [drained("n2/cold")]
+    assert run("tier", "drain", "n2/cold", "--wait", "--timeout", "5").code == 0
+    assert run("status", *NOW).code == 5
+    assert run("check").code == 1
+
+
+def test_a_removal_that_ends_replication_waits_for_complete_owners(
+    run: Run, cluster: FakeCluster
+) -> None:
+    run("voter", "remove", "n2")
+    cluster.apply(stopped("n2"))
+    cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
+    ran = run("node", "remove", "n2")
+    assert (ran.code, f"n3 {COPYING}" in ran.err, "--force" in ran.err) == (6, True, True)
+    assert run("node", "remove", "n2", "--force").code == 0
+    assert run("node", "remove", "n2").out.startswith("n2 is already LEFT")
+
+
+def test_a_removal_that_leaves_three_nodes_does_not_wait(run: Run, cluster: FakeCluster) -> None:
+    cluster.apply(joined("n4"))
+    run("voter", "remove", "n2")
+    cluster.apply(stopped("n2"))
+    cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
+    assert run("node", "remove", "n2").code == 0
 
 
 def test_the_first_line_names_the_nodes_that_serve_nothing(run: Run, cluster: FakeCluster) -> None:

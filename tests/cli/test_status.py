@@ -72,7 +72,8 @@ def test_status_tells_how_much_a_node_still_takes(run: Run, cluster: FakeCluster
                for m in cluster.map.members]  # fmt: skip
     cluster.state = replace(cluster.state, map=replace(cluster.map, members=tuple(members)))
     out = run("status").out
-    assert "n1 is copying replicas: 90% done" in out
+    assert "n1 lacks copies of 100 slots, and is copying (90% done)" in out
+    assert "lacks copies of 100 slots" in run("doctor").out
     assert "n2 is syncing (33% done) and serves no keys yet; wait before you stop another" in out
     assert "n2 serves no keys: " not in out
     assert "n3 is not replicating the keys of n1 yet; it retries by itself within a minute" in out

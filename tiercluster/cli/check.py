@@ -80,8 +80,8 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
     """One line for monitors such as Nagios. Exit 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
 
     A tier is out if it is down or recovering; a node that is down counts as three. Drained tiers
-    are listed but not counted. No quorum or no answer is CRITICAL, missing replicas are a WARNING,
-    and unusable keys are UNKNOWN.
+    are listed but not counted. No quorum or no answer is CRITICAL, slots that lack copies are a
+    WARNING (also while a disk is drained), and unusable keys are UNKNOWN.
 
     \b
     Example:
@@ -174,5 +174,6 @@ def performance(view: View, limits: Limits) -> str:
     misses = sum(int(said["counters"].get("misses", 0)) for said in view.said.values())
     return (
         f"tiers_out={_out(view)};{limits.warning};{limits.critical};0;{_tiers(view)} "
+        f"slots_to_fill={sum(view.refill(node).slots for node in view.said)} "
         f"entries={sums['entries']} size={sums['bytes']}B hits={sums['hits']}c misses={misses}c"
     )

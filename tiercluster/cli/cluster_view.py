@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from tiercluster.node.refill_status import RefillStatus
 from tiercluster.tiermap import (
     AdminState,
     Member,
@@ -40,6 +41,9 @@ class View:
         """The initial voters that never joined, according to the nodes with the newest map."""
         newest = [s for s in self.said.values() if s.get("version") == self.newest.get("version")]
         return sorted({node for said in newest for node in said.get("absent", ())})
+
+    def refill(self, node: str) -> RefillStatus:
+        return RefillStatus.of(self.said.get(node, {}).get("counters", {}))
 
 
 def _authority(said: Said) -> tuple[int, bool, bool]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from tiercluster.node.refill_status import RefillStatus
 from tiercluster.tiermap import ON_ETCD, Event, Member, NodeState, TierMap
 
 from .cluster_view import Said, View
@@ -116,6 +117,10 @@ def _serving(member: Member, said: Said) -> Finding:
 
 
 def _losses(node: str, counters: Said) -> Iterator[Finding]:
+    if (refill := RefillStatus.of(counters)).slots:
+        advice = "bring its disk back" if refill.waits_for == "room" else "wait"
+        advice += " before you stop or drain anything else"
+        yield Finding(WARN, f"copies on {node}", refill.text, advice, Runbook.COPIES)
     if dropped := counters.get("dropped_disk_too_slow", 0):
         text = f"was too slow for {dropped:,} entries since {node} started"
         advice = "if the number grows: `df` and `iostat -x 1` there"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import click
 
-from tiercluster.tiermap import NodeState, RemoveNode
+from tiercluster.tiermap import LEAST_FOR_COPIES, NodeState, RemoveNode
 
 from . import proposals, voter
-from .admin_connection import look, open_admin
-from .cluster_view import node_list_document
+from .admin_connection import look, look_through, open_admin
+from .cluster_view import View, node_list_document
 from .exit_codes import Code, Stop
 from .options import json_flag, reach_cluster, wait_flags
+from .readiness import awaited_of_others
 from .rendering import print_json, print_table
 from .session import session_of
 from .troubles import new_voter_for
@@ -65,6 +66,8 @@ def drain(
 ) -> None:
     """Take all tiers of a node out of service; its keys move to the other nodes.
 
+    It stays DRAINING until the other nodes are complete; --wait says what they lack.
+
     \b
     Example:
       tiercluster node drain n2 --wait
@@ -93,7 +96,9 @@ def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: b
 
 @node.command()
 @click.argument("id_", metavar="ID")
-@click.option("--force", is_flag=True, help="Even while it is UP or has a vote.")
+@click.option(
+    "--force", is_flag=True, help="Even while it is UP or has a vote, or values may be lost."
+)
 @reach_cluster
 @json_flag
 @click.pass_context
@@ -101,6 +106,8 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
     """Take a node out of the cluster for good (LEFT); refused while it is UP or has a vote.
 
     Its process cannot rejoin unless `node restore` allows it, and commands no longer list it.
+    Two nodes keep no replicas, so one of three is not removed (exit 6) while the others lack
+    copies.
 
     \b
     Example:
@@ -111,6 +118,8 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
         if member.votes and member.state is NodeState.DOWN and not force:
             text = f"{id_} has a vote, which would still be counted: first run {new_voter_for(id_)}"
             raise Stop(Code.REFUSED, text)
+        if member.state is NodeState.DOWN and not force:
+            _check_loses_nothing(look_through(admin), id_)
         command = RemoveNode(node=id_, force=force, **proposals.envelope())  # type: ignore[arg-type]
         decided = proposals.propose(admin, command, id_)
         member = proposals.find_member(proposals.map_at(admin, decided.version), id_)
@@ -121,6 +130,16 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
         return
     word = "already " if already else ""
     click.echo(f"{member.id} is {word}{member.state} (map version {decided.version})")
+
+
+def _check_loses_nothing(view: View, node: str) -> None:
+    """A node that is down serves nothing, and while there are replicas, keys move only once they
+    are copied. But a removal that ends replication drops the replicas, and with them whatever their
+    owners lack."""
+    ends_replication = view.map.copies > 1 and len(view.map.present) == LEAST_FOR_COPIES
+    if ends_replication and (lacks := awaited_of_others(view, node)):
+        text = f"values may be lost, as two nodes keep no replicas: {'; '.join(lacks)}"
+        raise Stop(Code.REFUSED, f"{text}; try again later, or overrule it with --force")
 
 
 @node.command()

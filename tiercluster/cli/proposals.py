@@ -26,11 +26,11 @@ from tiercluster.tiermap import (
     TierState,
 )
 
-from .admin_connection import not_found, open_admin
-from .cluster_view import state_of
-from .exit_codes import Code, Stop
+from .admin_connection import ask_all, not_found, open_admin, up_members
+from .cluster_view import View, state_of
+from .exit_codes import Code, Stop, tell
 from .forecast.preview import facts, foreseen
-from .readiness import awaited_copies, wait_until_none
+from .readiness import awaited_of_others, awaited_refills, wait_until_none
 from .rendering import print_json
 from .session import AdminLike, Invocation
 
@@ -123,17 +123,25 @@ def wait_for(
 ) -> TierMap:
     """Wait for a map in which all these tiers are ``wanted``; exit code 5 reports their states. A
     map older than ``version`` is ignored: it comes from a member that lags behind the decision."""
-    deadline = clock() + timeout_s
+    deadline, told = clock() + timeout_s, ""
     tier_map = admin.hello()
     while tier_map.version < version or not _are_all(tier_map, target, wanted):
+        why = _holding_up(admin, tier_map, target) if wanted is TierState.DRAINED else ""
         left = deadline - clock()
         if left <= 0:
-            raise Stop(
-                Code.TIMED_OUT,
-                f"not {wanted} after {timeout_s:g} s: {described(tier_map, target)}",
-            )
+            text = f"not {wanted} after {timeout_s:g} s: {described(tier_map, target)}"
+            raise Stop(Code.TIMED_OUT, f"{text}; {why}" if why else text)
+        if why and why != told:
+            tell(f"waiting: {why}")
+        told = why
         tier_map = admin.watch(tier_map.version, min(left, WATCH_S))
     return tier_map
+
+
+def _holding_up(admin: AdminLike, tier_map: TierMap, target: Target) -> str:
+    """What a drain waits for at the other members."""
+    view = View(tier_map, ask_all(admin, up_members(tier_map)))
+    return "; ".join(awaited_of_others(view, target.node))
 
 
 def _are_all(tier_map: TierMap, target: Target, wanted: TierState) -> bool:
@@ -150,8 +158,7 @@ def described(tier_map: TierMap, target: Target) -> str:
     return ", ".join(f"{ref} is {state}" for ref, state in pairs)
 
 
-def tell(tier_map: TierMap, target: Target, decided: Decided, as_json: bool) -> None:
-    """Print the result on stdout."""
+def _print_result(tier_map: TierMap, target: Target, decided: Decided, as_json: bool) -> None:
     already = decided.code == OutcomeCode.NOOP
     pairs = zip(target.refs, states(tier_map, target), strict=True)
     rows = [{"ref": str(ref), "state": str(state)} for ref, state in pairs]
@@ -213,8 +220,8 @@ def _carry_out(
             until = time.monotonic() + wait_s
             wait_for(admin, target, wanted, decided.version, wait_s)
             left_s = max(0.0, until - time.monotonic())
-            tier_map = wait_until_none(awaited_copies, admin, left_s).map
-        tell(tier_map, target, decided, as_json)
+            tier_map = wait_until_none(awaited_refills, admin, left_s).map
+        _print_result(tier_map, target, decided, as_json)
 
 
 def _check_runs(member: Member) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.tiermap import Member, NodeState
+from tiercluster.tiermap import Member, NodeState, Tier
 
 from .admin_connection import look_through
 from .cluster_view import View
@@ -18,10 +18,30 @@ AGAIN_S = 0.5  # between two checks, unless the map changes
 
 
 def awaited_copies(view: View) -> list[str]:
-    """The reasons why some replicas are still missing on the members in service."""
-    lacking = [_lack(m, view) for m in view.map.members if m.has_tier]
-    moving = ["keys are moving to other owners"] if view.map.old_ring else []
-    return [text for text in lacking if text] + moving
+    """The reasons why some copies are still missing on the members in service."""
+    return _lacks(view.map.members, view) + _moving(view)
+
+
+def awaited_refills(view: View) -> list[str]:
+    """The same without the members whose disk is out: waiting does not complete those."""
+    return _lacks((m for m in view.map.members if not _has_no_room(m, view)), view) + _moving(view)
+
+
+def awaited_of_others(view: View, node: str) -> list[str]:
+    """The reasons why the other members cannot do without the entries of this one."""
+    return _lacks((m for m in view.map.members if m.id != node), view)
+
+
+def _has_no_room(member: Member, view: View) -> bool:
+    return view.refill(member.id).waits_for == "room" and not member.tier(Tier.COLD).is_usable
+
+
+def _lacks(members: Iterable[Member], view: View) -> list[str]:
+    return [text for member in members if member.has_tier and (text := _lack(member, view))]
+
+
+def _moving(view: View) -> list[str]:
+    return ["keys are moving to other owners"] if view.map.old_ring else []
 
 
 def awaited(view: View) -> list[str]:
@@ -54,12 +74,13 @@ def _lack(member: Member, view: View) -> str:
         return f"{member.id} does not answer"
     if said["version"] != view.map.version:
         return f"{member.id} has a different version of the map"
+    refill = view.refill(member.id).text
     if member.filling:
-        return f"{member.id} is syncing"
+        return f"{member.id} is syncing" + (f": it {refill}" if refill else "")
     if not said["serving"]:
         return f"{member.id} serves no keys: {said['serving_reason']}"
-    if said["counters"].get("slots_to_fill"):
-        return f"{member.id} is copying replicas"
+    if refill:
+        return f"{member.id} {refill}"
     if member.apart:
         return f"{member.id} is not replicating the keys of {', '.join(member.apart)} yet"
     return ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from tiercluster.cluster.routing.ring import SLOTS
+from tiercluster.node.refill_status import RefillStatus
 from tiercluster.tiermap import Member
 
 from .admin_connection import look, open_admin
@@ -31,7 +32,7 @@ def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> Non
     and the exit code is 3.
 
     With --wait it returns once the next node may be stopped or drained without loss: all members
-    serve, and every replica is complete. Meanwhile it prints what it is waiting for.
+    serve, and no slot lacks a copy. Meanwhile it prints what it is waiting for.
 
     \b
     Example:
@@ -131,13 +132,15 @@ def copy_notes(member: Member, said: Said) -> list[str]:
     """Notes about the replicas that a node keeps."""
     counters = said.get("counters", {})
     found = []
-    to_come = counters.get("slots_to_fill", 0)
+    refill = RefillStatus.of(counters)
+    to_come = refill.slots
     done = f"{1 - to_come / max(counters.get('slots_kept', SLOTS), to_come, 1):.0%}"
     if member.filling and said:
         found.append(f"{member.id} is syncing ({done} done) and serves no keys yet; "
                      "wait before you stop another node")  # fmt: skip
-    elif to_come:
-        found.append(f"{member.id} is copying replicas: {done} done")
+    if to_come:
+        shows_progress = not (refill.waits_for or member.filling)
+        found.append(f"{member.id} {refill.text}" + (f" ({done} done)" if shows_progress else ""))
     if member.apart:
         named = ", ".join(member.apart)
         found.append(f"{member.id} is not replicating the keys of {named} yet; "

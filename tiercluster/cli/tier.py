@@ -72,7 +72,7 @@ def _row(tier: dict[str, Any]) -> tuple[object, ...]:
 @tier.command()
 @click.argument("ref")
 @click.option("--dry-run", is_flag=True, help="Only show the expected effects.")
-@click.option("--force", is_flag=True, help="Even if the guard finds it unsafe.")
+@click.option("--force", is_flag=True, help="Even if it is unsafe; do not wait for copies.")
 @wait_flags
 @reach_cluster
 @json_flag
@@ -88,9 +88,11 @@ def drain(
 ) -> None:
     """Take tiers out of service by hand: DRAINING, then DRAINED.
 
-    The tier takes no new entries, and stays readable while its entries are moved. The cluster
-    refuses (exit 6) if too little would be left; --force overrides that. Draining a drained tier
-    does nothing (exit 0). With --wait it returns once DRAINED; a disk may then be pulled.
+    The tier takes no new entries, and stays readable while its entries are moved. If entries would
+    stay behind, as those of cold always do, it stays DRAINING until the other nodes are complete.
+    The cluster refuses (exit 6) if too little would be left. --force overrides both. Draining a
+    drained tier does nothing (exit 0). With --wait it says what it waits for, and returns once
+    DRAINED; a disk may then be pulled.
 
     With --dry-run it shows what would move where, and predicts the hit ratio and the load on the
     other tiers from a sample of the node's reads. `tier why` compares that with the outcome.

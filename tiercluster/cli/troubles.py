@@ -22,6 +22,7 @@ class Runbook(StrEnum):
     DRAIN = "a-drain-does-not-end"
     NODE_SILENT = "a-node-does-not-answer"
     NOT_SERVING = "a-node-serves-no-keys"
+    COPIES = "slots-lack-copies"
     VOTER = "a-dead-voter"
     NO_QUORUM = "no-quorum"
     DISK_FULL = "disk-full"
@@ -85,7 +86,9 @@ def _trouble(member: Member, record: TierRecord, said: Said) -> Trouble | None:
         case TierState.RECOVERING:
             return Trouble(ref, "RECOVERING: probes succeed", "wait a few seconds", see)
         case TierState.DRAINING:
-            return Trouble(ref, "DRAINING", "wait half a minute", Runbook.DRAIN)
+            return Trouble(
+                ref, "DRAINING", "wait until the other nodes are complete", Runbook.DRAIN
+            )
         case TierState.DRAINED:
             advice = f"`tiercluster tier restore {ref}` puts it back; `tier why` says who did it"
             return Trouble(ref, "DRAINED on purpose", advice, Runbook.DRAIN)
