@@ -108,7 +108,7 @@ tests:
         values: "0+300x40"
       - series: 'tiercluster_node_events_total{instance="b",kind="refused_shed"}'
         values: "0+30x40"
-      - series: 'tiercluster_node_events_total{instance="a",kind="slots_to_fill"}'
+      - series: 'tiercluster_slots_to_fill{instance="a"}'
         values: "9x20 0x5 9x40"
       - series: 'tiercluster_tier_remedied{instance="a",tier="cold",note="read-only"}'
         values: "1x40"
@@ -122,6 +122,13 @@ tests:
               what_to_do: docs/operations.md#overload
       - alertname: TierclusterCopiesMissing
         eval_time: 40m
+      - alertname: TierclusterCopiesMissing
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning}
+            exp_annotations:
+              summary: "a lacks copies of 9 slots: losing another node may lose entries"
+              what_to_do: docs/operations.md#slots-lack-copies
       - alertname: TierclusterTierRemedied
         eval_time: 20m
         exp_alerts:

@@ -70,13 +70,13 @@ groups:
           what_to_do: docs/operations.md#disk-full
 
       - alert: TierclusterCopiesMissing
-        expr: tiercluster_node_events_total{kind="slots_to_fill"} > 0
+        expr: tiercluster_slots_to_fill > 0
         for: 30m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} still lacks replicas: losing another node may lose entries"
-          what_to_do: docs/operations.md#a-node-serves-no-keys
+          summary: "{{ $labels.instance }} lacks copies of {{ $value }} slots: losing another node may lose entries"
+          what_to_do: docs/operations.md#slots-lack-copies
 
       - alert: TierclusterOverload
         expr: sum by (instance) (rate(tiercluster_node_events_total{kind=~"refused_shed|dropped_disk_too_slow"}[5m])) > 1

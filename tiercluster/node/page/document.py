@@ -14,6 +14,7 @@ from typing import Any
 
 from tiercluster import __version__
 from tiercluster.node.control.node_view import NodeView
+from tiercluster.node.refill_status import RefillStatus
 from tiercluster.node.shard.status import tier_figures
 from tiercluster.tiermap import MAX_EVENTS, Event, Member, TierRecord, event_to_json
 
@@ -82,14 +83,17 @@ def _head(view: NodeView, said: Mapping[str, Said], wall: float, has_keys: bool)
 
 
 def _own(view: NodeView) -> Said:
-    tiers = tier_figures(view.stats) if view.stats is not None else []
-    return {"serving": view.serving, "serving_reason": view.serving_reason, "tiers": tiers}
+    said = {"serving": view.serving, "serving_reason": view.serving_reason}
+    if view.stats is None:
+        return said
+    return {**said, "tiers": tier_figures(view.stats), "counters": dict(view.stats.counters)}
 
 
 def _node(member: Member, said: Said | None) -> dict[str, Any]:
     told = said or {}
     tiers = told.get("tiers")
     figures = {t.get("tier"): t for t in tiers if isinstance(t, dict)} if tiers else {}
+    refill = RefillStatus.of(told.get("counters", {}))
     return {
         "id": member.id,
         "address": member.address,
@@ -98,6 +102,8 @@ def _node(member: Member, said: Said | None) -> dict[str, Any]:
         "answers": said is not None,
         "serving": told.get("serving") is True,
         "serving_reason": str(told.get("serving_reason", "")),
+        "slots_to_fill": _number(refill.slots) if said is not None else None,
+        "refill": refill.text,
         "tiers": [_tier(record, figures.get(str(record.tier), {})) for record in member.tiers],
     }
 

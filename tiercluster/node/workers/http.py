@@ -19,6 +19,7 @@ from tiercluster import __version__
 from tiercluster.addresses import join, resolve
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.control.slowness import WORK
+from tiercluster.node.refill_status import WAITS, RefillStatus
 from tiercluster.node.security.keys import NodeKeys
 from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
 
@@ -54,6 +55,7 @@ class _NodeCollector(Collector):
         yield from _map_metrics(view)
         if view.stats is not None:
             yield from _tier_metrics(view)
+            yield from _levels(dict(view.stats.counters))
             yield from _counters(view)
 
 
@@ -136,13 +138,31 @@ def _tier_metrics(view: NodeView) -> Iterator[Metric]:
     yield breaker
 
 
+# Among a shard's counters, but they fall as well as rise.
+_LEVELS = {"slots_to_fill", "prefix_marks", *(f"refill_waits_for_{reason}" for reason in WAITS)}
+
+
+def _levels(counters: dict[str, int]) -> Iterator[Metric]:
+    refill = RefillStatus.of(counters)
+    yield _gauge("slots_to_fill", "Slots that lack entries on this node", refill.slots)
+    waits = GaugeMetricFamily(
+        "tiercluster_refill_waits", "1 for what the copying waits for", labels=("reason",)
+    )
+    for reason in WAITS:
+        waits.add_metric((reason,), refill.waits_for == reason)
+    yield waits
+    marks = counters.get("prefix_marks", 0)
+    yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)
+
+
 def _counters(view: NodeView) -> Iterator[Metric]:
     assert view.stats is not None
     events = CounterMetricFamily(
         "tiercluster_node_events", "What happened on this node, by kind", labels=("kind",)
     )
     for name, value in (*view.stats.counters, *view.counters):
-        events.add_metric((name,), value)
+        if name not in _LEVELS:
+            events.add_metric((name,), value)
     yield events
 
 

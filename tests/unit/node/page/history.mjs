@@ -78,6 +78,10 @@ assert.equal(
   ]),
   "n2 and n3/cold are down, n1/warm is drained",
 );
+assert.equal(
+  sentence([{ ...node("n1", "UP", ["UP", "UP", "DRAINED"]), slots_to_fill: 7 }]),
+  "n1 is short of copies, n1/cold is drained",
+);
 const aside = { ...node("n2", "UP", ["DRAINED", "DRAINED", "DRAINED"]), serving: false };
 assert.equal(sentence([node("n1", "UP", []), aside]), "n2 is drained");
 assert.equal(

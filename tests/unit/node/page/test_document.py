@@ -48,3 +48,11 @@ def test_only_later_changes_are_told_and_each_is_encoded_once() -> None:
     }  # fmt: skip
     changes = Changes().use(EVENTS)
     assert changes.use(EVENTS) is changes
+
+
+def test_a_node_tells_how_many_slots_lack_copies_and_why() -> None:
+    said = {OTHERS[0]: {"counters": {"slots_to_fill": 7, "refill_waits_for_room": 1}}}
+    nodes = {node["id"]: node for node in document(said)["nodes"]}
+    assert (nodes[VIEW.node]["slots_to_fill"], nodes[VIEW.node]["refill"]) == (0, "")
+    assert nodes[OTHERS[0]]["slots_to_fill"] == 7
+    assert "7 slots, and has no room" in nodes[OTHERS[0]]["refill"]

@@ -160,3 +160,13 @@ def test_a_client_that_leaves_early_leaves_no_traceback(
             leaving.sendall(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n" * 20)
     assert scraped.get("/healthz")[0] == 200
     assert "Traceback" not in capfd.readouterr().err
+
+
+def test_the_slots_that_lack_copies_are_a_gauge_with_the_reason(scraped: Scraped) -> None:
+    assert scraped.metric("slots_to_fill") == 0
+    scraped.count(slots_to_fill=7, refill_waits_for_room=1, prefix_marks=2)
+    assert "# TYPE tiercluster_slots_to_fill gauge" in scraped.get("/metrics")[1]
+    assert (scraped.metric("slots_to_fill"), scraped.event("slots_to_fill")) == (7, None)
+    assert scraped.metric('refill_waits{reason="room"}') == 1
+    assert scraped.metric('refill_waits{reason="restart"}') == 0
+    assert (scraped.metric("prefix_marks"), scraped.event("prefix_marks")) == (2, None)

@@ -7,6 +7,7 @@ const ORDER = [
   "not serving",
   "recovering",
   "suspect",
+  "short of copies",
   "draining",
   "drained",
 ];
@@ -87,7 +88,8 @@ export function troubles(node, tiers) {
   if (node.state !== "UP") return [{ ref: node.id, state: node.state.toLowerCase() }];
   const put_aside = aside(tiers);
   if (put_aside) return [{ ref: node.id, state: put_aside }];
-  const own = node.answers ? (node.serving ? null : "not serving") : "not answering";
+  const copies = node.slots_to_fill ? "short of copies" : null;
+  const own = node.answers ? (node.serving ? copies : "not serving") : "not answering";
   const state = (tier) =>
     tier.suspect && tier.state === "UP" ? "suspect" : tier.state.toLowerCase();
   const found = tiers.map((tier) => ({ ref: `${node.id}/${tier.tier}`, state: state(tier) }));

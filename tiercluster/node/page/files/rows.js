@@ -52,7 +52,8 @@ export class NodeRow {
   }
 
   update(node, told, view) {
-    const is_well = node.state === "UP" && node.answers && (node.serving || aside(node.tiers));
+    const is_whole = node.serving && !node.slots_to_fill;
+    const is_well = node.state === "UP" && node.answers && (is_whole || aside(node.tiers));
     put(this.text, about(node, told, view));
     this.row.classList.toggle("ill", !is_well);
     this.element.classList.toggle("well", troubles(node, node.tiers).length === 0);
@@ -76,7 +77,8 @@ function about(node, told, { events }) {
   }
   if (!node.answers) return `does not answer ${told.node} at ${node.address}`;
   if (aside(node.tiers)) return `${aside(node.tiers)} · ${node.address}`;
-  if (!node.serving) return `serves no keys: ${node.serving_reason}`;
+  const lacks = [!node.serving && `serves no keys: ${node.serving_reason}`, node.refill];
+  if (lacks.some(Boolean)) return lacks.filter(Boolean).join(" · ");
   const roles = [node.id === told.leader && "leader", node.id === told.node && "this node"];
   return [...roles, node.address].filter(Boolean).join(" · ");
 }
