@@ -57,10 +57,11 @@ class _Control:
 
 
 class SickDisk:
-    """Paths below one directory, which must exist when the process starts."""
+    """Paths below one directory, which must exist when the process starts. ``bytes_per_s``: the
+    bandwidth that its reads and syncs share; 0: that of the real disk."""
 
-    def __init__(self, control: Path, below: Path, seed: int = 1) -> None:
-        self._below, self._seed = below.resolve(), seed
+    def __init__(self, control: Path, below: Path, seed: int = 1, bytes_per_s: int = 0) -> None:
+        self._below, self._seed, self._bytes_per_s = below.resolve(), seed, bytes_per_s
         self._control = _Control(control)
 
     def env(self) -> dict[str, str]:
@@ -69,6 +70,7 @@ class SickDisk:
             "LAB_DISK_PREFIX": str(self._below),
             "LAB_DISK_CONTROL": str(self._control.path),
             "LAB_DISK_SEED": str(self._seed),
+            "LAB_DISK_BYTES_PER_S": str(self._bytes_per_s),
         }
 
     def set(

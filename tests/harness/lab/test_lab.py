@@ -113,6 +113,24 @@ def test_a_slow_disk_takes_its_time(disk: SickDisk, tmp_path: Path) -> None:
     assert time.monotonic() - began > 0.3
 
 
+TIMES_A_MEGABYTE = """
+import os, sys, time
+fd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+os.pwrite(fd, bytes(10**6), 0)
+for call in (lambda: os.fsync(fd), lambda: os.pread(fd, 10**6, 0)):
+    began = time.monotonic()
+    call()
+    print(time.monotonic() - began)
+"""
+
+
+@needs_gcc
+def test_syncs_and_reads_go_at_the_bandwidth_of_the_disk(tmp_path: Path) -> None:
+    disk = SickDisk(tmp_path / "control", tmp_path, bytes_per_s=5 * 10**6)
+    out = python_output("-c", TIMES_A_MEGABYTE, tmp_path / "a", timeout_s=60, **disk.env())
+    assert [float(took_s) >= 0.2 for took_s in out.split()] == [True, True]
+
+
 @needs_gcc
 def test_a_wrong_clock_leaves_the_monotonic_one_alone(tmp_path: Path) -> None:
     clock = WrongClock(tmp_path / "clock")

@@ -2,6 +2,9 @@
  *
  * LAB_DISK_PREFIX names the directory, LAB_DISK_CONTROL a file of struct row, one for each kind of
  * call, which is mapped and may change at any time. What goes through mmap is not seen.
+ *
+ * LAB_DISK_BYTES_PER_S, if above 0, is the bandwidth that reads and writes share. As on a real disk,
+ * a write returns at once and the next sync pays for it. No read is served from the page cache.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -14,6 +17,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/uio.h>
+#include <time.h>
 #include <unistd.h>
 
 enum call { OPEN, READ, WRITE, SYNC };
@@ -33,6 +37,10 @@ static size_t prefix_length;
 static unsigned char watched[MAX_FD];
 static __thread uint64_t dice;
 
+#define TURN_BYTES 262144 /* threads take turns, so a read does not wait for a whole sync */
+#define NS 1000000000ull
+static uint64_t bytes_per_s, unsynced_bytes, free_at_ns;
+
 static void *next_symbol(const char *name) { return dlsym(RTLD_NEXT, name); }
 #define NEXT(type, name, ...) \
     static type (*next)(__VA_ARGS__); \
@@ -47,6 +55,8 @@ __attribute__((constructor)) static void set_up(void) {
     void *mapped = mmap(NULL, CONTROL_BYTES, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     close(fd);
     if (mapped == MAP_FAILED) return;
+    const char *bandwidth = getenv("LAB_DISK_BYTES_PER_S");
+    bytes_per_s = bandwidth ? strtoull(bandwidth, NULL, 10) : 0;
     prefix_length = strlen(prefix);
     rows = mapped;
 }
@@ -88,6 +98,38 @@ static enum verdict judge(enum call call) {
     return row->how == TEAR ? TORN : row->how == FLIP ? FLIPPED : FAILED;
 }
 
+static void take_turn(uint64_t bytes) {
+    struct timespec at;
+    clock_gettime(CLOCK_MONOTONIC, &at);
+    uint64_t now = at.tv_sec * NS + at.tv_nsec, end;
+    uint64_t was = __atomic_load_n(&free_at_ns, __ATOMIC_RELAXED);
+    do end = (was > now ? was : now) + bytes * NS / bytes_per_s;
+    while (!__atomic_compare_exchange_n(&free_at_ns, &was, end, 0, __ATOMIC_RELAXED, __ATOMIC_RELAXED));
+    at = (struct timespec){end / NS, end % NS};
+    while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &at, NULL) == EINTR) {}
+}
+
+static int is_limited(int fd) { return bytes_per_s && is_watched(fd); }
+
+static ssize_t transferred(int fd, ssize_t count) {
+    for (ssize_t left = count; left > 0 && is_limited(fd); left -= TURN_BYTES)
+        take_turn(left < TURN_BYTES ? left : TURN_BYTES);
+    return count;
+}
+
+static ssize_t buffered(int fd, ssize_t count) {
+    if (count > 0 && is_limited(fd)) __atomic_fetch_add(&unsynced_bytes, count, __ATOMIC_RELAXED);
+    return count;
+}
+
+/* At most this many bytes; 0: all. Which file they belong to is not tracked. */
+static void write_back(int fd, uint64_t most) {
+    if (!is_limited(fd)) return;
+    uint64_t bytes = __atomic_exchange_n(&unsynced_bytes, 0, __ATOMIC_RELAXED);
+    if (most && bytes > most) bytes -= buffered(fd, bytes - most);
+    transferred(fd, bytes);
+}
+
 static ssize_t flip(void *bytes, ssize_t count) {
     if (count > 0) ((unsigned char *)bytes)[count / 2] ^= 1;
     return count;
@@ -120,14 +162,14 @@ ssize_t read(int fd, void *to, size_t size) {
     NEXT(ssize_t, "read", int, void *, size_t);
     enum verdict verdict = is_watched(fd) ? judge(READ) : PASS;
     if (verdict == FAILED || verdict == TORN) return -1;
-    ssize_t count = next(fd, to, size);
+    ssize_t count = transferred(fd, next(fd, to, size));
     return verdict == FLIPPED ? flip(to, count) : count;
 }
 
 ssize_t write(int fd, const void *from, size_t size) {
     NEXT(ssize_t, "write", int, const void *, size_t);
     enum verdict verdict = is_watched(fd) ? judge(WRITE) : PASS;
-    if (verdict == PASS) return next(fd, from, size);
+    if (verdict == PASS) return buffered(fd, next(fd, from, size));
     int error = errno;
     if (verdict == TORN && next(fd, from, size / 2) < 0) return -1;
     errno = error;
@@ -139,7 +181,7 @@ ssize_t write(int fd, const void *from, size_t size) {
         NEXT(ssize_t, #name, int, void *, size_t, offset); \
         enum verdict verdict = is_watched(fd) ? judge(READ) : PASS; \
         if (verdict == FAILED || verdict == TORN) return -1; \
-        ssize_t count = next(fd, to, size, at); \
+        ssize_t count = transferred(fd, next(fd, to, size, at)); \
         return verdict == FLIPPED ? flip(to, count) : count; \
     }
 READER(pread, off_t)
@@ -150,7 +192,8 @@ READER(pread64, off64_t)
         NEXT(ssize_t, #name, int, const struct iovec *, int, offset, int); \
         enum verdict verdict = is_watched(fd) ? judge(READ) : PASS; \
         if (verdict == FAILED || verdict == TORN) return -1; \
-        ssize_t got = next(fd, parts, count, at, flags); \
+        if (is_limited(fd) && (flags & RWF_NOWAIT)) return errno = EAGAIN, -1; \
+        ssize_t got = transferred(fd, next(fd, parts, count, at, flags)); \
         return verdict == FLIPPED && got <= (ssize_t)parts->iov_len ? flip(parts->iov_base, got) : got; \
     }
 VECTOR_READER(preadv2, off_t)
@@ -160,7 +203,7 @@ VECTOR_READER(preadv64v2, off64_t)
     ssize_t name(int fd, const void *from, size_t size, offset at) { \
         NEXT(ssize_t, #name, int, const void *, size_t, offset); \
         enum verdict verdict = is_watched(fd) ? judge(WRITE) : PASS; \
-        if (verdict == PASS) return next(fd, from, size, at); \
+        if (verdict == PASS) return buffered(fd, next(fd, from, size, at)); \
         int error = errno; \
         if (verdict == TORN && next(fd, from, size / 2, at) < 0) return -1; \
         errno = error; \
@@ -173,6 +216,7 @@ WRITER(pwrite64, off64_t)
     int name(int fd) { \
         NEXT(int, #name, int); \
         if (is_watched(fd) && judge(SYNC) != PASS) return -1; \
+        write_back(fd, 0); \
         return next(fd); \
     }
 SYNCER(fsync)
@@ -181,5 +225,6 @@ SYNCER(fdatasync)
 int sync_file_range(int fd, off64_t from, off64_t size, unsigned flags) {
     NEXT(int, "sync_file_range", int, off64_t, off64_t, unsigned);
     if (is_watched(fd) && judge(SYNC) != PASS) return -1;
+    write_back(fd, size);
     return next(fd, from, size, flags);
 }
