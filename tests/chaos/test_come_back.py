@@ -22,7 +22,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.crew import Crew
 from tests.harness.figures import report
 from tests.harness.process import NodeProcess, environment
-from tests.harness.promise import Oracle, Verdict
+from tests.harness.promise import FOREIGN, Oracle, Verdict, value_of
 from tests.harness.traffic import owned_by, read_all, write
 from tiercluster import Client
 
@@ -59,6 +59,7 @@ class FrozenReader:
     def stale(self, fresh_since: dict[str, tuple[float, int]]) -> list[object]:
         """The reads that returned a number below one that was acknowledged before they started."""
         lines = [json.loads(line) for line in self.process.said().splitlines()[1:-1]]
+        assert [line for line in lines if line[2] == FOREIGN] == []
         return [
             line
             for line in lines
@@ -208,8 +209,9 @@ def tier_round(
         write_all(client, oracle, keys[: KEYS // 2])
         read_all(client, oracle, keys)
     for key in keys[:: KEYS // 50]:
+        number = oracle.begin(key, deletes=True)
         if client.delete(key):
-            oracle.acknowledge(key, oracle.begin(key), deleted=True)
+            oracle.acknowledge(key, number)
     until = time.monotonic() + REREAD_S
     while time.monotonic() < until:
         read_all(client, oracle, keys)
@@ -223,7 +225,7 @@ def write_all(client: Client, oracle: Oracle, keys: list[str]) -> None:
     enough that compression cannot keep them in memory."""
     for start in range(0, len(keys), 100):
         numbers = {key: oracle.begin(key) for key in keys[start : start + 100]}
-        lost = client.set_many({k: [n, filling(k, n)] for k, n in numbers.items()})
+        lost = client.set_many({k: value_of(k, n, filling(k, n)) for k, n in numbers.items()})
         for key in numbers.keys() - set(lost):
             oracle.acknowledge(key, numbers[key])
 

@@ -19,7 +19,7 @@ from tests.harness.figures import report
 from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S, environment
 from tests.harness.promise import Oracle
-from tests.harness.traffic import Plan, Traffic
+from tests.harness.traffic import Plan, Traffic, write
 
 BYTES_PER_S = 2**20
 PIECE = 2**14
@@ -62,7 +62,7 @@ def noisy(cluster: ClusterUnderTest, seconds: float, timeout_s: float, scenario:
     """How many decisions were made meanwhile."""
     oracle, keys = Oracle(), [f"k{i}" for i in range(100)]
     with cluster.client() as client:
-        client.set_many({key: [oracle.begin(key), ""] for key in keys})
+        assert all(write(client, oracle, key) for key in keys)
     before = cluster.settled()
     ports = [port for p in cluster.ports.values() for port in (p.client, p.raft, p.http)]
     plan = Plan(threads=1, deletes=0, client={"on_error": "raise", "timeout": timeout_s})

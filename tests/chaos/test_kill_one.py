@@ -71,7 +71,7 @@ def kills(tmp_path: Path, rounds: int, scenario: str) -> list[Kill]:
             leaders.append(victim == leader)
             done.append(Kill(cluster, victim, oracle))
             cluster.restart(victim)
-            cluster.wait_state(victim, "UP")
+            assert cluster.order("status", "--wait").code == 0
     before = [s for k in done for s in k.before]
     during = [s for k in done for s in k.during]
     windows = [k.window_s for k in done]

@@ -23,7 +23,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.crew import Crew
 from tests.harness.figures import percentile, report
 from tests.harness.process import NodeProcess, environment
-from tests.harness.traffic import value_number
+from tests.harness.promise import FOREIGN, number_in, value_of
 from tiercluster import Client
 from tiercluster.cluster.results import Stats
 from tiercluster.node.near_cache.requests import NEAR_LEASE_S
@@ -50,7 +50,7 @@ class NearTraffic(Crew):
             while not self.over.is_set():
                 for key in KEYS:
                     number += 1
-                    if client.set(key, [number]):
+                    if client.set(key, value_of(key, number)):
                         self.ages.acknowledge(key, number, time.monotonic())
                     time.sleep(PAUSE_S)
 
@@ -61,7 +61,8 @@ class NearTraffic(Crew):
             while not self.over.is_set():
                 for key in rng.choices(KEYS, k=20):
                     started = time.monotonic()
-                    number = value_number(client.get(key))
+                    number = number_in(key, client.get(key))
+                    assert number != FOREIGN, key
                     if number is not None:
                         self.read.append((key, started, number))
                 self._hits[thread] = client.stats().near_hits
@@ -157,7 +158,7 @@ def test_a_client_that_was_frozen_serves_nothing_of_before(
 ) -> None:
     with cluster.client() as writer:
         for key in KEYS:
-            writer.set(key, [1])
+            writer.set(key, value_of(key, 1))
         command = [sys.executable, "-m", "tests.harness.reader_process", cluster.addresses, *KEYS]
         env = environment(TIERCLUSTER_NEAR_CACHE="100")
         reader = NodeProcess(command, tmp_path / "reader", env)
@@ -165,7 +166,7 @@ def test_a_client_that_was_frozen_serves_nothing_of_before(
         wait_until(lambda: len(reader.said().splitlines()) > 1000, "it reads what it keeps")
         reader.send(signal.SIGSTOP)
         for key in KEYS:
-            writer.set(key, [2])
+            writer.set(key, value_of(key, 2))
         fresh_since = time.monotonic()
         time.sleep(NEAR_LEASE_S)  # the stopped process's view must be out of date
         reader.send(signal.SIGCONT)

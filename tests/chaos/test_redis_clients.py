@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import time
 from functools import partial
@@ -14,7 +15,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from tests.harness.crew import Crew
-from tests.harness.promise import Oracle
+from tests.harness.promise import Oracle, number_in, value_of
 from tests.harness.redis_cluster import RedisClusterUnderTest
 
 KEYS = 30
@@ -45,12 +46,12 @@ class RedisTraffic(Crew):
     def _step(self, number: int, client: Any, rng: random.Random) -> None:
         own = f"{number}/{rng.randrange(KEYS)}"
         written = self.oracle.begin(own)
-        if client.set(own, written):
+        if client.set(own, json.dumps(value_of(own, written))):
             self.oracle.acknowledge(own, written)
         other = f"{rng.randrange(len(self.added))}/{rng.randrange(KEYS)}"
         floor = self.oracle.floor(other)
         found = client.get(other)
-        self.oracle.judge(other, floor, None if found is None else int(found))
+        self.oracle.judge(other, floor, number_in(other, json.loads(found or "null")))
         self.unknown[number] += 1
         client.incr(f"count{number}")
         self.unknown[number] -= 1

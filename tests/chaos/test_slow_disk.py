@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.figures import report
-from tests.harness.promise import Oracle
+from tests.harness.promise import Oracle, value_of
 from tests.harness.traffic import read
 from tiercluster import Client
 
@@ -49,7 +49,7 @@ def fill(client: Client, oracle: Oracle) -> None:
     """Values that warm cannot compress."""
     for key in KEYS:
         number = oracle.begin(key)
-        assert client.set(key, [number, os.urandom(6000)])
+        assert client.set(key, value_of(key, number, os.urandom(6000)))
         oracle.acknowledge(key, number)
 
 

@@ -1,24 +1,39 @@
-"""The promise on stale reads, judged while the traffic runs.
+"""The promise, judged while the traffic runs: nothing old, nothing wrong, nothing lost.
 
 Each key has one writer at a time, which writes 1, 2, 3, ...; a delete takes a number too. A read
-that started after write k was acknowledged must return a number >= k (> k if k was a delete), or
-miss; and never a number that nobody has begun to write.
+that started after k was acknowledged must return a number >= k, of this key, that somebody has
+begun to write. It may miss only if a delete >= k has begun: the runs that use this keep their tiers
+from filling up, and never take all copies of a key away.
 
-    number = oracle.begin(key); store(key, number); oracle.acknowledge(key, number)
-    floor = oracle.floor(key);  value = read(key);  oracle.judge(key, floor, value)
+    number = oracle.begin(key); store(key, value_of(key, number)); oracle.acknowledge(key, number)
+    floor = oracle.floor(key);  value = read(key);  oracle.judge(key, floor, number_in(key, value))
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Any
 
 MAX_KEPT_BREACHES = 20
+FOREIGN = 2**62  # a number that nobody writes: every checker finds it invented
+
+
+def value_of(key: str, number: int, filling: str | bytes = "") -> list[Any]:
+    return [number, key, filling]
+
+
+def number_in(key: str, value: Any) -> int | None:
+    """The number in a value read for this key; None for a miss, FOREIGN for another key's value."""
+    if value is None:
+        return None
+    return int(value[0]) if value[1] == key else FOREIGN
 
 
 class Verdict(StrEnum):
     FRESH = "fresh"
     MISS = "miss"
+    LOST = "lost"
     STALE = "stale"
     INVENTED = "invented"
 
@@ -29,7 +44,7 @@ class Breach:
 
     key: str
     floor: int
-    value: int
+    value: int | None
     verdict: Verdict
 
 
@@ -42,32 +57,36 @@ class Oracle:
     breaches: list[Breach] = field(default_factory=list)
     _begun: dict[str, int] = field(default_factory=dict)
     _acknowledged: dict[str, int] = field(default_factory=dict)
+    _deleted: dict[str, int] = field(default_factory=dict)
 
-    def begin(self, key: str) -> int:
-        """The number to write next."""
+    def begin(self, key: str, *, deletes: bool = False) -> int:
+        """The number of the next write. ``deletes``: it is a delete, or makes the key expire."""
         number = self._begun.get(key, 0) + 1
         self._begun[key] = number
+        if deletes:
+            self._deleted[key] = number
         return number
 
-    def acknowledge(self, key: str, number: int, *, deleted: bool = False) -> None:
-        self._acknowledged[key] = number + deleted
+    def acknowledge(self, key: str, number: int) -> None:
+        self._acknowledged[key] = number
 
     def floor(self, key: str) -> int:
         """The least number that a read which starts now may return; 0: no write is known."""
         return self._acknowledged.get(key, 0)
 
     def judge(self, key: str, floor: int, value: int | None) -> Verdict:
-        """The verdict on a read that took ``floor`` before it started and returned ``value``."""
+        """The verdict on a read that took ``floor`` before it started and returned ``value``.
+        A read that failed is no miss, and is not judged."""
         verdict = self._verdict(key, floor, value)
         self.counts[verdict] += 1
-        if verdict in (Verdict.STALE, Verdict.INVENTED) and value is not None:
+        if verdict not in (Verdict.FRESH, Verdict.MISS):
             self.breaches.append(Breach(key, floor, value, verdict))
             del self.breaches[MAX_KEPT_BREACHES:]
         return verdict
 
     def _verdict(self, key: str, floor: int, value: int | None) -> Verdict:
         if value is None:
-            return Verdict.MISS
+            return Verdict.MISS if self._deleted.get(key, 0) >= floor else Verdict.LOST
         if value < floor:
             return Verdict.STALE
         return Verdict.FRESH if value <= self._begun.get(key, 0) else Verdict.INVENTED

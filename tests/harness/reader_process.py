@@ -17,7 +17,7 @@ import time
 
 from tiercluster import Client
 
-from .traffic import value_number
+from .promise import number_in
 
 PAUSE_S = 0.001
 
@@ -29,7 +29,7 @@ def main(addresses: str, keys: list[str]) -> None:
     while True:
         for key in keys:
             started = time.monotonic()
-            print(json.dumps([started, key, value_number(client.get(key))]), flush=True)
+            print(json.dumps([started, key, number_in(key, client.get(key))]), flush=True)
             time.sleep(PAUSE_S)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .history import History
-from .promise import Oracle, Verdict
+from .promise import Oracle, Verdict, number_in, value_of
 
 
 def written(oracle: Oracle, key: str, times: int) -> None:
@@ -27,11 +27,33 @@ def test_a_read_that_began_before_the_write_was_acknowledged_may_be_older() -> N
     assert oracle.judge("k", floor, 1) is Verdict.FRESH
 
 
-def test_a_miss_is_always_allowed() -> None:
+def test_a_miss_of_an_acknowledged_value_is_a_loss() -> None:
     oracle = Oracle()
-    written(oracle, "k", 2)
     assert oracle.judge("k", oracle.floor("k"), None) is Verdict.MISS
-    assert oracle.is_kept
+    written(oracle, "k", 2)
+    oracle.begin("k")
+    assert oracle.judge("k", oracle.floor("k"), None) is Verdict.LOST
+    assert not oracle.is_kept
+
+
+def test_a_delete_explains_misses_from_its_beginning_until_the_next_write() -> None:
+    oracle = Oracle()
+    written(oracle, "k", 1)
+    floor = oracle.floor("k")
+    number = oracle.begin("k", deletes=True)
+    assert oracle.judge("k", floor, None) is Verdict.MISS
+    oracle.acknowledge("k", number)
+    assert oracle.judge("k", oracle.floor("k"), None) is Verdict.MISS
+    written(oracle, "k", 1)
+    assert oracle.judge("k", floor, None) is Verdict.MISS
+    assert oracle.judge("k", oracle.floor("k"), None) is Verdict.LOST
+
+
+def test_the_value_of_another_key_is_found_out_whatever_its_number() -> None:
+    oracle = Oracle()
+    written(oracle, "k", 1)
+    assert oracle.judge("k", 1, number_in("k", value_of("k", 1))) is Verdict.FRESH
+    assert oracle.judge("k", 1, number_in("k", value_of("other", 1))) is Verdict.INVENTED
 
 
 def test_a_write_in_flight_may_be_seen_and_what_nobody_wrote_may_not() -> None:
@@ -45,7 +67,7 @@ def test_a_write_in_flight_may_be_seen_and_what_nobody_wrote_may_not() -> None:
 def test_what_was_deleted_must_not_come_back() -> None:
     oracle = Oracle()
     written(oracle, "k", 1)
-    oracle.acknowledge("k", oracle.begin("k"), deleted=True)
+    oracle.acknowledge("k", oracle.begin("k", deletes=True))
     assert oracle.judge("k", oracle.floor("k"), 1) is Verdict.STALE
 
 

@@ -18,7 +18,7 @@ from typing import Any
 from tiercluster import Client
 
 from .crew import Crew
-from .promise import Oracle
+from .promise import Oracle, number_in, value_of
 
 MAX_KEPT_ERRORS = 50
 
@@ -122,9 +122,9 @@ class Traffic(Crew):
         return Outcome.STORED if stored else Outcome.NOT_STORED
 
     def _delete(self, client: Client, key: str) -> Outcome:
-        number = self.oracle.begin(key)
+        number = self.oracle.begin(key, deletes=True)
         if client.delete(key):
-            self.oracle.acknowledge(key, number, deleted=True)
+            self.oracle.acknowledge(key, number)
             return Outcome.STORED
         return Outcome.NOT_STORED  # with on_error="miss" also: nobody answered
 
@@ -136,32 +136,29 @@ class Traffic(Crew):
 def write(client: Client, oracle: Oracle, key: str, size: int = 200) -> bool:
     """Write the key's next number; True if it was acknowledged."""
     number = oracle.begin(key)
-    if client.set(key, [number, "x" * size]):
+    if client.set(key, value_of(key, number, "x" * size)):
         oracle.acknowledge(key, number)
         return True
     return False
 
 
 def read(client: Client, oracle: Oracle, key: str) -> int | None:
-    """Read and check the key's number; None is a miss."""
-    floor = oracle.floor(key)
-    number = value_number(client.get(key))
-    oracle.judge(key, floor, number)
+    """Read and check the key's number; None is a miss. A miss that stands for an error, with
+    ``on_error="miss"``, is not judged; so one thread at a time may use the client."""
+    floor, errors = oracle.floor(key), client.stats().errors
+    number = number_in(key, client.get(key))
+    if number is not None or client.stats().errors == errors:
+        oracle.judge(key, floor, number)
     return number
 
 
 def read_all(client: Client, oracle: Oracle, keys: Sequence[str]) -> int:
-    """Read and check every key with get_many; return the number of hits."""
-    floors = {key: oracle.floor(key) for key in keys}
+    """Like `read`, with get_many; return the number of hits."""
+    floors, errors = {key: oracle.floor(key) for key in keys}, client.stats().errors
     found = client.get_many(keys)
-    for key in keys:
-        oracle.judge(key, floors[key], value_number(found.get(key)))
+    for key in keys if client.stats().errors == errors else found:
+        oracle.judge(key, floors[key], number_in(key, found.get(key)))
     return len(found)
-
-
-def value_number(value: Any) -> int | None:
-    """The number in a stored value; None for a miss."""
-    return None if value is None else int(value[0])
 
 
 def owned_by(client: Client, node: str, count: int, prefix: str = "k") -> list[str]:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.harness.traffic import value_number
+from tests.harness.promise import number_in, value_of
 from tiercluster import Client
 from tiercluster.checks.lincheck import INF, HistoryOp
 from tiercluster.errors import TierclusterError
@@ -60,7 +60,7 @@ class OwnKeys:
 
     def _read(self) -> None:
         key = self._one_of(self._near, self._plan.all_own)
-        self._made("r", {key: None}, lambda: {key: value_number(self._client.get(key))})
+        self._made("r", {key: None}, lambda: {key: number_in(key, self._client.get(key))})
 
     def _read_many(self) -> None:
         self._read_these(self._rng.sample(self._plan.all_own, BULK))
@@ -68,7 +68,7 @@ class OwnKeys:
     def _read_these(self, keys: Sequence[str]) -> None:
         def call() -> dict[str, int | None]:
             found = self._client.get_many(keys)
-            return {key: value_number(found.get(key)) for key in keys}
+            return {key: number_in(key, found.get(key)) for key in keys}
 
         self._made("r", dict.fromkeys(keys), call)
 
@@ -78,7 +78,7 @@ class OwnKeys:
 
     def _write_one(self, key: str, number: int) -> None:
         def call() -> dict[str, int | None]:
-            return {key: number} if self._client.set(key, self._value(number)) else {}
+            return {key: number} if self._client.set(key, self._value(key, number)) else {}
 
         self._made("w", {key: number}, call)
 
@@ -89,7 +89,7 @@ class OwnKeys:
         numbers = {key: self._next(key) for key in keys}
 
         def call() -> dict[str, int | None]:
-            lost = self._client.set_many({k: self._value(n) for k, n in numbers.items()})
+            lost = self._client.set_many({k: self._value(k, n) for k, n in numbers.items()})
             return {key: numbers[key] for key in keys if key not in set(lost)}
 
         self._made("w", dict(numbers), call)
@@ -109,8 +109,8 @@ class OwnKeys:
         self._numbers[key] += 1
         return self._numbers[key]
 
-    def _value(self, number: int) -> list[Any]:
-        return [number, self._rng.randbytes(self._plan.value_bytes)]
+    def _value(self, key: str, number: int) -> list[Any]:
+        return value_of(key, number, self._rng.randbytes(self._plan.value_bytes))
 
     def _made(
         self, f: str, asked: dict[str, int | None], call: Callable[[], dict[str, int | None]]
