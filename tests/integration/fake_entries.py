@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.calls.members import POSITION_BITS
+from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.serialization import INT
 from tiercluster.cluster.wire import (
     Count,
@@ -128,22 +129,21 @@ class FakeEntries:
         flags = bytes(0 if e is None else e.flags for e in entries)
         return Status.OK, Peeked(versions, left, flags), b""
 
-    def _bucket(self, prefix: bytes, cursor: int) -> tuple[list[bytes], int]:
-        """The keys of the next 64 buckets."""
-        wanted = range(cursor, cursor + 64)
-        keys = [k for k in list(self.entries) if k.startswith(prefix) and self._live(k)]
-        here = [k for k in keys if slot_of(k) >> 6 in wanted]
-        return here, cursor + 64 if cursor + 64 < 256 else -1
+    def _starting_with(self, prefix: bytes) -> list[bytes]:
+        return [k for k in list(self.entries) if k.startswith(prefix) and self._live(k)]
 
     def _scan(self, fields: Scan, body: bytes) -> Answer:
-        return (
-            Status.OK,
-            Page(*(lambda k, c: (tuple(k), c))(*self._bucket(fields.prefix, fields.cursor))),
-            b"",
-        )
+        """A quarter of the slots at a time."""
+        first = fields.cursor >> POSITION_BITS
+        end = first + SLOTS // 4
+        keys = [k for k in self._starting_with(fields.prefix) if first <= slot_of(k) < end]
+        return Status.OK, Page(tuple(keys), end << POSITION_BITS if end < SLOTS else -1), b""
 
     def _delete_prefix(self, fields: DeletePrefix, body: bytes) -> Answer:
-        keys, cursor = self._bucket(fields.prefix, fields.cursor)
+        """Deletes at once, and tells the count at the second request: its cursor holds it."""
+        if fields.cursor:
+            return Status.OK, Count(fields.cursor - 1, -1), b""
+        keys = self._starting_with(fields.prefix)
         for key in keys:
             del self.entries[key]
-        return Status.OK, Count(len(keys), cursor), b""
+        return Status.OK, Count(0, len(keys) + 1), b""

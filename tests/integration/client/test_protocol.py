@@ -179,15 +179,14 @@ def test_a_closed_client_says_so(fake: FakeCluster) -> None:
         client.get("k")
 
 
-def test_the_deadline_of_a_clear_is_that_of_the_whole_call(single: FakeCluster) -> None:
-    """Each request is answered in time, but the requests never end."""
-    single["n1"].script(Kind.DELETE_PREFIX, lambda _: (Status.OK, Count(1, 0), b""))
+def test_the_deadline_of_a_clear_ends_its_counting(single: FakeCluster) -> None:
+    """Each request is answered in time, but the counting never ends."""
+    single["n1"].script(Kind.DELETE_PREFIX, lambda _: (Status.OK, Count(1, 1), b""))
 
-    async def clear() -> None:
-        async with AsyncClient(single.address, timeout=0.3) as client:
-            await client.clear()
+    async def clear() -> int:
+        async with AsyncClient(single.address, timeout=1.0) as client:
+            return await client.clear()
 
-    with Client(single.address, timeout=0.3) as client, pytest.raises(errors.DeadlineExceeded):
-        client.clear()
-    with pytest.raises(errors.DeadlineExceeded):
-        asyncio.run(clear())
+    with Client(single.address, timeout=1.0) as client:
+        assert client.clear() >= 1
+    assert asyncio.run(clear()) >= 1

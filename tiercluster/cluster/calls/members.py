@@ -3,145 +3,173 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
-from tiercluster.cluster.errors import ProtocolError, TierclusterError, Unavailable
+from tiercluster.cluster.errors import (
+    DeadlineExceeded,
+    ProtocolError,
+    TierclusterError,
+    Unavailable,
+)
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.numbers import integer
 from tiercluster.cluster.patterns import Pattern
 from tiercluster.cluster.results import Placement, TierStatus
 from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.routing.router import Router, SlotRoute
-from tiercluster.cluster.session.operation import LookOp, Operation
+from tiercluster.cluster.session.operation import LookOp
 from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, NodeOp, ScanOp
 from tiercluster.cluster.wire import MAX_SCAN_PAGE, Kind, Report, StatusQuery, WireError
 from tiercluster.cluster.wire.codec import decode_plain
-from tiercluster.tiermap import TierMap
 
 from .scripts import Api
-from .steps import Script
+from .steps import Script, by
 
 _FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses")
+_NOBODY = "no member serves in the newest map"
+POSITION_BITS = 24  # a scan's cursor is a slot, then a position in it, the same on every node
+_END = SLOTS << POSITION_BITS
 
 
 class Scanning:
-    """A scan that fetches page by page. ``left``: how many more keys it may return."""
+    """A scan that fetches page by page. It keeps a cursor for each slot, not for each node, so a
+    slot that changes its owner meanwhile goes on at the new one."""
 
     def __init__(self, api: Api, prefix: Key, match: Key | None, limit: int | None) -> None:
-        self.left = math.inf if limit is None else integer("limit", limit)
+        self._left = math.inf if limit is None else integer("limit", limit)
         self._api = api
         self._pattern = None if match is None else Pattern(match)
         wire = api.space.starting_with(prefix)
         if self._pattern is not None:  # use the longer of the two prefixes
             wire = max(wire, api.space.starting_with(self._pattern.prefix), key=len)
         self._wire, self._needed = wire, api.space.starting_with(prefix)
+        self._cursors = {slot: slot << POSITION_BITS for slot in range(SLOTS)}  # unfinished ones
+        self._router: Router | None = None
 
-    def page(self, node: str, cursor: int) -> Script[tuple[list[str], int]]:
-        """The keys of one member's next page, and the cursor of the page after it (-1: there is
-        none)."""
-        most = MAX_SCAN_PAGE if self._pattern is not None else min(self.left, MAX_SCAN_PAGE)
+    @property
+    def is_done(self) -> bool:
+        return not self._cursors or self._left <= 0
+
+    def page(self) -> Script[list[str]]:
+        """The next keys; there may be none though the scan is not done."""
+        wires = yield from self.wires()
+        return [self._api.space.text(wire) for wire in wires]
+
+    def wires(self) -> Script[list[bytes]]:
+        """Like `page`, as wire keys."""
+        router = self._router or (yield from look(self._api))
+        first, cursor = next(iter(self._cursors.items()))
+        node = router.owner(first)
+        if node is None:
+            raise Unavailable(_NOBODY)
+        most = MAX_SCAN_PAGE if self._pattern is not None else min(self._left, MAX_SCAN_PAGE)
         operation = ScanOp(node, self._wire, cursor, int(most))
+        self._router = yield from _ask_owner(self._api, router, operation)
+        if not _has_same_owners(self._router, router):
+            return []  # it is not known which slots this page covers
+        # Another slot that was begun at its former owner waits: this page would repeat its keys.
+        unbegun = (slot for slot, at in self._cursors.items() if at == slot << POSITION_BITS)
+        own = {first, *(slot for slot in unbegun if router.owner(slot) == node)}
+        found = [key for key in operation.page.keys if slot_of(key) in own and self._wants(key)]
+        self._advance(own, operation.page.cursor)
+        found = found if len(found) <= self._left else found[: int(self._left)]
+        self._left -= len(found)
+        return found
+
+    def _wants(self, wire: bytes) -> bool:
+        return wire.startswith(self._needed) and (
+            self._pattern is None or self._pattern.matches(self._api.space.text(wire))
+        )
+
+    def _advance(self, slots: set[int], cursor: int) -> None:
+        """The owner of these slots has listed their keys below ``cursor``; -1: all."""
+        reached = cursor if cursor >= 0 else _END
+        for slot in slots:
+            if slot < reached >> POSITION_BITS:
+                del self._cursors[slot]
+            else:
+                self._cursors[slot] = max(self._cursors[slot], reached)
+
+
+def _ask_owner(api: Api, router: Router, operation: NodeOp) -> Script[Router]:
+    """Carry out a request about all slots of a member, and return the newest map. Only if that has
+    the owners of ``router`` is there an answer, and about the slots that ``router`` gives it: a
+    member refuses a request whose map has other owners than its own."""
+    operation.ring_version = router.tier_map.ring_version
+    try:
         yield operation
-        page = operation.page
-        keys = _matching(self._api, page.keys, self._needed, self._pattern)
-        keys = keys if len(keys) <= self.left else keys[: int(self.left)]
-        self.left -= len(keys)
-        return keys, page.cursor
+    except (Unavailable, DeadlineExceeded):
+        with suppress(Unavailable, DeadlineExceeded):
+            newest = yield from look(api)
+            if not _has_same_owners(newest, router):
+                return newest
+        raise
+    assert operation.router is not None
+    return operation.router
 
 
-def _matching(
-    api: Api, wires: Iterable[bytes], prefix: bytes, pattern: Pattern | None
-) -> list[str]:
-    keys = [api.space.text(wire) for wire in wires if wire.startswith(prefix)]
-    return keys if pattern is None else list(filter(pattern.matches, keys))
-
-
-def serving(api: Api, until: float = FOREVER) -> Script[list[str]]:
-    """The members that own keys now."""
-    router = yield from look(api, until)
-    return [m.id for m in router.tier_map.serving]
-
-
-def went_down(api: Api, node: str, error: TierclusterError, until: float = FOREVER) -> Script[None]:
-    """Ignore the error if ``node`` no longer serves, because its keys are gone with it;
-    otherwise raise it."""
-    if node in (yield from serving(api, until)):
-        raise error
-
-
-DeletePage = Callable[[str, int, float], Script[tuple[int, int, int]]]
+def _has_same_owners(one: Router, other: Router) -> bool:
+    return one.tier_map.ring_version == other.tier_map.ring_version
 
 
 def delete_prefix(api: Api, prefix: Key) -> Script[int]:
-    """Delete the keys with this prefix, in whatever tier they are."""
-    wire = api.space.starting_with(prefix)
+    """Delete the keys with this prefix on all members, then count them in the time that is left."""
+    return by(api.end_of_call(), _delete_prefix(api, api.space.starting_with(prefix)))
 
-    def delete_page(node: str, cursor: int, until: float) -> Script[tuple[int, int, int]]:
-        operation = DeletePrefixOp(node, wire, cursor)
-        operation.until = until
-        yield operation
-        return operation.count.count, operation.count.cursor, _ring_version(operation)
 
-    return (yield from _delete_all(api, delete_page))
+def _delete_prefix(api: Api, wire: bytes) -> Script[int]:
+    router = yield from look(api)
+    done: list[DeletePrefixOp] = []
+    left = _owners(router)
+    while left:
+        operation = DeletePrefixOp(left.pop(0), wire, 0)
+        newest = yield from _ask_owner(api, router, operation)
+        done += [operation] if operation.result is not None else []
+        if not _has_same_owners(newest, router):
+            # A member that is done may have taken over keys from one that was not.
+            router, left = newest, _owners(newest)
+    return (yield from _count_deleted(done, wire))
+
+
+def _owners(router: Router) -> list[str]:
+    if not router.tier_map.serving:
+        raise Unavailable(_NOBODY)
+    return [member.id for member in router.tier_map.serving]
+
+
+def _count_deleted(done: list[DeletePrefixOp], wire: bytes) -> Script[int]:
+    """The keys are gone already, so an error only ends the counting."""
+    count = sum(operation.count.count for operation in done)
+    with suppress(TierclusterError):
+        for first in done:
+            operation = first
+            while operation.count.cursor > 0:
+                operation = DeletePrefixOp(str(first.node), wire, operation.count.cursor)
+                operation.ring_version = first.ring_version
+                yield operation
+                count += operation.count.count
+    return count
 
 
 def delete_pattern(api: Api, glob: Key) -> Script[int]:
     """Delete the matching keys that a scan finds."""
     pattern = Pattern(glob)
     if pattern.is_prefix:
-        return (yield from delete_prefix(api, pattern.prefix))
-    wire = api.space.starting_with(pattern.prefix)
-
-    def delete_page(node: str, cursor: int, until: float) -> Script[tuple[int, int, int]]:
-        scan = ScanOp(node, wire, cursor, MAX_SCAN_PAGE)
-        scan.until = until
-        yield scan
-        keys = _matching(api, scan.page.keys, wire, pattern)
-        delete = DeleteOp(api.space.wires(keys))
-        delete.until = until
-        if keys:
-            yield delete
-        return sum(delete.found), scan.page.cursor, _ring_version(scan)
-
-    return (yield from _delete_all(api, delete_page))
+        return delete_prefix(api, pattern.prefix)
+    return by(api.end_of_call(), _delete_found(Scanning(api, "", glob, None)))
 
 
-def _delete_all(api: Api, delete_page: DeletePage) -> Script[int]:
-    """Delete page by page from every owner. ``delete_page`` takes a node, a cursor and a deadline;
-    it returns the number of deleted keys, the next cursor and the ring version it used."""
-    deleted, is_done, until = 0, False, api.end_of_call()
-    while not is_done:
-        router = yield from look(api, until)
-        count, is_done = yield from _delete_everywhere(api, router.tier_map, delete_page, until)
-        deleted += count
+def _delete_found(scanning: Scanning) -> Script[int]:
+    deleted = 0
+    while not scanning.is_done:
+        if wires := (yield from scanning.wires()):
+            operation = DeleteOp(wires)
+            yield operation
+            deleted += sum(operation.found)
     return deleted
-
-
-def _ring_version(operation: Operation) -> int:
-    return operation.router.tier_map.ring_version if operation.router is not None else -1
-
-
-def _delete_everywhere(
-    api: Api, tier_map: TierMap, delete_page: DeletePage, until: float
-) -> Script[tuple[int, bool]]:
-    """Delete from every owner. Returns the count, and False if the owners changed meanwhile: a
-    member that was already cleared may then have taken over keys from one that was not."""
-    deleted, is_same = 0, True
-    for node in [m.id for m in tier_map.serving]:
-        cursor = 0
-        while is_same and cursor >= 0:
-            try:
-                count, cursor, ring_version = yield from delete_page(node, cursor, until)
-            except Unavailable as error:
-                yield from went_down(api, node, error, until)
-                return deleted, False
-            deleted += count
-            # The request was routed with this map, or an earlier one with the same owners.
-            is_same = ring_version == tier_map.ring_version
-    return deleted, is_same
 
 
 def look(api: Api, until: float = FOREVER) -> Script[Router]:

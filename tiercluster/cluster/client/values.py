@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from tiercluster.cluster.calls import members
 from tiercluster.cluster.calls.making import get_or_set
 from tiercluster.cluster.calls.steps import Make, Pause, Script, run
-from tiercluster.cluster.errors import TierclusterError, Unavailable
+from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.near_cache.copies import ABSENT
 from tiercluster.cluster.results import Item
@@ -155,32 +155,24 @@ class ValueCalls(Handle[Pool]):
         """Iterate over the keys with this prefix, in no particular order.
 
         ``match``: a glob pattern such as ``"user:*:name"``, with the rules of Redis. The keys are
-        fetched page by page: those that are written or moved meanwhile may be missing or appear
-        twice."""
+        fetched page by page. One that exists throughout is listed once, even while nodes fail,
+        leave or join. One that is added or deleted meanwhile may or may not be."""
         scanning = members.Scanning(self._api, prefix, match, limit)
-        for node in self._run(members.serving(self._api)) if scanning.left > 0 else ():
-            cursor = 0
-            while cursor >= 0 and scanning.left > 0:
-                try:
-                    keys, cursor = self._run(scanning.page(node, cursor))
-                except Unavailable as error:
-                    self._run(members.went_down(self._api, node, error))
-                    break
-                yield from keys
+        while not scanning.is_done:
+            yield from self._run(scanning.page())
 
     def delete_prefix(self, prefix: Key) -> int:
         """Delete all keys with this prefix; return how many there were.
 
-        This visits every entry in the cluster, at a few million per second. For a very large cache,
-        use a client with a longer ``timeout``."""
+        They are deleted on all nodes first, and counted in the time that is left. If ``timeout``
+        ends the counting, they are gone all the same, and the number is a lower bound."""
         return self._read(members.delete_prefix(self._api, prefix), 0)
 
     def delete_pattern(self, pattern: Key) -> int:
         """Delete all keys that match a glob pattern such as ``"user:*:name"``; return how many.
 
-        Only keys visible to `scan` are deleted: an entry in a tier that is out of service stays,
-        and may come back with its tier. `delete_prefix` (and a pattern with one ``*`` at its end)
-        has no such gap, and is faster."""
+        It scans, within one ``timeout``. `delete_prefix` (and a pattern with one ``*`` at its end)
+        is much faster."""
         return self._read(members.delete_pattern(self._api, pattern), 0)
 
     def clear(self) -> int:

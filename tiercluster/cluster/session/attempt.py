@@ -127,6 +127,8 @@ class Attempt:
         for ask in self.asks:
             if ask.node is not None and self._is_lost(ask, router):
                 self._reroute(ask, now, router)
+        if router.tier_map.ring_version > self.operation.ring_version:
+            self._check_serves(router)
         if self.error is not None:
             return []
         if self._unplanned:
@@ -159,6 +161,12 @@ class Attempt:
         if self.operation.is_write or self.operation.node is not None:
             return False  # may have been applied: wait until the node answers or dies
         return router.owner_of(self.operation.keys[ask.part[0]]) != ask.node
+
+    def _check_serves(self, router: Router) -> None:
+        """Its slots are with others now, so the caller must ask these."""
+        member = router.tier_map.member(self.operation.node or "")
+        if member is None or not member.serves:
+            self.fail(Unavailable(f"{self.operation.node} serves no keys any more"))
 
     def _reroute(self, ask: Asking, now: float, router: Router) -> None:
         self.rerouted += 1

@@ -32,6 +32,7 @@ class Operation:
     is_repeatable: ClassVar[bool] = True
     bad_request: ClassVar[type[TierclusterError]] = ProtocolError
     node: str | None = None
+    ring_version = float("inf")  # set if ``node`` is asked as an owner, in a map of this ring
     until = float("inf")
     keys: Sequence[bytes] = ()
     answered_by: str = ""  # the node whose answer is being taken

@@ -1,18 +1,23 @@
-"""DELETE_PREFIX as a script: every member that may own keys is asked, including new ones."""
+"""Scans and prefix deletes as scripts: no key is passed over, whoever owns it meanwhile."""
 
 from __future__ import annotations
 
-from tiercluster.cluster.calls.members import delete_prefix
+from dataclasses import replace
+
+import pytest
+
+from tiercluster.cluster.calls.members import POSITION_BITS, Scanning, delete_pattern, delete_prefix
 from tiercluster.cluster.calls.on_error import Swallowed
 from tiercluster.cluster.calls.scripts import Api
-from tiercluster.cluster.calls.steps import Script
-from tiercluster.cluster.errors import Unavailable
+from tiercluster.cluster.calls.steps import Script, run
+from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.cluster.keys import Space
 from tiercluster.cluster.options import make_options
+from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.operation import LookOp
-from tiercluster.cluster.session.operations import DeletePrefixOp
-from tiercluster.cluster.wire import Count
+from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, ScanOp
+from tiercluster.cluster.wire import Count, DeletePrefix, Page, Scan
 from tiercluster.tiermap import Member, TierMap
 
 
@@ -37,7 +42,7 @@ class Members:
         self.asked: list[str] = []
 
     def run(self, script: Script[int]) -> int:
-        error: Unavailable | None = None
+        error: TierclusterError | None = None
         while True:
             try:
                 step = script.throw(error) if error else script.send(None)
@@ -45,9 +50,9 @@ class Members:
                 return int(end.value)
             error = self.carry_out(step)
 
-    def carry_out(self, step: object) -> Unavailable | None:
+    def carry_out(self, step: object) -> TierclusterError | None:
         if isinstance(step, LookOp):
-            step.router = Router(self.looks.pop(0))
+            step.router = Router(self.looks.pop(0) if self.looks[1:] else self.looks[0])
             return None
         assert isinstance(step, DeletePrefixOp)
         self.asked.append(str(step.node))
@@ -73,3 +78,105 @@ def test_what_a_member_takes_over_after_it_was_cleared_is_cleared_too() -> None:
     members.newest = Router(before)
     assert members.run(delete_prefix(api(), "")) == 2
     assert members.asked == ["n1", "n2", "n1"]
+
+
+class SlowToCount(Members):
+    """Each answer counts one key, and the time is over after ``answers`` of them."""
+
+    def __init__(self, tier_map: TierMap, answers: int) -> None:
+        super().__init__(tier_map)
+        self.answers = answers
+
+    def carry_out(self, step: object) -> TierclusterError | None:
+        if not isinstance(step, DeletePrefixOp):
+            return super().carry_out(step)
+        assert isinstance(step.fields, DeletePrefix)
+        if len(self.asked) == self.answers:
+            return DeadlineExceeded("no answer in time")
+        self.asked.append(f"{step.node}@{step.fields.cursor}")
+        step.result, step.router = Count(1, 7), self.newest
+        return None
+
+
+def test_a_prefix_is_deleted_everywhere_before_anything_is_counted() -> None:
+    members = SlowToCount(map_of("n1", "n2", "n3"), answers=5)
+    assert members.run(delete_prefix(api(), "")) == 5, "a lower bound, and no error"
+    assert members.asked == ["n1@0", "n2@0", "n3@0", "n1@7", "n1@7"]
+
+
+def test_a_prefix_delete_that_has_not_reached_all_members_raises() -> None:
+    members = SlowToCount(map_of("n1", "n2", "n3"), answers=2)
+    with pytest.raises(DeadlineExceeded):
+        members.run(delete_prefix(api(), ""))
+
+
+# --- scans --------------------------------------------------------------------------------------
+
+KEYS = [f"k{i}" for i in range(300)] + [f"{{one slot}}{i}" for i in range(50)]
+PAGE = 20
+
+
+class Owners:
+    """Members that list the keys of their slots. The map changes before page ``changes_at``."""
+
+    def __init__(self, before: TierMap, after: TierMap, changes_at: int) -> None:
+        self.router, self._after, self._left = Router(before), Router(after), changes_at
+        wires = sorted(api().space.wires(KEYS))
+        self.keys = {slot_of(key) << POSITION_BITS | at: key for at, key in enumerate(wires)}
+
+    def carry_out(self, step: object) -> None:
+        assert isinstance(step, LookOp | ScanOp | DeleteOp)
+        if isinstance(step, ScanOp):
+            self.router, self._left = (
+                self._after if self._left <= 0 else self.router,
+                self._left - 1,
+            )
+            step.result = self._page(step)
+        if isinstance(step, DeleteOp):
+            step.found = [key in self.keys.values() for key in step.keys]
+            self.keys = {at: key for at, key in self.keys.items() if key not in step.keys}
+        step.router = self.router
+
+    def _page(self, step: ScanOp) -> Page:
+        assert isinstance(step.fields, Scan)
+        if self.router.tier_map.member(step.node or "") is None:
+            raise Unavailable(f"{step.node} went down")
+        own = [
+            at for at, key in sorted(self.keys.items()) if self.router.owner_of(key) == step.node
+        ]
+        own = [at for at in own if at >= step.fields.cursor]
+        return Page(tuple(self.keys[at] for at in own[:PAGE]), [*own[PAGE:], -1][0])
+
+    def scan(self) -> list[str]:
+        scanning, found = Scanning(api(), "", None, None), []
+        while not scanning.is_done:
+            found += run(scanning.page(), self.carry_out)
+        return found
+
+
+THREE = map_of("n1", "n2", "n3")
+CHANGES = {
+    "none": THREE,
+    "failover": replace(map_of("n1", "n2"), version=20, ring_version=20),
+    "join": map_of("n1", "n2", "n3", "n4"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_scan_lists_each_key_once_whenever_the_owners_change(change: str) -> None:
+    for page in range(len(KEYS) // PAGE + 3):
+        assert sorted(Owners(THREE, CHANGES[change], page).scan()) == sorted(KEYS), page
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_pattern_is_deleted_whenever_the_owners_change(change: str) -> None:
+    for page in range(len(KEYS) // PAGE + 3):
+        owners = Owners(THREE, CHANGES[change], page)
+        assert run(delete_pattern(api(), "*0"), owners.carry_out) == len(KEYS) // 10, page
+
+
+def test_keys_that_nobody_serves_are_not_taken_for_absent() -> None:
+    with pytest.raises(Unavailable):
+        Owners(map_of(), map_of(), 0).scan()
+    with pytest.raises(Unavailable):
+        Members(map_of()).run(delete_prefix(api(), ""))

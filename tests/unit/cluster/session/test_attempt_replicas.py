@@ -156,6 +156,19 @@ def test_a_clear_of_one_node_that_has_moved_is_asked_there_again() -> None:
     assert operation.count.count == 0
 
 
+def test_a_clear_does_not_wait_for_a_node_that_has_stopped_serving() -> None:
+    operation = DeletePrefixOp("n1", b"\0k", 0)
+    operation.ring_version = 10
+    world = world_of(operation)
+    world.answer(asked(world), Status.RETRY, Refusal("stopping"))
+    world.router = Router(copied("n1", version=9))
+    world.step(0.0)
+    assert not world.attempt.is_done, "that map is older than the caller's"
+    world.router = Router(copied("n1", version=11))
+    assert world.step(0.5) == []
+    assert "n1 serves no keys" in str(world.attempt.error)
+
+
 def test_an_unknown_outcome_is_told_where_it_matters_and_asked_again_where_not() -> None:
     for operation, is_told in ((incr(), True), (store(), False)):
         world = world_of(operation)
