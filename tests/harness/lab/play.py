@@ -70,4 +70,5 @@ def _play_on(stage: Stage, scenario: Scenario, seed: int) -> Outcome:
     broken += complaints(stage.cluster)
     cuts = [CutOff(away, since, until)]
     verdict = judge(histories, cuts, is_excused=scenario.is_excused)
+    broken += [] if scenario.may_lose else verdict.missing
     return Outcome(scenario.name, seed, verdict, 0, back_s, 0.0, broken)

@@ -58,6 +58,7 @@ def rolling(stage: Stage) -> Iterator[frozenset[str]]:
         assert code == 0, f"{node} ended with {code}"
         stage.cluster.restart(node)
         stage.cluster.wait_whole(ROLL_S)
+        assert stage.cluster.order("status", "--wait").code == 0
     yield NOBODY
 
 

@@ -46,11 +46,13 @@ LINKS = (
 PROCESSES = (
     Scenario("kill_9", process.killed, hold_s=3.0),
     Scenario("sigstop", process.frozen),
-    Scenario("kill_9_of_all", process.all_killed, hold_s=0.0),
+    Scenario("kill_9_of_all", process.all_killed, hold_s=0.0, may_lose=True),
     Scenario("rolling_restart", process.rolling, hold_s=0.0),
     Scenario("other_voters", process.other_voters, hold_s=0.0),
     Scenario("wiped_disk", process.wiped, hold_s=3.0),
-    Scenario("power_cut_of_all", process.powerless, prepare=process.on_a_disk, hold_s=0.0),
+    Scenario(
+        "power_cut_of_all", process.powerless, prepare=process.on_a_disk, hold_s=0.0, may_lose=True
+    ),
     Scenario("journal_full", process.journal_full, prepare=process.on_a_small_journal, hold_s=3.0),
     Scenario(
         "clock_plus_1_h",
@@ -83,16 +85,21 @@ DISKS = tuple(
     }.items()
 )
 
+# A bad network can put several nodes out, one after the other, faster than they are refilled.
+NETWORKS = (
+    *(replace(split, is_excused=True) for split in SPLITS),
+    *(replace(split, name=f"{split.name}_fence", flags=FENCE) for split in SPLITS),
+    *STRICT,
+    *REDIS,
+    *(replace(links, network=BadLinks) for links in LINKS),
+)
+
 SCENARIOS = {
     scenario.name: scenario
     for scenario in (
-        *(replace(split, is_excused=True) for split in SPLITS),
-        *(replace(split, name=f"{split.name}_fence", flags=FENCE) for split in SPLITS),
-        *STRICT,
-        *REDIS,
-        *(replace(links, network=BadLinks) for links in LINKS),
+        *(replace(network, may_lose=True) for network in NETWORKS),
         *PROCESSES,
-        *ADDRESSES,
+        *(replace(move, may_lose=True) for move in ADDRESSES),
         *DISKS,
     )
 }

@@ -81,7 +81,8 @@ def nothing(_: Stage) -> None:
 class Scenario:
     """``prepare`` is called before the nodes start, ``fault`` while clients work; it holds for
     ``hold_s``, and within ``back_s`` of its end all must be as before. ``is_excused``: the results
-    of cut-off clients fall under the documented exception."""
+    of cut-off clients fall under the documented exception. ``may_lose``: the fault can take all
+    copies of a key away, so a miss needs no other reason."""
 
     name: str
     fault: Fault
@@ -93,6 +94,7 @@ class Scenario:
     hold_s: float = 5.0
     back_s: float = 30.0
     is_excused: bool = False
+    may_lose: bool = False
     env: tuple[tuple[str, str], ...] = field(default=())
 
 

@@ -47,9 +47,9 @@ class Cuts:
 @dataclass(slots=True)
 class Verdict:
     """``lost``: reads that found nothing where the newest write was acknowledged, the first of
-    them in ``missing``; a cache may forget, so that is no violation. ``longest_s``: how long, at
-    most, a client that was not cut off went without an answer about the keys of one node, or waited
-    for it."""
+    them in ``missing``; the scenario knows whether its fault explains that. ``longest_s``: how
+    long, at most, a client that was not cut off went without an answer about the keys of one node,
+    or waited for it."""
 
     ops: int = 0
     errors: dict[str, int] = field(default_factory=dict)
