@@ -58,15 +58,15 @@ class Scanning:
         wires = yield from self.wires()
         return [self._api.space.text(wire) for wire in wires]
 
-    def wires(self) -> Script[list[bytes]]:
-        """Like `page`, as wire keys."""
+    def wires(self, *, to_delete: bool = False) -> Script[list[bytes]]:
+        """Like `page`, as wire keys. ``to_delete``: also those that only a replica still has."""
         router = self._router or (yield from look(self._api))
         first, cursor = next(iter(self._cursors.items()))
         node = router.owner(first)
         if node is None:
             raise Unavailable(_NOBODY)
         most = MAX_SCAN_PAGE if self._pattern is not None else min(self._left, MAX_SCAN_PAGE)
-        operation = ScanOp(node, self._wire, cursor, int(most))
+        operation = ScanOp(node, self._wire, cursor, int(most), to_delete)
         self._router = yield from _ask_owner(self._api, router, operation)
         if not _has_same_owners(self._router, router):
             return []  # it is not known which slots this page covers
@@ -165,7 +165,7 @@ def delete_pattern(api: Api, glob: Key) -> Script[int]:
 def _delete_found(scanning: Scanning) -> Script[int]:
     deleted = 0
     while not scanning.is_done:
-        if wires := (yield from scanning.wires()):
+        if wires := (yield from scanning.wires(to_delete=True)):
             operation = DeleteOp(wires)
             yield operation
             deleted += sum(operation.found)

@@ -327,8 +327,10 @@ class NodeOp(Operation):
 class ScanOp(NodeOp):
     """One page of one member's keys."""
 
-    def __init__(self, node: str, prefix: bytes, cursor: int, limit: int) -> None:
-        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit))
+    def __init__(
+        self, node: str, prefix: bytes, cursor: int, limit: int, to_delete: bool = False
+    ) -> None:
+        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, to_delete))
 
     @property
     def page(self) -> Page:

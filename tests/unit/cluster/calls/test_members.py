@@ -121,6 +121,7 @@ class Owners:
 
     def __init__(self, before: TierMap, after: TierMap, changes_at: int) -> None:
         self.router, self._after, self._left = Router(before), Router(after), changes_at
+        self.to_delete: set[bool] = set()
         wires = sorted(api().space.wires(KEYS))
         self.keys = {slot_of(key) << POSITION_BITS | at: key for at, key in enumerate(wires)}
 
@@ -139,6 +140,7 @@ class Owners:
 
     def _page(self, step: ScanOp) -> Page:
         assert isinstance(step.fields, Scan)
+        self.to_delete.add(step.fields.to_delete)
         if self.router.tier_map.member(step.node or "") is None:
             raise Unavailable(f"{step.node} went down")
         own = [
@@ -173,6 +175,13 @@ def test_a_pattern_is_deleted_whenever_the_owners_change(change: str) -> None:
     for page in range(len(KEYS) // PAGE + 3):
         owners = Owners(THREE, CHANGES[change], page)
         assert run(delete_pattern(api(), "*0"), owners.carry_out) == len(KEYS) // 10, page
+
+
+def test_only_a_scan_that_deletes_asks_for_the_keys_that_were_evicted_at_their_owner() -> None:
+    scanned, deleted = Owners(THREE, THREE, 0), Owners(THREE, THREE, 0)
+    scanned.scan()
+    run(delete_pattern(api(), "*0"), deleted.carry_out)
+    assert (scanned.to_delete, deleted.to_delete) == ({False}, {True})
 
 
 def test_keys_that_nobody_serves_are_not_taken_for_absent() -> None:
