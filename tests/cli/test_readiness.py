@@ -127,6 +127,12 @@ def test_a_drain_that_does_not_end_says_what_it_waits_for(
     assert (ran.code, ran.err) == (0, f"waiting: n3 {COPYING}\n")
 
 
+def test_a_drain_names_the_one_that_began_before_it(run: Run) -> None:
+    run("tier", "drain", "n3/warm")
+    assert run("tier", "drain", "n2/cold", *NOW).err.endswith("; n3/warm is drained first\n")
+    assert "first" not in run("tier", "drain", "n3/warm", *NOW).err
+
+
 def test_a_drained_disk_is_not_waited_for_until_it_is_restored(
     run: Run, cluster: FakeCluster
 ) -> None:

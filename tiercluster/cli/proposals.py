@@ -141,7 +141,21 @@ def wait_for(
 def _holding_up(admin: AdminLike, tier_map: TierMap, target: Target) -> str:
     """What a drain waits for at the other members."""
     view = View(tier_map, ask_all(admin, up_members(tier_map)))
-    return "; ".join(awaited_of_others(view, target.node))
+    return "; ".join([*awaited_of_others(view, target.node), *_earlier_drains(tier_map, target)])
+
+
+def _earlier_drains(tier_map: TierMap, target: Target) -> list[str]:
+    """Drains take turns, so that two members do not rely on each other's copies; those of whole
+    nodes come first."""
+    member = find_target(tier_map, target)
+    began = min(member.tier(tier).since_version for tier in target.tiers)
+    return [
+        f"{other.id}/{record.tier} is drained first"
+        for other in tier_map.serving
+        for record in other.tiers
+        if other is not member and not member.is_going and record.state is TierState.DRAINING
+        if other.is_going or record.since_version < began
+    ]
 
 
 def _are_all(tier_map: TierMap, target: Target, wanted: TierState) -> bool:
