@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, StoreOp, TouchOp
-from tiercluster.cluster.wire import Kind, Reply, Request, Status
+from tiercluster.cluster.session.merged_reads import MergedRead
+from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
+from tiercluster.cluster.wire import UNSTORED, Fault, Get, Kind, Replicate, Reply, Request, Status
 from tiercluster.node.cold_messages import ColdCommand, ColdRead, ColdWrite
 from tiercluster.node.messages import TierTripped
 from tiercluster.node.ownership.serving_lease import RELINK_S, LeaseState
 from tiercluster.node.ownership.slots import SlotState
-from tiercluster.node.settings import RecoverySettings
 from tiercluster.node.shard.gate import DATA, WRITES
 from tiercluster.node.tiers.entry import REMOTE
 from tiercluster.tiermap import (
@@ -36,8 +36,12 @@ from tiercluster.tiermap import (
 )
 
 from .copies import ReplicationReceiver
+from .excuses import Excuses
 from .loop import Loop
 from .losses import Losses
+from .misses import Misses
+from .network import Network
+from .plan import RECOVERY, Plan
 from .promises import INF, Call, Promises, Violation
 
 if TYPE_CHECKING:
@@ -46,20 +50,25 @@ if TYPE_CHECKING:
 __all__ = ["Call", "Checkers", "Violation"]
 
 MOST_DRIFT = 1e-3  # of a node's clock
+LEARNED_S = 0.5  # until the members have a committed map
 
 
 class Checkers:
     """Observes every step; raises Violation at the first wrong one."""
 
-    def __init__(self, loop: Loop, keys: tuple[bytes, ...], recovery: RecoverySettings,
-                 write_ack: str = "all", loses_nothing: bool = False) -> None:  # fmt: skip
+    def __init__(self, loop: Loop, plan: Plan, network: Network) -> None:
+        keys, waits = plan.keys + plan.fillers, plan.write_ack == "all"
         self._loop = loop
         self._slots = sorted({slot_of(key) for key in keys})
-        self._recovery = recovery
+        self._recovery = RECOVERY
         self.nodes: list[SimNode] = []
-        self.promises = Promises(loses_nothing)
-        self.copies = ReplicationReceiver(keys, write_ack == "all")
-        self._losses = Losses(keys, self.promises) if write_ack == "owner" else None
+        self.promises = Promises()
+        self.copies = ReplicationReceiver(keys, waits)
+        self.excuses = Excuses(loop, plan, network)
+        self.misses = Misses(loop, keys, self.promises, self.excuses, waits)
+        self.reached: set[str] = set()  # caps, and kinds of requests
+        self._losses = None if waits else Losses(keys, self.promises)
+        self._ring_changed_at = -INF
         self._moments: dict[str, Callable[[str], None]] = {}
         self._digests: dict[int, str] = {0: ""}
         self._masks: dict[bytes, int] = {}
@@ -77,6 +86,9 @@ class Checkers:
         if new == old:
             return
         self._newest = self.copies.newest_map = new
+        self.excuses.committed(command, new)
+        if new.ring_version != old.ring_version:
+            self._ring_changed_at = self._loop.now
         if not old.may_have_copies:
             self.promises.unnamed_until = self._loop.now if new.may_have_copies else INF
         if self._losses is not None:
@@ -139,6 +151,7 @@ class Checkers:
     # --- a node's steps -------------------------------------------------------------------------
 
     def process_ended(self, node: SimNode) -> None:
+        self.excuses.process_ended(node)
         for tier in TIERS:
             self._out_since.pop(TierRef(node.name, tier), None)
 
@@ -158,9 +171,12 @@ class Checkers:
             self._map_of[node.name] = node.boot, tier_map
         self._judge_owners(node)
         self.copies.looked_at(node, has_new_map)
+        self.misses.stepped()
 
     def _judge_map(self, node: SimNode, old: TierMap, new: TierMap) -> None:
         self._loop.note(node.name, f"uses map {new.version}")
+        if 0 < old.version < new.version - 1:  # it cannot trust its replicas any more
+            self.excuses.struck(node.name)
         if new.version < old.version:
             raise Violation("versions grow", f"{node.name} goes from {old.version} {new.version}")
         if self._digests.get(new.version) != new.digest:
@@ -201,17 +217,25 @@ class Checkers:
         return tier_map, tier_map.member(node.name)
 
     def request_taken(self, node: SimNode, identity: bytes, request: Request) -> None:
+        fields = request.fields
+        is_merged = isinstance(fields, Get) and fields.at_once
+        self.reached.add("merged GET" if is_merged else request.kind.name)
+        if isinstance(fields, Fault):
+            self.excuses.injected(node, fields)
+        if isinstance(fields, Replicate) and fields.resync:
+            self.excuses.struck(node.name)
         if request.kind in DATA:
-            client = identity.decode().partition("#")[0]
+            client = _client_of(identity, node)
             self._loop.note(node.name, f"takes {request.kind.name} {client}/{request.rid}")
-            self.copies.taken(node, client, request)
+            if client.startswith("c"):  # a Redis port's request ids begin anew with its process
+                self.copies.taken(node, client, request)
             if request.kind in WRITES:
                 self._is_moment("taken", node.name)
 
     def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
         if reply.kind not in DATA:
             return
-        client = identity.decode().partition("#")[0]
+        client = _client_of(identity, node)
         core: Any = node.core
         is_alone = core._lease.state(node.clock()) is LeaseState.MINORITY
         if is_alone:
@@ -264,9 +288,11 @@ class Checkers:
     # --- clients' results -----------------------------------------------------------------------
 
     def call_began(self, call: Call, timeout_s: float) -> None:
+        call.began = self._loop.now
         for part in call.parts or (call,):
             part.began, part.deadline = self._loop.now, self._loop.now + timeout_s
             self.promises.began(part)
+            self.misses.began(part)
         self._loop.note(call.client, f"{call.kind} {_named(call)}")
 
     def call_ended(self, call: Call, attempt: Attempt) -> None:
@@ -277,21 +303,38 @@ class Checkers:
             part.outcome = "unknown" if attempt.error is not None else "ok"
             part.is_weak = is_weak
             part.may_have_died = attempt.rerouted > 0 and self._newest.copies == 1
+            part.is_repeated = attempt.rerouted > 0
             if attempt.error is None:
                 _take_result(part, attempt, index)
         said = f"{attempt.error!r}" if attempt.error else ", ".join(_said(p) for p in parts)
         self._loop.note(call.client, f"{call.kind} {_named(call)} -> {said}{' weak' * is_weak}")
         call.outcome = parts[0].outcome
-        for part in parts:
-            self.promises.judge(part)
+        self._judge(parts)
         if call.outcome == "ok" and attempt.operation.is_write and attempt.operation.answered_by:
             self._is_moment("told", attempt.operation.answered_by)
 
-    def clear_ended(self, call: Call, outcome: str) -> None:
-        self._loop.note(call.client, f"{call.kind} {_named(call)} -> {outcome}")
-        for part in call.parts:
+    def ended(self, call: Call, outcome: str) -> None:
+        """A call of many steps has ended, or a Redis command. Its results are filled in."""
+        parts = call.parts or [call]
+        said = ", ".join(map(_said, parts)) if outcome == "ok" else outcome
+        self._loop.note(call.client, f"{call.kind} {_named(call)} -> {said}")
+        for part in parts:
             part.ended, part.outcome = self._loop.now, outcome
+        if call.parts or call.kind not in ("clear", "scan"):
+            self._judge(parts)
+
+    def scan_ended(self, call: Call, outcome: str, listed: set[bytes]) -> None:
+        """A scan asks one member after the other, and promises nothing if keys move between
+        them meanwhile. Whoever scans may have learned of that move late."""
+        for part in call.parts:
+            part.number = part.key in listed
+        has_moved = self._ring_changed_at >= call.began - LEARNED_S
+        self.ended(call, "unknown" if has_moved else outcome)
+
+    def _judge(self, parts: list[Call]) -> None:
+        for part in parts:
             self.promises.judge(part)
+            self.misses.judge(part)
 
     # --- moments --------------------------------------------------------------------------------
 
@@ -306,6 +349,11 @@ class Checkers:
             action(node)
 
 
+def _client_of(identity: bytes, node: SimNode) -> str:
+    """The host that asks; the node itself for its Redis port."""
+    return identity.decode().partition("#")[0] or node.name
+
+
 def _take_result(call: Call, attempt: Attempt, index: int) -> None:
     operation = attempt.operation
     call.node = operation.answered_by
@@ -314,12 +362,22 @@ def _take_result(call: Call, attempt: Attempt, index: int) -> None:
             found = operation.found(index)
             if found is not None:
                 call.read, call.version, call.node = found.data, found.version, found.node
+        case MergedRead():
+            call.read = operation.reads[index].datas[0]
+            if not operation.answered[index]:
+                call.outcome = "unknown"
+        case PeekOp():
+            call.number = operation.versions[index] > 0
         case StoreOp():
+            stored = operation.versions[index]
+            call.has_stored = stored > 0
+            call.is_refused = stored == UNSTORED or (operation.is_set and not stored)
             call.version = max(0, operation.versions[index])  # UNSTORED, which clients raise
         case IncrOp():
             counter = operation.counter
             if counter is not None and counter.found and counter.integer:
                 call.number, call.version = counter.value, counter.version
+                call.has_stored = True
         case DeleteOp() | TouchOp():
             call.number = operation.found[index]
 

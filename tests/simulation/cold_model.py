@@ -6,6 +6,7 @@ the oldest blocks go when there is no more room. The blocks outlive the process.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -34,6 +35,7 @@ from .loop import Loop
 
 INBOX_LIMIT = 2048
 SERVICE_S = (0.00005, 0.0008)  # of one operation on a disk that is well
+READS_FASTER = 8  # than writes, on a slow disk
 
 _PACKER = Packer()
 _KINDS = {"eio": FailureKind.IO_ERROR, "enospc": FailureKind.NO_SPACE}
@@ -47,6 +49,13 @@ class Disk:
     marker: tuple[str, int] | None = None
     index: bytes = b""
     plan: FaultPlan | None = None
+    capacity_bytes: int = 0  # as the last write said
+    bytes_per_s: float = math.inf  # written
+    evicted: Callable[[bytes], None] = lambda block: None
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(map(len, self.blocks.values()))
 
 
 class ColdModel:
@@ -91,7 +100,7 @@ class ColdModel:
         self._is_busy = True
         began = self._loop.now
         command = self.waiting.popleft()
-        took_s = self._service_s()
+        took_s = self._service_s() + self._moved_bytes(command) / self._disk.bytes_per_s
         if self._slow_close_s and isinstance(command, ColdClose):
             took_s += self._loop.uniform(0.0, self._slow_close_s)
         self._loop.after(took_s, self._finish, command, began)
@@ -102,6 +111,16 @@ class ColdModel:
         if plan is not None and plan.delay_s and plan.hits(self._count):
             took_s += plan.delay_s
         return took_s
+
+    def _moved_bytes(self, command: ColdCommand) -> float:
+        match command:
+            case ColdWrite():
+                return sum(len(block) for _, block in command.blocks)
+            case ColdRead():
+                blocks = self._disk.blocks
+                return sum(len(blocks.get(n, b"")) for n in set(command.numbers)) / READS_FASTER
+            case _:
+                return 0
 
     def _finish(self, command: ColdCommand, began: float) -> None:
         if self._is_dead:
@@ -170,13 +189,10 @@ class ColdModel:
         blocks = self._disk.blocks
         for number, block in write.blocks:
             blocks.setdefault(number, block)
-        while self._size_bytes > write.capacity_bytes:
-            del blocks[min(blocks)]
-        return ColdWritten(write.token, min(blocks, default=0), self._size_bytes, took_s)
-
-    @property
-    def _size_bytes(self) -> int:
-        return sum(map(len, self._disk.blocks.values()))
+        self._disk.capacity_bytes = write.capacity_bytes
+        while self._disk.size_bytes > write.capacity_bytes:
+            self._disk.evicted(blocks.pop(min(blocks)))
+        return ColdWritten(write.token, min(blocks, default=0), self._disk.size_bytes, took_s)
 
     def _read(self, read: ColdRead, took_s: float) -> ColdAnswer:
         blocks = tuple(map(self._disk.blocks.get, read.numbers))
@@ -198,7 +214,7 @@ class ColdModel:
             marker = None
             disk.blocks.clear()
         index = disk.index if marker else b""
-        return ColdOpened(token, marker, index, min(disk.blocks, default=0), self._size_bytes)
+        return ColdOpened(token, marker, index, min(disk.blocks, default=0), self._disk.size_bytes)
 
     def _close(self, close: ColdClose, took_s: float) -> ColdAnswer:
         failure = self._failure(writes=True) if self._is_open else None

@@ -41,7 +41,8 @@ class Nemesis:
         self._network.spikes = self._plan.spikes
         if self._plan.voters:
             self._voters()
-        self._later()
+        if self._plan.faults:
+            self._later()
 
     def starve(self) -> None:
         """Other programs use the CPU most of the time; after `stop`, only briefly."""

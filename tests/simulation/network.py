@@ -174,6 +174,11 @@ class Network:
     def is_free(self, a: Host, b: Host) -> bool:
         return not self.is_cut(a.name, b.name) and not self.is_cut(b.name, a.name)
 
+    @property
+    def is_disturbed(self) -> bool:
+        """Whether any path is cut or slow."""
+        return bool(self._cut or self.spikes or any(self._slow.values()))
+
     def is_cut(self, source: str, target: str) -> bool:
         return (source, target) in self._cut
 

@@ -55,9 +55,10 @@ class SimNode:
         self.settings = settings
         self.boot = 0
         self.direct_port = 0  # that it offers to clients
+        self.has_redis = False
         self.is_up = False
         self.is_running = False
-        self.disk = Disk()
+        self.disk = Disk(evicted=checkers.excuses.evicted)
         self._loop, self._network, self._consensus = loop, network, consensus
         self._checkers = checkers
         self._uses_wire = uses_wire
@@ -124,15 +125,19 @@ class SimNode:
         if not self.is_up:
             return
         self._loop.note(self.name, "crashes")
+        self._checkers.excuses.crashed(self)
         self._end()
 
     def _end(self) -> None:
         assert self.cold is not None
         self.is_up = self.is_running = False
+        self._checkers.excuses.look()
         self.cold.die()
         self.core = self.control = self.cold = None
         self._network.died(self)
         self._checkers.process_ended(self)
+        if self.shard.redis is not None:
+            self.shard.redis.hang_up()
 
     def decided(self, event: str, facts: tuple[tuple[str, Any], ...]) -> None:
         if event != "proposed":
@@ -194,6 +199,7 @@ class SimNode:
         """SIGTERM: a clean stop."""
         if self.is_up and self.control is not None:
             self._loop.note(self.name, "is asked to stop")
+            self._checkers.excuses.asked_to_stop(self)
             self._is_asked_to_stop = True
             self._loop.after(self.hop(), self._begin_stop, self.boot)
 
@@ -289,6 +295,13 @@ class SimNode:
         """Whether the newest map has this process as a member that is UP."""
         member = self._consensus.state.map.member(self.name)
         return member is not None and member.state is NodeState.UP
+
+    @property
+    def is_settled_process(self) -> bool:
+        """Whether this process runs, and is the one that the newest map has as UP."""
+        member = self._consensus.state.map.member(self.name)
+        is_known = member is not None and member.process == self._token
+        return self.is_up and is_known and self.is_settled_member
 
     @property
     def is_serving(self) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
+from itertools import cycle
 from random import Random
 
 from tiercluster.cluster.wire import wire_key
@@ -28,6 +30,10 @@ QUIET = SlownessSettings(samples=10**9)
 MANY = 80  # keys
 NAMESPACES = (b"", b"a", b"users")
 FILLERS = 30  # filler keys per node: they push the others out of memory
+GROUPS = 12  # prefixes of the users' keys, in each namespace
+SLOW_DISK = 3e5  # bytes a second
+WORK = ("restart", "restart", "drain_node", "drain_tier", "drain_tier", "remove")
+MISHAPS = ("crash", "sicken", "sicken", "sicken_heir", "sicken_heir")
 PAUSES_S = (0.05, 0.3, 0.7, 1.5, 4.0)  # how long a process is stopped by a signal
 FAULTS = (
     ("crash", 10), ("pause", 14), ("isolate", 8), ("cut", 8), ("one_way", 10), ("halves", 4),
@@ -77,9 +83,19 @@ class Plan:
     is_on_etcd: bool = False  # the map, and not among the nodes
     voters: int = 0  # nodes that vote at first; operators change that. None: all, for ever
     snapshots: float = 0.05  # probability that a lagging node learns only the newest map
+    has_users: bool = False  # all kinds of calls and sizes, Redis ports, and small caps
+    is_spacious: bool = False  # the values exceed memory, and fit the disks easily
+    cold_bytes: int = SMALL_TIER_BYTES
+    stock: int = 120  # the users' keys
+    largest_bytes: int = 900  # of the users' values
+    disk_bytes_per_s: float = math.inf
+    work: tuple[str, ...] = ()  # what operators do by the book, one thing after the other
 
     @property
     def fillers(self) -> tuple[bytes, ...]:
+        if self.has_users:
+            names = [b"g%d/%d" % (i // len(NAMESPACES) % GROUPS, i) for i in range(self.stock)]
+            return tuple(map(wire_key, cycle(NAMESPACES), names))
         count = FILLERS * self.nodes * (6 if self.is_full else 1)
         return tuple(wire_key(b"f", b"f%d" % i) for i in range(count))
 
@@ -108,6 +124,12 @@ def plan_of(seed: int) -> Plan:
         spikes=random.choice((0.0, 0.0, 0.002, 0.02)),
     )
     return _special(plan, seed)
+
+
+def usual_plan(seed: int) -> Plan:
+    """The world of a seed in a run without flags. The other kinds are made from `plan_of`."""
+    kind = {4: users_plan, 10: users_plan, 8: mixed_plan}.get(seed % 16)
+    return kind(plan_of(seed)) if kind else plan_of(seed)
 
 
 def _special(plan: Plan, seed: int) -> Plan:
@@ -149,6 +171,59 @@ def planned_plan(plan: Plan, late: int = 0) -> Plan:
     quick succession, without waiting."""
     return replace(roomy_plan(plan, late), faults=PLANNED, victims=(), fault_every_s=0.4,
                    touches=False, stop_grace_s=8.0)  # fmt: skip
+
+
+def mixed_plan(plan: Plan) -> Plan:
+    """The same faults, while users do all that they can do, with more than memory holds. A Redis
+    client is not told that a node in a minority has answered, so those answer nothing."""
+    random = Random(f"users' plan {plan.seed}")
+    return replace(
+        plan,
+        has_users=True,
+        is_spacious=False,
+        is_roomy=False,
+        is_direct=random.random() < 0.5,
+        touches=True,
+        on_quorum_loss="fence",
+        call_every_s=0.15,
+        memory_bytes=32_000,  # hot and warm take values of up to a sixteenth of that
+        largest_bytes=random.choice((200, 1800, 1800, 5000, 5000)),
+        cold_bytes=random.choice((100_000, 2**22)),
+    )
+
+
+def users_plan(plan: Plan) -> Plan:
+    """A cluster that is run by the book, on disks that may be slow. In every other such world
+    things also fail, one at a time. Nothing excuses a miss."""
+    random = Random(f"book {plan.seed}")
+    late = int(random.random() < 0.25)
+    plan = replace(
+        mixed_plan(plan),
+        nodes=3 + late,
+        late=late,
+        replicas=random.choice((2, 2, 2, 3)),
+        write_ack="all",
+        is_spacious=True,
+        cold_bytes=random.choice((2**20, 2**23)),
+        disk_bytes_per_s=random.choice((math.inf, 2e6, SLOW_DISK)),
+        work=WORK + MISHAPS * (random.random() < 0.5),
+        faults=(),
+        victims=(),
+        rough_s=5.0,
+        stop_grace_s=8.0,
+        slow_close_s=0.0,
+        spikes=0.0,
+        lags=0.0,
+        snapshots=0.0,
+        compares=False,
+        is_starved=False,
+        ends_apart=False,
+    )
+    if plan.disk_bytes_per_s > SLOW_DISK or plan.largest_bytes < 900:
+        return plan
+    # Several times what memory and its buffers hold, so that a refill can outrun the disk.
+    largest = random.choice((900, 900, 5000))
+    return replace(plan, stock=420, memory_bytes=18_000, largest_bytes=largest, cold_bytes=2**23)
 
 
 def full_plan(plan: Plan) -> Plan:
@@ -224,7 +299,7 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
     joins = name not in voters
     tiers = [TierSettings(2**20, trip, window_s=2.0, cooldown_s=0.3) for trip in (2, 3, 3)]
     if not plan.is_roomy:
-        sizes = (plan.memory_bytes, plan.memory_bytes, SMALL_TIER_BYTES)
+        sizes = (plan.memory_bytes, plan.memory_bytes, plan.cold_bytes)
         tiers = [_small(*tier) for tier in zip(tiers, sizes, strict=True)]
     return NodeSettings(
         id=name,

@@ -33,7 +33,7 @@ class Call:
     """One call on one key, or one key's part of a batch. Times are the world's."""
 
     client: str
-    kind: str  # get set add replace cas delete delete_version touch incr
+    kind: str  # get peek scan set add replace cas delete delete_version touch incr
     key: bytes
     value: bytes = b""
     ttl: float | None = None
@@ -44,9 +44,12 @@ class Call:
     outcome: str = "open"  # ok, unknown
     is_weak: bool = False  # a node in a minority answered
     may_have_died: bool = False  # applied before by a node that went down with all that it had
+    is_repeated: bool = False  # it may have been applied more than once
+    has_stored: bool = False
+    is_refused: bool = False  # its condition held, but no tier took the value
     version: int = 0  # read or stored; 0: a miss, or not stored, or not asked for
     read: bytes | None = None
-    number: int = 0  # of a counter; whether it was there (delete, touch)
+    number: int = 0  # of a counter; whether it was there (delete, touch, peek, scan)
     node: str = ""
     error: TierclusterError | None = None
     parts: list[Call] = field(default_factory=list)
@@ -83,7 +86,6 @@ class _Key:
         self.counts: list[tuple[int, int]] = []  # (version, number) of acknowledged incr, ascending
         self.count_calls: dict[int, Call] = {}
         self.doubtful: list[Call] = []  # incr that others may have seen without its own answer
-        self.removals: list[Call] = []  # deletes, and writes that expire
         self.touches: list[Call] = []
 
     def add(self, call: Call) -> None:
@@ -108,27 +110,24 @@ class _Key:
 
 
 class Promises:
-    """``judge`` raises Violation. ``loses_nothing``: memory has room for all, and too few nodes are
-    out at once to lose an entry, so no read may miss a written key."""
+    """``judge`` raises Violation. What is absent is judged by `misses`."""
 
-    def __init__(self, loses_nothing: bool = False) -> None:
-        self._loses_nothing = loses_nothing
+    def __init__(self) -> None:
         self.ttl_slack_s = TTL_SLACK_S
         # By key: writes acknowledged before this time may be lost (`losses`).
         self.firm_since: dict[bytes, float] = {}
         # Without replicas no retry names its first attempt, so a write may be applied again.
         self.unnamed_until = -INF
         self._keys: dict[bytes, _Key] = {}
+        self._writes: dict[bytes, Call] = {}  # by value: no two are alike
         self.judged: dict[str, int] = {}
 
     def began(self, call: Call) -> None:
         key = self._keys.setdefault(call.key, _Key())
         if call.value:
-            key.writes[call.value] = call
+            key.writes[call.value] = self._writes[call.value] = call
         if call.kind == "incr":
             key.doubtful.append(call)
-        if call.kind.startswith("delete") or call.ttl is not None:
-            key.removals.append(call)
         if call.kind == "touch":
             key.touches.append(call)
 
@@ -146,7 +145,7 @@ class Promises:
             case "delete_version":
                 call.version = call.expected + 1  # no older one is read any more
                 key.add(call)
-            case "touch":
+            case "touch" | "peek" | "scan":
                 pass
             case "incr":
                 if not call.may_have_died:
@@ -157,17 +156,17 @@ class Promises:
             case _:
                 if call.version:
                     self._judge_write(key, call)
+                elif call.has_stored:  # Redis tells no versions
+                    key.add(call)
 
     # --- reads ----------------------------------------------------------------------------------
 
     def _judge_read(self, key: _Key, call: Call) -> None:
         known = key.before(call.began)
         if call.read is None:
-            write = key.newest_began[known - 1][1] if known else None
-            if write is not None and self._loses_nothing:
-                self._judge_miss(key, call, write)
             return
-        if known and self._is_firm(key.newest_version[known - 1][1]):
+        self._judge_key(call)
+        if known and self.is_firm(key.newest_version[known - 1][1]):
             version, newer = key.newest_version[known - 1]
             if 0 < call.version < version:
                 raise Violation("stale read", f"{call}\n  but before it  {newer}")
@@ -177,7 +176,7 @@ class Promises:
             return
         if known:
             began, newer = key.newest_began[known - 1]
-            if newer is not write and began > write.latest and self._is_firm(newer):
+            if newer is not write and began > write.latest and self.is_firm(newer):
                 raise Violation("stale read", f"{call}\n  from  {write}\n  but later  {newer}")
         if not _may_live(write, key.touches, call.began, self.ttl_slack_s):
             touched = "".join(f"\n  then  {touch} with ttl {touch.ttl}" for touch in key.touches)
@@ -189,7 +188,7 @@ class Promises:
     def _judge_return(self, key: _Key, call: Call, write: Call) -> None:
         """A write has taken effect once its value is read, however long its call goes on."""
         first, known = key.first_reads.setdefault(write, call), key.before(call.began)
-        if not known or write.began <= self.unnamed_until or not self._is_firm(write):
+        if not known or write.began <= self.unnamed_until or not self.is_firm(write):
             return
         began, newer = key.newest_began[known - 1]
         if began > first.ended:
@@ -197,13 +196,14 @@ class Promises:
         if 0 < first.version < call.version:
             raise Violation("stale read", f"{call}\n  was stored again after  {first}")
 
-    def _is_firm(self, write: Call | None) -> bool:
+    def is_firm(self, write: Call | None) -> bool:
         """Whether no failure can have lost a write that was acknowledged then."""
         return write is None or write.began >= self.firm_since.get(write.key, -INF)
 
-    def _judge_miss(self, key: _Key, call: Call, write: Call) -> None:
-        if self._is_firm(write) and not any(other.latest >= write.began for other in key.removals):
-            raise Violation("nothing is lost", f"{call}\n  but before it  {write}")
+    def _judge_key(self, call: Call) -> None:
+        write = self._writes.get(call.read or b"")
+        if write is not None and write.key != call.key:
+            raise Violation("another key's value", f"{call}\n  from  {write}")
 
     def _judge_value(self, key: _Key, call: Call) -> None:
         assert call.read is not None

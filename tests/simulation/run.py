@@ -9,22 +9,30 @@ import time
 import traceback
 from collections.abc import Callable
 
+from tiercluster.cluster.wire import Kind as RequestKind
+
+from .caps import CAPS
 from .plan import (
     Plan,
     direct_plan,
     etcd_plan,
     full_plan,
     many_plan,
+    mixed_plan,
     plan_of,
     planned_plan,
     starved_plan,
+    users_plan,
+    usual_plan,
     voters_plan,
 )
 from .planted import BUGS
 from .promises import Violation
+from .users import REDIS_COMMANDS
 from .world import World
 
 Kind = Callable[[Plan], Plan]
+PUSHES = ("MAP_PUSH", "INVALIDATE")  # nodes send them, and are never asked
 
 
 def main() -> int:
@@ -40,11 +48,14 @@ def main() -> int:
     parser.add_argument("--rough", action="store_true", help="as for planted bugs, without any")
     parser.add_argument("--many", action="store_true", help="ten members in each")
     parser.add_argument("--full", action="store_true", help="the disks of each are full")
+    parser.add_argument("--users", action="store_true", help="all kinds of calls, work by the book")
+    parser.add_argument("--mixed", action="store_true", help="all kinds of calls, and of faults")
     arguments = parser.parse_args()
     kinds = {arguments.starved: starved_plan, arguments.planned: planned_plan,
              arguments.direct: direct_plan, arguments.etcd: etcd_plan, arguments.many: many_plan,
              arguments.voters: voters_plan, arguments.rough: _rough,
-             arguments.full: full_plan}  # fmt: skip
+             arguments.full: full_plan, arguments.users: users_plan,
+             arguments.mixed: mixed_plan}  # fmt: skip
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:
         return _run_many(arguments.seed, arguments.count, kind)
@@ -52,7 +63,7 @@ def main() -> int:
 
 
 def _as_it_is(plan: Plan) -> Plan:
-    return plan
+    return usual_plan(plan.seed)
 
 
 def _rough(plan: Plan) -> Plan:
@@ -89,15 +100,29 @@ def _run_many(first: int, count: int, kind: Kind) -> int:
     """Print a line for each world that fails, and a summary."""
     gc.set_threshold(100_000, 50, 1000)  # a quarter less time
     alarms, started = 0, time.process_time()
+    reached: set[str] = set()
     for seed in range(first, first + count):
+        world = _world(seed, False, kind)
         try:
-            _world(seed, False, kind).run()
+            world.run()
         except Exception as found:  # noqa: BLE001 - a core that raises is a finding, too
             alarms += 1
             print(f"seed {seed}: {type(found).__name__}: {found}", flush=True)
+        reached |= world.checkers.reached
     took_s = time.process_time() - started
     print(f"seeds {first} to {first + count - 1}: {alarms} alarms, {took_s:.0f} s of CPU")
+    print(never_reached(reached))
     return alarms > 0
+
+
+def never_reached(reached: set[str]) -> str:
+    """Two lines: the caps and the kinds of requests that are not among these."""
+    requests = [kind.name for kind in RequestKind if kind.name not in PUSHES]
+    requests += ["merged GET", *(f"Redis {name}" for name in REDIS_COMMANDS)]
+    return "\n".join(
+        f"{what} never reached: {', '.join(n for n in names if n not in reached) or 'none'}"
+        for what, names in (("caps", list(CAPS)), ("requests", requests))
+    )
 
 
 if __name__ == "__main__":

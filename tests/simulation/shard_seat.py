@@ -34,6 +34,7 @@ from tiercluster.tiermap import TierMap
 from .checkers import Checkers
 from .loop import Loop
 from .network import Connection, Network
+from .redis_seat import RedisSeat
 
 if TYPE_CHECKING:
     from .node_model import SimNode
@@ -59,6 +60,9 @@ class ShardSeat:
         self._requests: deque[tuple[bytes, Any]] = deque()
         self._turn_due = self._is_over = self._is_in_mid_turn = False
         self._busy_until, self._ring_version = 0.0, 0
+        self.redis: RedisSeat | None = None
+        if node.has_redis:
+            self.redis = RedisSeat(node, loop, network, self._take_request, self._wake)
 
     def resume(self, stopped_s: float, is_in_mid_turn: bool) -> None:
         """The process goes on after it was stopped for so long."""
@@ -99,6 +103,8 @@ class ShardSeat:
             self._take_request(*self._requests.popleft())
         if self._requests:
             self._wake()
+        if self.redis is not None:
+            self.redis.turn()
         self.step(TurnEnded(is_answered))
         self._checkers.node_changed(self._node)
         if self._core.is_stopped:  # the thread ends
@@ -144,6 +150,8 @@ class ShardSeat:
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
         self._checkers.replied(self._node, identity, reply)
+        if not identity:
+            return self.redis is not None and self.redis.answered(reply)
         plain = reply.kind >= Kind.PEER_PING and not self._uses_wire
         self._network.reply(identity, reply if plain else encode_reply(reply))
         return True
@@ -158,6 +166,8 @@ class ShardSeat:
         return link.send(encode_request(request) if self._uses_wire else request)
 
     def link_peers(self, tier_map: TierMap) -> None:
+        if self.redis is not None:
+            self.redis.use_map(tier_map)
         wanted = {m.id: m.address for m in tier_map.members if m.id != self._node.name}
         for node in [n for n in self._links if wanted.get(n) != self._links[n].address]:
             self._links.pop(node).close()

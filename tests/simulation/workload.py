@@ -26,13 +26,14 @@ from tiercluster.tiermap import (
     Drain,
     RemoveNode,
     Restore,
+    Tier,
     TierMap,
     encode_command,
     outcome_of,
 )
 
+from . import scripts
 from .checkers import Checkers
-from .clearing import Clearing
 from .client_model import SimClient
 from .consensus_model import Consensus
 from .loop import Loop
@@ -95,10 +96,10 @@ class Workload:
         random = self._loop.random
         timeout_s = random.choice(TIMEOUTS_S)
         operation: Operation
-        if random.random() < CLEARS:
+        if random.random() < CLEARS and not self._plan.is_spacious:
             self._clear(client)
             return
-        if random.random() < 0.3:
+        if random.random() < 0.3 and not self._plan.has_users:
             operation, call = self._filler_call(client)
         elif random.random() < self._plan.counts:
             key = random.choice(self._counters)
@@ -116,9 +117,9 @@ class Workload:
 
     def _clear(self, client: SimClient) -> None:
         space = Space(self._loop.random.choice(NAMESPACES))
-        keys = [key for key in self._plan.keys if key.startswith(space.prefix)]
+        keys = [key for key in self._plan.keys + self._fillers if key.startswith(space.prefix)]
         if keys:
-            Clearing(client, self._checkers, space, keys).begin()
+            scripts.clear(client, self._checkers, space, "", keys)
 
     def _filler_call(self, client: SimClient) -> tuple[Operation, Call]:
         """Many keys at once, so that the memory of the nodes is full."""
@@ -129,10 +130,10 @@ class Workload:
         else:
             is_read = random.random() < 0.5
         if is_read:
-            return GetOp(keys, meta=True), _batch(name, "get", keys)
-        call = _batch(name, "set", keys)
+            return GetOp(keys, meta=True), batch_of(name, "get", keys)
+        call = batch_of(name, "set", keys)
         for part in call.parts:
-            part.value = self._value() + random.randbytes(700)
+            part.value = self._value(part.key) + random.randbytes(700)
         return _store(keys, call), call
 
     def _read_through(self, client: str, any_keys: list[bytes]) -> tuple[list[bytes], bool]:
@@ -156,7 +157,7 @@ class Workload:
                 return GetOp([key], meta=random.random() < 0.3), Call(name, "get", key)
             case "get_many":
                 keys = random.sample(self._plan.keys, min(5, len(self._plan.keys)))
-                return GetOp(keys, meta=True), _batch(name, "get", keys)
+                return GetOp(keys, meta=True), batch_of(name, "get", keys)
             case "delete":
                 return DeleteOp([key]), Call(name, "delete", key)
             case "delete_version":
@@ -167,29 +168,28 @@ class Workload:
                 return TouchOp([key], ttl), Call(name, kind, key, ttl=ttl)
             case "set_many":
                 keys = random.sample(self._plain, min(4, len(self._plain)))
-                call = _batch(name, "set", keys)
+                call = batch_of(name, "set", keys)
                 for part in call.parts:
-                    part.value = self._value()
+                    part.value = self._value(part.key)
                 return _store(keys, call), call
             case "cas":
-                call = Call(name, "cas", key, self._value(), None, self._seen.get(key, 0))
+                call = Call(name, "cas", key, self._value(key), None, self._seen.get(key, 0))
                 cas = OnceStoreOp(Mode.CAS, [key], [call.value], b"\1", None, call.expected)
                 return cas, call
             case _:
                 ttl = random.uniform(0.05, 1.5) if random.random() < 0.25 else None
-                call = Call(name, kind, key, self._value(), ttl)
+                call = Call(name, kind, key, self._value(key), ttl)
                 mode, once = Mode[kind.upper()], OnceStoreOp if kind != "set" else StoreOp
                 return once(mode, [key], [call.value], b"\1", ttl), call
 
-    def _value(self) -> bytes:
-        """Unlike any other; of any length."""
+    def _value(self, key: bytes) -> bytes:
+        """Unlike any other; of any length. It begins with as much of its key's end as fits."""
         self._count += 1
-        return b"#%d;" % self._count + self._loop.random.randbytes(
-            self._loop.random.choice((3, 100, 400, 900))
-        )
+        rest = self._loop.random.randbytes(self._loop.random.choice((3, 100, 400, 900)))
+        return b"#%d;" % self._count + (key[-len(rest) :] + rest)[: len(rest)]
 
 
-def _batch(name: str, kind: str, keys: list[bytes]) -> Call:
+def batch_of(name: str, kind: str, keys: list[bytes]) -> Call:
     return Call(name, kind, keys[0], parts=[Call(name, kind, key) for key in keys])
 
 
@@ -253,9 +253,16 @@ class Operators:
         raft = f"raft:{node}" if votes else ""
         self.propose(ChangeVoters(**self._envelope(), node=node, raft=raft), ended)
 
-    def drain(self, node: str) -> None:
-        """Take a whole node out of service, if that is safe."""
-        self.propose(Drain(**self._envelope(), node=node, tiers=tuple(TIERS)))
+    def drain(self, node: str, tiers: tuple[Tier, ...] = TIERS) -> None:
+        """Take tiers or a whole node out of service, if that is safe."""
+        self.propose(Drain(**self._envelope(), node=node, tiers=tiers))
+
+    def remove(self, node: str) -> None:
+        self.propose(RemoveNode(**self._envelope(), node=node))
+
+    def inject(self, node: str, tier: Tier, kind: str) -> None:
+        """Every access to the tier fails in this way; ``kind`` "" ends that."""
+        self._ask(Kind.FAULT, node, Fault(tier, kind, 0.0, 1.0))
 
     def restore(self, node: str) -> None:
         """Restore everything on the node; the operator retries after a failure."""

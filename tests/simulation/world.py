@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
 from typing import Any
 
@@ -20,6 +20,7 @@ from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.tiermap import NodeState, TierState
 
 from .busy_host import HELD_UP_S
+from .caps import small_caps
 from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
@@ -27,7 +28,9 @@ from .loop import Loop
 from .nemesis import Nemesis
 from .network import Network
 from .node_model import SimNode
-from .plan import RECOVERY, Plan, plan_of, settings_of
+from .plan import Plan, settings_of, usual_plan
+from .rota import Rota
+from .users import Users
 from .voters_model import ConsensusOfGroups
 from .workload import TIMEOUTS_S, Operators, Workload
 
@@ -82,7 +85,7 @@ class World:
     """``run`` raises Violation, or returns when all is well."""
 
     def __init__(self, seed: int, keeps_trace: bool = False, plan: Plan | None = None) -> None:
-        self.plan = plan or plan_of(seed)
+        self.plan = plan or usual_plan(seed)
         self.loop = Loop(seed, keeps_trace)
         with small_ring(seed):
             self._make()
@@ -90,14 +93,13 @@ class World:
     def _make(self) -> None:
         self.network = Network(self.loop)
         plan = self.plan
-        self.checkers = Checkers(self.loop, plan.keys + plan.fillers, RECOVERY, plan.write_ack,
-                                 plan.is_roomy)  # fmt: skip
+        self.checkers = Checkers(self.loop, plan, self.network)
         if plan.is_starved:  # a replica counts from when it hears of a value
             self.checkers.promises.ttl_slack_s += HELD_UP_S[-1][1]
         self.consensus = self._consensus()
         self.consensus.lags, self.consensus.snapshots = self.plan.lags, self.plan.snapshots
         self.nodes = [self._node(name) for name in self.plan.names]
-        self.checkers.nodes = self.checkers.copies.nodes = self.nodes
+        self.checkers.nodes = self.checkers.copies.nodes = self.checkers.excuses.nodes = self.nodes
         self.clients = [self._client(i) for i in range(self.plan.clients)]
 
     def _consensus(self) -> Consensus:
@@ -111,6 +113,8 @@ class World:
                        settings_of(self.plan, name), self.plan.uses_wire,
                        self.plan.slow_close_s)  # fmt: skip
         node.direct_port = int(self.plan.is_direct)
+        node.has_redis = self.plan.has_users
+        node.disk.bytes_per_s = self.plan.disk_bytes_per_s
         self.consensus.seat(node)
         return node
 
@@ -120,7 +124,7 @@ class World:
                          self.plan.is_direct)  # fmt: skip
 
     def run(self) -> None:
-        with small_ring(self.plan.seed):
+        with small_ring(self.plan.seed), self._caps():
             operators = Operators(self.loop, self.plan, self.clients)
             nemesis = Nemesis(self.loop, self.plan, self.network, self.consensus, self.nodes,
                               self.clients, operators, self.checkers)  # fmt: skip
@@ -128,14 +132,29 @@ class World:
                 nemesis.starve()
             self._join()
             workload = Workload(self.loop, self.plan, self.clients, self.checkers)
+            users = self._users()
+            rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
             nemesis.start()
             self.loop.run(self.loop.now + self.plan.rough_s)
             nemesis.stop()
+            rota.stop()
             workload.stop()
+            if users is not None:
+                users.stop()
             self._get_well(operators)
+            if users is not None:
+                users.read_all()
             self._prove()
             if self.plan.ends_apart:
                 self._prove_apart()
+
+    def _caps(self) -> AbstractContextManager[None]:
+        return small_caps(self.checkers.reached) if self.plan.has_users else nullcontext()
+
+    def _users(self) -> Users | None:
+        if not self.plan.has_users:
+            return None
+        return Users(self.loop, self.plan, self.clients, self.nodes, self.checkers)
 
     def _join(self) -> None:
         self.consensus.start()

@@ -1,0 +1,249 @@
+"""What has happened to the copies of each key, and whether that excuses a miss.
+
+A node is *out* while it cannot be relied on for its copies: through a fault (a crash, a vote, a
+sick tier, an operator's force or haste) or through planned work. Each slot remembers which of its
+holders have been out since all of them last said that they are complete.
+
+| what happened | excuses |
+| --- | --- |
+| a full disk evicted the key's block | any miss of that key |
+| memory let entries go, above a disk that is full, sick or out | any miss in that node's slots |
+| two holders were out, at least one through a fault | any miss in the slot |
+| the only copy that the settings allow was out, or its slot moved | any miss in the slot |
+| one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
+
+Where the plan says that all values fit (`Plan.is_spacious`), no eviction excuses anything. Where it
+says that nothing may be lost (`Plan.is_roomy`), nothing does.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from tiercluster.cluster.routing.replica_sets import holders
+from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.wire import Fault
+from tiercluster.node.failures import Failure
+from tiercluster.node.tiers.blocks import Packer, records_of
+from tiercluster.tiermap import (
+    AdminState,
+    Command,
+    Drain,
+    Health,
+    Member,
+    NodeState,
+    RemoveNode,
+    TierMap,
+)
+
+from . import internals
+from .loop import Loop
+from .network import Network
+from .plan import Plan
+from .promises import INF
+
+if TYPE_CHECKING:
+    from .node_model import SimNode
+
+AFTER_S = 1.5  # for so long a fault may still show: an I/O that hangs, a link that reconnects
+PATIENT_S = 5.0  # a stop with so much grace has the time to hand everything over
+FULL_SHARE = 0.5  # of a disk's capacity; it evicts whole blocks, and admits from two thirds on
+NOBODY = ""  # in place of a second holder that the map does not name
+
+_PACKER = Packer()
+
+
+@dataclass(slots=True)
+class _Slot:
+    """Times are the latest at which something was so."""
+
+    out: set[str] = field(default_factory=set)
+    has_fault: bool = False
+    is_single: bool = False
+    lost_at: float = -INF
+    unreachable_at: float = -INF
+
+
+class Excuses:
+    """``said``: the counters of each node that answers and has the newest map, as of `look`."""
+
+    def __init__(self, loop: Loop, plan: Plan, network: Network) -> None:
+        self._loop, self._plan, self._network = loop, plan, network
+        self.nodes: list[SimNode] = []
+        self.map = TierMap()
+        self.holders = holders(self.map)
+        self.said: dict[str, dict[str, int]] = {}
+        self.faulty: set[str] = set()
+        self._slot_of = {key: slot_of(key) for key in plan.keys + plan.fillers}
+        self._slots = {slot: _Slot() for slot in sorted(set(self._slot_of.values()))}
+        self._evicted_at: dict[bytes, float] = {}
+        self._faulty_until: defaultdict[str, float] = defaultdict(lambda: -INF)
+        self._sick_tiers: defaultdict[str, set[str]] = defaultdict(set)
+        self._forced: set[str] = set()
+        self._stopped: set[str] = set()  # by the book, and not back yet
+        self._spills: dict[str, int] = {}
+        self._disturbed_until = -INF
+
+    # --- questions ------------------------------------------------------------------------------
+
+    def may_be_lost(self, key: bytes, since: float) -> bool:
+        """Whether a value that the key had at that time may be gone."""
+        lost_at = max(self._slots[self._slot_of[key]].lost_at, self._evicted_at.get(key, -INF))
+        return lost_at >= since and not self._plan.is_roomy
+
+    def may_be_unreachable(self, key: bytes, since: float) -> bool:
+        """Whether no copy may have been readable at some moment since then."""
+        return self._slots[self._slot_of[key]].unreachable_at >= since and not self._plan.is_roomy
+
+    def holders_of(self, key: bytes) -> tuple[str, ...]:
+        return self.holders[self._slot_of[key]]
+
+    def is_complete(self) -> bool:
+        """Whether the status says that the replicas are complete (`cli/readiness.py`)."""
+        serving = {node.name for node in self.nodes if node.is_serving}
+        members = [member for member in self.map.members if member.has_tier]
+        are_ready = (m.id in serving and self._is_filled(m.id) and not m.apart for m in members)
+        return bool(members) and not self.map.old_ring and all(are_ready)
+
+    def _is_filled(self, name: str) -> bool:
+        member, said = self.map.member(name), self.said.get(name)
+        if member is None or said is None:
+            return False
+        return not member.filling and not said["slots_to_fill"]
+
+    # --- what happens ---------------------------------------------------------------------------
+
+    def committed(self, command: Command, new: TierMap) -> None:
+        if isinstance(command, Drain | RemoveNode) and command.force:
+            self._forced.add(command.node)
+        old, before = self.map, self.holders
+        self.map = new
+        self.look(clears=False)  # who held the slots until now
+        self.holders = holders(new)
+        for number, slot in self._slots.items():
+            is_single = slot.is_single or old.copies == 1 or new.copies == 1
+            if is_single and before[number][:1] != self.holders[number][:1]:
+                slot.lost_at = self._loop.now
+        self.look(clears=False)
+
+    def struck(self, name: str) -> None:
+        """A fault has cost this node copies just now."""
+        self._faulty_until[name] = max(self._faulty_until[name], self._loop.now)
+        self.look(clears=False)
+
+    def crashed(self, node: SimNode) -> None:
+        self._stopped.discard(node.name)
+        self.struck(node.name)
+
+    def asked_to_stop(self, node: SimNode) -> None:
+        """A stop with little grace is planned work only if `status --wait` would allow it."""
+        self.look()
+        is_alone = not any(other.is_stopping for other in self.nodes if other is not node)
+        if self._plan.stop_grace_s >= PATIENT_S or (is_alone and self.is_complete()):
+            self._stopped.add(node.name)
+        else:
+            self._stopped.discard(node.name)
+
+    def process_ended(self, node: SimNode) -> None:
+        self._sick_tiers.pop(node.name, None)
+        self._spills.pop(node.name, None)
+
+    def injected(self, node: SimNode, fault: Fault) -> None:
+        self.look(clears=False)
+        sick = self._sick_tiers[node.name]
+        (sick.add if fault.kind else sick.discard)(fault.tier)
+        self.look(clears=False)
+
+    def evicted(self, block: bytes) -> None:
+        """A disk had no room for this block any more."""
+        plain = _PACKER.unpack(block)
+        if not self._plan.is_spacious and not isinstance(plain, Failure):
+            for record in records_of(plain):
+                self._evicted_at[record.key] = self._loop.now
+
+    # --- looking --------------------------------------------------------------------------------
+
+    def look(self, clears: bool = True) -> None:
+        """Note who is out now. ``clears``: and which slots have all their copies again."""
+        now, nodes = self._loop.now, [node for node in self.nodes if node.boot]
+        if self._network.is_disturbed or not all(node.is_running for node in nodes):
+            self._disturbed_until = now + AFTER_S
+        self.faulty = {node.name for node in nodes if self._is_faulty(node)}
+        out = self.faulty | {node.name for node in nodes if self._is_worked_on(node)}
+        filled = self._ask(nodes) - out if clears else set()
+        is_disturbed = now <= self._disturbed_until or self._plan.is_starved
+        is_single = self.map.copies == 1
+        for number, slot in self._slots.items():
+            names = self.holders[number]
+            if slot.out and len(names) > 1 and filled.issuperset(names):
+                slot.out, slot.has_fault, slot.is_single = set(), False, False
+            if len(names) < 2:
+                slot.out.add(NOBODY)
+                slot.is_single |= is_single
+            if not out.isdisjoint(names):
+                slot.out |= out.intersection(names)
+                slot.has_fault |= not self.faulty.isdisjoint(names)
+            if len(slot.out) > 1 and (slot.has_fault or slot.is_single):
+                self._may_lose(slot, names, out)
+            if is_disturbed and len(slot.out) > (NOBODY in slot.out):
+                slot.unreachable_at = now
+
+    def _may_lose(self, slot: _Slot, names: tuple[str, ...], out: set[str]) -> None:
+        """Only while a holder is out: what is written afterwards is on all that there are."""
+        if not names or not out.isdisjoint(names):
+            slot.lost_at = self._loop.now
+
+    def _ask(self, nodes: list[SimNode]) -> set[str]:
+        """Read the nodes' counters, and return those that say that they are complete."""
+        self.said = {}
+        for node in nodes:
+            if node.core is not None:
+                said = internals.counters(node)
+                self._note_spills(node, sum(said[name] for name in internals.SPILLS))
+                if node.is_running and node.core.view.map.version == self.map.version:
+                    self.said[node.name] = said
+        return {name for name in self.said if self._is_filled(name)}
+
+    def _note_spills(self, node: SimNode, spills: int) -> None:
+        has_spilled, self._spills[node.name] = spills > self._spills.get(node.name, 0), spills
+        if not has_spilled or self._plan.is_spacious:
+            return
+        is_full = node.disk.size_bytes > FULL_SHARE * node.disk.capacity_bytes
+        if is_full or node.name in self.faulty or self._is_worked_on(node):
+            for number, slot in self._slots.items():
+                if node.name in self.holders[number] or node.name in slot.out:
+                    slot.lost_at = self._loop.now
+
+    def _is_faulty(self, node: SimNode) -> bool:
+        name, now = node.name, self._loop.now
+        member = self.map.member(name)
+        if node.disk.plan is not None or self._sick_tiers[name]:
+            self._faulty_until[name] = now + AFTER_S
+        if member is not None and _is_in_service(member) and not node.is_stopping:
+            self._forced.discard(name)
+            if node.is_settled_process:
+                self._stopped.discard(name)
+        if now <= self._faulty_until[name] or name in self._forced:
+            return True
+        if member is None or name in self._stopped or member.state is NodeState.LEFT:
+            return False
+        if node.is_stopping or not node.is_settled_process or member.apart:
+            return True
+        if all(record.admin is AdminState.IN for record in member.tiers) and any(
+            record.suspect or record.health is Health.DOWN for record in member.tiers
+        ):
+            self._faulty_until[name] = now + AFTER_S
+            return True
+        return False
+
+    def _is_worked_on(self, node: SimNode) -> bool:
+        member = self.map.member(node.name)
+        if member is None or node.core is None or node.is_stopping:
+            return True
+        return not (_is_in_service(member) and internals.uses_all_tiers(node))
+
+
+def _is_in_service(member: Member) -> bool:
+    return member.state is NodeState.UP and all(record.is_usable for record in member.tiers)

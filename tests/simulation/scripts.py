@@ -1,0 +1,94 @@
+"""Calls of many steps: the client's own scripts, on a simulated client, each judged as one call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from tiercluster.cluster.calls.members import Scanning, delete_prefix, serving, went_down
+from tiercluster.cluster.calls.on_error import Swallowed
+from tiercluster.cluster.calls.scripts import Api
+from tiercluster.cluster.calls.steps import Script, Step
+from tiercluster.cluster.errors import TierclusterError, Unavailable
+from tiercluster.cluster.keys import Space
+from tiercluster.cluster.options import make_options
+from tiercluster.cluster.session.operation import Operation
+
+from .checkers import Call, Checkers
+from .client_model import SimClient
+
+STEP_S = 1.0  # for each request, as for any call
+
+
+def clear(
+    client: SimClient, checkers: Checkers, space: Space, prefix: str, keys: list[bytes]
+) -> None:
+    """One `delete_prefix`, whose ``keys`` count as deleted when it has ended."""
+    parts = [Call(client.name, "delete", key, number=1) for key in keys]
+    call = Call(client.name, "clear", space.starting_with(prefix), parts=parts)
+    checkers.call_began(call, STEP_S)
+    script = delete_prefix(_api(space), prefix)
+    _Steps(client, call, script, lambda outcome, _: checkers.ended(call, outcome)).go_on(None)
+
+
+def scan(
+    client: SimClient, checkers: Checkers, space: Space, prefix: str, keys: list[bytes]
+) -> None:
+    """One scan, which must list those of ``keys`` that exist throughout."""
+    parts = [Call(client.name, "scan", key) for key in keys]
+    call = Call(client.name, "scan", space.starting_with(prefix), parts=parts)
+
+    def ended(outcome: str, listed: list[str] | None) -> None:
+        checkers.scan_ended(call, outcome, set(space.wires(listed or ())))
+
+    checkers.call_began(call, STEP_S)
+    _Steps(client, call, _scanned(_api(space), prefix), ended).go_on(None)
+
+
+def _api(space: Space) -> Api:
+    return Api(make_options("sim:1", "", None, "cbor", STEP_S, "raise", 0), space, Swallowed())
+
+
+def _scanned(api: Api, prefix: str) -> Script[list[str]]:
+    """As `Client.scan` does it."""
+    scanning, listed = Scanning(api, prefix, None, None), []
+    for node in (yield from serving(api)):
+        cursor = 0
+        while cursor >= 0:
+            try:
+                keys, cursor = yield from scanning.page(node, cursor)
+            except Unavailable as error:
+                yield from went_down(api, node, error)
+                break
+            listed += keys
+    return listed
+
+
+class _Steps:
+    """``ended`` takes the outcome and the script's result."""
+
+    def __init__(
+        self, client: SimClient, call: Call, script: Script[Any], ended: Callable[[str, Any], None]
+    ) -> None:
+        self._client, self._call, self._script, self._ended = client, call, script, ended
+
+    def go_on(self, error: TierclusterError | None) -> None:
+        try:
+            step = self._script.send(None) if error is None else self._script.throw(error)
+        except StopIteration as end:
+            self._ended("ok", end.value)
+        except TierclusterError:
+            self._ended("unknown", None)
+        else:
+            self._carry_out(step)
+
+    def _carry_out(self, step: Step) -> None:
+        assert isinstance(step, Operation)
+        asked = Call(self._client.name, f"step of {self._call.kind} {step.node or ''}", b"-step")
+        self._client.begin(step, asked, STEP_S, self._step_ended)
+
+    def _step_ended(self, step: Call) -> None:
+        if step.is_weak:
+            for part in self._call.parts:
+                part.is_weak = True
+        self.go_on(step.error)

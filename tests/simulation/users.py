@@ -1,0 +1,218 @@
+"""What users do beside `workload`: they fill the cache with values of all sizes, and then touch,
+scan and delete by prefix, with merged reads and through the Redis port."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any
+
+from tiercluster.cluster.keys import Space
+from tiercluster.cluster.session.merged_reads import MergedRead
+from tiercluster.cluster.session.operations import GetOp, OnceStoreOp, PeekOp, StoreOp, TouchOp
+from tiercluster.cluster.wire import Mode
+from tiercluster.node.redis.values import PREFIX
+from tiercluster.node.workers.redis_operations import CALL_S
+
+from . import scripts
+from .checkers import Checkers
+from .client_model import SimClient
+from .loop import Loop
+from .node_model import SimNode
+from .plan import GROUPS, NAMESPACES, Plan
+from .promises import Call
+from .workload import MOST_BUSY, batch_of
+
+EVERY_S = 0.04  # between two calls, on average
+CALL_TIMEOUT_S = 3.0
+LOAD_KEYS = 10  # in one call
+LOAD_EVERY_S = 0.04
+SIZES = ((10, 35), (200, 30), (900, 20), (1800, 7), (5000, 8))  # bytes, with their weights
+TTLS = (0.0, 0.3, 60.0, 60.0, 60.0, None, None)
+CALLS = (
+    ("read", 20),
+    ("merged_read", 10),
+    ("peek", 5),
+    ("write", 12),
+    ("touch", 12),
+    ("replace", 4),
+    ("scan", 2),
+    ("delete_prefix", 3),
+    ("redis", 16),
+)
+COMMANDS = ("GET", "GET", "MGET", "SET", "SET", "NX", "XX", "DEL", "PEXPIRE", "EXISTS", "KEYS")
+REDIS_COMMANDS = sorted(set(COMMANDS) - {"NX", "XX"})  # those two are options of SET
+
+
+class Users:
+    """Calls on the plan's fillers, until `stop`."""
+
+    def __init__(
+        self,
+        loop: Loop,
+        plan: Plan,
+        clients: list[SimClient],
+        nodes: list[SimNode],
+        checkers: Checkers,
+    ) -> None:
+        self._loop, self._clients, self._nodes, self._checkers = loop, clients, nodes, checkers
+        self._random = Random(f"users {plan.seed}")
+        self._keys = list(plan.fillers)
+        self._of_redis = [key for key in self._keys if key.startswith(PREFIX)]
+        self._recent = self._keys[:LOAD_KEYS]  # written or touched lately
+        self._sizes = [(size, weight) for size, weight in SIZES if size <= plan.largest_bytes]
+        self._count = 0
+        self._is_on = True
+        for number, keys in enumerate(self._portions()):
+            loop.after(number * LOAD_EVERY_S, self._store, clients[number % len(clients)], keys)
+        self._next()
+
+    def stop(self) -> None:
+        self._is_on = False
+
+    def read_all(self) -> None:
+        for number, keys in enumerate(self._portions()):
+            self._loop.after(number * LOAD_EVERY_S, self._get, self._clients[0], keys)
+        self._loop.run(self._loop.now + LOAD_EVERY_S * (len(self._portions()) + 1))
+
+    def _portions(self) -> list[list[bytes]]:
+        return [self._keys[at : at + LOAD_KEYS] for at in range(0, len(self._keys), LOAD_KEYS)]
+
+    def _next(self) -> None:
+        if not self._is_on:
+            return
+        client = self._random.choice(self._clients)
+        if client.busy < 2 * MOST_BUSY and client.is_running:
+            getattr(self, f"_{self._pick(CALLS)}")(client)
+        self._loop.after(self._random.expovariate(1 / EVERY_S), self._next)
+
+    def _pick(self, weighted: Any) -> Any:
+        return self._random.choices(*zip(*weighted, strict=True))[0]
+
+    def _some(self, most: int) -> list[bytes]:
+        keys = self._recent if self._random.random() < 0.5 else self._keys
+        return self._random.sample(keys, min(len(keys), self._random.randint(1, most)))
+
+    def _note(self, keys: list[bytes]) -> None:
+        self._recent = list(dict.fromkeys(keys + self._recent))[: 3 * LOAD_KEYS]
+
+    def _value(self, key: bytes) -> bytes:
+        self._count += 1
+        return b"*%d;%s;" % (self._count, key) + self._random.randbytes(self._pick(self._sizes))
+
+    # --- our own client -------------------------------------------------------------------------
+
+    def _read(self, client: SimClient) -> None:
+        self._get(client, self._some(30))
+
+    def _get(self, client: SimClient, keys: list[bytes]) -> None:
+        operation = GetOp(keys, meta=self._random.random() < 0.5)
+        client.begin(operation, batch_of(client.name, "get", keys), CALL_TIMEOUT_S)
+
+    def _merged_read(self, client: SimClient) -> None:
+        keys = self._some(12)
+        operation = MergedRead([GetOp([key]) for key in keys])
+        client.begin(operation, batch_of(client.name, "get", keys), CALL_TIMEOUT_S)
+
+    def _peek(self, client: SimClient) -> None:
+        keys = self._some(6)
+        client.begin(PeekOp(keys), batch_of(client.name, "peek", keys), CALL_TIMEOUT_S)
+
+    def _write(self, client: SimClient) -> None:
+        self._store(client, self._some(6))
+
+    def _store(self, client: SimClient, keys: list[bytes]) -> None:
+        call = batch_of(client.name, "set", keys)
+        for part in call.parts:
+            part.value = self._value(part.key)
+        values = [part.value for part in call.parts]
+        self._note(keys)
+        client.begin(StoreOp(Mode.SET, keys, values, b"\1" * len(keys), None), call, CALL_TIMEOUT_S)
+
+    def _replace(self, client: SimClient) -> None:
+        keys = self._some(1)
+        call = Call(client.name, "replace", keys[0], self._value(keys[0]))
+        operation = OnceStoreOp(Mode.REPLACE, keys, [call.value], b"\1", None)
+        client.begin(operation, call, CALL_TIMEOUT_S)
+
+    def _touch(self, client: SimClient) -> None:
+        ttl = self._random.choice(TTLS)
+        keys = self._some(3 if ttl is not None and ttl < 1 else 10)
+        call = batch_of(client.name, "touch", keys)
+        for part in call.parts:
+            part.ttl = ttl
+        self._note(keys)
+        client.begin(TouchOp(keys, ttl), call, CALL_TIMEOUT_S)
+
+    def _scan(self, client: SimClient) -> None:
+        self._by_prefix(scripts.scan, client, self._random.choice(("g", "g1")))
+
+    def _delete_prefix(self, client: SimClient) -> None:
+        """Half of the prefixes have no keys."""
+        self._by_prefix(scripts.clear, client, f"g{self._random.randrange(2 * GROUPS)}/")
+
+    def _by_prefix(self, script: Callable[..., None], client: SimClient, prefix: str) -> None:
+        space = Space(self._random.choice(NAMESPACES))
+        keys = [key for key in self._keys if key.startswith(space.starting_with(prefix))]
+        script(client, self._checkers, space, prefix, keys)
+
+    # --- Redis clients --------------------------------------------------------------------------
+
+    def _redis(self, client: SimClient) -> None:
+        """A pipeline, at any node."""
+        node = self._random.choice(self._nodes)
+        if not node.is_up or node.shard.redis is None:
+            return
+        commands = []
+        for name in self._random.choices(COMMANDS, k=self._random.randint(1, 4)):
+            request, call = self._command(name, f"{node.name}r")
+            self._checkers.reached.add(f"Redis {request[0].decode()}")
+            self._checkers.call_began(call, CALL_S)
+            commands.append((request, partial(self._answered, call)))
+        node.shard.redis.send(commands)
+
+    def _command(self, name: str, who: str) -> tuple[list[bytes], Call]:
+        keys = self._random.sample(self._of_redis, 6 if name == "MGET" else 1)
+        key, names = keys[0], [key.removeprefix(PREFIX) for key in keys]
+        match name:
+            case "GET" | "MGET":
+                return [name.encode(), *names], batch_of(who, "get", keys)
+            case "EXISTS":
+                return [b"EXISTS", *names], Call(who, "peek", key)
+            case "DEL":
+                return [b"DEL", *names], Call(who, "delete", key)
+            case "PEXPIRE":
+                ms = self._random.choice((0, 300, 60_000))
+                return [b"PEXPIRE", *names, b"%d" % ms], Call(who, "touch", key, ttl=ms / 1000)
+            case "KEYS":
+                keys = [key for key in self._of_redis if key.startswith(PREFIX + b"g1")]
+                return [b"KEYS", b"g1*"], batch_of(who, "scan", keys)
+            case _:
+                kind = {"SET": "set", "NX": "add", "XX": "replace"}[name]
+                call = Call(who, kind, key, self._value(key))
+                return [b"SET", *names, call.value, *[name.encode()] * (name != "SET")], call
+
+    def _answered(self, call: Call, answer: Any) -> None:
+        parts = call.parts or [call]
+        for part in parts:
+            part.is_repeated = True  # a Redis client is not told
+        if isinstance(answer, Exception):
+            for part in parts:
+                part.deadline = self._loop.now + CALL_S  # it may have been passed on just now
+            self._checkers.ended(call, "unknown")
+        elif call.kind == "scan":
+            self._checkers.scan_ended(call, "ok", {PREFIX + key for key in answer})
+        else:
+            for part, one in zip(parts, answer if len(parts) > 1 else [answer], strict=True):
+                _take(part, one)
+            self._checkers.ended(call, "ok")
+
+
+def _take(call: Call, answer: Any) -> None:
+    if call.kind == "get":
+        call.read = answer
+    elif call.value:
+        call.has_stored = answer is not None
+    else:
+        call.number = answer
