@@ -6,28 +6,32 @@ import importlib
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from types import ModuleType
+from typing import Any
 from unittest.mock import patch
 
 KIB = 1024
 
 # By module below `tiercluster.node`. A name that the module does not have is an error.
 CAPS = {
-    "entries.backpressure.MOST_LENT_BYTES": 64 * KIB,
-    "entries.block_reads.MAX_HELD_BYTES": 16 * KIB,
-    "entries.block_walk.BLOCKS": 4,
+    "entries.backpressure.MOST_LENT_BYTES": 128 * KIB,
+    "entries.block_reads.MAX_HELD_BYTES": 32 * KIB,
+    "entries.block_reads.PORTION": 8,
+    "entries.block_reads.PORTION_BYTES": 8 * KIB,
     "entries.block_writer.MESSAGE_BYTES": 8 * KIB,
-    "entries.block_writer.MOST_LEAVING_BYTES": 32 * KIB,
-    "entries.tiering.FULL_LEAVING_BYTES": 16 * KIB,
-    "entries.clears.MOST_MARKS": 3,
+    "entries.clears.MOST_MARKS": 2,
     "entries.cold_queue.BATCH": 4,
+    "entries.cold_queue.BATCH_BYTES": 8 * KIB,
     "entries.cold_queue.WINDOW": 4,
-    "entries.packed.MAX_RETIMED": 8,
-    "entries.packed_index.MOST_WORDS": 2,
-    "entries.scans.ENTRIES_A_CALL": 150,
+    "entries.cold_queue.WINDOW_BYTES": 32 * KIB,
+    "entries.lookup.AT_ONCE_BYTES": 8 * KIB,
+    "entries.packed_index.MOST_ROWS": 4,
+    "entries.tiering.FULL_LEAVING_BYTES": 12 * KIB,
+    "entries.walk.PAGE": 16,
+    "entries.walk.PAGE_LOOKS": 24,
     "redis.lane.MAX_RUNNING": 2,
     "redis.lane.MAX_OUTPUT_BYTES": 4 * KIB,
-    "replication.backfill.MOST_AHEAD_BYTES": 8 * KIB,
-    "replication.backfill.MOST_READING": 4,
+    "replication.refill.MOST_AHEAD_BYTES": 8 * KIB,
     "replication.stream.MAX_BYTES": 64 * KIB,
     "replication.stream.MESSAGE_BYTES": 4 * KIB,
     "replication.stream.MESSAGE_OPS": 8,
@@ -79,19 +83,32 @@ class Cap(int):
 
 @contextmanager
 def small_caps(reached: set[str]) -> Iterator[None]:
-    """Every cap has its small value, also in the modules that have imported it."""
+    """Every cap has its small value: in its module, in those that have imported it, and where it is
+    the default of a field."""
     with ExitStack() as stack:
         for name, value in CAPS.items():
             path, _, constant = name.rpartition(".")
             original = getattr(importlib.import_module(f"tiercluster.node.{path}"), constant)
-            for module in _users(f"tiercluster.node.{path}", constant, original):
-                stack.enter_context(patch.object(module, constant, Cap(value, name, reached)))
+            cap = Cap(value, name, reached)
+            for module in _users(constant, original):
+                stack.enter_context(patch.object(module, constant, cap))
+                for init in _inits(module, original):
+                    defaults = tuple(cap if one is original else one for one in init.__defaults__)
+                    stack.callback(setattr, init, "__defaults__", init.__defaults__)
+                    init.__defaults__ = defaults
         yield
 
 
-def _users(home: str, constant: str, original: int) -> list[object]:
-    """Python shares small numbers, so for them being the same object proves no import."""
-    if original <= 256:
-        return [sys.modules[home]]
+def _users(constant: str, original: int) -> list[ModuleType]:
     modules = [m for name, m in sys.modules.items() if name.startswith("tiercluster.node.")]
     return [module for module in modules if vars(module).get(constant) is original]
+
+
+def _inits(module: ModuleType, original: int) -> list[Any]:
+    """The constructors of the module's classes that have this very number as a default."""
+    inits = [vars(one).get("__init__") for one in vars(module).values() if isinstance(one, type)]
+    return [
+        init
+        for init in inits
+        if any(one is original for one in getattr(init, "__defaults__", None) or ())
+    ]

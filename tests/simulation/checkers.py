@@ -279,7 +279,7 @@ class Checkers:
             raise Violation("tiers as the map says", text)
 
     def peer_asked(self, node: SimNode, peer: str, request: Request) -> None:
-        if request.kind is not Kind.REPLICA_GET:
+        if request.kind not in (Kind.REPLICA_GET, Kind.REPLICA_KEYS):
             return
         member = self._me(node)[0].member(peer)
         if member is None or member.state is not NodeState.UP:

@@ -198,7 +198,7 @@ class ColdModel:
         blocks = tuple(map(self._disk.blocks.get, read.numbers))
         failure = self._closed() or self._failure(writes=False, reads=any(blocks))
         if failure is None:
-            return ColdBlocks(read.token, _PACKER.cut(blocks, read.ordinals), took_s)
+            return ColdBlocks(read.token, _PACKER.cut(blocks, read.ordinals, read.heads), took_s)
         if failure.kind is FailureKind.CORRUPT:
             return ColdBlocks(read.token, (None,) * len(blocks), took_s, failure)
         return ColdFailed(read.token, failure, took_s)

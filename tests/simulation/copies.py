@@ -29,15 +29,10 @@ from tiercluster.cluster.wire import (
     Stored,
     Values,
 )
-from tiercluster.node.entries.packed import PackedEntries
-from tiercluster.node.entries.packed_index import tag_of
-from tiercluster.node.entries.scans import END
 from tiercluster.node.entries.sight import Found
-from tiercluster.node.failures import Failure
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_at
-from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.tiermap import NodeState, TierMap
 
+from .internals import last_version, visible
 from .promises import Violation
 
 if TYPE_CHECKING:
@@ -68,7 +63,7 @@ class ReplicationReceiver:
         """A request has reached a node and is not yet handled."""
         if not self._waits:
             return
-        fields, core = request.fields, _core(node)
+        fields = request.fields
         keys: Sequence[bytes]
         match request.kind:
             case Kind.STORE | Kind.GET:
@@ -85,13 +80,13 @@ class ReplicationReceiver:
         if isinstance(fields, Get) and not fields.meta:
             return
         # A repeated request may have been applied when it first came.
-        version = core._engine._store.directory.version
+        version = last_version(node)
         if isinstance(fields, Delete) and fields.version is not None:
             version = fields.version  # whatever it finds, it is newer
         self._asked.setdefault((client, request.rid), (keys, version))
 
     def _cleared(self, node: SimNode, asked: object) -> list[bytes]:
-        """A whole clear takes one step in so small a ring."""
+        """The first step of a clear deletes; the others only count."""
         assert isinstance(asked, DeletePrefix)
         is_mine = _core(node)._ownership.is_mine
         keys = [
@@ -113,10 +108,8 @@ class ReplicationReceiver:
                 known = list(fields.versions)
             case Counter():
                 known = [fields.version if fields.found and fields.integer else 0]
-            case Flags():
+            case Flags() | Count():
                 known = [before + 1] * len(keys)
-            case Count(_, cursor):
-                known = [before + 1] * len(keys) if cursor == END else []
             case _:
                 known = []
         for key, version in zip(keys, known, strict=False):
@@ -232,38 +225,6 @@ class ReplicationReceiver:
         if owners is None or copy is None:  # either may have been evicted by itself
             return owners is copy or not all_of_them
         return owners[:2] == copy[:2] and owners.value == copy.value
-
-
-def visible(node: SimNode, key: bytes) -> Found | None:
-    """The entry that the node would serve if it owned the key. Changes no counters."""
-    store, slot, now = _core(node)._engine._store, slot_of(key), node.clock()
-    entry = store.directory.get(key, slot)
-    if entry is not None:
-        if not store.is_visible(entry, slot, now):
-            return None
-        return Found(entry.version, entry.flags, entry.expires, entry.value, HOT)
-    packed: PackedEntries = store.packed
-    index = packed.indexes.get(key[: 1 + key[0]])
-    for word in (
-        index.find(slot, tag_of(key)) if index is not None and key not in store.writing else ()
-    ):
-        address = packed.address(word)
-        place, record = packed.place_of(address // MOST_ENTRIES), None
-        if place in (WARM, COLD):
-            record = _record(node, packed, address)
-        if record is not None and record.key == key:
-            return packed._alive(record, slot, address, place, now)
-    return None
-
-
-def _record(node: SimNode, packed: PackedEntries, address: int) -> Record | None:
-    for blocks in (packed.warm.blocks, packed.leaving):
-        if address // MOST_ENTRIES in blocks:
-            found = blocks.read(address)
-            return None if isinstance(found, Failure) else found
-    block = node.disk.blocks.get(address // MOST_ENTRIES)
-    plain = packed.packer.unpack(block) if block else b""
-    return None if isinstance(plain, Failure) else record_at(plain, address % MOST_ENTRIES)
 
 
 def _core(node: SimNode) -> Any:

@@ -25,8 +25,6 @@ from typing import TYPE_CHECKING
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Fault
-from tiercluster.node.failures import Failure
-from tiercluster.node.tiers.blocks import Packer, records_of
 from tiercluster.tiermap import (
     AdminState,
     Command,
@@ -51,8 +49,6 @@ AFTER_S = 1.5  # for so long a fault may still show: an I/O that hangs, a link t
 PATIENT_S = 5.0  # a stop with so much grace has the time to hand everything over
 FULL_SHARE = 0.5  # of a disk's capacity; it evicts whole blocks, and admits from two thirds on
 NOBODY = ""  # in place of a second holder that the map does not name
-
-_PACKER = Packer()
 
 
 @dataclass(slots=True)
@@ -158,10 +154,8 @@ class Excuses:
 
     def evicted(self, block: bytes) -> None:
         """A disk had no room for this block any more."""
-        plain = _PACKER.unpack(block)
-        if not self._plan.is_spacious and not isinstance(plain, Failure):
-            for record in records_of(plain):
-                self._evicted_at[record.key] = self._loop.now
+        if not self._plan.is_spacious:
+            self._evicted_at.update(dict.fromkeys(internals.keys_in(block), self._loop.now))
 
     # --- looking --------------------------------------------------------------------------------
 

@@ -1,15 +1,29 @@
-"""What the checkers of misses see of a node's insides. Nothing here changes the node."""
+"""What the checkers see of how a node keeps its entries. Nothing here changes the node."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
+from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.wire import Get
+from tiercluster.node.effects import Origin
+from tiercluster.node.entries.sight import GONE, Found
+from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.failures import Failure
+from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, Record, record_at
+from tiercluster.node.tiers.entry import HOT, WARM
 from tiercluster.tiermap import TIERS
 
 if TYPE_CHECKING:
     from .node_model import SimNode
 
 SPILLS = ("not_admitted", "dropped", "dropped_disk_too_slow")  # entries that memory has let go
+_PACKER = Packer()
+
+Judge = Callable[[int], None]  # receives the place (`node/tiers/entry.py`) that was read from
 
 
 def counters(node: SimNode) -> dict[str, int]:
@@ -27,6 +41,100 @@ def is_sending(node: SimNode) -> bool:
     return bool(_engine(node).sender.is_busy)
 
 
+def last_version(node: SimNode) -> int:
+    """The newest version that it has given to a write."""
+    return int(_engine(node)._store.directory.version)
+
+
+def visible(node: SimNode, key: bytes) -> Found | None:
+    """The entry that the node would serve from its own tiers if it owned the key."""
+    store: EntryStore = _engine(node)._store
+    slot, now = slot_of(key), node.clock()
+    entry = store.directory.get(key, slot)
+    if entry is not None:
+        if not store.is_visible(entry, slot, now):
+            return None
+        return Found(entry.version, entry.flags, entry.expires, entry.value, HOT)
+    address, expires = store.packed.index.find(key, slot) or (0, now)
+    place, serial, _ = store.packed.locate(address)
+    if expires <= now or place == GONE or store.tier_health.live[place] == NOT_LIVE:
+        return None
+    record = _record(node, store, address, place, serial)
+    if record is None or record.key != key or store.is_cleared(key, slot, record.version):
+        return None
+    return Found(record.version, record.flags, expires, record.value, place, address)
+
+
+def keys_in(block: bytes) -> list[bytes]:
+    """The keys of all entries in a block of the disk, alive or not."""
+    plain = _PACKER.unpack(block)
+    assert not isinstance(plain, Failure)
+    records = takewhile(bool, (record_at(plain, at) for at in range(MOST_ENTRIES)))
+    return [record.key for record in records if record]
+
+
+def _record(
+    node: SimNode, store: EntryStore, address: int, place: int, serial: int
+) -> Record | None:
+    if not serial:
+        found = (store.packed.warm.blocks if place == WARM else store.packed.leaving).read(address)
+        return None if isinstance(found, Failure) else found
+    block = node.disk.blocks.get(serial)
+    plain = _PACKER.unpack(block) if block else b""
+    return None if isinstance(plain, Failure) else record_at(plain, address % MOST_ENTRIES)
+
+
 def _engine(node: SimNode) -> Any:
     core: Any = node.core
     return core._engine
+
+
+# --- reads --------------------------------------------------------------------------------------
+
+
+def watch_reads(core: Any, judge: Judge) -> None:
+    """``judge`` is called with every read whose value may be used, when it is made: a batch
+    waits for its slowest key, and may answer with what it read before the map changed."""
+    shard = core._engine
+    _watch_finding(shard._store, judge)
+    _watch_bulk(shard._read, judge)
+    _watch_shortest_way(core._hot, judge)
+
+
+def _watch_finding(store: Any, judge: Judge) -> None:
+    original = store.find
+
+    def find(*args: Any) -> Any:
+        found = original(*args)
+        if isinstance(found, Found):
+            judge(found.place)
+        return found
+
+    store.find = find
+
+
+def _watch_bulk(verbs: Any, judge: Judge) -> None:
+    """A GET without meta takes values out of hot by itself, and counts them."""
+    original = verbs.get
+
+    def get(asked: Get, slots: Sequence[int], origin: Origin, now: float) -> Any:
+        before = verbs.hits[HOT]
+        answered = original(asked, slots, origin, now)
+        if verbs.hits[HOT] > before:
+            judge(HOT)
+        return answered
+
+    verbs.get = get
+
+
+def _watch_shortest_way(hot: Any, judge: Judge) -> None:
+    """A hit in `HotReads` is answered at once."""
+    original = hot._find
+
+    def find(*args: Any) -> Any:
+        found = original(*args)
+        if found is not None:
+            judge(HOT)
+        return found
+
+    hot._find = find

@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from . import internals
-from .copies import visible
 from .excuses import Excuses
 from .loop import Loop
 from .promises import FIRST, INF, Call, Promises, Violation
@@ -169,7 +168,9 @@ class Misses:
                 continue
             for name in excuses.holders_of(key):
                 self.compared += 1
-                is_lacking = name not in excuses.faulty and visible(nodes[name], key) is None
+                is_lacking = (
+                    name not in excuses.faulty and internals.visible(nodes[name], key) is None
+                )
                 if is_lacking and self._must_be_there(write):
                     text = f"{name} of {excuses.holders_of(key)} lacks {len(write.value)} bytes"
                     raise Violation(COMPLETE, f"{text}\n  of  {write}")

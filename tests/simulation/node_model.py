@@ -31,9 +31,9 @@ from .checkers import Checkers
 from .cold_model import ColdModel, Disk
 from .consensus_model import Consensus
 from .control_seat import ControlSeat
+from .internals import watch_reads
 from .loop import Loop
 from .network import Network
-from .reads import watch_reads
 from .shard_seat import ShardSeat
 
 TICK_S = 0.02  # how often each thread checks its timers

@@ -20,18 +20,21 @@ from tiercluster.node.entries.packed import PackedEntries
 from tiercluster.node.entries.second_chance import SecondChance
 from tiercluster.node.failover.breaker import Breaker
 from tiercluster.node.failover.tier_health import LocalTier
+from tiercluster.node.failures import Failure
 from tiercluster.node.ownership import serving_lease
 from tiercluster.node.ownership.serving_lease import ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.shard.dedup import RequestDedup
 from tiercluster.node.shard.gate import Gate
 from tiercluster.node.shard.heartbeats import Heartbeats
+from tiercluster.node.tiers.blocks import record_of
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap.machine import node_commands, tier_commands
 
 from .copies import OLDER
 from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
 from .planted_copies import COPY_BUGS
+from .planted_losses import LOSS_BUGS
 from .planting import (
     CAS,
     COUNTED,
@@ -99,9 +102,16 @@ def _any_map(original: Any) -> Any:
     return lambda self, slots, version: original(self, slots, self._view.version)
 
 
-def _kept_unseen(self: SecondChance, record: Any, address: int, now: float) -> None:
-    self._store.forget(record.key, slot_of(record.key))
-    self._tiering.pack(record, slot_of(record.key), now)
+def _takes_the_dead(original: Any) -> Any:
+    """Every entry that was read from the disk is kept, whatever has become of its key since."""
+
+    def arrived(self: SecondChance, wanted: Any, end: int, read: Any, now: float) -> None:
+        for record in () if isinstance(read, Failure) else filter(None, map(record_of, read)):
+            self._store.forget(record.key, slot_of(record.key))
+            self._tiering.move(record, slot_of(record.key), NEVER, now)
+        original(self, wanted, end, read, now)
+
+    return arrived
 
 
 def _any_incarnation(original: Any) -> Any:
@@ -123,7 +133,7 @@ def _forgetful(original: Any) -> Any:
     return send
 
 
-BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | {
+BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | {
     "no settling": Bug(
         set_to(SlotOwnership, "_has_confirmed", lambda self, member: True), 1, only(OWNER),
         lags=0.3),
@@ -152,7 +162,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | {
         set_to(PackedEntries, "forget", lambda self, key, slot: False), 0, only(OLDER),
         ("disk", "operator")),
     "a second chance for an entry that was replaced": Bug(
-        set_to(SecondChance, "_keep", _kept_unseen), 8, only(OLDER), ("disk",), is_full=True),
+        wrapped(SecondChance, "_arrived", _takes_the_dead), 8, only(OLDER), ("disk",), is_full=True),
     "reports about an earlier incarnation count": Bug(
         wrapped(node_commands, "report_unreachable", _any_incarnation), 4,
         only("votes of this incarnation"), lags=0.3),

@@ -10,7 +10,7 @@ from tiercluster.cluster.wire import Values
 from tiercluster.node.control.actions import ProposeFrame, TellShard
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.entries.directory import Directory
-from tiercluster.node.entries.reads import ReadVerbs, _Gathering
+from tiercluster.node.entries.reads import Gathering, ReadVerbs
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.messages import UseMap
 from tiercluster.node.replication.sender import ReplicationSender
@@ -25,17 +25,15 @@ from .planting import COPIES, GROW, STALE, Bug, all_of, only, set_to, wrapped
 
 
 def _no_floors(original: Any) -> Any:
-    return lambda self, ring_version, floors, *rest: original(
-        self, ring_version, [0] * len(floors), *rest
-    )
+    return lambda self, floors, era: original(self, [0] * len(floors), era)
 
 
 def _same_versions(original: Any) -> Any:
-    return lambda self, ring_version, floors, *rest: original(self, 0, [0] * len(floors), *rest)
+    return lambda self, ring_version, owned: original(self, 0, owned)
 
 
-NO_FLOORS = wrapped(EntryStore, "set_incarnation", _no_floors)
-SAME_VERSIONS = wrapped(EntryStore, "set_incarnation", _same_versions)
+NO_FLOORS = wrapped(EntryStore, "set_floors", _no_floors)
+SAME_VERSIONS = all_of(NO_FLOORS, wrapped(Directory, "set_incarnation", _same_versions))
 
 
 def _taken_for_decided(original: Any) -> Any:
@@ -104,10 +102,10 @@ def _cut_short(original: Any) -> Any:
 def _in_another_order(original: Any) -> Any:
     """The values of a batch, the last key's first."""
 
-    def answer(self: _Gathering, now: float) -> Any:
+    def answer(self: Gathering, *args: Any) -> Any:
         self.sizes.reverse()
         self.chunks.reverse()
-        return original(self, now)
+        return original(self, *args)
 
     return answer
 
@@ -135,7 +133,7 @@ CHECK_BUGS: dict[str, Bug] = {
         wrapped(HotReads, "answer", _hasty), 6, only(STALE), ("isolate",), every_s=1.0,
         spikes=0.0, clients=10, mute=COPIES),
     "a batch in another order": Bug(
-        wrapped(_Gathering, "answer", _in_another_order), 5, only("one version, two values")),
+        wrapped(Gathering, "answer", _in_another_order), 5, only("another key's value")),
     "flags are not copied": Bug(
         wrapped(ReplicationSender, "put", _without_flags), 0, only(AGREE), ("pause_client",),
         every_s=3.0),

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from tiercluster.node.replication.refill import Refill
+
 from tiercluster.node.control.replica_health import ReplicaHealth
 from tiercluster.node.entries.writes import WriteVerbs
 from tiercluster.node.replication import replica_state
-from tiercluster.node.replication.backfill import Backfill
 from tiercluster.node.replication.receiver import _OLD_MAP, ReplicationReceiver, _Source
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
@@ -15,7 +16,8 @@ from tiercluster.tiermap import CopiesApart
 from tiercluster.tiermap.machine import replica_commands
 
 from .copies import OLDER
-from .planting import COUNTED, EXPIRED, LOST, WELL, Bug, only, set_to, wrapped
+from .misses import COMPLETE, LOST
+from .planting import COUNTED, EXPIRED, WELL, Bug, only, set_to, wrapped
 
 OWNERS_GO = ("crash", "kill", "pause", "isolate")
 CUTS = ("cut", "one_way", "flap", "isolate", "kill")
@@ -36,8 +38,8 @@ def _in_any_order(original: Any) -> Any:
     return replicate
 
 
-def _only_says_filled(self: Backfill, node: str, slots: tuple[int, ...], version: int) -> None:
-    self._sender.filled(node, slots)
+def _only_says_filled(self: Refill, node: str, slots: tuple[int, ...], ticket: int) -> None:
+    self._sender.filled(node, slots, ticket)
 
 
 def _from_anybody(original: Any) -> Any:
@@ -82,20 +84,11 @@ def _as_if_nothing_was_lost(original: Any) -> Any:
 
 
 def _drops_what_is_there(original: Any) -> Any:
-    def delete(self: WriteVerbs, key: bytes, slot: int, version: int | None, found: Any,
-               name: bytes) -> bool:  # fmt: skip
-        return found is not None and original(self, key, slot, version, found, name)
+    def remove(self: WriteVerbs, key: bytes, slot: int, *rest: Any) -> None:
+        if not rest or rest[0]:  # all but a delete that found nothing
+            original(self, key, slot, *rest)
 
-    return delete
-
-
-def _tells_nothing_when_overtaken(original: Any) -> Any:
-    def copy(self: WriteVerbs, *args: Any) -> None:
-        is_replaced = args[-1]
-        if not is_replaced:
-            original(self, *args)
-
-    return copy
+    return remove
 
 
 def _never_called_apart(original: Any) -> Any:
@@ -123,13 +116,10 @@ COPY_BUGS: dict[str, Bug] = {
         ("pause_many",),
         every_s=1.5, on_quorum_loss="serve"),
     "an absent key is not dropped": Bug(
-        wrapped(WriteVerbs, "_delete", _drops_what_is_there), 6, only(OLDER), ("depose",),
+        wrapped(WriteVerbs, "_remove", _drops_what_is_there), 6, only(OLDER), ("depose",),
         every_s=2.0),
-    "a write that was overtaken tells nothing": Bug(
-        wrapped(WriteVerbs, "_copy_late", _tells_nothing_when_overtaken), 4, only(OLDER),
-        ("disk",), every_s=0.5, counts=0.0, spikes=0.0, memory_bytes=6000),
     "a clear is not copied": Bug(
-        set_to(ReplicationSender, "clear", lambda self, prefix, cursor: None), 0, only(OLDER),
+        set_to(ReplicationSender, "clear", lambda self, *args: None), 0, only(OLDER),
         ("depose",),
         every_s=2.0),
     "the name of a write is not copied": Bug(
@@ -150,13 +140,14 @@ COPY_BUGS: dict[str, Bug] = {
         set_to(ReplicationSender, "touch", lambda self, *args: None), 23, only(EXPIRED),
         ("kill", "crash"), every_s=0.8, touches=True),
     "said to be filled, and nothing sent": Bug(
-        set_to(Backfill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True),
+        set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True,
+        mute=(COMPLETE,)),
     "whole from the start": Bug(
         set_to(ReplicaState, "is_whole", property(lambda self: True)), 0, only(LOST),
         is_roomy=True),
     "keys move before their new owners have them": Bug(
         set_to(replica_commands, "_old_ring", lambda before, after, members: ()), 2, only(LOST),
-        is_roomy=True, late=1),
+        is_roomy=True, late=1, mute=(COMPLETE,)),
     "nobody is ever called apart": Bug(
         wrapped(ReplicaHealth, "desires", _never_called_apart), 5, only(WELL),
         ("depose",), every_s=2.0, ends_apart=True),

@@ -11,13 +11,23 @@ from unittest.mock import patch
 
 from .checkers import Checkers
 from .copies import AGREE, KEPT, OLDER, ReplicationReceiver
-from .plan import SMALL_TIER_BYTES, Plan, full_plan, roomy_plan, rough_plan, voters_plan
+from .misses import COMPLETE, LOST, Misses
+from .plan import (
+    SMALL_TIER_BYTES,
+    Plan,
+    full_plan,
+    plan_of,
+    roomy_plan,
+    rough_plan,
+    users_plan,
+    voters_plan,
+)
 
 Plant = Callable[[ExitStack], None]
 
 OWNER, STALE, GROW = "one owner at a time", "stale read", "versions grow"
 COUNTED, CAS, EXPIRED = "counted once", "cas sees the newest", "expired read"
-LOST, WELL = "nothing is lost", "gets well"
+WELL = "gets well"
 COPIES = (OLDER, KEPT, AGREE)
 # The checkers that find a bug of replication or ownership before any client sees a wrong result.
 JUDGES: dict[str, tuple[tuple[type, str], ...]] = {
@@ -25,6 +35,8 @@ JUDGES: dict[str, tuple[tuple[type, str], ...]] = {
     KEPT: ((ReplicationReceiver, "_judge_keepers"),),
     AGREE: ((ReplicationReceiver, "compare"),),
     OWNER: ((Checkers, "_judge_owners"),),
+    COMPLETE: ((Misses, "_compare"),),
+    LOST: ((Misses, "_judge_doubt"),),
 }
 
 
@@ -85,8 +97,11 @@ class Bug(NamedTuple):
     voters: int = 0  # at first, and operators change them
     is_full: bool = False
     clients: int = 3
+    has_users: bool = False  # and operators who work by the book, in place of all of the above
 
     def plan(self, seed: int) -> Plan:
+        if self.has_users:
+            return users_plan(plan_of(seed))
         plan = rough_plan(seed, *self.faults, victims=self.victims)
         plan = replace(plan, fault_every_s=self.every_s, lags=self.lags, replicas=self.replicas,
                        on_quorum_loss=self.on_quorum_loss, ends_apart=self.ends_apart,

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 
 REQUEST_TURN = 64
 PEER_TIMEOUT_S = 1.0  # HEARTBEAT_TIMEOUT_MS of node/peers/sockets.py
+TURN_S = 0.001  # of the processor, for a slice of background work
 RING_S = 0.003  # of the processor, for a map by which keys have other owners
 _NOBODY = bytes(CLIENT_ID_BYTES)
 
@@ -107,6 +108,8 @@ class ShardSeat:
             self.redis.turn()
         self.step(TurnEnded(is_answered))
         self._checkers.node_changed(self._node)
+        if self._core.due <= self._node.clock():  # background work goes on at once
+            self._wake(TURN_S)
         if self._core.is_stopped:  # the thread ends
             self._is_over = True
             self.tell_control(ShardStopped("stopped"))
