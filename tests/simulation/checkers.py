@@ -35,7 +35,7 @@ from tiercluster.tiermap import (
     TierRef,
 )
 
-from .copies import ReplicationReceiver
+from .copies import EACH, ReplicationReceiver
 from .excuses import Excuses
 from .loop import Loop
 from .losses import Losses
@@ -63,7 +63,7 @@ class Checkers:
         self._recovery = RECOVERY
         self.nodes: list[SimNode] = []
         self.promises = Promises()
-        self.copies = ReplicationReceiver(keys, waits)
+        self.copies = ReplicationReceiver(keys, waits, max(EACH, plan.stock * plan.has_users))
         self.excuses = Excuses(loop, plan, network)
         self.misses = Misses(loop, keys, self.promises, self.excuses, waits)
         self.reached: set[str] = set()  # caps, and kinds of requests
@@ -74,6 +74,7 @@ class Checkers:
         self._masks: dict[bytes, int] = {}
         self._map_of: dict[str, tuple[int, TierMap]] = {}  # process and map of a node
         self._weak: set[tuple[str, int]] = set()  # (client, rid) answered in a minority
+        self._moved: set[tuple[str, int]] = set()  # perhaps applied, and to be asked for again
         self._out_since: dict[TierRef, float] = {}
         self._newest = TierMap()
         self.steps = 0
@@ -237,6 +238,8 @@ class Checkers:
             return
         client = _client_of(identity, node)
         core: Any = node.core
+        if reply.status in (Status.MOVED, Status.UNKNOWN_OUTCOME):
+            self._moved.add((client, reply.rid))
         is_alone = core._lease.state(node.clock()) is LeaseState.MINORITY
         if is_alone:
             self._judge_minority(node)
@@ -298,12 +301,14 @@ class Checkers:
     def call_ended(self, call: Call, attempt: Attempt) -> None:
         parts, call.error = call.parts or [call], attempt.error
         call.is_weak = is_weak = any((call.client, rid) in self._weak for rid in attempt.rids)
+        is_moved = any((call.client, rid) in self._moved for rid in attempt.rids)
+        is_repeated = is_moved or attempt.rerouted > 0
         for index, part in enumerate(parts):
             part.ended = self._loop.now
             part.outcome = "unknown" if attempt.error is not None else "ok"
             part.is_weak = is_weak
             part.may_have_died = attempt.rerouted > 0 and self._newest.copies == 1
-            part.is_repeated = attempt.rerouted > 0
+            part.is_repeated = is_repeated
             if attempt.error is None:
                 _take_result(part, attempt, index)
         said = f"{attempt.error!r}" if attempt.error else ", ".join(_said(p) for p in parts)

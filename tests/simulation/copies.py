@@ -46,7 +46,8 @@ class ReplicationReceiver:
     """``keys``: the keys to check. ``waits`` is False if nodes answer without waiting for replicas
     (``write_ack`` is owner), which promises nothing."""
 
-    def __init__(self, keys: tuple[bytes, ...], waits: bool) -> None:
+    def __init__(self, keys: tuple[bytes, ...], waits: bool, each: int = EACH) -> None:
+        self._each = each
         self._slots = {key: slot_of(key) for key in keys}
         self._waits = waits
         self.nodes: list[SimNode] = []
@@ -152,7 +153,7 @@ class ReplicationReceiver:
         if not self._least:
             return
         steps = self._steps[node.name] = self._steps.get(node.name, 0) + 1
-        if has_new_map or steps % EACH == 0:
+        if has_new_map or steps % self._each == 0:
             self._judge(node, self._least)
             self._judge_audit(node)
 

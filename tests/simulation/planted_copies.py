@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.node.replication.refill import Refill
-
 from tiercluster.node.control.replica_health import ReplicaHealth
 from tiercluster.node.entries.writes import WriteVerbs
 from tiercluster.node.replication import replica_state
 from tiercluster.node.replication.receiver import _OLD_MAP, ReplicationReceiver, _Source
+from tiercluster.node.replication.refill import Refill
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.tiermap import CopiesApart

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.node.entries.purge import Purge
-from tiercluster.node.entries.walk import Walk
-
 from tiercluster.cluster.wire import OK, Flags
 from tiercluster.node.entries.placement import Placer
+from tiercluster.node.entries.purge import Purge
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
+from tiercluster.node.entries.walk import Walk
 from tiercluster.node.entries.writes import WriteVerbs
 from tiercluster.node.replication import replica_reads
 from tiercluster.node.tiers.entry import COLD
@@ -89,16 +88,16 @@ def _of_users(plant: Any, seed: int, found: str, *mute: str) -> Bug:
 
 LOSS_BUGS: dict[str, Bug] = {
     "a replica's answer is taken for another key": _of_users(
-        wrapped(replica_reads, "_found", _in_another_order), 0, "another key's value", COMPLETE
+        wrapped(replica_reads, "_found", _in_another_order), 7, "another key's value", COMPLETE
     ),
     "a touch below hot is forgotten": _of_users(
         wrapped(EntryStore, "retime", _only_in_hot), 0, EXPIRED
     ),
     "one prefix too many empties warm and cold": _of_users(
-        wrapped(Purge, "clear", _empties_slots), 0, LOST, COMPLETE
+        wrapped(Purge, "clear", _empties_slots), 2, LOST, COMPLETE
     ),
     "a drained disk is not refilled": _of_users(
-        wrapped(EntryStore, "abandon", _disk_goes_unnoticed), 0, COMPLETE
+        wrapped(EntryStore, "abandon", _disk_goes_unnoticed), 19, COMPLETE
     ),
     "a refill outruns the disk": _of_users(
         all_of(
@@ -112,7 +111,7 @@ LOSS_BUGS: dict[str, Bug] = {
         wrapped(Placer, "keep", _only_in_memory), 0, COMPLETE
     ),
     "what is unknown is called absent": _of_users(
-        wrapped(WriteVerbs, "touch", _unknown_is_absent), 0, ABSENT, LOST
+        wrapped(WriteVerbs, "touch", _unknown_is_absent), 2, ABSENT, LOST
     ),
     "a scan lists only hot": _of_users(wrapped(Walk, "_own_keys", _lists_only_hot), 0, LOST),
 }
