@@ -135,6 +135,9 @@ def _place(node: str) -> int:
 
 
 def _serving(router: Router) -> list[str]:
+    """Unavailable if there is none, as in a node that has no map yet: others may have keys."""
+    if not router.tier_map.serving:
+        raise Unavailable("no member is known to serve keys")
     return [member.id for member in router.tier_map.serving]
 
 
