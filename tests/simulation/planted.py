@@ -162,7 +162,8 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | {
         set_to(PackedEntries, "forget", lambda self, key, slot: False), 0, only(OLDER),
         ("disk", "operator")),
     "a second chance for an entry that was replaced": Bug(
-        wrapped(SecondChance, "_arrived", _takes_the_dead), 8, only(OLDER), ("disk",), is_full=True),
+        wrapped(SecondChance, "_arrived", _takes_the_dead), 8, only(OLDER), ("disk",),
+        is_full=True),
     "reports about an earlier incarnation count": Bug(
         wrapped(node_commands, "report_unreachable", _any_incarnation), 4,
         only("votes of this incarnation"), lags=0.3),
@@ -178,7 +179,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | {
         set_to(quorum, "ALONE_S", math.inf), 34, only(WELL), ("isolate", "pause", "stop"),
         every_s=0.6, voters=3),
     "a stop taken for silence": Bug(
-        set_to(ServingLease, "stalled", lambda self, now: None), 41,
+        set_to(ServingLease, "stalled", lambda self, now: None), 2,
         only("alone is who hears nobody"), ("pause",), on_quorum_loss="serve"),
     "generation kept": Bug(
         wrapped(tier_commands, "tier_recovered", _keeps_generation), 2, only("generations grow")),

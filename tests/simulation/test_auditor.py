@@ -10,6 +10,7 @@ import pytest
 from tiercluster.node.entries.placement import Placer
 
 from .copies import ReplicationReceiver
+from .misses import Misses
 from .plan import plan_of
 from .promises import Promises
 from .world import World
@@ -32,15 +33,17 @@ def test_copies_are_what_their_owners_have() -> None:
 
 
 def test_a_node_that_keeps_what_it_had_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    keep = Placer.keep
+    put_in_hot = Placer.put_in_hot
 
-    def forgets(self: Placer, key: bytes, slot: int, *args: Any) -> None:
-        if self._store.directory.get(key, slot) is None:
-            keep(self, key, slot, *args)
+    def forgets(self: Placer, key: bytes, slot: int, *args: Any) -> int:
+        directory = self._store.directory
+        old = None if directory.owned[slot] else directory.get(key, slot)
+        return old.version if old else put_in_hot(self, key, slot, *args)
 
-    monkeypatch.setattr(Placer, "keep", forgets)
+    monkeypatch.setattr(Placer, "put_in_hot", forgets)
     # Which would find it at once.
     for judge in ("looked_at", "_judge", "_judge_keepers", "compare"):
         monkeypatch.setattr(ReplicationReceiver, judge, lambda *told: None)
-    monkeypatch.setattr(Promises, "judge", lambda *told: None)
+    for checker, judge in (Promises, "judge"), (Misses, "judge"), (Misses, "stepped"):
+        monkeypatch.setattr(checker, judge, lambda *told: None)
     assert audited(SEED)[1] > 0
