@@ -177,10 +177,9 @@ def test_bytes_that_are_no_request_are_refused_at_once(wire: Wire, sent: bytes) 
     began = time.monotonic()
     wire.socket.sendall(b"PING\r\n" + sent)
     assert wire.receive() == b"PONG"
-    if b"99999999999" not in sent:  # that one could only be refused once too much of it came
-        assert "Protocol error" in str(wire.receive())
-        with pytest.raises(ConnectionError):
-            wire.receive()
+    assert "Protocol error" in str(wire.receive())
+    with pytest.raises(ConnectionError):
+        wire.receive()
     assert time.monotonic() - began < 20
 
 

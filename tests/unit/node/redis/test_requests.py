@@ -46,7 +46,8 @@ def test_requests_are_the_same_however_they_are_cut(seed: int) -> None:
     [
         b"*20002\r\n", b"*-1\r\n", b"*a\r\n", b"*99999999999\r\n", b"*1\r\n*1\r\n",
         b"*2\r\n$1\r\na\r\n*1\r\n", b"*1\r\n%1\r\n", b"*1\r\n:5\r\n", b"*1\r\n$-1\r\n",
-        b"*1\r\n$x\r\n", b"*1\r\nabc\r\n",
+        b"*1\r\n$x\r\n", b"*1\r\nabc\r\n", b"*2\r\n$1\r\na..*4294967295\r\n",
+        b"*2\r\n$0\r\n..%1\r\n$0\r\n..*0\r\n", b"*1\r\n$1\r\nabc", b"*1\r\n$99999999\r\n",
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("size", [1, 3, 100])
@@ -57,13 +58,15 @@ def test_what_is_no_flat_array_of_strings_is_refused(data: bytes, size: int) -> 
         list(chain.from_iterable(map(reader.feed, pieces)))
 
 
-def test_a_request_is_refused_once_it_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_is_refused_once_it_says_that_it_is_too_large(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(requests, "MAX_REQUEST_BYTES", 1000)
     reader = RequestReader()
-    assert list(reader.feed(b"*1\r\n$5000\r\n")) == []
-    assert list(reader.feed(b"x" * 900)) == []
+    assert list(reader.feed(b"*2\r\n$900\r\n")) == []
+    assert list(reader.feed(b"x" * 900 + b"\r\n")) == []
     with pytest.raises(NoRequest):
-        list(reader.feed(b"x" * 100))
+        list(reader.feed(b"$100\r\n"))
 
 
 def test_a_client_that_has_given_no_password_may_say_little() -> None:
