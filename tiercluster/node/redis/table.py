@@ -11,6 +11,9 @@ from .resp import Answer, CommandError, Simple
 from .talk import Command, Script, Talk
 
 MAX_SHOWN_BYTES = 128  # of an unknown command, in its refusal
+# A web page can make a browser send a request to this port, whose body would be run as commands.
+# One of these comes before any body.
+HTTP_WORDS = (b"POST", b"HOST:")
 
 Run: TypeAlias = "Callable[[Talk, list[bytes]], Answer | Script]"
 
@@ -147,6 +150,9 @@ def begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer |
 
 
 def _begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer | Script:
+    if command is None and request[0][:6].upper() in HTTP_WORDS:
+        talk.is_closing = True
+        raise CommandError("ERR this port does not speak HTTP")
     if not talk.is_known and (command is None or "no_auth" not in command.flags):
         raise CommandError(clients.WANTS_PASSWORD)
     if command is None:

@@ -138,3 +138,13 @@ def test_a_client_is_not_told_to_repeat_what_would_find_nothing(world: RedisWorl
     run.error = Unavailable("why")
     world.lane.resume(run)
     assert str(world.answers()[0]) == "ERR why"
+
+
+@pytest.mark.parametrize("line", ["POST / HTTP/1.1", "Host: localhost", "host: a"])
+@pytest.mark.parametrize("is_known", [True, False])
+def test_nothing_runs_after_a_line_of_http(world: RedisWorld, line: str, is_known: bool) -> None:
+    world.talk.is_known = is_known
+    world.send(line)
+    world.send("SET a 1")
+    assert world.lane.is_over
+    assert ["HTTP" in str(answer) for answer in world.answers()] == [True]
