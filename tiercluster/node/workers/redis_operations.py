@@ -12,6 +12,7 @@ replicas. The session is that of our own client, without a thread: the shard's l
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Protocol
 
 import zmq
@@ -59,7 +60,9 @@ class Core(Protocol):
 
 
 class Operations:
-    """``now`` is the time of the current turn of the loop."""
+    """``now`` is read from ``clock`` anew for each operation. A turn may be long, or the process
+    paused in it, and a request may arrive meanwhile: with an older time it would be served under a
+    lease that has ended."""
 
     def __init__(
         self,
@@ -70,7 +73,9 @@ class Operations:
         core: Core,
         here: Here,
         tracker: Tracker,
+        clock: Callable[[], float],
     ) -> None:
+        self._clock = clock
         self._poller = poller
         self._core = core
         self._here = here
@@ -105,6 +110,7 @@ class Operations:
 
     def ask(self, operation: Operation, run: Run) -> bool:
         """See `lane.Asks`."""
+        self.now = self._clock()
         here, keys = self._here, operation.keys
         part, router = _ONE, here.router
         if len(keys) > 1:

@@ -5,6 +5,7 @@ This is the shell between `tcp_clients` (the connections) and `redis.lane` (the 
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 
 import zmq
@@ -49,8 +50,9 @@ class RedisPort:
         self._count_at = 0.0
         self._here = Here(settings.id, port_offset=_port(settings.redis) - _port(settings.listen))
         self._tracker = Tracker(self._tell)
+        here, tracker = self._here, self._tracker
         self._operations = Operations(
-            context, poller, settings.listen, _curve(keys), core, self._here, self._tracker
+            context, poller, settings.listen, _curve(keys), core, here, tracker, time.monotonic
         )
         self._told: set[TcpClient] = set()  # clients with push messages to flush
         self._clients = TcpClients("redis", poller, limit, self._greet, counters, FULL)

@@ -50,7 +50,14 @@ def operations(core: Core) -> Iterator[Operations]:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     here = RedisWorld().here
     core.operations = made = Operations(
-        context, zmq.Poller(), NOBODY, None, core, here, Tracker(lambda number, push: None)
+        context,
+        zmq.Poller(),
+        NOBODY,
+        None,
+        core,
+        here,
+        Tracker(lambda number, push: None),
+        lambda: made.now,
     )
     made.now = 100.0
     yield made
