@@ -65,8 +65,9 @@ class _Past(NamedTuple):
 
 
 def is_lock(key: bytes) -> bool:
-    """Whether this wire key belongs to a lock, of `lock` or of `get_or_set`."""
-    return key.startswith(LOCKS_MARK, 1)
+    """Whether this wire key belongs to a lock, of `lock` or of `get_or_set`. The mark must be
+    in its namespace: the rest is a client's to choose."""
+    return key.startswith(LOCKS_MARK, 1) and key[0] >= len(LOCKS_MARK)
 
 
 class LockTable:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from math import inf
 
 from tiercluster.cluster.routing.ring import slots_of
+from tiercluster.cluster.serialization import MAX_TTL_S
 from tiercluster.cluster.wire import (
     CLEAR_EVER,
     Ack,
@@ -34,6 +35,7 @@ from .lock_table import LockTable, No, is_lock
 
 _ACK = Status.OK, Ack(), b""
 _ONE_AT_A_TIME = Status.BAD_REQUEST, Refusal("add or extend one lock at a time, with a TTL"), b""
+_MIXED = Status.BAD_REQUEST, Refusal("locks and other keys in one request"), b""
 _ASKING = Status.RETRY, Refusal("asking the last owner for the locks it granted"), b""
 _FULL = Status.SHED, Refusal("this node holds too many locks"), b""
 
@@ -56,6 +58,8 @@ class LockRequests:
 
     def handle(self, asked: Store | Delete | Peek, slots: Sequence[int], now: float) -> Answered:
         """``slots``: those of the request's keys, if the caller has already computed them."""
+        if not all(map(is_lock, asked.keys)):
+            return _MIXED
         match asked:
             case Store():
                 return self.store(asked, (slots or slots_of(asked.keys))[0], now)
@@ -148,5 +152,5 @@ def _told(said: Locks) -> Told | None:
         return None
     clear_s = tuple([inf if ms >= CLEAR_EVER else ms / 1000 for ms in said.clear_ms])
     locks = zip(said.keys, said.versions, said.left_ms, strict=True)
-    found = tuple((key, v, left / 1000) for key, v, left in locks if is_lock(key))
+    found = tuple((key, v, min(left / 1000, MAX_TTL_S)) for key, v, left in locks if is_lock(key))
     return Told(clear_s, found, said.lost)

@@ -78,7 +78,7 @@ def test_a_node_that_holds_more_than_fits_a_message_tells_nothing(
 def test_names_of_leases_are_told_from_keys() -> None:
     assert all(map(is_lock, KEYS))
     assert is_lock(Space(b"users").locks().prefix + b"m123")
-    assert is_lock(Space(b"").wire("\0lock:"))  # of no namespace, see below
+    assert not is_lock(Space(b"").wire("\0lock:a"))
     assert not is_lock(Space(b"users").wire("x"))
 
 
@@ -100,3 +100,15 @@ def test_one_lease_a_request_with_a_time_to_live() -> None:
         assert world.answers[world.send(asked)][0] is Status.BAD_REQUEST
     assert world.ask(Delete((KEYS[0],), 5)) == Flags((False,))
     assert world.ask(Peek((KEYS[0],))) == Peeked((0,), (0.0,), b"\0")
+
+
+def test_a_request_about_locks_and_keys_at_once_is_refused() -> None:
+    world = World()
+    for asked in (Delete((KEYS[0], b"\0data")), Peek((KEYS[0], b"\0data"))):
+        assert world.answers[world.send(asked)][0] is Status.BAD_REQUEST
+
+
+def test_a_time_that_a_member_tells_can_be_told_to_the_next() -> None:
+    told = _told(Locks("n", "i", True, (0,), (KEYS[0],), (7,), (2**63 - 1,)))
+    assert told is not None
+    assert int(told.locks[0][2] * 1000) + 1 < 2**63
