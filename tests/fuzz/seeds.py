@@ -70,7 +70,7 @@ from tiercluster.tiermap.raft.unpickle import dumps
 
 _ONE: dict[str, Any] = {
     "i": 1, "u": 2, "f": 1.5, "b": True, "s": "text", "y": b"\x01", "k": b"\x00key",
-    "K": (b"\x00a", b"\x00b"), "N": (3, 4), "V": (5, 6),
+    "t": 1.5, "p": b"\x00k", "K": (b"\x00a", b"\x00b"), "N": (3, 4), "V": (5, 6),
 }  # fmt: skip
 
 

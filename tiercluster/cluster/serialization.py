@@ -20,11 +20,10 @@ import cbor2
 
 from . import shapes
 from .errors import CannotWrite, SerializationError, ValueTooLarge
-from .wire import MAX_VALUE_BYTES
+from .wire import MAX_TTL_S, MAX_VALUE_BYTES
 
 K = TypeVar("K")
 TTL = float | int | timedelta | None  # seconds; None: never expires; <= 0: expires at once
-MAX_TTL_S: Final = 10**15  # 30 million years
 MAX_INT: Final = 2**63 - 1
 MIN_INT: Final = -(2**63)
 _ALL_BYTES = frozenset((bytes,))

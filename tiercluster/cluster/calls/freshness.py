@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass
 
 from tiercluster.cluster.numbers import number
-from tiercluster.cluster.serialization import MAX_TTL_S
+from tiercluster.cluster.wire import MAX_TTL_S
 
 MAX_EARLY = 100.0
 

@@ -16,9 +16,9 @@ from time import monotonic
 from tiercluster.cluster.errors import DeadlineExceeded, InvalidKey, LockLost, TierclusterError
 from tiercluster.cluster.keys import Key, encode_key
 from tiercluster.cluster.numbers import number
-from tiercluster.cluster.serialization import MAX_TTL_S, RAW_FLAGS, TTL, seconds
+from tiercluster.cluster.serialization import RAW_FLAGS, TTL, seconds
 from tiercluster.cluster.session.operations import DeleteOp, OnceStoreOp, PeekOp
-from tiercluster.cluster.wire import Mode
+from tiercluster.cluster.wire import MAX_TTL_S, Mode
 
 from .scripts import Api, ends_at
 from .steps import Pause, Script

@@ -19,9 +19,9 @@ from xxhash import xxh3_128_hexdigest
 from tiercluster.cluster.keys import Key, encode_key
 from tiercluster.cluster.numbers import integer, number
 from tiercluster.cluster.results import Allowance
-from tiercluster.cluster.serialization import MAX_TTL_S, TTL, seconds
+from tiercluster.cluster.serialization import TTL, seconds
 from tiercluster.cluster.session.operations import Fetched, GetOp, IncrOp
-from tiercluster.cluster.wire import Incr
+from tiercluster.cluster.wire import MAX_TTL_S, Incr
 
 from .scripts import Api
 from .steps import Script

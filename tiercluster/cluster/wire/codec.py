@@ -33,6 +33,7 @@ from . import (
     KINDS,
     MAX_BODY_BYTES,
     MAX_HEADER_BYTES,
+    MAX_KEYS,
     MAX_VALUE_BYTES,
     NAME_BYTES,
     OK,
@@ -93,6 +94,8 @@ _DECODERS: dict[int, Callable[..., Any]] = dict.fromkeys(_TAGS, _refuse)
 _REQUEST_FIELDS, _REPLY_FIELDS = 8, 7  # of a header
 _DEPTH = 3  # header, fields, list
 _PLAIN_DEPTH = 8
+_MAX_ITEMS = 2 * MAX_KEYS + 100  # of a header: a key and a time to live for each, and the fields
+_SMALL_HEADER_BYTES = 2**17  # it is decoded in a few milliseconds, whatever it holds
 
 
 def values_of(body: bytes, sizes: Sequence[int]) -> list[bytes]:
@@ -106,6 +109,8 @@ def _header(frames: Sequence[bytes], length: int) -> tuple[Any, ...]:
         raise WireError(f"{len(frames)} frames instead of 1 or 2")
     if len(frames[0]) > MAX_HEADER_BYTES or len(frames[-1]) > MAX_BODY_BYTES:
         raise WireError("a frame exceeds the size limit")
+    if len(frames[0]) > _SMALL_HEADER_BYTES:
+        _count_items(frames[0])
     try:
         header = cbor2.loads(
             frames[0], tag_hook=_refuse, object_hook=_refuse, semantic_decoders=_DECODERS,
@@ -122,6 +127,20 @@ def _header(frames: Sequence[bytes], length: int) -> tuple[Any, ...]:
         ):
             return header
     raise _invalid(header, length)
+
+
+def _count_items(header: bytes) -> None:
+    """WireError if there are more than any message has. cbor2 would build four million of them."""
+    at, end = 0, len(header)
+    for _ in range(_MAX_ITEMS):
+        if at >= end:
+            return
+        major, size = divmod(header[at], 32)  # RFC 8949, section 3
+        more = 1 << (size - 24) if size >= 24 else 0
+        at += 1 + more
+        if major in (2, 3):  # a string, whose bytes follow
+            at += int.from_bytes(header[at - more : at]) if more else size
+    raise WireError("a header has too many items")
 
 
 def _invalid(header: Any, length: int) -> WireError:

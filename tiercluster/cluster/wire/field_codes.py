@@ -14,15 +14,12 @@ import struct
 from collections.abc import Callable
 from dataclasses import MISSING, fields
 from functools import partial
-from operator import attrgetter, call
+from math import copysign, isfinite
+from operator import attrgetter, call, itemgetter
 from typing import Any
 
-from . import MAX_KEYS, MAX_WIRE_KEY_BYTES, WireError
+from . import MAX_KEY_BYTES, MAX_KEYS, MAX_NAMESPACE_BYTES, MAX_TTL_S, WireError
 
-_CODES: dict[str, tuple[type, ...]] = {
-    "i": (int,), "f": (float, int), "b": (bool,), "y": (bytes,), "k": (bytes,),
-}  # fmt: skip
-_NONE = type(None)
 Check = Callable[[Any], Any]
 _unchanged: Check = partial({}.get, None)  # the identity, without the cost of a Python call
 
@@ -30,19 +27,29 @@ _unchanged: Check = partial({}.get, None)  # the identity, without the cost of a
 def _check_of(code: str) -> Check:
     """The function that checks a field of this code: it returns the value, or raises WireError or
     TypeError."""
-    if code in _UNPACK:
-        return _UNPACK[code]
-    types = frozenset(_CODES[code[0]] + ((_NONE,) if "?" in code else ()))
-    is_good = {"k": _is_key, "f": _is_number}.get(code[0])
-    return (_many if "*" in code else _one)(code, types, is_good)
+    check = _CHECKS[code[0]]
+    if "?" in code:
+        check = _optional(check)
+    return _many(check) if "*" in code else check
 
 
-def _is_key(value: Any) -> bool:
-    return 1 < len(value) <= MAX_WIRE_KEY_BYTES
+def _optional(check: Check) -> Check:
+    return lambda value: None if value is None else check(value)
 
 
-def _is_number(value: Any) -> bool:
-    return value is None or value == value  # false for NaN
+def _many(check: Check) -> Check:
+    def check_each(values: Any) -> tuple[Any, ...]:
+        if type(values) is not tuple or len(values) > MAX_KEYS:
+            raise WireError("a field is not a list, or is too long")
+        return tuple(map(check, values))
+
+    return check_each
+
+
+def _signed(value: Any) -> int:
+    if type(value) is not int or value >> 63 not in (0, -1):
+        raise WireError("a field is not an integer of 64 bits")
+    return value
 
 
 def _unsigned(value: Any) -> int:
@@ -51,28 +58,40 @@ def _unsigned(value: Any) -> int:
     return value
 
 
-def _one(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | None) -> Check:
-    def check(value: Any) -> Any:
-        if type(value) not in types or (is_good is not None and not is_good(value)):
-            raise WireError(f"invalid value in a field of code {code[0]}")
-        return value
-
-    return check
+def _boolean(value: Any) -> bool:
+    if type(value) is not bool:
+        raise WireError("a field is neither true nor false")
+    return value
 
 
-def _many(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | None) -> Check:
-    def check(values: Any) -> Any:
-        if values == (None,) and _NONE in types:  # the usual TTL
-            return values
-        if type(values) is not tuple or len(values) > MAX_KEYS:
-            raise WireError("a field is not a list, or is too long")
-        if not types.issuperset(map(type, values)):
-            raise WireError(f"wrong type in a list of code {code[0]}")
-        if is_good is not None and not all(map(is_good, set(values))):
-            raise WireError(f"invalid value in a list of code {code[0]}")
-        return values
+def _finite(value: Any) -> Any:
+    if type(value) not in (float, int) or not isfinite(value):
+        raise WireError("a field is not a finite number")
+    return value
 
-    return check
+
+def _ttl(value: Any) -> Any:
+    """A longer time is cut, not refused: what is left of the longest one may be rounded up on its
+    way to a replica."""
+    if type(value) not in (float, int) or value != value:
+        raise WireError("a time to live is not a number")
+    return value if -MAX_TTL_S <= value <= MAX_TTL_S else copysign(MAX_TTL_S, value)
+
+
+def _prefix(value: Any) -> bytes:
+    """A whole namespace, and the beginning of a key in it."""
+    if type(value) is not bytes or not value or value[0] > MAX_NAMESPACE_BYTES:
+        raise WireError("a key or prefix has no valid namespace")
+    if not 0 < len(value) - value[0] <= 1 + MAX_KEY_BYTES:
+        raise WireError("a key or prefix is shorter than its namespace, or too long")
+    return value
+
+
+def _key(value: Any) -> bytes:
+    key = _prefix(value)
+    if len(key) == 1 + key[0]:
+        raise WireError("a key is empty")
+    return key
 
 
 # --- packed lists -------------------------------------------------------------------------------
@@ -80,7 +99,7 @@ def _many(code: str, types: frozenset[type], is_good: Callable[[Any], bool] | No
 _BETWEEN_KEYS = b"\xff"
 _BETWEEN = _BETWEEN_KEYS[0]
 _BYTES = frozenset((bytes,))
-_KEY_SIZES = frozenset(range(2, MAX_WIRE_KEY_BYTES + 1))
+_FIRST = itemgetter(0)
 
 
 def _pack_keys(keys: tuple[bytes, ...]) -> bytes | tuple[bytes, ...]:
@@ -92,9 +111,7 @@ def _pack_keys(keys: tuple[bytes, ...]) -> bytes | tuple[bytes, ...]:
 
 def _unpack_keys(value: Any) -> tuple[bytes, ...]:
     if type(value) is bytes and _BETWEEN not in value:
-        if not 1 < len(value) <= MAX_WIRE_KEY_BYTES:
-            raise WireError("a key is empty or too long")
-        return (value,)
+        return (_key(value),)
     if type(value) is bytes:
         if value.count(_BETWEEN_KEYS) >= MAX_KEYS:
             raise WireError("too many keys")
@@ -103,8 +120,11 @@ def _unpack_keys(value: Any) -> tuple[bytes, ...]:
         keys = value
     else:
         raise WireError("invalid field of keys")
-    if not _KEY_SIZES.issuperset(map(len, keys)):
-        raise WireError("a key is empty or too long")
+    # Among keys whose namespaces are equally long, one of each size stands for all.
+    by_size = dict(zip(map(len, keys), keys, strict=True))
+    is_alike = 0 not in by_size and len(set(map(_FIRST, keys))) == 1
+    for key in by_size.values() if is_alike else keys:
+        _key(key)
     return keys
 
 
@@ -134,10 +154,20 @@ def _unpacker(code: str) -> Check:
 
 
 _PACK: dict[str, Check] = {"K": _pack_keys, "N": _packer("i"), "V": _packer("q")}
-_UNPACK: dict[str, Check] = {
-    "K": _unpack_keys, "N": _unpacker("i"), "V": _unpacker("q"), "u": _unsigned,
-    "s": str.__str__, "y": bytes.__bytes__,  # these raise TypeError for any other type
-}  # fmt: skip
+_CHECKS: dict[str, Check] = {
+    "i": _signed,
+    "u": _unsigned,
+    "b": _boolean,
+    "f": _finite,
+    "t": _ttl,
+    "s": str.__str__,  # this and the next raise TypeError for any other type
+    "y": bytes.__bytes__,
+    "p": _prefix,
+    "k": _key,
+    "K": _unpack_keys,
+    "N": _unpacker("i"),
+    "V": _unpacker("q"),
+}
 
 
 # --- whole messages -----------------------------------------------------------------------------

@@ -15,6 +15,7 @@ MAX_KEY_BYTES = 1024  # the user's key, in UTF-8
 MAX_NAMESPACE_BYTES = 200
 MAX_WIRE_KEY_BYTES = 1 + MAX_NAMESPACE_BYTES + MAX_KEY_BYTES
 MAX_VALUE_BYTES = 8 * 2**20
+MAX_TTL_S = 10**15  # 30 million years
 MAX_SCAN_PAGE = 1000
 CLIENT_ID_BYTES = 8
 PRIOR_S = 8.0  # a call that began longer ago names no `prior` request

@@ -34,7 +34,7 @@ class Values(Result):
     versions: tuple[int, ...] = ()
     ttls: tuple[float | None, ...] = ()
     places: bytes = b""
-    shape: ClassVar[str] = "N y V f?* y"
+    shape: ClassVar[str] = "N y V t?* y"
 
 
 @message
@@ -49,7 +49,7 @@ class Watched(Result):
     ttls: tuple[float | None, ...]
     subscription: int
     seq: int
-    shape: ClassVar[str] = "N y V f?* u u"
+    shape: ClassVar[str] = "N y V t?* u u"
 
 
 @message
@@ -111,7 +111,7 @@ class Peeked(Result):
     versions: tuple[int, ...]
     ttls: tuple[float | None, ...]
     flags: bytes
-    shape: ClassVar[str] = "V f?* y"
+    shape: ClassVar[str] = "V t?* y"
 
 
 @message

@@ -1,8 +1,9 @@
 """The requests: one frozen class for each kind.
 
-`shape` has a code for each field, which names its check: i int, u int from 0 to 2**63 - 1, f float,
-b bool, s str, y bytes, k key, ? optional, * a tuple of at most MAX_KEYS. Tuples that are packed on
-the wire: K keys, N integers of 32 bits, V integers of 64 bits.
+`shape` has a code for each field, which names its check: i int of 64 bits, u int from 0 to
+2**63 - 1, f finite float, t time to live, b bool, s str, y bytes, k key, p prefix of keys,
+? optional, * a tuple of at most MAX_KEYS. Tuples that are packed on the wire: K keys, N integers of
+32 bits, V integers of 64 bits.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Store(Fields):
     flags: bytes
     ttls: tuple[float | None, ...]
     versions: tuple[int, ...] = ()
-    shape: ClassVar[str] = "i K N y f?* V"
+    shape: ClassVar[str] = "i K N y t?* V"
 
 
 @message
@@ -59,14 +60,14 @@ class Incr(Fields):
     delta: int
     initial: int | None
     ttl: float | None
-    shape: ClassVar[str] = "k i i? f?"
+    shape: ClassVar[str] = "k i i? t?"
 
 
 @message
 class Touch(Fields):
     keys: tuple[bytes, ...]
     ttl: float | None
-    shape: ClassVar[str] = "K f?"
+    shape: ClassVar[str] = "K t?"
 
 
 @message
@@ -85,7 +86,7 @@ class Scan(Fields):
     cursor: int
     limit: int
     to_delete: bool = False
-    shape: ClassVar[str] = "y i i b"
+    shape: ClassVar[str] = "p i i b"
 
 
 @message
@@ -94,7 +95,7 @@ class DeletePrefix(Fields):
 
     prefix: bytes
     cursor: int
-    shape: ClassVar[str] = "y i"
+    shape: ClassVar[str] = "p i"
 
 
 @message
@@ -279,7 +280,7 @@ class Replicate(Fields):
     filled: tuple[int, ...] = ()
     cleared_version: int = 0
     ticket: int = 0
-    shape: ClassVar[str] = "s s s u u b y K V N y f?* y u y N N u u"
+    shape: ClassVar[str] = "s s s u u b y K V N y t?* y u y N N u u"
 
 
 @message
@@ -312,4 +313,4 @@ class ReplicaKeys(Fields):
     slots: tuple[int, ...]
     slot: int
     word: int
-    shape: ClassVar[str] = "y N u u"
+    shape: ClassVar[str] = "p N u u"

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from math import inf
 
 from tiercluster.cluster.routing.ring import slots_of
-from tiercluster.cluster.serialization import MAX_TTL_S
 from tiercluster.cluster.wire import (
     CLEAR_EVER,
+    MAX_TTL_S,
     Ack,
     Delete,
     Flags,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tiercluster.cluster.serialization import MAX_TTL_S
+from tiercluster.cluster.wire import MAX_TTL_S
 
 from .resp import CommandError
 from .values import integer_in

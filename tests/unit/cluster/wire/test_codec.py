@@ -44,11 +44,13 @@ from tiercluster.cluster.wire.codec import (
 from tiercluster.tiermap import PROTOCOL
 
 COUNTS = st.integers(0, 2**63 - 1)
-KEYS = st.binary(min_size=2, max_size=40)
+KEYS = st.builds(wire_key, st.binary(max_size=9), st.binary(min_size=1, max_size=30))
 ONE: dict[str, st.SearchStrategy[Any]] = {
     "i": st.integers(-(2**63), 2**63 - 1),
     "u": COUNTS,
-    "f": st.floats(allow_nan=False) | st.integers(-1000, 1000),
+    "f": st.floats(allow_nan=False, allow_infinity=False) | st.integers(-1000, 1000),
+    "t": st.floats(-wire.MAX_TTL_S, wire.MAX_TTL_S) | st.integers(-1000, 1000),
+    "p": st.builds(wire_key, st.binary(max_size=9), st.binary(max_size=9)),
     "b": st.booleans(),
     "s": st.text(max_size=20),
     "y": st.binary(max_size=40),
@@ -80,7 +82,7 @@ def stores(draw: st.DrawFn) -> tuple[Store, bytes]:
         tuple(draw(st.lists(KEYS, min_size=n, max_size=n))),
         tuple(map(len, values)),
         draw(st.binary(min_size=n, max_size=n)),
-        tuple(draw(st.lists(field_values("f?"), min_size=1, max_size=1))),
+        tuple(draw(st.lists(field_values("t?"), min_size=1, max_size=1))),
         tuple(range(n)) if mode is Mode.CAS else (),
     )
     return store, b"".join(values)
@@ -98,7 +100,7 @@ def replicates(draw: st.DrawFn) -> tuple[Replicate, bytes]:
         versions=tuple(draw(st.lists(COUNTS, min_size=n, max_size=n))),
         sizes=tuple(map(len, values)),
         flags=draw(st.binary(min_size=n, max_size=n)),
-        ttls=tuple(draw(st.lists(field_values("f?"), min_size=n, max_size=n))),
+        ttls=tuple(draw(st.lists(field_values("t?"), min_size=n, max_size=n))),
         names=draw(st.sampled_from([b"", bytes(n * NAME_BYTES)])),
     )
     return replicate, b"".join(values)
@@ -178,7 +180,7 @@ def request_of(fields: list[Any], kind: int = Kind.GET, body: bytes = b"") -> li
 
 
 def test_the_helper_makes_good_requests() -> None:
-    assert decode_request(request_of([[b"kk"], False])).fields == Get((b"kk",), False)
+    assert decode_request(request_of([[b"\0k"], False])).fields == Get((b"\0k",), False)
 
 
 @pytest.mark.parametrize(
@@ -186,18 +188,18 @@ def test_the_helper_makes_good_requests() -> None:
     [
         [[b"k"], False],  # below the shortest wire key
         [[b"k" * (wire.MAX_WIRE_KEY_BYTES + 1)], False],
-        [[b"kk", b"k" * (wire.MAX_WIRE_KEY_BYTES + 1)], False],
-        [[b"kk", "kk"], False],
+        [[b"\0k", b"k" * (wire.MAX_WIRE_KEY_BYTES + 1)], False],
+        [[b"\0k", "kk"], False],
         [["kk"], False],
-        [[b"kk"] * (wire.MAX_KEYS + 1), False],
+        [[b"\0k"] * (wire.MAX_KEYS + 1), False],
         [b"k", False],
         [b"", False],
-        [b"kk\xff", False],
-        [b"kk\xff" + b"k" * (wire.MAX_WIRE_KEY_BYTES + 1), False],
-        [b"kk\xff" * wire.MAX_KEYS + b"kk", False],
-        [[b"kk"], 0],
+        [b"\0k\xff", False],
+        [b"\0k\xff" + b"k" * (wire.MAX_WIRE_KEY_BYTES + 1), False],
+        [b"\0k\xff" * wire.MAX_KEYS + b"\0k", False],
+        [[b"\0k"], 0],
         [],
-        [[b"kk"], False, 1],
+        [[b"\0k"], False, 1],
         None,
         {},
     ],
@@ -210,13 +212,13 @@ def test_fields_of_another_shape_are_refused(fields: Any) -> None:
 @pytest.mark.parametrize(
     "head",
     [
-        [PROTOCOL + 1, 1, 1, 2, 3, b"c" * 8, False, [[b"kk"], False]],
-        [PROTOCOL, 99, 1, 2, 3, b"c" * 8, False, [[b"kk"], False]],
-        [PROTOCOL, True, 1, 2, 3, b"c" * 8, False, [[b"kk"], False]],
-        [PROTOCOL, 1, -1, 2, 3, b"c" * 8, False, [[b"kk"], False]],
-        [PROTOCOL, 1, 2**63, 2, 3, b"c" * 8, False, [[b"kk"], False]],
-        [PROTOCOL, 1, 1, 2, 3, b"short", False, [[b"kk"], False]],
-        [PROTOCOL, 1, 1, 2, 3, b"c" * 8, 0, [[b"kk"], False]],
+        [PROTOCOL + 1, 1, 1, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, 99, 1, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, True, 1, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, 1, -1, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, 1, 2**63, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, 1, 1, 2, 3, b"short", False, [[b"\0k"], False]],
+        [PROTOCOL, 1, 1, 2, 3, b"c" * 8, 0, [[b"\0k"], False]],
         [PROTOCOL, 1, 1, 2, 3, b"c" * 8, False],
         [PROTOCOL, int(Kind.MAP_PUSH), 1, 2, 3, b"c" * 8, False, [0, b""]],
     ],
@@ -229,16 +231,16 @@ def test_headers_of_another_shape_are_refused(head: list[Any]) -> None:
 @pytest.mark.parametrize(
     "store",
     [
-        [0, [b"kk"], [3], [0], [None], []],  # the body has 2 bytes
-        [0, [b"kk"], [-1], [0], [None], []],
-        [0, [b"kk"], [2], [256], [None], []],
-        [0, [b"kk"], [2], [0], [], []],
-        [0, [b"kk"], [2, 0], [0], [None], []],
-        [0, [b"kk"], [2], [0], [None], [1]],
-        [3, [b"kk"], [2], [0], [None], []],
-        [4, [b"kk"], [2], [0], [None], []],
-        [0, [b"kk"], [2], [0], [math.nan], []],
-        [0, [b"kk", b"ll"], [2, 0], [0, 0], [math.nan, 1.0], []],
+        [0, [b"\0k"], [3], [0], [None], []],  # the body has 2 bytes
+        [0, [b"\0k"], [-1], [0], [None], []],
+        [0, [b"\0k"], [2], [256], [None], []],
+        [0, [b"\0k"], [2], [0], [], []],
+        [0, [b"\0k"], [2, 0], [0], [None], []],
+        [0, [b"\0k"], [2], [0], [None], [1]],
+        [3, [b"\0k"], [2], [0], [None], []],
+        [4, [b"\0k"], [2], [0], [None], []],
+        [0, [b"\0k"], [2], [0], [math.nan], []],
+        [0, [b"\0k", b"\0l"], [2, 0], [0, 0], [math.nan, 1.0], []],
     ],
 )
 def test_a_store_that_does_not_fit_its_body_is_refused(store: list[Any]) -> None:
@@ -308,3 +310,53 @@ def test_another_version_is_an_error_that_says_which_side_to_upgrade() -> None:
         decode_request(frames)
     with pytest.raises(WireError, match="this client 1: upgrade this client"):
         decode_reply(frames)
+
+
+@pytest.mark.parametrize(
+    "key", [b"\xfeprobe", b"\x05abc", b"\x03abc", b"\xc9" + b"k" * 300, b"\0" + b"k" * 1025]
+)
+def test_a_key_is_a_namespace_and_a_name_each_within_its_limit(key: bytes) -> None:
+    for keys in (key, [key], [key, key], [b"\0k", key], b"\0k\xff" + key):
+        with pytest.raises(WireError):
+            decode_request(request_of([keys]))
+    with pytest.raises(WireError):
+        decode_request(request_of([key, 1, None, None], Kind.INCR))
+
+
+@pytest.mark.parametrize("prefix", [b"", b"\x05abc", b"\xfe", b"\0" + b"k" * 1025])
+def test_a_prefix_names_a_whole_namespace(prefix: bytes) -> None:
+    """A shorter one would cover the tags and rate limits of other namespaces, too."""
+    assert decode_request(request_of([b"\x03abc", 0], Kind.DELETE_PREFIX))
+    for kind, fields in ((Kind.DELETE_PREFIX, [prefix, 0]), (Kind.SCAN, [prefix, 0, 1])):
+        with pytest.raises(WireError):
+            decode_request(request_of(fields, kind))
+
+
+@pytest.mark.parametrize("ttl", [math.inf, 1e308, 2**64 - 1, -math.inf, -1e308])
+def test_an_endless_time_to_live_is_cut_to_the_longest(ttl: float) -> None:
+    cut = math.copysign(wire.MAX_TTL_S, ttl)
+    touch = decode_request(request_of([b"\0k", ttl], Kind.TOUCH)).fields
+    store = decode_request(request_of([0, b"\0k", bytes(4), b"\1", [ttl]], Kind.STORE)).fields
+    assert (touch.ttl, *store.ttls) == (cut, cut)  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        (Kind.INCR, [b"\0k", 2**63, None, None]),
+        (Kind.INCR, [b"\0k", 0, -(2**63) - 1, None]),
+        (Kind.FAULT, ["hot", "slow", math.inf, 1.0]),
+    ],
+)
+def test_numbers_are_finite_and_fit_into_64_bits(kind: Kind, fields: list[Any]) -> None:
+    with pytest.raises(WireError):
+        decode_request(request_of(fields, kind))
+
+
+def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> None:
+    with pytest.raises(WireError, match="items"):
+        decode_request(request_of([[[]] * 1_000_000]))
+    keys = tuple(b"\0\xff%300d" % number for number in range(wire.MAX_KEYS))
+    store = Store(0, keys, (0,) * len(keys), bytes(len(keys)), (1.5,) * len(keys))
+    request = Request(Kind.STORE, 1, 1, 0, b"12345678", False, store)
+    assert decode_request(encode_request(request)) == request
