@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import timedelta
 from enum import Enum, IntEnum
+from fractions import Fraction
 from typing import Any, Final, Protocol, TypeVar
 
 import cbor2
@@ -88,14 +89,14 @@ class _Json:
 
 
 # Anyone who may write a key controls the bytes that others decode. So tags that we never write are
-# rejected: with references, a few bytes can double a value again and again. Values that cost more
-# to decode than their size suggests are limited.
+# rejected: with references, a few bytes can double a value again and again, and a regular
+# expression or a mail can take a second for each kilobyte. Other values that cost more to decode
+# than their size suggests are limited.
 MAX_BIG_INT_BYTES: Final = 1024
-MAX_PATTERN: Final = 64 * 1024
 
 
-def _no_references(item: Any, immutable: bool) -> Any:
-    raise ValueError("references are not allowed in a value")
+def _never(item: Any, immutable: bool) -> Any:
+    raise ValueError("references, regular expressions and mails are not allowed in a value")
 
 
 def _big_int(item: Any, immutable: bool) -> int:
@@ -108,16 +109,19 @@ def _negative_big_int(item: Any, immutable: bool) -> int:
     return -1 - _big_int(item, immutable)
 
 
-def _pattern(item: Any, immutable: bool) -> re.Pattern[str]:
-    if type(item) is not str or len(item) > MAX_PATTERN:
-        raise ValueError(f"a regular expression of more than {MAX_PATTERN} characters")
-    return re.compile(item)
+def _fraction(item: Any, immutable: bool) -> Fraction:
+    if not isinstance(item, list | tuple) or [*map(type, item)] != [int, int]:
+        raise ValueError("a fraction is two integers")
+    return Fraction(*item)
 
 
 _DECODERS: dict[int, Callable[[Any, bool], Any]] = {
-    2: _big_int, 3: _negative_big_int, 25: _no_references, shapes.NAMED: shapes.read_named,
-    28: _no_references, 29: _no_references, 35: _pattern, 256: _no_references,
-}  # fmt: skip
+    2: _big_int,
+    3: _negative_big_int,
+    30: _fraction,
+    shapes.NAMED: shapes.read_named,
+    **dict.fromkeys((25, 28, 29, 35, 36, 256), _never),
+}
 
 
 class _Cbor:

@@ -8,7 +8,6 @@ runs none of their code.
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import fields, is_dataclass
@@ -155,12 +154,6 @@ def _write_datetime(encoder: Any, item: datetime) -> None:
         encoder.encode_datetime(item)
 
 
-def _write_pattern(encoder: Any, item: re.Pattern[Any]) -> None:
-    if item.flags & ~re.UNICODE or not isinstance(item.pattern, str):
-        raise TypeError("a regular expression with flags or a bytes pattern cannot be stored")
-    encoder.encode_regexp(item)
-
-
 _WRITERS: dict[type, Writer] = {
     datetime: _write_datetime,
     time: lambda encoder, item: encoder.encode_semantic(NAMED, ["time", item.isoformat()]),
@@ -169,7 +162,6 @@ _WRITERS: dict[type, Writer] = {
     ),
     frozenset: lambda encoder, item: encoder.encode_semantic(NAMED, ["frozenset", *item]),
     memoryview: lambda encoder, item: encoder.encode_bytes(item.tobytes()),
-    re.Pattern: _write_pattern,
 }
 
 # --- reading ------------------------------------------------------------------------------------

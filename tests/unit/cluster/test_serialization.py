@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable
 from datetime import timedelta
 from decimal import Decimal
@@ -174,7 +173,9 @@ def _references(depth: int) -> bytes:
         b"\xc3\x59\x04\x01" + b"\xff" * 1025,
         b"\xd8\x1e\x82\xc2\x59\x04\x01" + b"\xff" * 1025 + b"\x03",  # in a fraction
         b"\xc2\x9b" + b"\xff" * 8,  # an invalid byte string
-        b"\xd8\x23" + cbor2.dumps("a{1,60000}" * 10_000),  # a regular expression
+        b"\xd8\x23" + cbor2.dumps("a+"),  # a regular expression
+        b"\xd8\x24" + cbor2.dumps("To: a\n"),  # a mail, which is parsed with them
+        b"\xd8\x1e\x82\xd8\x1e\x82\x01\x02\x03",  # a fraction of fractions
         b"\x81" * 1_000_000,
         b"\x9b" + b"\xff" * 8,
         b"\x5b\x7f" + b"\xff" * 7,
@@ -188,7 +189,7 @@ def test_a_value_that_would_blow_up_in_its_reader_is_refused(data: bytes) -> Non
 
 @pytest.mark.parametrize(
     "value",
-    [2**8191, -(2**8191), 2**64, re.compile("a+b"), Fraction(3, 4), Decimal("1.5"), {1, 2}],
+    [2**8191, -(2**8191), 2**64, Fraction(3, 4), Decimal("1.5"), {1, 2}],
 )
 def test_values_that_python_has_come_back_as_they_were(value: Any) -> None:
     data, flags = ValueCodec("cbor").encode(value)

@@ -118,7 +118,7 @@ def local_class() -> Any:
     [
         (row_of_sqlite, "something else"), (lambda: deque([1]), "something else"),
         (lambda: range(3), "pickle"), (lambda: SimpleNamespace(a=1), "pickle"),
-        (lambda: Access.READ, "something else"), (lambda: re.compile("a", re.IGNORECASE), "flags"),
+        (lambda: Access.READ, "something else"), (lambda: re.compile("a"), "pickle"),
         (lambda: Failure("x"), "besides its fields"), (local_class, "looked up by name"),
     ],
 )  # fmt: skip

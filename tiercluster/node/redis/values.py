@@ -9,14 +9,16 @@
 
 A Redis client stores integers as `Client` does, so that either can increment them, and everything
 else as bytes.
+
+Whoever may write a key chooses its bytes. So the few forms above are read by hand, and no decoder
+that could build anything else sees them.
 """
 
 from __future__ import annotations
 
 import json
 import re
-
-import cbor2
+import struct
 
 from tiercluster.cluster.serialization import (
     INT,
@@ -36,10 +38,15 @@ WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _LONGEST_INTEGER = 20
 _CBOR, _JSON = int(Encoding.CBOR), int(Encoding.JSON)
+_JSON_TEXT = json.JSONDecoder().raw_decode
 # Major types of CBOR, in the upper three bits of the first byte.
-_UNSIGNED, _NEGATIVE, _TEXT = 0, 1, 3
-_BIG_INTEGERS = (0xC2, 0xC3)
-_FLOATS = (0xF9, 0xFA, 0xFB)
+_UNSIGNED, _NEGATIVE, _BYTES, _TEXT = range(4)
+_BIG, _NEGATIVE_BIG = b"\xc2", b"\xc3"
+_FLOATS = {
+    b"\xf9": struct.Struct(">xe"),
+    b"\xfa": struct.Struct(">xf"),
+    b"\xfb": struct.Struct(">xd"),
+}
 
 
 def wire(key: bytes) -> bytes:
@@ -90,22 +97,39 @@ def text_of(data: bytes, flags: int) -> bytes:
 
 
 def _text_in_cbor(data: bytes) -> bytes | None:
-    first = data[0] if data else 0
-    is_number = first >> 5 in (_UNSIGNED, _NEGATIVE) or first in _FLOATS
-    is_big = first in _BIG_INTEGERS and len(data) <= MAX_BIG_INT_BYTES + 4
-    if not (first >> 5 == _TEXT or is_number or is_big):
-        return None
-    try:
-        value = cbor2.loads(data, allow_indefinite=False)
-    except (cbor2.CBORError, ValueError):
-        return None
-    return str(value).encode("utf-8", "surrogateescape")
+    first = data[:1]
+    if first in _FLOATS:
+        form = _FLOATS[first]
+        return repr(form.unpack(data)[0]).encode() if len(data) == form.size else None
+    if first in (_BIG, _NEGATIVE_BIG):
+        major, size, end = _head(data[1:10])
+        if major != _BYTES or size > MAX_BIG_INT_BYTES or len(data) != 1 + end + size:
+            return None
+        number = int.from_bytes(data[1 + end :])
+        return b"%d" % (number if first == _BIG else -1 - number)
+    major, number, end = _head(data[:9])
+    if major in (_UNSIGNED, _NEGATIVE) and len(data) == end:
+        return b"%d" % (number if major == _UNSIGNED else -1 - number)
+    return data[end:] if major == _TEXT and len(data) == end + number else None
+
+
+def _head(data: bytes) -> tuple[int | None, int, int]:
+    """The major type of a CBOR item, its number or length, and the size of this head (RFC 8949,
+    section 3). The type is None if there is no such head."""
+    if not data or data[0] & 31 > 27:
+        return None, 0, 0
+    major, short = divmod(data[0], 32)
+    if short < 24:
+        return major, short, 1
+    end = 1 + (1 << (short - 24))
+    return major, int.from_bytes(data[1:end]), end
 
 
 def _text_in_json(data: bytes) -> bytes | None:
     if not data.startswith(b'"'):
         return data
     try:
-        return str(json.loads(data)).encode("utf-8", "surrogateescape")
+        text = _JSON_TEXT(data.decode())[0]  # ends at the closing quote
+        return str(text).encode("utf-8", "surrogateescape")
     except ValueError:
         return None
