@@ -11,7 +11,7 @@ from functools import lru_cache
 
 MAX_PATTERN_BYTES = 1024
 _TOKEN = re.compile(
-    rb"(?P<star>\*+)|(?P<any>\?)|\[(?P<set>(?:\\.|[^\]\\])*)\]|\\(?P<quoted>.)|(?P<plain>.)",
+    rb"(?P<star>\*+)|(?P<any>\?)|\[(?P<set>(?:\\.|[^\]\\]++)*+)\]|\\(?P<quoted>.)|(?P<plain>.)",
     re.DOTALL,
 )
 _RANGE = re.compile(rb"\\(.)|(.)-(.)|(.)", re.DOTALL)
@@ -49,13 +49,12 @@ def _one(token: re.Match[bytes]) -> bytes:
 
 def _set(inner: bytes) -> bytes:
     is_negated = inner.startswith(b"^")
-    members = bytearray()
-    for quoted, low, high, plain in _RANGE.findall(inner[is_negated:]):
-        if low:
-            members += bytes(range(min(low, high)[0], max(low, high)[0] + 1))
-        else:
-            members += quoted or plain
+    members = b"".join(
+        b"%b-%b" % (re.escape(min(low, high)), re.escape(max(low, high)))
+        if low
+        else re.escape(quoted or plain)
+        for quoted, low, high, plain in _RANGE.findall(inner[is_negated:])
+    )
     if not members:
         return b"." if is_negated else b"(?!)"
-    escaped = b"".join(b"\\x%02x" % byte for byte in sorted(set(members)))
-    return b"[%b%b]" % (b"^" if is_negated else b"", escaped)
+    return b"[%b%b]" % (b"^" if is_negated else b"", members)

@@ -36,3 +36,8 @@ def test_what_a_pattern_begins_with_is_known() -> None:
     assert [prefix_of(p) for p in (b"ab*", b"*", b"a[b]", b"a?", rb"a\*", b"ab")] == [
         b"ab", b"", b"a", b"a", b"a", b"ab"
     ]  # fmt: skip
+
+
+def test_the_expression_grows_with_the_pattern_not_with_its_ranges() -> None:
+    pattern = b"[\x01-\xff]" * 200
+    assert len(matcher(pattern).pattern) < 5 * len(pattern)
