@@ -33,7 +33,8 @@ def redis_port(data: bytes) -> None:
             for request in reader.feed(rest[:size]):
                 asked += not world.talk.is_closing
                 world.lane.take(request)
-                answers += world.lane.take_output()
+                while output := world.lane.take_output():
+                    answers += output
             rest = rest[size:]
     except NoRequest as error:
         asked += not world.talk.is_closing

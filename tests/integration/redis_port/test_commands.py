@@ -196,3 +196,9 @@ def test_a_client_that_does_not_read_is_not_served_without_end(
     with Wire(cluster.redis_port()).socket as other:  # the others are
         other.sendall(b"PING\r\n")
         assert other.recv(100) == b"+PONG\r\n"
+
+
+def test_a_client_that_has_sent_its_last_byte_still_gets_its_answers(wire: Wire) -> None:
+    wire.send(b"EXISTS", *[b"k"] * 20_000)
+    wire.socket.shutdown(socket.SHUT_WR)
+    assert wire.receive() == 0

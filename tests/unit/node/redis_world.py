@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import hiredis
 
 from tiercluster.cluster.routing.router import Router
@@ -22,6 +24,8 @@ class RedisWorld:
         self.lane = Lane(self.talk, self)
         self.is_slow = False
         self.waiting: list[Run] = []
+        self.put_offs: list[Run] = []
+        self.steps_left = math.inf  # in this turn
         self._last_rid = 0
 
     def ask(self, operation: Operation, run: Run) -> bool:
@@ -30,6 +34,13 @@ class RedisWorld:
             return False
         self._carry_out(operation)
         return True
+
+    def has_time(self) -> bool:
+        self.steps_left -= 1
+        return self.steps_left >= 0
+
+    def put_off(self, run: Run) -> None:
+        self.put_offs.append(run)
 
     def _carry_out(self, operation: Operation) -> None:
         part = tuple(range(len(operation.keys)))
@@ -52,7 +63,8 @@ class RedisWorld:
     def answers(self) -> list[object]:
         """The answers since the last call, with bytes decoded to text."""
         reader = hiredis.Reader(encoding="latin-1")
-        reader.feed(self.lane.take_output())
+        while output := self.lane.take_output():
+            reader.feed(output)
         found: list[object] = []
         while (answer := reader.gets()) is not False:
             found.append(answer)

@@ -21,6 +21,14 @@ def joined(frames: list[bytes]) -> bytes:
     return b"".join((_SIZES.pack(len(header), len(body)), header, body))
 
 
+def pieces(frames: list[bytes]) -> tuple[bytes, ...]:
+    """Like `joined`, but the body is not copied."""
+    if len(frames) == 1:
+        return (joined(frames),)
+    header, body = frames
+    return _SIZES.pack(len(header), len(body)) + header, body
+
+
 class FrameReader:
     """Splits a byte stream into messages; keeps at most one incomplete message."""
 
@@ -41,13 +49,16 @@ class FrameReader:
             self._kept += data
             if len(self._kept) < self._needed:
                 return []
-            data = bytes(self._kept)
-            self._kept.clear()
-        elif len(data) > _PREFIX:  # usually exactly one small message
+            kept, self._kept = self._kept, bytearray()
+            return self._split(memoryview(kept))
+        if len(data) > _PREFIX:  # usually exactly one small message
             header, body = _SIZES.unpack_from(data)
             middle = _PREFIX + header
             if middle + body == len(data) <= MAX_HEADER_BYTES and header:
                 return [[data[_PREFIX:middle], data[middle:]] if body else [data[_PREFIX:]]]
+        return self._split(data)
+
+    def _split(self, data: bytes | memoryview) -> list[list[bytes]]:
         messages: list[list[bytes]] = []
         at, size, needed = 0, len(data), _PREFIX
         while size - at >= _PREFIX:
@@ -59,7 +70,8 @@ class FrameReader:
                 break
             start = at + _PREFIX
             middle, at = start + header, at + needed
-            messages.append([data[start:middle], data[middle:at]] if body else [data[start:at]])
+            head = bytes(data[start:middle])
+            messages.append([head, bytes(data[middle:at])] if body else [head])
             needed = _PREFIX
         if at < size:
             self._kept += data[at:] if at else data

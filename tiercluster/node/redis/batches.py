@@ -8,17 +8,16 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.wire import MAX_BODY_BYTES
 
 from .failures import failed
-from .requests import MAX_REQUEST_BYTES
-from .resp import OK, Answer, CommandError, Encoded, Simple, encode
+from .long_work import LongAnswer
+from .requests import MAX_REQUEST_BYTES, size_of
+from .resp import OK, Answer, CommandError, Simple
 from .talk import Command, Script, Talk
 
 MAX_QUEUED = 10_000
 QUEUED = Simple(b"QUEUED")
 ABORTED = "EXECABORT Transaction discarded because of previous errors."
-TOO_LARGE = CommandError(f"ERR the answers together exceed {MAX_BODY_BYTES} bytes")
 
 
 def multi(talk: Talk, args: list[bytes]) -> Answer:
@@ -38,11 +37,12 @@ def discard(talk: Talk, args: list[bytes]) -> Answer:
 def queue(talk: Talk, command: Command, args: list[bytes]) -> Answer:
     """Keep a command for EXEC."""
     assert talk.queued is not None
-    talk.queued_bytes += sum(map(len, args))
-    if len(talk.queued) >= MAX_QUEUED or talk.queued_bytes > MAX_REQUEST_BYTES:
+    size_bytes = talk.queued_bytes + size_of(args)
+    if len(talk.queued) >= MAX_QUEUED or size_bytes > MAX_REQUEST_BYTES:
         raise CommandError(f"ERR a batch has at most {MAX_QUEUED} commands and "
                            f"{MAX_REQUEST_BYTES} bytes")  # fmt: skip
     talk.queued.append((command, args))
+    talk.queued_bytes = size_bytes
     return QUEUED
 
 
@@ -52,13 +52,15 @@ def exec_(talk: Talk, args: list[bytes]) -> Script:
         raise CommandError("ERR EXEC without MULTI")
     if talk.is_spoiled:
         raise CommandError(ABORTED)
-    answers: list[Answer] = []
-    room = MAX_BODY_BYTES
-    for command, arguments in queued:
-        answer = encode((yield from _answer(talk, command, arguments)), talk.protocol)
-        room -= len(answer)
-        answers.append(Encoded(answer) if room > 0 else TOO_LARGE)
-    return answers
+    with talk.holding(talk.queued_bytes), LongAnswer(talk) as answers:
+        for command, arguments in queued:
+            yield None
+            answer = yield from _answer(talk, command, arguments)
+            try:
+                answers.append(answer)
+            except CommandError as error:
+                answers.append_error(error)
+        return answers.whole()
 
 
 def _answer(talk: Talk, command: Command, args: list[bytes]) -> Script:

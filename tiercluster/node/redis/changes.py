@@ -6,8 +6,8 @@ otherwise it retries. A deletion is conditional on the version in the same way.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from typing import NamedTuple, TypeVar
+from collections.abc import Callable
+from typing import NamedTuple
 
 from tiercluster.cluster.errors import ProtocolError
 from tiercluster.cluster.serialization import INT, RAW
@@ -28,6 +28,7 @@ from tiercluster.cluster.wire import (
 
 from .arguments import KEEP
 from .resp import CommandError
+from .talk import Steps
 from .values import flags_for, text_of
 
 FLAG_BYTES = {flags: bytes((flags,)) for flags in (INT, RAW)}
@@ -35,20 +36,18 @@ NOTHING = 0  # no entry has this version
 TRIES = 100  # a try fails only if another write succeeded, so some caller always progresses
 _SET = int(Mode.SET)
 
-T = TypeVar("T")
-Steps = Generator[Operation, None, T]
-
 
 class BoundedRead(GetOp):
-    """A read whose values all fit in one answer."""
+    """A read that ends with an error once its values exceed what an answer may hold."""
 
     def take(self, part: Part, reply: Reply) -> Part:
         left = super().take(part, reply)
-        if left or (len(self.keys) > 1 and self._size() > MAX_BODY_BYTES):
+        if len(self.keys) > 1 and self.size_bytes + bool(left) > MAX_BODY_BYTES:
             raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")
         return left
 
-    def _size(self) -> int:
+    @property
+    def size_bytes(self) -> int:
         return sum(map(len, filter(None, self.datas)))
 
 

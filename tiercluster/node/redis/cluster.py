@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from binascii import crc_hqx
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import groupby
 
@@ -16,6 +17,7 @@ from tiercluster.cluster.routing.ring import NEIGHBOURS, SLOTS
 from tiercluster.tiermap import Member, NodeState
 
 from .clients import unknown_part
+from .long_work import SLICE_KEYS
 from .resp import OK, Answer, CommandError
 from .talk import Command, Here, Talk
 from .values import wire
@@ -36,9 +38,11 @@ def cluster(talk: Talk, args: list[bytes]) -> Answer:
         case [b"SLOTS"]:
             answer: Answer = [_range(here, *one) for one in _ranges(here)]
         case [b"SHARDS"]:
-            answer = [_shard(here, member) for member in here.router.tier_map.serving]
+            owned = _owned(here)
+            answer = [_shard(here, m, owned[m.id]) for m in here.router.tier_map.serving]
         case [b"NODES"]:
-            answer = "".join(_line(here, m) for m in here.router.tier_map.members).encode()
+            owned, members = _owned(here), here.router.tier_map.members
+            answer = "".join(_line(here, m, owned[m.id]) for m in members).encode()
         case _:
             raise unknown_part("CLUSTER", args[0])
     talk.knows_map = True
@@ -60,8 +64,9 @@ def hash_slot(key: bytes) -> int:
 
 
 def check_owner(talk: Talk, command: Command, request: list[bytes]) -> None:
-    """Raise MOVED for a cluster client if another node owns the request's keys."""
-    keys = command.keys(request)
+    """Raise MOVED for a cluster client if another node owns the request's keys. Of very many, the
+    first decide: any node serves any key."""
+    keys = command.keys(request)[:SLICE_KEYS]
     here = talk.here
     owner = here.router.sole_owner([wire(key) for key in keys]) if keys else here.node
     member = here.router.tier_map.member(owner) if owner else None
@@ -97,15 +102,18 @@ def _id(node: str) -> bytes:
     return hashlib.sha1(node.encode(), usedforsecurity=False).hexdigest().encode()
 
 
-def _owned(here: Here, node: str) -> list[tuple[int, int]]:
-    """The hash slots of one owner, as ranges."""
-    return [(first, last) for first, last, owner in _ranges(here) if owner.id == node]
+def _owned(here: Here) -> defaultdict[str, list[tuple[int, int]]]:
+    """The hash slots of each owner, as ranges."""
+    owned: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
+    for first, last, owner in _ranges(here):
+        owned[owner.id].append((first, last))
+    return owned
 
 
-def _shard(here: Here, member: Member) -> Answer:
+def _shard(here: Here, member: Member, owned: list[tuple[int, int]]) -> Answer:
     host, port = _address(here, member)
     return {
-        b"slots": [slot for bounds in _owned(here, member.id) for slot in bounds],
+        b"slots": [slot for bounds in owned for slot in bounds],
         b"nodes": [
             {
                 b"id": _id(member.id),
@@ -120,11 +128,11 @@ def _shard(here: Here, member: Member) -> Answer:
     }
 
 
-def _line(here: Here, member: Member) -> str:
+def _line(here: Here, member: Member, owned: list[tuple[int, int]]) -> str:
     host, port = _address(here, member)
     is_up = member.state is NodeState.UP
     flags = ("myself," if member.id == here.node else "") + ("master" if is_up else "master,fail")
-    slots = " ".join(f"{first}-{last}" for first, last in _owned(here, member.id))
+    slots = " ".join(f"{first}-{last}" for first, last in owned)
     state = "connected" if is_up else "disconnected"
     return (
         f"{_id(member.id).decode()} {join(host, port)}@{port} {flags} - 0 0 "

@@ -9,9 +9,10 @@ from tiercluster.cluster.session.operations import DeleteOp, GetOp, PeekOp, Touc
 
 from .arguments import Time, seconds
 from .changes import Current, retime
+from .long_work import slices
 from .resp import CommandError, Simple
 from .talk import Script, Talk
-from .values import text_or_none, wire
+from .values import check_keys, text_or_none, wire, wires
 
 ABSENT, FOREVER = -2, -1  # in place of a time
 
@@ -19,15 +20,23 @@ May = Callable[[Current], bool]
 
 
 def delete(talk: Talk, args: list[bytes]) -> Script:
-    operation = DeleteOp(tuple(dict.fromkeys(map(wire, args))))
-    yield operation
-    return sum(operation.found)
+    check_keys(args)
+    count = 0
+    for some in slices(map(len, args)):
+        operation = DeleteOp(tuple(dict.fromkeys(wires(args[some]))))
+        yield operation
+        count += sum(operation.found)
+    return count
 
 
 def exists(talk: Talk, args: list[bytes]) -> Script:
-    operation = PeekOp(tuple(map(wire, args)))
-    yield operation
-    return len(args) - operation.versions.count(0)
+    check_keys(args)
+    count = len(args)
+    for some in slices(map(len, args)):
+        operation = PeekOp(wires(args[some]))
+        yield operation
+        count -= operation.versions.count(0)
+    return count
 
 
 def type_(talk: Talk, args: list[bytes]) -> Script:

@@ -16,9 +16,9 @@ class Simple:
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """An answer that is already encoded as RESP."""
+    """An answer that is already encoded as RESP, in pieces."""
 
-    data: bytes
+    pieces: Sequence[bytes]
 
 
 class CommandError(Exception):
@@ -53,12 +53,17 @@ def encode(answer: Answer, protocol: int = 2) -> bytes:
     return _encode_other(answer, protocol)
 
 
+def pieces_of(answer: Answer, protocol: int) -> Sequence[bytes]:
+    """Like `encode`, but a long answer is not copied into one string."""
+    return answer.pieces if type(answer) is Encoded else (encode(answer, protocol),)
+
+
 def _encode_other(answer: Answer, protocol: int) -> bytes:
     match answer:
         case Simple(text):
             return b"+%b\r\n" % text
-        case Encoded(data):
-            return data
+        case Encoded(pieces):
+            return b"".join(pieces)
         case CommandError():
             return b"-%b\r\n" % _one_line(str(answer))
         case Push(items):
@@ -70,17 +75,17 @@ def _encode_other(answer: Answer, protocol: int) -> bytes:
             items = [part for pair in answer.items() for part in pair]
             if protocol == 2:
                 return _many(b"*", items, protocol)
-            return b"%%%d\r\n" % len(answer) + _parts(items, protocol)
+            return b"%%%d\r\n" % len(answer) + encode_each(items, protocol)
         case _:
             assert isinstance(answer, Sequence)
             return _many(b"*", answer, protocol)
 
 
 def _many(mark: bytes, items: Sequence[Answer], protocol: int) -> bytes:
-    return b"%b%d\r\n" % (mark, len(items)) + _parts(items, protocol)
+    return b"%b%d\r\n" % (mark, len(items)) + encode_each(items, protocol)
 
 
-def _parts(items: Sequence[Answer], protocol: int) -> bytes:
+def encode_each(items: Sequence[Answer], protocol: int) -> bytes:
     return b"".join([
         b"$%d\r\n%b\r\n" % (len(item), item) if type(item) is bytes else encode(item, protocol)
         for item in items

@@ -6,6 +6,8 @@ and the node's own cursor in its low bits.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from xxhash import xxh3_64_intdigest
 
 from tiercluster.cluster.errors import Unavailable
@@ -14,15 +16,15 @@ from tiercluster.cluster.session.operations import DeletePrefixOp, ScanOp
 from tiercluster.cluster.wire import MAX_SCAN_PAGE
 
 from .arguments import SYNTAX, integer
-from .changes import Steps, too_busy
+from .changes import too_busy
 from .glob import MAX_PATTERN_BYTES, matcher, prefix_of
+from .long_work import LongAnswer
 from .resp import OK, CommandError
-from .talk import Here, Script, Talk
+from .talk import Here, Script, Steps, Talk
 from .values import PREFIX
 
 CURSOR_BITS, PLACE_BITS = 40, 22  # 62 together: clients keep a cursor in a signed 64-bit integer
 MAX_CHANGES = 100  # ring changes during one FLUSHDB
-MAX_KEYS = 1_000_000  # in the answer to KEYS
 USUAL_COUNT = 10
 
 
@@ -58,13 +60,13 @@ def _scan_options(given: list[bytes]) -> tuple[int, bytes, bool]:
 
 
 def keys(talk: Talk, args: list[bytes]) -> Script:
-    found, at = yield from _page(talk.here, args[0], 0, MAX_SCAN_PAGE)
-    while at:
-        page, at = yield from _page(talk.here, args[0], at, MAX_SCAN_PAGE)
-        found += page
-        if len(found) > MAX_KEYS:
-            raise CommandError(f"ERR more than {MAX_KEYS} keys: use SCAN")
-    return found
+    with LongAnswer(talk) as answer:
+        page, at = yield from _page(talk.here, args[0], 0, MAX_SCAN_PAGE)
+        answer.extend(page)
+        while at:
+            page, at = yield from _page(talk.here, args[0], at, MAX_SCAN_PAGE)
+            answer.extend(page)
+        return answer.whole()
 
 
 def dbsize(talk: Talk, args: list[bytes]) -> Script:
@@ -121,12 +123,23 @@ def _page(here: Here, pattern: bytes, at: int, count: int) -> Steps[tuple[list[b
     found, node = left[0]
     operation = ScanOp(node, PREFIX + prefix_of(pattern), cursor if found == place else 0, count)
     yield operation
-    page, is_match = operation.page, matcher(pattern).fullmatch
+    page = operation.page
     if page.cursor >= 0:
         after = (found << CURSOR_BITS) + page.cursor
     else:
         after = left[1][0] << CURSOR_BITS if len(left) > 1 else 0
-    return [key[1:] for key in page.keys if is_match(key, 1)], after
+    return (yield from _matching(pattern, page.keys)), after
+
+
+def _matching(pattern: bytes, wires: Sequence[bytes]) -> Steps[list[bytes]]:
+    """A match may take as many steps as the pattern's length times the key's."""
+    found, count = list[bytes](), MAX_PATTERN_BYTES // max(len(pattern), 1)
+    yield None
+    is_match = matcher(pattern).fullmatch
+    for at in range(0, len(wires), count):
+        yield None
+        found += [key[1:] for key in wires[at : at + count] if is_match(key, 1)]
+    return found
 
 
 def _place(node: str) -> int:

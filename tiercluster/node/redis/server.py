@@ -9,7 +9,7 @@ from tiercluster.cluster.wire import MAX_VALUE_BYTES
 from .clients import REDIS_VERSION, unknown_part
 from .glob import MAX_PATTERN_BYTES, matcher
 from .resp import OK, Answer, CommandError
-from .talk import Here, Talk
+from .talk import Here, Script, Talk
 
 # Fixed answers to the settings that clients query at startup; not the node's real configuration.
 SETTINGS = {
@@ -23,14 +23,12 @@ SETTINGS = {
 }
 
 
-def config(talk: Talk, args: list[bytes]) -> Answer:
+def config(talk: Talk, args: list[bytes]) -> Answer | Script:
     match args[0].upper():
         case b"GET" if len(args) > 1:
             if max(map(len, args)) > MAX_PATTERN_BYTES:
                 raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
-            asked = [matcher(pattern.lower()) for pattern in args[1:]]
-            return {name: value for name, value in SETTINGS.items()
-                    if any(one.fullmatch(name) for one in asked)}  # fmt: skip
+            return _settings_like(args[1:])
         case b"RESETSTAT" if len(args) == 1:
             talk.here.commands = talk.here.hits = talk.here.misses = 0
             return OK
@@ -38,6 +36,14 @@ def config(talk: Talk, args: list[bytes]) -> Answer:
             raise CommandError("ERR CONFIG SET failed: use the node's configuration")
         case _:
             raise unknown_part("CONFIG", args[0])
+
+
+def _settings_like(patterns: list[bytes]) -> Script:
+    names: set[bytes] = set()
+    for pattern in patterns:
+        yield None
+        names.update(filter(matcher(pattern.lower()).fullmatch, SETTINGS))
+    return {name: value for name, value in SETTINGS.items() if name in names}
 
 
 def time(talk: Talk, args: list[bytes]) -> Answer:

@@ -34,9 +34,10 @@ from .changes import (
     store_if,
     text_in,
 )
+from .long_work import SLICE_BYTES, LongAnswer, slices
 from .resp import OK, CommandError
-from .talk import Script, Talk
-from .values import flags_for, integer_in, text_of, text_or_none, wire, wires
+from .talk import Script, Steps, Talk
+from .values import check_keys, flags_for, integer_in, text_of, text_or_none, wire, wires
 
 INT64 = range(-(2**63), 2**63)
 OVERFLOW = "ERR increment or decrement would overflow"
@@ -59,15 +60,27 @@ def get(talk: Talk, args: list[bytes]) -> Script:
 
 
 def mget(talk: Talk, args: list[bytes]) -> Script:
-    operation = BoundedRead(wires(args))
-    yield operation
-    missing = operation.datas.count(None)
-    talk.here.misses += missing
-    talk.here.hits += len(args) - missing
-    if max(operation.flags) <= RAW:
-        return operation.datas
-    found = zip(operation.datas, operation.flags, strict=True)
-    return [None if data is None else text_or_none(data, flags) for data, flags in found]
+    check_keys(args)
+    with LongAnswer(talk) as answer:
+        for some in slices(map(len, args)):
+            operation = BoundedRead(wires(args[some]))
+            yield operation
+            missing = operation.datas.count(None)
+            talk.here.misses += missing
+            talk.here.hits += len(operation.keys) - missing
+            yield from _add_texts(talk, answer, operation)
+        return answer.whole()
+
+
+def _add_texts(talk: Talk, answer: LongAnswer, read: BoundedRead) -> Steps[None]:
+    size_bytes = read.size_bytes
+    if size_bytes <= SLICE_BYTES and max(read.flags) <= RAW:
+        answer.extend(read.datas)
+        return
+    with talk.holding(size_bytes):
+        for data, flags in zip(read.datas, read.flags, strict=True):
+            yield None
+            answer.append(None if data is None else text_or_none(data, flags))
 
 
 def strlen(talk: Talk, args: list[bytes]) -> Script:
@@ -132,11 +145,17 @@ def _set(key: bytes, value: bytes, ttl: float | None) -> Script:
 def mset(talk: Talk, args: list[bytes]) -> Script:
     if len(args) % 2:
         raise CommandError("ERR wrong number of arguments for 'mset' command")
-    pairs = dict(zip(wires(args[::2]), args[1::2], strict=True))
-    values = tuple(pairs.values())
-    operation = StoreOp(Mode.SET, tuple(pairs), values, bytes(map(flags_for, values)), None)
-    yield operation
-    if not all(operation.versions):
+    keys, values = args[::2], args[1::2]
+    check_keys(keys)
+    flags_for(max(values, key=len))  # nothing is stored if one is too large
+    is_stored = True
+    for some in slices(map(len, values)):
+        pairs = dict(zip(wires(keys[some]), values[some], strict=True))
+        datas = tuple(pairs.values())
+        operation = StoreOp(Mode.SET, tuple(pairs), datas, bytes(map(flags_for, datas)), None)
+        yield operation
+        is_stored &= all(operation.versions)
+    if not is_stored:
         raise not_stored()
     return OK
 

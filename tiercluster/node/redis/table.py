@@ -11,6 +11,8 @@ from .resp import Answer, CommandError, Simple
 from .talk import Command, Script, Talk
 
 MAX_SHOWN_BYTES = 128  # of an unknown command, in its refusal
+# Of what follows a command's required arguments, unless these are keys and values.
+MAX_OPTIONS, MAX_OPTIONS_BYTES = 256, 2**16
 # A web page can make a browser send a request to this port, whose body would be run as commands.
 # One of these comes before any body.
 HTTP_WORDS = (b"POST", b"HOST:")
@@ -135,7 +137,7 @@ TABLE = {command.name.upper().encode(): command for command in _COMMANDS}
 
 def find(request: list[bytes]) -> Command | None:
     name = request[0]
-    return TABLE.get(name) or TABLE.get(name.upper())
+    return TABLE.get(name[:MAX_SHOWN_BYTES].upper())
 
 
 def begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer | Script:
@@ -160,12 +162,19 @@ def _begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer 
     count = len(request)
     if count != command.arity if command.arity > 0 else count < -command.arity:
         raise CommandError(f"ERR wrong number of arguments for '{command.name}' command")
+    if command.arity < 0 <= command.last and count > -command.arity:
+        _check_options(command, request[-command.arity :])
     talk.last_command = command.name
     if talk.knows_map and command.first:
         cluster.check_owner(talk, command, request)
     if talk.queued is not None and "at_once" not in command.flags:
         return batches.queue(talk, command, request[1:])
     return command.run(talk, request[1:])
+
+
+def _check_options(command: Command, options: list[bytes]) -> None:
+    if len(options) > MAX_OPTIONS or sum(map(len, options)) > MAX_OPTIONS_BYTES:
+        raise CommandError(f"ERR too many or too long arguments for '{command.name}' command")
 
 
 def _unknown(request: list[bytes]) -> CommandError:

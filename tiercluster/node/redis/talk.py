@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.operation import Operation
@@ -12,8 +14,11 @@ from tiercluster.tiermap import TierMap
 from .resp import Answer
 
 # Yields the operations that a command needs, and returns its answer. `lane` resumes it when an
-# operation is done, or throws the operation's error into it.
-Script = Generator[Operation, None, Answer]
+# operation is done, or throws the operation's error into it. Long work between operations yields
+# None now and then, so that it can be continued in another turn.
+T = TypeVar("T")
+Steps = Generator[Operation | None, None, T]
+Script = Steps[Answer]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,3 +81,14 @@ class Talk:
     is_tracking: bool = False  # it caches values, and wants invalidations
     tracking_mode: tuple[bytes, ...] = ()  # optin or optout, if it chose a mode
     is_closing: bool = False  # hang up after the answers
+    is_gone: bool = False  # the connection is closed
+    held_bytes: int = 0  # of what its running commands have gathered
+
+    @contextmanager
+    def holding(self, size_bytes: int) -> Iterator[None]:
+        """Count this memory as held by the connection for a while."""
+        self.held_bytes += size_bytes
+        try:
+            yield
+        finally:
+            self.held_bytes -= size_bytes

@@ -56,10 +56,15 @@ def wire(key: bytes) -> bytes:
     raise CommandError(f"ERR a key is 1 to {MAX_KEY_BYTES} bytes long, this one is {len(key)}")
 
 
+def check_keys(keys: list[bytes]) -> None:
+    """CommandError unless each of at least one key is valid."""
+    wire(min(keys, key=len))
+    wire(max(keys, key=len))
+
+
 def wires(keys: list[bytes]) -> tuple[bytes, ...]:
-    """`wire` for each of at least one key."""
-    is_valid = all(keys) and max(map(len, keys)) <= MAX_KEY_BYTES
-    return tuple(map(PREFIX.__add__ if is_valid else wire, keys))
+    """`wire` for keys that have been checked."""
+    return tuple(map(PREFIX.__add__, keys))
 
 
 def integer_in(data: bytes) -> int | None:

@@ -6,11 +6,12 @@ keys. Clients that cannot reach it fall back to ZeroMQ, so an ephemeral port is 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 
 from tiercluster.cluster.wire import WireError
-from tiercluster.cluster.wire.framing import FrameReader, joined
+from tiercluster.cluster.wire.framing import FrameReader, pieces
+from tiercluster.node.output import Output
 
 from .poller import Poller
 from .tcp_clients import TcpClient, TcpClients
@@ -34,10 +35,16 @@ class DirectPort:
         speaker = self._speakers.get(identity)
         if speaker is None:
             return False
-        speaker.output.append(joined(frames))
+        for piece in pieces(frames):
+            speaker.output.add(piece)
         if not speaker.is_heard:
             self.clients.flush(speaker.client)
         return True
+
+    def unread_bytes(self, identity: bytes) -> int:
+        """Of the answers to this connection."""
+        speaker = self._speakers.get(identity)
+        return speaker.client.unsent_bytes if speaker is not None else 0
 
     def _greet(self, client: TcpClient) -> _DirectSpeaker:
         self._last_client += 1
@@ -51,11 +58,6 @@ class DirectPort:
 class _DirectSpeaker:
     """``is_heard``: its requests are being served; the answers are sent together afterwards."""
 
-    __slots__ = ("_identity", "_reader", "_serve", "_speakers", "client", "is_heard", "is_idle",
-                 "is_known", "is_over", "output")  # fmt: skip
-
-    is_cut = False
-
     def __init__(
         self,
         identity: bytes,
@@ -67,34 +69,48 @@ class _DirectSpeaker:
         self._serve = serve
         self._speakers = speakers
         self._reader = FrameReader()
+        self._waiting: deque[list[bytes]] = deque()  # requests that have been read
+        self._waiting_bytes = 0
         self.client = client
-        self.output: list[bytes] = []
-        self.is_heard = self.is_known = self.is_over = False
-        self.is_idle = True
+        self.output = Output()
+        self.is_heard = self.is_known = self.is_over = self.is_cut = False
+
+    @property
+    def is_idle(self) -> bool:
+        return not self.is_cut and not self.is_over
 
     @property
     def held_bytes(self) -> int:
-        return self._reader.held_bytes
+        return self._reader.held_bytes + self._waiting_bytes
 
     def hear(self, data: bytes) -> None:
-        self.is_heard = True
+        held_bytes = self._reader.held_bytes
         try:
-            for frames in self._reader.feed(data):
-                self._serve(self._identity, frames)
-                self.is_known = True
+            self._waiting += self._reader.feed(data)
         except WireError:  # not one of our clients
-            self.is_idle, self.is_over = False, True
-        self.is_heard = False
-
-    def take_output(self) -> bytes:
-        output = self.output
-        if not output:
-            return b""
-        self.output = []
-        return output[0] if len(output) == 1 else b"".join(output)
+            self.is_over = True
+        self._waiting_bytes = held_bytes + len(data)
+        self.go()
 
     def go(self) -> None:
-        """Nothing to resume: `hear` serves all requests."""
+        waiting, has_time = self._waiting, self.client.home.has_time
+        self.is_heard = True
+        while waiting and not self.output.is_full:
+            self._serve(self._identity, waiting.popleft())
+            self.is_known = True
+            if waiting and not has_time():
+                break
+        self.is_heard, self.is_cut = False, bool(waiting)
+        if not waiting:
+            self._waiting_bytes = 0
+
+    def hear_end(self) -> None:
+        self.is_over = True
+
+    def take_output(self) -> bytes:
+        return self.output.take()
 
     def hung_up(self) -> None:
+        self._waiting.clear()
+        self._reader = FrameReader()
         del self._speakers[self._identity]

@@ -12,6 +12,7 @@ replicas. The session is that of our own client, without a thread: the shard's l
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
@@ -74,8 +75,11 @@ class Operations:
         here: Here,
         tracker: Tracker,
         clock: Callable[[], float],
+        has_time: Callable[[], bool],
     ) -> None:
         self._clock = clock
+        self.has_time = has_time
+        self.resumable: deque[Run] = deque()  # commands that wait only for their turn
         self._poller = poller
         self._core = core
         self._here = here
@@ -95,12 +99,12 @@ class Operations:
     @property
     def is_idle(self) -> bool:
         """Nothing is under way, and `turn` has nothing to do."""
-        return not self._asked and not self._attempts and not self._late
+        return not (self._asked or self._attempts or self._late or self.resumable)
 
     @property
     def due(self) -> float:
         """When the next turn is needed, if nothing arrives."""
-        if self._late or self._has_begun:
+        if self._late or self._has_begun or self.resumable:
             return 0.0
         wake = self._session.wake_at() if self._attempts else math.inf
         oldest = next(iter(self._asked.values()), None)
@@ -135,6 +139,10 @@ class Operations:
             return False
         return self._take(run, operation, reply)
 
+    def put_off(self, run: Run) -> None:
+        """See `lane.Asks`."""
+        self.resumable.append(run)
+
     def _request(self, kind: Kind, rid: int, fields: Fields, body: bytes, deadline: float) -> None:
         version = self._here.router.version
         request = Request(kind, rid, version, int(deadline * 1000), self._client, False, fields,
@@ -160,10 +168,11 @@ class Operations:
                 reply = self._tracker.end(run.lane.talk.number, asked, reply, self.now)
             operation.answered_by, operation.router = self._here.node, self._here.router
             try:
-                operation.take(run.part, reply)
+                left_out = operation.take(run.part, reply)
             except ProtocolError as error:
                 run.error = error
-            return True
+                return True
+            return not left_out or self._pass_on(operation, run, None)
         status, repeatable = reply.status, operation.is_repeatable
         if status in _NOT_APPLIED or (status is Status.UNKNOWN_OUTCOME and repeatable):
             return self._pass_on(operation, run, None)

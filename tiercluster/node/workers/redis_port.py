@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Iterator
 
 import zmq
 
@@ -15,7 +16,7 @@ from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.connection import CurveKeys
 from tiercluster.cluster.wire import Reply
 from tiercluster.node.redis.lane import Lane
-from tiercluster.node.redis.requests import NoRequest, RequestReader
+from tiercluster.node.redis.requests import NoRequest, Request, RequestReader
 from tiercluster.node.redis.resp import Push
 from tiercluster.node.redis.talk import Here, Talk
 from tiercluster.node.redis.tracking import Tracker
@@ -50,12 +51,19 @@ class RedisPort:
         self._count_at = 0.0
         self._here = Here(settings.id, port_offset=_port(settings.redis) - _port(settings.listen))
         self._tracker = Tracker(self._tell)
-        here, tracker = self._here, self._tracker
+        self._clients = TcpClients("redis", poller, limit, self._greet, counters, FULL)
         self._operations = Operations(
-            context, poller, settings.listen, _curve(keys), core, here, tracker, time.monotonic
+            context,
+            poller,
+            settings.listen,
+            _curve(keys),
+            core,
+            self._here,
+            self._tracker,
+            time.monotonic,
+            self._clients.has_time,
         )
         self._told: set[TcpClient] = set()  # clients with push messages to flush
-        self._clients = TcpClients("redis", poller, limit, self._greet, counters, FULL)
         self._by_number: dict[int, TcpClient] = {}
         self._last_client = 0
         self._address = settings.redis
@@ -120,14 +128,16 @@ class RedisPort:
         self._counted = commands
 
     def _go_on(self, is_ready: bool) -> None:
-        """Continue the commands whose operations are done."""
-        for run in self._operations.turn(is_ready):
+        """Continue the commands whose operations are done, or that were put off."""
+        resumable = self._operations.resumable
+        resumable += self._operations.turn(is_ready)
+        self._clients.renew_time()
+        while resumable and self._clients.has_time():
+            run = resumable.popleft()
             run.lane.resume(run)
             client = self._by_number.get(run.lane.talk.number)
             if client is not None:
                 self._clients.flush(client)
-            else:
-                run.lane.take_output()  # it has hung up
 
     def _greet(self, client: TcpClient) -> _RedisSpeaker:
         here = self._here
@@ -149,27 +159,46 @@ class _RedisSpeaker(Lane):
         super().__init__(talk, asks)
         self._reader = RequestReader(talk.is_known)
         self._by_number = by_number
+        self._requests: Iterator[Request] | None = None  # of the last read, until all are taken
+        self._read_bytes = 0
 
     @property
     def held_bytes(self) -> int:
-        return self._reader.held_bytes
+        return super().held_bytes + self._reader.held_bytes + self._read_bytes
 
     @property
     def is_known(self) -> bool:
         return self.talk.is_known
 
     def hear(self, data: bytes) -> None:
-        reader = self._reader
-        try:
-            for request in reader.feed(data):
+        self._requests, self._read_bytes = self._reader.feed(data), len(data)
+        self._take_requests()
+
+    def go(self) -> None:
+        super().go()
+        self._take_requests()
+
+    def _take_requests(self) -> None:
+        """Parse no further than the first command that has to wait."""
+        while self._requests is not None and self.is_idle:
+            self._reader.trusts = self.talk.is_known
+            try:
+                request = next(self._requests, None)
+            except NoRequest as error:
+                self.end(f"ERR {error}")
+                return
+            if request is None:
+                self._requests, self._read_bytes = None, 0
+            else:
                 self.take(request)
-                reader.trusts = self.talk.is_known
-        except NoRequest as error:
-            self.end(f"ERR {error}")
+
+    def hear_end(self) -> None:
+        self.talk.is_closing = True
 
     def hung_up(self) -> None:
         talk = self.talk
-        talk.is_closing = True
+        talk.is_closing = talk.is_gone = True
+        talk.queued, self._requests, self._reader = None, None, RequestReader()
         del self._by_number[talk.number]
         del talk.here.talks[talk.number]
 

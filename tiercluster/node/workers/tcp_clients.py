@@ -1,7 +1,8 @@
 """Plain TCP connections: accepting, reading, writing, and limits.
 
 They are driven by the poller of the shard's loop. Each connection's `Speaker` implements its
-protocol.
+protocol. The connections with work to do wait in one line, and a turn serves as many as TURN_S
+allows.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Protocol
@@ -16,15 +18,16 @@ from typing import Protocol
 import structlog
 
 from tiercluster.addresses import join, resolve
+from tiercluster.node.output import Output
 
 from .poller import READ, WRITE, Poller
 
 BACKLOG = 512
 ACCEPTS = 16  # connections accepted in one turn
 READ_BYTES = 127 * 1024  # of one client in one turn; glibc would map a buffer of 128 KiB
-MAX_UNSENT_BYTES = 2**20  # of answers; above it, nothing more is read from the client
-MAX_HELD_BYTES = 256 * 2**20  # of incomplete requests and unsent answers, of all clients together
-FAIR_BYTES = 2**20  # a client that holds less is never dropped for the others
+TURN_S = 0.004  # after this much of a turn, the port begins no more work
+MAX_HELD_BYTES = 256 * 2**20  # of requests, batches and unsent answers, of all clients together
+FAIR_BYTES = 2**18  # a client that holds less is never dropped for the others
 SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
 CHORES_S = 1.0
 _WAITS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -35,9 +38,11 @@ log = structlog.get_logger("tiercluster.clients")
 class Speaker(Protocol):
     """The node's side of one connection."""
 
+    output: Output
+
     @property
     def held_bytes(self) -> int:
-        """The bytes buffered for an incomplete request."""
+        """The memory taken by requests and unfinished answers."""
 
     @property
     def is_idle(self) -> bool:
@@ -45,7 +50,7 @@ class Speaker(Protocol):
 
     @property
     def is_cut(self) -> bool:
-        """There is more to do once the output is taken; `go` does it."""
+        """There is more to do once there is time, and room in the output; `go` does it."""
 
     @property
     def is_over(self) -> bool:
@@ -58,8 +63,11 @@ class Speaker(Protocol):
     def hear(self, data: bytes) -> None:
         """Begin the requests that are complete now."""
 
+    def hear_end(self) -> None:
+        """The client will send no more."""
+
     def take_output(self) -> bytes:
-        """The answers that can be sent."""
+        """The next bytes of the output."""
 
     def go(self) -> None: ...
 
@@ -81,18 +89,22 @@ class TcpClient:
         self.home = home
         self.socket = connection
         self.address = address
-        self.unsent = bytearray()
+        self.unsent: bytes | memoryview = b""  # taken from the output
         self.events = READ
         self.held = 0
         self.moved_at = now
         self.is_gone = False
 
     @property
+    def unsent_bytes(self) -> int:
+        return len(self.unsent) + self.speaker.output.size_bytes
+
+    @property
     def is_calm(self) -> bool:
         """Nothing is buffered for the client, and its socket is polled for input."""
         speaker = self.speaker
         return (
-            not self.unsent
+            not self.unsent_bytes
             and not self.held
             and self.events == READ
             and speaker.is_idle
@@ -100,7 +112,7 @@ class TcpClient:
         )
 
     def read(self) -> bool:
-        """Begin the requests that have arrived; False: the client has hung up."""
+        """Begin the requests that have arrived; False: the connection is broken."""
         try:
             data = self.socket.recv(READ_BYTES)
         except _WAITS:
@@ -109,15 +121,13 @@ class TcpClient:
             return False
         if data:
             self.speaker.hear(data)
-        return bool(data)
+        else:
+            self.speaker.hear_end()
+        return True
 
     def send(self, now: float) -> bool:
-        """Send as much output as the socket accepts; False if the client has hung up."""
-        unsent = self.unsent
-        output: bytes | bytearray = self.speaker.take_output()
-        if unsent:
-            unsent += output
-            output = unsent
+        """Send the next part of the output; False if the client has hung up."""
+        output = self.unsent or self.speaker.take_output()
         if not output:
             return True
         try:
@@ -126,10 +136,7 @@ class TcpClient:
             sent = 0
         except OSError:
             return False
-        if output is unsent:
-            del unsent[:sent]
-        elif sent < len(output):
-            unsent += output[sent:]
+        self.unsent = memoryview(output)[sent:] if sent < len(output) else b""
         if sent and self.speaker.is_known:
             self.moved_at = now
         return True
@@ -151,7 +158,8 @@ class TcpClients:
         self._full = full
         self._poller = poller
         self._clients: dict[TcpClient, None] = {}
-        self._again: set[TcpClient] = set()  # with more to do, though nothing has arrived
+        self._line: dict[TcpClient, int] = {}  # those with work to do, and their events
+        self._until = 0.0
         self._held = 0
         self._chores_at = 0.0
         self._listener: socket.socket | None = None
@@ -175,33 +183,42 @@ class TcpClients:
 
     def turn(self, ready: Mapping[object, int], now: float) -> int:
         """Handle new input and due timers. Return how many of the ready sockets were served."""
-        self.now, served = now, 0
-        if now >= self.due:
-            self._go_on()
+        self.now, served, line = now, 0, self._line
         for client, events in ready.items():
             if type(client) is TcpClient and client.home is self:
                 served += 1
-                if events & READ and not client.is_gone and not client.read():
-                    self._drop(client)
-                else:
-                    self.flush(client)
+                line[client] = events
+        self.renew_time()
+        for client in tuple(line):
+            self._serve(client, line.pop(client))
+            if not line or not self.has_time():
+                break
         if self in ready:
             served += 1
             self._accept()
         if now >= self._chores_at:
             self._do_chores(now)
+        self.due = 0.0 if line else self._chores_at
         return served
 
-    def _go_on(self) -> None:
-        again, self._again, self.due = self._again, set(), self._chores_at
-        for client in again:
-            if not client.is_gone:
-                client.speaker.go()
-                self.flush(client)
+    def renew_time(self) -> None:
+        self._until = time.monotonic() + TURN_S
+
+    def has_time(self) -> bool:
+        """Whether more work may begin in this turn."""
+        return time.monotonic() < self._until
+
+    def _serve(self, client: TcpClient, events: int) -> None:
+        if client.is_gone:
+            return
+        if client.speaker.is_cut:
+            client.speaker.go()
+        elif events & client.events & READ and client.speaker.is_idle and not client.read():
+            self._drop(client)
+        self.flush(client)
 
     def _do_chores(self, now: float) -> None:
         self._chores_at = now + CHORES_S
-        self.due = 0.0 if self._again else self._chores_at
         self._drop_slow(now)
         if self._is_crowded:
             assert self._listener is not None
@@ -223,6 +240,7 @@ class TcpClients:
                 self._is_crowded = True
                 return
             if len(self._clients) >= self._limit:
+                self._counters[f"{self._name}_clients_refused"] += 1
                 with contextlib.suppress(OSError):
                     connection.send(self._full)
                 connection.close()
@@ -255,40 +273,50 @@ class TcpClients:
             return
         if client.is_calm:
             return
-        speaker, may_read = client.speaker, len(client.unsent) <= MAX_UNSENT_BYTES
-        if speaker.is_over and not client.unsent:
+        speaker, has_room = client.speaker, not client.speaker.output.is_full
+        if speaker.is_over and not client.unsent_bytes:
             self._drop(client)
             return
-        if speaker.is_cut and may_read:
-            self._again.add(client)
+        if speaker.is_cut and has_room and not client.unsent:
+            self._line.setdefault(client, 0)
             self.due = 0.0
-        self._watch(client, may_read and speaker.is_idle)
+        self._watch(client, has_room and speaker.is_idle)
         self._weigh(client)
 
     def _watch(self, client: TcpClient, may_read: bool) -> None:
-        wanted = READ * may_read | WRITE * bool(client.unsent)
+        wanted = READ * may_read | WRITE * bool(client.unsent_bytes)
         if wanted != client.events:
             client.events = wanted
             self._poller.watch(client.socket.fileno(), wanted, client)
 
     def _weigh(self, client: TcpClient) -> None:
-        """Drop a client with large buffers if the total of all clients is over the limit."""
-        held = client.speaker.held_bytes + len(client.unsent)
+        """While all clients together hold too much, drop the one that holds most; first those
+        that have not identified themselves."""
+        held = client.speaker.held_bytes + client.unsent_bytes
         self._held += held - client.held
         client.held = held
-        if self._held > MAX_HELD_BYTES and held > FAIR_BYTES:
-            self._drop_for(client, held_bytes=held)
+        while self._held > MAX_HELD_BYTES and client.held > FAIR_BYTES and not client.is_gone:
+            large = (other for other in self._clients if other.held > FAIR_BYTES)
+            worst = max(large, key=lambda other: (not other.speaker.is_known, other.held))
+            self._drop_for(worst, "memory")
 
     def _drop_slow(self, now: float) -> None:
         """Drop clients that do not read their answers or do not authenticate."""
         for client in tuple(self._clients):
-            is_known = client.speaker.is_known
-            if now > client.moved_at + SLOW_S and (client.unsent or not is_known):
-                self._drop_for(client, known=is_known, unsent_bytes=len(client.unsent))
+            if not client.unsent_bytes and client.speaker.is_known:
+                client.moved_at = now
+            elif now > client.moved_at + SLOW_S:
+                self._drop_for(client, "not_reading" if client.speaker.is_known else "unknown")
 
-    def _drop_for(self, client: TcpClient, **reason: object) -> None:
+    def _drop_for(self, client: TcpClient, reason: str) -> None:
         self._counters[f"{self._name}_clients_dropped"] += 1
-        log.warning(f"{self._name}_client_dropped", address=client.address, **reason)
+        self._counters[f"{self._name}_clients_dropped_{reason}"] += 1
+        log.warning(
+            f"{self._name}_client_dropped",
+            address=client.address,
+            reason=reason,
+            held_bytes=client.held,
+        )
         self._drop(client)
 
     def _drop(self, client: TcpClient) -> None:
@@ -301,6 +329,8 @@ class TcpClients:
         self._held -= client.held
         self._poller.watch(client.socket.fileno(), 0, None)
         client.socket.close()
+        # The client and its speaker may refer to each other, so do not wait for the collector.
+        client.unsent, client.speaker.output = b"", Output()
 
     def close(self) -> None:
         for client in tuple(self._clients):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.node.redis import lane
+from tiercluster.node import output
 from tiercluster.node.redis.lane import MAX_BEGUN, MAX_RUNNING
 
 
@@ -65,7 +65,7 @@ def test_no_more_than_a_limit_run_at_a_time(world: RedisWorld) -> None:
 def test_nothing_more_begins_until_much_output_is_taken(
     world: RedisWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane, "MAX_OUTPUT_BYTES", 100)
+    monkeypatch.setattr(output, "MAX_OUTPUT_BYTES", 100)
     world.play(f"SET k {'x' * 101}")
     for _ in range(3):
         world.send("GET k")

@@ -58,6 +58,7 @@ def operations(core: Core) -> Iterator[Operations]:
         here,
         Tracker(lambda number, push: None),
         lambda: made.now,
+        lambda: True,
     )
     made.now = 100.0
     yield made
@@ -66,7 +67,7 @@ def operations(core: Core) -> Iterator[Operations]:
 
 
 def run_of(operation: Operation) -> Run:
-    run = Run(RedisWorld().lane, None, [], None)
+    run = Run(RedisWorld().lane, None)
     run.operation = operation
     return run
 

@@ -69,6 +69,7 @@ def test_a_command_that_arrives_during_a_long_turn_is_checked_against_the_time_a
     assert worker._redis is not None
     worker._redis.use_map(ALONE)
     worker._redis.turn({}, time.monotonic() - 60, time.time())
+    worker._redis._clients._until = math.inf
     speaker, arrived = worker._redis._greet(Mock()), time.monotonic()
     with patch.object(ShardCore, "step", return_value=[]) as step:
         speaker.hear(b"GET k\r\n")

@@ -1,0 +1,87 @@
+"""What one read from a connection of the direct port may cause."""
+
+from __future__ import annotations
+
+import select
+import socket
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+
+import pytest
+
+from tiercluster.cluster.wire.framing import FrameReader, joined
+from tiercluster.node.workers import tcp_clients
+from tiercluster.node.workers.direct_port import DirectPort
+from tiercluster.node.workers.poller import Poller
+
+MIB = 2**20
+
+
+class World:
+    """A request is a number: the size of its answer."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._poller = stack.enter_context(closing(Poller()))
+        self.counters = Counter[str]()
+        self.port = DirectPort(self._poller, self._serve, 9, self.counters)
+        stack.callback(self.port.clients.close)
+        self._address = "127.0.0.1", self.port.clients.listen("127.0.0.1:1", 0)
+        self.served: list[int] = []
+
+    def _serve(self, identity: bytes, frames: list[bytes]) -> None:
+        self.served.append(int(frames[0]))
+        self.port.reply(identity, [b"answer", bytes(self.served[-1])])
+
+    def ask(self, *sizes: int) -> socket.socket:
+        connection = self._stack.enter_context(socket.create_connection(self._address))
+        connection.sendall(b"".join(joined([b"%d" % size]) for size in sizes))
+        return connection
+
+    def turns(self, count: int) -> None:
+        for _ in range(count):
+            self.port.clients.turn(self._poller.wait(0.001), time.monotonic())
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    with ExitStack() as stack:
+        yield World(stack)
+
+
+def test_requests_wait_until_the_answers_before_them_are_read(world: World) -> None:
+    connection, reader, answers = world.ask(*[MIB] * 40), FrameReader(), 0
+    world.turns(50)
+    assert 0 < len(world.served) < 20  # the system's buffers take a few
+    while answers < 40:
+        world.turns(1)
+        while select.select([connection], [], [], 0)[0]:
+            answers += len(reader.feed(connection.recv(MIB)))
+
+
+def test_connections_take_turns_when_time_is_short(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tcp_clients, "TURN_S", 0.0)
+    world.ask(*[1] * 100)
+    world.ask(2)
+    world.turns(20)
+    assert 2 in world.served
+    assert len(world.served) <= 20
+
+
+def test_whoever_holds_most_is_dropped_for_the_others(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tcp_clients, "MAX_HELD_BYTES", 50 * MIB)
+    world.ask(45 * MIB)
+    world.turns(20)
+    modest, left = world.ask(20 * MIB), 20 * MIB
+    world.turns(20)
+    assert world.counters["direct_clients_dropped_memory"] == 1
+    while left > 0:
+        world.turns(1)
+        left -= len(data := modest.recv(MIB))
+        assert data
