@@ -58,12 +58,13 @@ from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.driver import drive
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.raft import Connections, Listener, hang_up, source_of
-from tiercluster.tiermap.sockets.frames import is_readable, receive_parts, send_frames, user_of
+from tiercluster.tiermap.sockets.frames import is_readable, receive_parts, user_of
 
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
 from .poller import Poller
 from .redis_port import RedisPort
+from .unread_answers import CLOGGED_BYTES, UnreadAnswers
 
 REQUEST_TURN = 64  # requests handled before timers and inboxes are checked again
 REPLY_TURN = 100  # replies read from one link before the others get their turn
@@ -71,7 +72,9 @@ ORDERS_LIMIT = 10_000
 COLD_PATIENCE_S = 1.0  # for the cold process to end with the node
 FULL_EACH_S = 60.0  # between two warnings that there is no room for connections
 LOOK_AT_ALL_S = 0.1  # between checks of all ZeroMQ sockets, used or not
+LOOK_AT_UNREAD_S = 0.002  # while reads wait for their client: ZeroMQ does not say when it has read
 _NODE = Role.NODE
+_UNREAD = Refusal("too many reads wait for clients that do not read their answers")
 
 log = structlog.get_logger("tiercluster.shard")
 
@@ -113,7 +116,8 @@ class ShardWorker:
             on_bad_reply=lambda: self._core.reports.count("bad_replies"),
         )  # fmt: skip
         self._core = ShardCore(settings, token, time.monotonic())
-        self._backlog = Backlog(self.request, time.monotonic)
+        self._unread = UnreadAnswers(self._router, self._core.reports.counters)
+        self._backlog = Backlog(self.request, time.monotonic, self._is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._redis = (
             RedisPort(settings, self._context, self._poller, self, keys,
@@ -169,16 +173,19 @@ class ShardWorker:
         core = self._core
         for readable in (self._router, self.orders, self._connections.monitor):
             self._poller.register(readable, zmq.POLLIN)
-        redis, waiting = self._redis, self._backlog.waiting
+        redis, waiting, held = self._redis, self._backlog.waiting, self._backlog.held
         direct = self._direct.clients if self._direct is not None else None
         drive(core, self, TurnBegan(time.time()), time.monotonic())
         drive(core, self, Started(), time.monotonic())
         while not core.is_stopped:
             redis_due = redis.due if redis is not None else math.inf
             due = min(core.due, redis_due, direct.due if direct is not None else math.inf)
-            ready = self._poller.wait(0.0 if waiting else due - time.monotonic())
+            wait_s = 0.0 if waiting else due - time.monotonic()
+            ready = self._poller.wait(min(wait_s, LOOK_AT_UNREAD_S) if held else wait_s)
             now, requests, kinds = time.monotonic(), 0, set(map(type, ready))
             self._bulk_until = 0.0 if waiting else now + TURN_S
+            if self._unread.size_bytes:
+                self._unread.look(now)
             if now >= core.due or now >= self._look_at_all_at or int in kinds:
                 self._hear_workers(ready, now)
             if zmq.Socket in kinds:
@@ -187,7 +194,7 @@ class ShardWorker:
                 requests += direct.turn(ready, now)
             if redis is not None and (requests < len(ready) or now >= redis_due):
                 requests += redis.turn(ready, time.monotonic(), time.time())
-            if waiting:
+            if waiting or held:
                 self._backlog.serve_some()
             now = time.monotonic()
             if core.has_work or now >= core.due:
@@ -210,9 +217,10 @@ class ShardWorker:
 
     def _hear_sockets(self, ready: dict[Any, int], now: float) -> int:
         """Handle ZeroMQ's sockets. Return 1 if the request socket was ready, else 0."""
+        until = now + TURN_S
         for socket in ready:
             if self._peers.owns(socket):
-                self._read_peer(socket)
+                self._read_peer(socket, until)
         if self._connections.monitor in ready:
             self._count_connections(now)
         if self._router not in ready:
@@ -250,9 +258,12 @@ class ShardWorker:
             self._port.show(keys.server.public, keys.server.secret)
 
     def _serve_requests(self) -> None:
+        until = time.monotonic() + TURN_S
         for count in range(REQUEST_TURN):
             if count and not is_readable(self._router):
                 self._poller.used.discard(self._router)  # its descriptor signals again
+                return
+            if count and time.monotonic() >= until:
                 return
             try:
                 self._serve_known(receive_parts(self._router))
@@ -266,8 +277,14 @@ class ShardWorker:
         role = self._access.role(user_of(parts[-1])) if self._access else _NODE
         if role is None:
             self._turn_away(parts)
+        elif len(parts[0]) == ID_BYTES:
+            # A client may choose its identity. With this one its answers would go to a connection
+            # of the direct port.
+            self._core.reports.count("bad_requests")
+            hang_up(parts[-1])
         else:
             identity, *frames = [part.bytes for part in parts]
+            self._unread.note_source(identity, parts[-1])
             self._serve(identity, frames, role, has_room)
 
     def _turn_away(self, parts: list[zmq.Frame]) -> None:
@@ -297,18 +314,34 @@ class ShardWorker:
             answer = self._faults.answer(request.fields, now)
             event = Intercepted(identity, request.rid, request.kind, *answer)
         elif self._faults.drops(request.kind, now) or (
-            now >= self._bulk_until and has_room and self._backlog.takes(identity, request)
+            has_room and self._defers(identity, request, now)
         ):
             return
         else:
             event = Requested(identity, request, has_room)
         drive(self._core, self, event, now)
 
+    def _defers(self, identity: bytes, request: Request, now: float) -> bool:
+        backlog = self._backlog
+        if (self._unread.size_bytes or backlog.held) and backlog.holds(identity, request):
+            return True
+        return now >= self._bulk_until and backlog.takes(identity, request)
+
+    def _is_clogged(self, identity: bytes) -> bool:
+        if len(identity) == ID_BYTES and self._direct is not None:
+            return self._direct.unread_bytes(identity) > CLOGGED_BYTES
+        return self._unread.is_clogged(identity)
+
+    def _shed(self, identity: bytes, request: Request) -> None:
+        self._core.reports.count_refused(Status.SHED)
+        refused = Intercepted(identity, request.rid, request.kind, Status.SHED, _UNREAD)
+        drive(self._core, self, refused, time.monotonic())
+
     def request(self, identity: bytes, request: Request, now: float) -> None:
         """Serve a request from the backlog or the Redis port."""
         drive(self._core, self, Requested(identity, request), now)
 
-    def _read_peer(self, socket: zmq.Socket[bytes]) -> None:
+    def _read_peer(self, socket: zmq.Socket[bytes], until: float) -> None:
         for _ in range(REPLY_TURN):
             replied, now = self._peers.receive(socket), time.monotonic()
             if replied is not None and not self._faults.is_cut_off(now):
@@ -316,6 +349,8 @@ class ShardWorker:
             # Handling a reply may have led to a send, and that to a new connection.
             if socket.closed or not is_readable(socket):
                 self._poller.used.discard(socket)  # its descriptor signals again
+                return
+            if now >= until:
                 return
 
     # --- the core's effects ---------------------------------------------------------------------
@@ -326,11 +361,7 @@ class ShardWorker:
         if len(identity) == ID_BYTES:
             return self._direct is not None and self._direct.reply(identity, encode_reply(reply))
         self._poller.used.add(self._router)
-        try:
-            send_frames(self._router, [identity, *encode_reply(reply)])
-        except zmq.Again:
-            return False
-        return True
+        return self._unread.send(identity, encode_reply(reply), reply.clock_ms / 1000)
 
     def tell_control(self, report: ShardReport) -> object:
         return self._tell_control(report)

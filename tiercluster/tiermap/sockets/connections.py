@@ -77,14 +77,14 @@ class Connections:
             for surplus in self._places.accepted(fd):
                 self._places.gone(surplus)
                 self.hung_up += 1
-                _shut(surplus)
+                shut(surplus)
         self.without_room = self._places.without_room()
 
     def close(self) -> None:
         self.monitor.close(0)
 
 
-def _shut(fd: int) -> None:
+def shut(fd: int) -> None:
     """Close a connection. ZeroMQ cannot do it, so the system shuts it down, and ZeroMQ's thread
     sees the end of the stream. The descriptor may belong to a newer connection by now, whose peer
     then connects again."""
@@ -98,7 +98,7 @@ def _shut(fd: int) -> None:
 
 def hang_up(frame: zmq.Frame) -> None:
     """Close the connection that this frame came from."""
-    _shut(source_of(frame))
+    shut(source_of(frame))
 
 
 def source_of(frame: zmq.Frame) -> int:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 import pytest
 
 from tiercluster.cluster.wire import Get, Kind, Request, Store
@@ -18,10 +20,13 @@ def store(rid: int, size: int) -> Request:
     return Request(Kind.STORE, rid, 1, 0, b"client-1", False, fields, bytes(size))
 
 
-def backlog_of(served: list[int]) -> Backlog:
-    """Each request takes two thirds of a turn."""
+def backlog_of(served: list[int], clogged: Container[bytes] = ()) -> Backlog:
+    """Each request takes two thirds of a turn. One that is shed is noted with a minus."""
     return Backlog(
-        lambda _, asked, now: served.append(asked.rid), lambda: len(served) * TURN_S / 1.5
+        lambda _, asked, now: served.append(asked.rid),
+        lambda: len(served) * TURN_S / 1.5,
+        clogged.__contains__,
+        lambda _, asked: served.append(-asked.rid),
     )
 
 
@@ -42,10 +47,35 @@ def test_bulk_requests_are_served_in_order_a_few_in_a_turn_and_once_for_a_connec
     assert not waiting.waiting
 
 
-def test_above_the_limit_the_oldest_is_served_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_above_the_limit_a_request_is_left_to_be_served_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Making room for a large one could mean serving thousands in one turn."""
     monkeypatch.setattr(backlog, "MOST_BYTES", 5 * BULK_BYTES)
     served: list[int] = []
     waiting = backlog_of(served)
-    for rid in range(5):
-        assert waiting.takes(b"a", store(rid, 2 * BULK_BYTES))
-    assert served == [0, 1, 2]
+    taken = [waiting.takes(b"a", store(rid, 2 * BULK_BYTES)) for rid in (1, 2, 3, 1)]
+    assert (taken, served) == ([True, True, False, True], [])
+
+
+def test_reads_wait_while_their_connection_is_clogged() -> None:
+    served, clogged = list[int](), {b"a"}
+    waiting = backlog_of(served, clogged)
+    assert waiting.holds(b"a", get(1, 1))
+    assert waiting.takes(b"a", get(2))
+    assert not waiting.holds(b"a", store(3, 1))
+    assert not waiting.holds(b"b", get(4, 1))
+    waiting.serve_some()
+    assert served == []
+    clogged.clear()
+    waiting.serve_some()
+    assert served == [1, 2]
+    assert not waiting.held
+
+
+def test_above_their_limit_such_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backlog, "MOST_HELD_BYTES", 1000)
+    served: list[int] = []
+    waiting = backlog_of(served, {b"a"})
+    assert all(waiting.holds(b"a", get(rid, 1)) for rid in (1, 2, 3))
+    assert served == [-2, -3]
