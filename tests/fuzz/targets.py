@@ -7,6 +7,7 @@ import io
 import pickle
 import tempfile
 import zlib
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -251,7 +252,7 @@ class _Alone(MemberReports):
         return {}
 
 
-_HTTP = _handler(seeds.view, StatusPage(seeds.view, _Alone("n1", None)))
+_HTTP = _handler(seeds.view, StatusPage(seeds.view, _Alone("n1", None)), Counter())
 _STATUS = (200, 400, 404, 408, 414, 431, 501, 505)  # of a node that is ready
 _HEADERS = {b"Server", b"Date", b"Connection", b"Content-Type", b"Content-Length",
             *(name.encode() for name in HEADERS)}  # fmt: skip

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import io
+import re
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
@@ -27,10 +30,13 @@ from .member_reports import MemberReports
 from .page import StatusPage
 
 View = Callable[[], NodeView]
-REQUEST_TIMEOUT_S = 5.0
+REQUEST_TIMEOUT_S = 5.0  # for a whole request to arrive, and for its answer to be read
+MAX_HEAD_BYTES = 32 * 1024
+_END_OF_HEAD = re.compile(rb"\n\r?\n")
 MAX_PATH = 1024
 MAX_CONNECTIONS = 64
 MAX_VERSION_CHARS = 18
+REFUSED = "http_clients_refused"
 # The page loads its own files and asks its own node, and nothing else.
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
@@ -47,8 +53,9 @@ log = structlog.get_logger("tiercluster.http")
 class _NodeCollector(Collector):
     """Turns the current view into metrics at each scrape; keeps no state of its own."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: View, own: Counter[str]) -> None:
         self._view = view
+        self._own = own
 
     def collect(self) -> Iterator[Metric]:
         view = self._view()
@@ -56,7 +63,7 @@ class _NodeCollector(Collector):
         if view.stats is not None:
             yield from _tier_metrics(view)
             yield from _levels(dict(view.stats.counters))
-            yield from _counters(view)
+            yield from _counters(view, self._own)
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:
@@ -155,33 +162,72 @@ def _levels(counters: dict[str, int]) -> Iterator[Metric]:
     yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)
 
 
-def _counters(view: NodeView) -> Iterator[Metric]:
+def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:
     assert view.stats is not None
     events = CounterMetricFamily(
         "tiercluster_node_events", "What happened on this node, by kind", labels=("kind",)
     )
-    for name, value in (*view.stats.counters, *view.counters):
+    for name, value in (*view.stats.counters, *view.counters, *own.items()):
         if name not in _LEVELS:
             events.add_metric((name,), value)
     yield events
 
 
 def _handler(
-    view: View, page: StatusPage, is_alive: Callable[[], bool] = lambda: True
+    view: View,
+    page: StatusPage,
+    counters: Counter[str],
+    is_alive: Callable[[], bool] = lambda: True,
 ) -> type[BaseHTTPRequestHandler]:
     registry = CollectorRegistry()
-    registry.register(_NodeCollector(view))
+    registry.register(_NodeCollector(view, counters))
+    scraping = threading.Lock()  # each thread that computes takes time from the shard's
+
+    def metrics() -> bytes:
+        with scraping:
+            return generate_latest(registry)
 
     class Handler(BaseHTTPRequestHandler):
         timeout = REQUEST_TIMEOUT_S
         server_version = "tiercluster"
         sys_version = ""
 
+        def handle(self) -> None:
+            """Only a head that has arrived in time and is short reaches the parser."""
+            try:
+                head = self._read_head()
+            except TimeoutError:
+                self._refuse(b"408 Request Timeout")
+                return
+            if len(head) > MAX_HEAD_BYTES:
+                self._refuse(b"431 Request Header Fields Too Large")
+                return
+            self.rfile.close()
+            self.rfile = io.BytesIO(head)
+            self.connection.settimeout(REQUEST_TIMEOUT_S)
+            super().handle()
+
+        def _read_head(self) -> bytearray:
+            head, until = bytearray(), time.monotonic() + REQUEST_TIMEOUT_S
+            while len(head) <= MAX_HEAD_BYTES:
+                if (left_s := until - time.monotonic()) <= 0:
+                    raise TimeoutError
+                self.connection.settimeout(left_s)
+                data = self.rfile.read1(2 * MAX_HEAD_BYTES)
+                head += data
+                if not data or _END_OF_HEAD.search(head[-len(data) - 2 :]):
+                    break
+            return head
+
+        def _refuse(self, status: bytes) -> None:
+            counters[REFUSED] += 1
+            self.wfile.write(b"HTTP/1.0 %b\r\nContent-Length: 0\r\n\r\n" % status)
+
         def do_GET(self) -> None:
             path, _, query = self.path[:MAX_PATH].partition("?")
             match path:
                 case "/metrics":
-                    self._say(200, generate_latest(registry), CONTENT_TYPE_LATEST)
+                    self._say(200, metrics(), CONTENT_TYPE_LATEST)
                 case "/healthz":
                     ok = is_alive()
                     self._say(200 if ok else 503, b"alive\n" if ok else b"a worker hangs\n")
@@ -228,8 +274,9 @@ class _Server(ThreadingHTTPServer):
     ) -> None:
         self._page = page
         self._places = threading.BoundedSemaphore(MAX_CONNECTIONS)
+        self._counters = Counter({REFUSED: 0})
         self.address_family, where = resolve(address)
-        super().__init__(where, _handler(view, page, is_alive))
+        super().__init__(where, _handler(view, page, self._counters, is_alive))
 
     def service_actions(self) -> None:
         self._page.rest(time.monotonic())
@@ -238,6 +285,7 @@ class _Server(ThreadingHTTPServer):
         if self._places.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
+            self._counters[REFUSED] += 1
             self.shutdown_request(request)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
 import struct
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.latency import IDLE, Pace
 from tiercluster.node.messages import PeerHeard, ServingChanged, ShardStats, TierStats
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers import http
 from tiercluster.node.workers.http import MAX_CONNECTIONS, HttpServer
 from tiercluster.tiermap import MapState, apply
 from tiercluster.tiermap.raft import Applied, Counted
@@ -137,6 +139,7 @@ def test_one_connection_too_many_is_hung_up_on_and_places_are_given_back(scraped
     while time.monotonic() < until:
         with contextlib.suppress(OSError):
             assert scraped.get("/healthz") == (200, "alive\n")
+            assert scraped.event("http_clients_refused")
             return
     pytest.fail("no place was given back")
 
@@ -170,3 +173,27 @@ def test_the_slots_that_lack_copies_are_a_gauge_with_the_reason(scraped: Scraped
     assert scraped.metric('refill_waits{reason="room"}') == 1
     assert scraped.metric('refill_waits{reason="restart"}') == 0
     assert (scraped.metric("prefix_marks"), scraped.event("prefix_marks")) == (2, None)
+
+
+def _answer_to(scraped: Scraped, pieces: Iterable[bytes], pause_s: float = 0.0) -> bytes:
+    host, _, port = scraped.server.address.rpartition(":")
+    with socket.create_connection((host, int(port)), 120) as client:
+        for piece in pieces:
+            client.sendall(piece)
+            if select.select([client], [], [], pause_s)[0]:
+                break
+        return client.recv(100)
+
+
+def test_a_long_head_is_refused_before_it_is_parsed(scraped: Scraped) -> None:
+    head = b"GET /healthz HTTP/1.1\r\nX: %b\r\n\r\n" % (b"x" * 40_000)
+    assert b" 431 " in _answer_to(scraped, [head])
+    assert scraped.event("http_clients_refused") == 1
+
+
+def test_a_request_that_trickles_in_does_not_keep_its_place(
+    scraped: Scraped, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http, "REQUEST_TIMEOUT_S", 0.1)
+    pieces = [b"GET /healthz HTTP/1.1\r\n", *[b"X: y\r\n"] * 50, b"\r\n"]
+    assert b" 408 " in _answer_to(scraped, pieces, 0.05)
