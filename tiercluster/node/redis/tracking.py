@@ -8,6 +8,7 @@ A value fetched from another node is invalidated at once.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from heapq import heappop, heappush
@@ -20,6 +21,7 @@ from .resp import Push
 from .values import PREFIX
 
 MAX_KEPT = 100_000  # tracked values, over all connections
+EXPIRED_A_TURN = 1000
 RENEW_S = 0.25  # between lease renewals; without a lease, nothing may be cached
 
 
@@ -33,6 +35,7 @@ class Tracker:
         self._keepers: dict[bytes, set[int]] = {}  # connections by key
         self._count = 0
         self._ends: list[tuple[float, bytes]] = []  # a heap of expiries
+        self.emptied = 0  # times that all values were taken back for lack of room
         self.renew_at = 0.0
         self.subscription = 0
 
@@ -49,6 +52,7 @@ class Tracker:
         """Track these keys for a connection. Call this before reading them, or a concurrent change
         would be missed."""
         if self._count + len(keys) > MAX_KEPT or len(self._ends) > 2 * MAX_KEPT:
+            self.emptied += 1
             self.forget_all()
         for key in keys:
             keepers = self._keepers.setdefault(key, set())
@@ -95,16 +99,22 @@ class Tracker:
             self._take_back(news.keys)
 
     def expire(self, now: float) -> None:
-        """Invalidate the values that have expired."""
-        while self._ends and self._ends[0][0] <= now:
-            self._take_back((heappop(self._ends)[1],))
+        """Invalidate values that have expired; `due` says if there are more."""
+        ends, keys = self._ends, list[bytes]()
+        while ends and ends[0][0] <= now and len(keys) < EXPIRED_A_TURN:
+            keys.append(heappop(ends)[1])
+        self._take_back(keys)
 
     def _take_back(self, keys: Iterable[bytes]) -> None:
+        """One message to each connection."""
+        by_number: defaultdict[int, list[bytes]] = defaultdict(list)
         for key in keys:
             keepers = self._keepers.pop(key, ())
             self._count -= len(keepers)
             for number in keepers:
-                self.refuse(number, (key,))
+                by_number[number].append(key)
+        for number, kept in by_number.items():
+            self.refuse(number, kept)
 
     def forget_all(self) -> None:
         """Invalidate all cached values on all connections."""

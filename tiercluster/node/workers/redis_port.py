@@ -126,6 +126,7 @@ class RedisPort:
         commands = self._here.commands
         self._counters["redis_commands"] += commands - min(self._counted, commands)
         self._counted = commands
+        self._counters["redis_caches_emptied"] = self._tracker.emptied
 
     def _go_on(self, is_ready: bool) -> None:
         """Continue the commands whose operations are done, or that were put off."""

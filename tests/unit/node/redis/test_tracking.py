@@ -89,3 +89,14 @@ def test_all_is_forgotten_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     assert world.told == [(1, EVERYTHING)]
     world.write(B)
     assert world.told[1:] == [(2, [b"b"])]
+    assert world.tracker.emptied == 1
+
+
+def test_values_that_expire_together_are_taken_back_over_several_turns() -> None:
+    world = World()
+    for number in range(tracking.EXPIRED_A_TURN + 1):
+        world.read(1, b"\0%d" % number, ttl=0.1)
+    world.tracker.expire(0.1)
+    assert world.tracker.due <= 0.1
+    world.tracker.expire(0.1)
+    assert [len(names) for _, names in world.told] == [tracking.EXPIRED_A_TURN, 1]  # type: ignore[arg-type]
