@@ -10,9 +10,9 @@ written.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
+from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.cluster.wire import Invalidated
 from tiercluster.node.effects import Recall, Watching
 
@@ -33,11 +33,12 @@ class Watcher:
         self.subscription = subscription
         self.until = 0.0
         self.seq = 0  # of the last message
-        self.keys: set[bytes] = set()
+        self.keys: dict[bytes, _Bucket] = {}  # each with its bucket, so that all can go quickly
         self.fired: list[bytes] = []  # for the next message
         self.everything = False
 
 
+_Bucket = dict[bytes, Watcher | dict[Watcher, None]]
 NOT_WATCHING = Watching(0, 0)
 
 
@@ -49,13 +50,13 @@ class InvalidationTable:
         """``subscription`` is the base for subscription numbers; it should differ per process."""
         self.count = 0
         self.told = 0
+        self.refused = 0  # renewals of clients beyond MAX_WATCHERS
+        self.emptied = 0  # times that a client had to drop everything for lack of room
         self.has_news = False
         self._subscription = subscription
         self._watchers: dict[bytes, Watcher] = {}
         # Most keys have one watcher, some have several. By slot, like the directory.
-        self._buckets: tuple[dict[bytes, Watcher | dict[Watcher, None]], ...] = tuple(
-            {} for _ in range(SLOTS)
-        )
+        self._buckets: tuple[_Bucket, ...] = tuple({} for _ in range(SLOTS))
         self._open: dict[Watcher, None] = {}  # those with something to report
         self._sealed: list[Recall] = []
 
@@ -68,6 +69,7 @@ class InvalidationTable:
         if watcher is None or watcher.subscription != subscription or watcher.identity != identity:
             self._leave(client)
             if len(self._watchers) >= MAX_WATCHERS:
+                self.refused += 1
                 return NOT_WATCHING
             self._subscription += 1
             watcher = self._watchers[client] = Watcher(identity, self._subscription)
@@ -101,8 +103,10 @@ class InvalidationTable:
 
     def _make_room(self, watcher: Watcher, more: int) -> None:
         if len(watcher.keys) + more > MAX_A_WATCHER:
+            self.emptied += 1
             self._drop(watcher)
         while self.count + more > MAX_WATCHES and self.count:
+            self.emptied += 1
             self._drop(max(self._watchers.values(), key=lambda w: len(w.keys)))
 
     def _add(self, watcher: Watcher, key: bytes, slot: int) -> bool:
@@ -116,7 +120,7 @@ class InvalidationTable:
             held[watcher] = None
         else:
             bucket[key] = {held: None, watcher: None}
-        watcher.keys.add(key)
+        watcher.keys[key] = bucket
         self.count += 1
         return True
 
@@ -124,23 +128,19 @@ class InvalidationTable:
         """Stop watching keys that were not found: the client has nothing to cache."""
         watcher = self._watchers.get(client)
         if watcher is not None:
-            for key in keys:
-                if key in watcher.keys:
-                    self._remove(watcher, key)
-
-    def _remove(self, watcher: Watcher, key: bytes) -> None:
-        bucket = self._buckets[slot_of(key)]
-        held = bucket[key]
-        if isinstance(held, dict):
-            del held[watcher]
-        if not isinstance(held, dict) or not held:
-            del bucket[key]
-        watcher.keys.discard(key)
-        self.count -= 1
+            self._remove(watcher, {k: watcher.keys.pop(k) for k in keys if k in watcher.keys})
 
     def _unwatch_all(self, watcher: Watcher) -> None:
-        for key in tuple(watcher.keys):
-            self._remove(watcher, key)
+        keys, watcher.keys = watcher.keys, {}
+        self._remove(watcher, keys)
+
+    def _remove(self, watcher: Watcher, keys: Mapping[bytes, _Bucket]) -> None:
+        for key, bucket in keys.items():
+            held = bucket.pop(key)
+            if isinstance(held, dict) and len(held) > 1:
+                del held[watcher]
+                bucket[key] = held
+        self.count -= len(keys)
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -150,7 +150,7 @@ class InvalidationTable:
         if held is None:
             return
         for watcher in held if isinstance(held, dict) else (held,):
-            watcher.keys.discard(key)
+            del watcher.keys[key]
             self.count -= 1
             watcher.fired.append(key)
             self._open[watcher] = None

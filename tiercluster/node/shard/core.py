@@ -154,6 +154,7 @@ class ShardCore:
             self._serving.tell(now)
         if now >= self._next_stats:
             self._next_stats = now + STATS_PERIOD_S
+            self._count_caps()
             stats = self.reports.counted(self._engine.stats())
             self._outbox.append(ToControl(stats))
             self._heartbeats.tell_paces(stats)
@@ -168,6 +169,13 @@ class ShardCore:
         else:
             self._sender.tick(now)
         self._flush(now)
+
+    def _count_caps(self) -> None:
+        counters, near = self.reports.counters, self._engine.invalidations
+        counters["writes_forgotten"] = self._pipeline.forgotten
+        counters["subscribers_refused"] = self._replies.subscribers.refused
+        counters["near_clients_refused"] = near.refused
+        counters["near_caches_emptied"] = near.emptied
 
     def _flush(self, now: float) -> None:
         """Send the writes of this turn to the replicas, one message to each. If the ring changed,
@@ -284,6 +292,8 @@ class ShardCore:
         match effect:
             case ToClient(_, reply) if reply.kind not in (Kind.MAP_PUSH, Kind.INVALIDATE):
                 self.reports.count("answers_dropped")
+            case ToClient():
+                self.reports.count("pushes_dropped")
             case ToControl():
                 self.reports.count("reports_dropped")
             case ToPeer(node, Kind.PEER_PING):

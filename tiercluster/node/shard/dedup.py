@@ -37,7 +37,7 @@ class _Writes:
     def __init__(self, limit: int, keys_limit: int) -> None:
         self.by_name: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
         self._limit, self._keys_limit = limit, keys_limit
-        self._keys = 0
+        self._keys = self.forgotten = 0
         self.forgotten_until = self.forgotten_at = 0.0
 
     def put(
@@ -56,6 +56,7 @@ class _Writes:
         by_name[name] = deadline, answer, at, keys
         while len(by_name) > self._limit or self._keys > self._keys_limit:
             dropped, _, self.forgotten_at, _ = self._drop_oldest()
+            self.forgotten += 1
             self.forgotten_until = max(self.forgotten_until, dropped)
 
     def expire(self, now: float, most: int) -> None:
@@ -91,6 +92,11 @@ class RequestDedup:
 
     def __len__(self) -> int:
         return len(self._soon.by_name) + len(self._late.by_name)
+
+    @property
+    def forgotten(self) -> int:
+        """How many writes were dropped for lack of room."""
+        return self._soon.forgotten + self._late.forgotten
 
     def begin(
         self,

@@ -14,6 +14,8 @@ from collections.abc import Collection
 from tiercluster.node.control.patience import LONGEST
 from tiercluster.node.settings import DetectorSettings
 
+MOST_LONG_MS = 600_000  # that another member is believed; far above any lease
+
 
 class Grants:
     """``patience``: how much longer than usual this node waits for others, as a factor.
@@ -38,7 +40,7 @@ class Grants:
 
     def heard(self, long_ms: int, now: float) -> None:
         """Record the `long_ms` that another member has sent."""
-        self.long_until = max(self.long_until, now + long_ms / 1000)
+        self.long_until = max(self.long_until, now + min(long_ms, MOST_LONG_MS) / 1000)
 
     def answered(self, node: str, sent_at: float) -> None:
         """Note that the node has received our ping of that time."""

@@ -80,6 +80,11 @@ class RequestPipeline:
         self._sets = SetRetries(engine)
         self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
 
+    @property
+    def forgotten(self) -> int:
+        """How many writes were forgotten before their deadline."""
+        return self._writes.forgotten + self._sets.forgotten
+
     def expire(self, now: float) -> None:
         self._writes.expire(now - CLOCK_SLACK_S)
         self._sets.expire(now - CLOCK_SLACK_S)

@@ -48,6 +48,7 @@ class SetRetries:
         self._state = engine.replica_state
         self._runs: OrderedDict[tuple[bytes, int], list[_Run]] = OrderedDict()
         self._keys = 0
+        self.forgotten = 0  # SETs evicted for lack of room
         self._forgotten_at = -math.inf  # the time of the newest run evicted for lack of room
 
     def remember(self, stored: SetKeys, era: int, now: float) -> None:
@@ -56,6 +57,7 @@ class SetRetries:
         self._runs.setdefault((stored.client, stored.rid), []).append(run)
         self._keys += len(hashes) + RUN_KEYS
         while self._keys > KEYS_LIMIT:
+            self.forgotten += 1
             self._forgotten_at = max(self._forgotten_at, self._drop_oldest().at)
 
     def moved(self, stored: SetKeys, stayed: Sequence[bool], now: float) -> None:

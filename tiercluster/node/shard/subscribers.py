@@ -12,10 +12,12 @@ class Subscribers:
     def __init__(self, limit: int = LIMIT) -> None:
         self._limit = limit
         self._until: dict[bytes, float] = {}
+        self.refused = 0
 
     def add(self, identity: bytes, now: float) -> bool:
         """Add or renew a subscription; False at the limit, where the client polls instead."""
         if identity not in self._until and len(self._until) >= self._limit:
+            self.refused += 1
             return False
         self._until[identity] = now + EXPIRY_S
         return True

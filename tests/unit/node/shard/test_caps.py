@@ -1,0 +1,69 @@
+"""What a cap of the shard drops is counted."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from tests.unit.node.core_world import ALONE, CLIENT, CoreWorld
+from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.wire import Fields, Kind, NearLease, Request, Subscribe, WatchGet
+from tiercluster.node.effects import ToClient
+from tiercluster.node.events import NotSent, Requested
+from tiercluster.node.messages import ShardStats
+from tiercluster.node.near_cache import invalidation_table
+from tiercluster.node.settings import DetectorSettings
+from tiercluster.node.shard.dedup import RequestDedup
+from tiercluster.node.shard.grants import Grants
+from tiercluster.node.shard.subscribers import Subscribers
+
+
+@pytest.fixture
+def world() -> CoreWorld:
+    return CoreWorld(ALONE, peers=())
+
+
+def send(world: CoreWorld, kind: Kind, fields: Fields, client: bytes = CLIENT) -> None:
+    world.step(Requested(client, Request(kind, 1, world.map.version, 0, client, False, fields)))
+
+
+def counted(world: CoreWorld, name: str) -> int:
+    world.pass_by(1.5)
+    stats = [report for report in world.reports if isinstance(report, ShardStats)]
+    return dict(stats[-1].counters).get(name, 0)
+
+
+def test_near_caches_beyond_their_limits(world: CoreWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(invalidation_table, "MAX_WATCHERS", 1)
+    monkeypatch.setattr(invalidation_table, "MAX_WATCHES", 1)
+    for client in (CLIENT, b"another-"):
+        send(world, Kind.NEAR_LEASE, NearLease(0), client)
+    world.core._engine.invalidations.watch(CLIENT, [b"\0a"], [slot_of(b"\0a")])
+    send(world, Kind.WATCH_GET, WatchGet((b"\0b",), CLIENT))
+    assert (counted(world, "near_clients_refused"), counted(world, "near_caches_emptied")) == (1, 1)
+
+
+def test_a_subscriber_too_many(world: CoreWorld) -> None:
+    world.core._replies.subscribers = Subscribers(0)
+    send(world, Kind.SUBSCRIBE, Subscribe(0))
+    assert counted(world, "subscribers_refused") == 1
+
+
+def test_a_write_that_is_forgotten_early(world: CoreWorld) -> None:
+    world.core._pipeline._writes = writes = RequestDedup(limit=1)
+    for rid in range(3):
+        writes.begin(CLIENT, rid, world.now + 5, world.now)
+    assert counted(world, "writes_forgotten") == 2
+
+
+def test_a_push_that_finds_no_room(world: CoreWorld) -> None:
+    world.step(NotSent(ToClient(b"c", Mock(kind=Kind.INVALIDATE))))
+    assert counted(world, "pushes_dropped") == 1
+
+
+def test_no_member_can_announce_leases_without_end() -> None:
+    """The number is passed on, and one more than the largest would spoil every later ping."""
+    grants = Grants(DetectorSettings())
+    grants.heard(2**63 - 1, 1.0)
+    assert grants.long_ms(1.0) < 3_600_000
