@@ -272,20 +272,19 @@ class ShardWorker:
 
     def _serve_known(self, parts: list[zmq.Frame]) -> None:
         """Serve a request by its connection's metadata: the verified key and the source."""
-        crowd = self._connections.without_room
-        has_room = not crowd or source_of(parts[-1]) not in crowd
+        source = source_of(parts[-1])
         role = self._access.role(user_of(parts[-1])) if self._access else _NODE
         if role is None:
             self._turn_away(parts)
-        elif len(parts[0]) == ID_BYTES:
-            # A client may choose its identity. With this one its answers would go to a connection
-            # of the direct port.
+        elif source < 0 or len(parts[0]) == ID_BYTES:
+            # A connection in ZMTP 1.0 has no known source, so it could never be closed. And a
+            # client may choose an identity whose answers would go to the direct port.
             self._core.reports.count("bad_requests")
             hang_up(parts[-1])
         else:
             identity, *frames = [part.bytes for part in parts]
-            self._unread.note_source(identity, parts[-1])
-            self._serve(identity, frames, role, has_room)
+            self._unread.identities[source] = identity
+            self._serve(identity, frames, role, source not in self._connections.without_room)
 
     def _turn_away(self, parts: list[zmq.Frame]) -> None:
         """The key of this connection was revoked: hang up without an answer. A client that has a

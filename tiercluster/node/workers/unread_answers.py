@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import structlog
 import zmq
 
-from tiercluster.tiermap.sockets.connections import shut, source_of
+from tiercluster.tiermap.sockets.connections import shut
 from tiercluster.tiermap.sockets.frames import NOBLOCK, Socket, send_frames
 
 LARGE_BYTES = 2**14  # smaller answers are not counted: a connection's queue holds 4 MiB of them
@@ -36,7 +36,7 @@ class _Queue:
 
 
 class UnreadAnswers:
-    """For the thread that owns ``router``."""
+    """For the thread that owns ``router``. It enters each connection in ``identities``."""
 
     def __init__(self, router: Socket, counters: Counter[str]) -> None:
         router.router_mandatory = True  # else it drops an answer to a full queue in silence
@@ -44,12 +44,8 @@ class UnreadAnswers:
         self._router = router
         self._counters = counters
         self._queues: dict[bytes, _Queue] = {}
-        self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
+        self.identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
         self.size_bytes = 0
-
-    def note_source(self, identity: bytes, frame: zmq.Frame) -> None:
-        """Remember which connection has this identity."""
-        self._identities[source_of(frame)] = identity
 
     def send(self, identity: bytes, frames: list[bytes], now: float) -> bool:
         """False if there is no room for the answer."""
@@ -99,8 +95,8 @@ class UnreadAnswers:
                 self._hang_up(identity, queue)
 
     def _hang_up(self, identity: bytes, queue: _Queue) -> None:
-        for descriptor in [fd for fd, known in self._identities.items() if known == identity]:
-            del self._identities[descriptor]
+        for descriptor in [fd for fd, known in self.identities.items() if known == identity]:
+            del self.identities[descriptor]
             self._counters["clients_dropped_not_reading"] += 1
             log.warning("client_dropped", reason="not_reading", held_bytes=queue.size_bytes)
             shut(descriptor)

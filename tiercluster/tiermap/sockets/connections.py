@@ -88,7 +88,7 @@ def shut(fd: int) -> None:
     """Close a connection. ZeroMQ cannot do it, so the system shuts it down, and ZeroMQ's thread
     sees the end of the stream. The descriptor may belong to a newer connection by now, whose peer
     then connects again."""
-    with contextlib.suppress(OSError):  # it may be closed already
+    with contextlib.suppress(OSError, ValueError):  # it may be closed already, or unknown (-1)
         connection = os_socket.socket(fileno=fd)
         try:
             connection.shutdown(os_socket.SHUT_RDWR)

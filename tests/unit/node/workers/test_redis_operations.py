@@ -11,7 +11,18 @@ from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.cluster.session.operation import Operation
 from tiercluster.cluster.session.operations import DeleteOp, IncrOp, PeekOp
-from tiercluster.cluster.wire import Incr, Peeked, Refusal, Reply, Request, Status
+from tiercluster.cluster.wire import (
+    LEFT_OUT,
+    Incr,
+    Kind,
+    Peeked,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+    Values,
+)
+from tiercluster.node.redis.changes import BoundedRead
 from tiercluster.node.redis.lane import Run
 from tiercluster.node.redis.tracking import Tracker
 from tiercluster.node.workers.redis_operations import CALL_S, Operations
@@ -139,3 +150,14 @@ def test_a_counter_beyond_its_range_is_no_failure_of_the_cluster(
     run = run_of(operation := incr())
     assert operations.ask(operation, run)
     assert isinstance(run.error, SerializationError)
+
+
+def test_values_that_the_core_has_left_out_are_asked_for_again(
+    core: Core, operations: Operations
+) -> None:
+    run = run_of(operation := BoundedRead((KEY, KEY)))
+    assert not operations.ask(operation, run)
+    values = Values((1, LEFT_OUT), b"\1\1")
+    operations.answered(Reply(Kind.GET, core.asked[0].rid, 1, 1, Status.OK, values, b"v"))
+    assert operations.turn(False) == []
+    assert len(operations._attempts) == 1

@@ -14,6 +14,7 @@ from tests.harness import zmtp
 from tests.harness.cluster import wait_until
 from tiercluster.node.workers import unread_answers
 from tiercluster.node.workers.unread_answers import CROWDED_SLOW_S, SLOW_S, UnreadAnswers
+from tiercluster.tiermap.raft import source_of
 
 ANSWER = [b"head", bytes(8 * 2**20)]
 
@@ -30,7 +31,7 @@ class World:
         self.client: socket.socket = stack.enter_context(zmtp.connect(port, b"c"))
         self.client.settimeout(120)
         self.client.sendall(zmtp.message([b"request"]))
-        self.unread.note_source(b"c", router.recv_multipart(copy=False)[-1])
+        self.unread.identities[source_of(router.recv_multipart(copy=False)[-1])] = b"c"
         self.router = router
         for _ in range(5):
             assert self.unread.send(b"c", ANSWER, 0.0)
