@@ -58,7 +58,7 @@ from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.driver import drive
 from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.raft import Connections, Listener, hang_up, source_of
-from tiercluster.tiermap.sockets.frames import is_readable, receive_parts, user_of
+from tiercluster.tiermap.sockets.frames import NOBLOCK, is_readable, user_of
 
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
@@ -67,6 +67,7 @@ from .redis_port import RedisPort
 from .unread_answers import CLOGGED_BYTES, UnreadAnswers
 
 REQUEST_TURN = 64  # requests handled before timers and inboxes are checked again
+MOST_FRAMES = 3  # of a request: identity, header, body
 REPLY_TURN = 100  # replies read from one link before the others get their turn
 ORDERS_LIMIT = 10_000
 COLD_PATIENCE_S = 1.0  # for the cold process to end with the node
@@ -104,6 +105,7 @@ class ShardWorker:
         )
         self._address = settings.listen
         self._direct_port = 0
+        self._has_rest = False  # frames of a refused message are still to be read
         self._look_at_all_at = 0.0
         self._full_said_at = -FULL_EACH_S
         self._shown = keys.server if keys else None
@@ -266,9 +268,21 @@ class ShardWorker:
             if count and time.monotonic() >= until:
                 return
             try:
-                self._serve_known(receive_parts(self._router))
+                self._serve_next(until)
             except zmq.Again:  # only its state has changed
                 continue
+
+    def _serve_next(self, until: float) -> None:
+        """A message may have millions of frames, and ZeroMQ gives no other before its last. So one
+        with too many is refused for its first frames, and the rest are thrown away in slices."""
+        if not self._has_rest:
+            parts = [self._router.recv(NOBLOCK, copy=False)]
+            while parts[-1].more and len(parts) <= MOST_FRAMES:
+                parts.append(self._router.recv(NOBLOCK, copy=False))
+            self._has_rest = parts[-1].more
+            self._serve_known(parts)
+        while self._has_rest and time.monotonic() < until:
+            self._has_rest = self._router.recv(NOBLOCK, copy=False).more
 
     def _serve_known(self, parts: list[zmq.Frame]) -> None:
         """Serve a request by its connection's metadata: the verified key and the source."""
