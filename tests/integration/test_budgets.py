@@ -1,0 +1,342 @@
+"""The largest legal form of each request and Redis command: its work a turn, and its memory."""
+
+from __future__ import annotations
+
+import random
+import re
+import socket
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+import zmq
+
+from tests.fuzz.doors import resp
+from tests.harness import measured_node, zmtp
+from tests.harness.cluster import wait_until
+from tests.harness.figures import report
+from tests.harness.process import PATIENCE_S
+from tests.harness.redis_cluster import RedisClusterUnderTest
+from tiercluster.cluster import wire
+from tiercluster.cluster.serialization import Encoding
+from tiercluster.cluster.wire import (
+    KINDS,
+    MAX_KEY_BYTES,
+    MAX_KEYS,
+    MAX_VALUE_BYTES,
+    Fields,
+    Kind,
+    Reply,
+    Request,
+    Status,
+)
+from tiercluster.cluster.wire.codec import decode_reply, encode_request
+from tiercluster.cluster.wire.framing import FrameReader, joined
+from tiercluster.node.redis.batches import MAX_QUEUED
+from tiercluster.node.redis.requests import MAX_ARGUMENT_BYTES, MAX_ARGUMENTS
+from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, TABLE
+
+from .redis_port.examples import Wire
+
+MIB = 2**20
+TURN_S = 0.05  # the aim is 0.02; a busy machine makes the same work take longer
+COPY_S = 0.1  # on top of that, for a message of 64 MiB that has to be put together
+PEAK_BYTES = 320 * MIB
+SIZES = {"hot": "128MiB", "warm": "16MiB", "cold": "512MiB"}
+SMALL_KEYS = 400_000
+# Their work inside the shard's core is not sliced yet, so only that at the port is checked.
+CORE_IS_OVER = {
+    *("GET", "WATCH_GET", "PEEK", "STORE", "DELETE", "TOUCH", "MGET"),
+    *("KEYS", "DBSIZE", "FLUSHDB", "FLUSHALL"),
+}
+
+LONG = [b"%0*d" % (MAX_KEY_BYTES, number) for number in range(MAX_ARGUMENTS - 1)]
+KEY, VALUE = LONG[0], bytes(MAX_VALUE_BYTES)
+BIG = [b"big%d" % number for number in range(8)]
+JUNK = b"x" * MAX_ARGUMENT_BYTES
+# The first are slow to match, the others to compile.
+PATTERNS = [b"*" + b"?" * 510 + b"x*", b"*" + b"[0-9]" * 200 + b"x*", b"?*" * 512, b"[" * 1024]
+
+# --- Redis commands: each is a list of commands, sent at once ------------------------------------
+
+Commands = list[list[bytes]]
+
+
+def one_key(name: bytes, *words: bytes) -> Commands:
+    return [[b"SET", KEY, VALUE[1:]], [name, KEY, *words]]
+
+
+def options(name: bytes, *words: bytes) -> Commands:
+    return [[name, *words, *[b"x" * 250] * (MAX_OPTIONS - len(words))]]
+
+
+def batch(*commands: list[bytes]) -> Commands:
+    return [[b"MULTI"], *commands, [b"EXEC"]]
+
+
+def each(names: bytes, form: Callable[[bytes], Commands]) -> dict[bytes, Commands]:
+    return {name: form(name) for name in names.split()}
+
+
+COMMANDS: dict[bytes, Commands] = {
+    **each(b"GET STRLEN GETDEL TYPE TTL PTTL EXPIRETIME PEXPIRETIME PERSIST INCR DECR", one_key),
+    **each(b"INCRBY DECRBY INCRBYFLOAT APPEND", lambda name: one_key(name, b"1")),
+    **each(b"GETRANGE SUBSTR", lambda name: one_key(name, b"1", b"-1")),
+    **each(b"SETNX GETSET", lambda name: one_key(name, VALUE)),
+    **each(b"SETEX PSETEX SETRANGE", lambda name: one_key(name, b"99999", VALUE[99999:])),
+    **each(b"EXPIRE PEXPIRE EXPIREAT PEXPIREAT", lambda name: one_key(name, b"9" * 13, b"LT")),
+    b"SET": one_key(b"SET", VALUE, b"GET", b"KEEPTTL"),
+    b"GETEX": one_key(b"GETEX", b"EX", b"999"),
+    b"MSET": [
+        [b"MSET", *(word for key in LONG[:MAX_KEYS] for word in (key, bytes(5000)))],
+        [b"MSET", *(word for key in BIG[:7] for word in (key, VALUE))],
+    ],
+    b"MGET": [[b"MGET", *LONG], [b"MGET", *BIG], [b"MGET", *BIG * 2500], [b"MGET", *[b"json"] * 8]],
+    **each(b"EXISTS TOUCH DEL UNLINK", lambda name: [[name, *LONG]]),
+    b"SCAN": [[b"SCAN", b"0", b"MATCH", pattern, b"COUNT", b"9999"] for pattern in PATTERNS],
+    b"KEYS": [[b"KEYS", b"*"], [b"KEYS", b"0" * 9 + PATTERNS[0]]],
+    b"EXEC": batch(*[[b"INCR", b"n"]] * MAX_QUEUED) + batch(*[[b"GET", BIG[0]]] * 100),
+    b"MULTI": batch(*[[b"COMMAND"]] * 1000),
+    b"DISCARD": [[b"MULTI"], *[[b"SET", KEY, VALUE]] * 7, [b"DISCARD"]],
+    b"CONFIG": [[b"CONFIG", b"GET", *(b"%d" % n + PATTERNS[n % 4][2:] for n in range(60))]],
+    b"COMMAND": [[b"COMMAND"]] * 500 + [[b"COMMAND", b"INFO", *[b"get"] * (MAX_OPTIONS - 1)]],
+    b"CLUSTER": [[b"CLUSTER", part] for part in (b"SLOTS", b"SHARDS", b"NODES")] * 100,
+    b"CLIENT": [[b"HELLO", b"3"], [b"CLIENT", b"TRACKING", b"ON"], [b"MGET", *LONG]],
+    **each(b"INFO HELLO AUTH QUIT", options),
+    b"PING": [[b"PING", bytes(MAX_OPTIONS_BYTES)]],
+    **each(b"ECHO SELECT", lambda name: [[name, JUNK]]),
+    **each(b"TIME RESET READONLY READWRITE", lambda name: [[name]] * 20_000),
+    **each(b"DBSIZE FLUSHDB FLUSHALL", lambda name: [[name]]),
+}
+
+# --- requests of our own protocol: each is a list of fields with their bodies ---------------------
+
+Forms = list[tuple[Fields, bytes]]
+KEYS = tuple(b"\0" + key[-400:] for key in LONG[:MAX_KEYS])  # as long as a header allows
+BIG_KEYS = tuple(b"\0" + key for key in BIG)
+TEXT = "x" * (wire.MAX_HEADER_BYTES - 200)
+SLOTS = tuple(range(1024))
+
+
+def plain(*forms: Fields) -> Forms:
+    return [(fields, b"") for fields in forms]
+
+
+def store(keys: tuple[bytes, ...], size: int) -> tuple[Fields, bytes]:
+    count = len(keys)
+    return wire.Store(0, keys, (size,) * count, b"\1" * count, (None,)), bytes(size * count)
+
+
+def replicate() -> Forms:
+    count, ones = len(KEYS), (1,) * len(KEYS)
+    changes = bytes(count), KEYS, ones, (6000,) * count, bytes(count), (None,) * count
+    return [(wire.Replicate("n2", "", "", 1, 1, False, *changes, b"", 0), bytes(6000 * count))]
+
+
+def locks() -> Forms:
+    keys, ones = tuple(b"\6\0lock:" + key[20:] for key in KEYS), (1,) * len(KEYS)
+    return plain(wire.Locks("n2", "", True, SLOTS, keys, ones, ones, SLOTS))
+
+
+REQUESTS: dict[Kind, Callable[[], Forms]] = {
+    Kind.GET: lambda: plain(
+        wire.Get(KEYS, True), wire.Get(KEYS, False, True), wire.Get(BIG_KEYS * 1250)
+    ),
+    Kind.REPLICA_GET: lambda: plain(wire.Get(KEYS, True)),
+    Kind.WATCH_GET: lambda: plain(wire.NearLease(0), wire.WatchGet(KEYS, b"12345678")),
+    Kind.NEAR_LEASE: lambda: plain(
+        wire.NearLease(0),
+        *(
+            wire.WatchGet(tuple(b"\0k%d" % n for n in range(at, at + 1000)), b"12345678")
+            for at in range(0, 100_000, 1000)
+        ),
+        wire.NearLease(0),
+    ),
+    Kind.PEEK: lambda: plain(wire.Peek(KEYS)),
+    Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 1250, 9999.0)),
+    Kind.INCR: lambda: plain(wire.Incr(BIG_KEYS[0], 1, 0, None)),
+    Kind.SCAN: lambda: plain(wire.Scan(b"\0", 0, 2**62), wire.Scan(b"\0", 1, 2**62)),
+    Kind.STORE: lambda: [store(KEYS, 6700), store(BIG_KEYS, MAX_VALUE_BYTES)],
+    Kind.DELETE: lambda: plain(wire.Delete(KEYS)),
+    Kind.DELETE_PREFIX: lambda: plain(wire.DeletePrefix(b"\0k1", 0)),
+    Kind.SUBSCRIBE: lambda: plain(wire.Subscribe(1, True)),
+    Kind.HELLO: lambda: plain(wire.Hello()),
+    Kind.STATUS: lambda: plain(wire.StatusQuery()),
+    Kind.EVENTS: lambda: plain(wire.EventsQuery(0)),
+    Kind.READ_SAMPLE: lambda: plain(wire.SampleQuery()),
+    Kind.PROPOSE: lambda: plain(wire.Propose(TEXT.encode())),
+    Kind.PROBE: lambda: plain(wire.Probe(TEXT)),
+    Kind.FAULT: lambda: plain(wire.Fault("hot", TEXT, 0.0, 0.0)),
+    Kind.NODE_FAULT: lambda: plain(wire.NodeFault(TEXT)),
+    Kind.PEER_PING: lambda: plain(wire.Ping("n2", TEXT, 0, 0, "", False)),
+    Kind.PEER_PACE: lambda: plain(wire.Paced("n2", TEXT, "hot", 1, 1, 1, 1)),
+    Kind.REPLICATE: replicate,
+    Kind.FILL: lambda: plain(wire.Fill("n2", "", "", SLOTS * 9)),
+    Kind.LOCKS_ASK: lambda: plain(wire.LocksAsked(0, 1)),
+    Kind.LOCKS_TELL: locks,
+}
+
+
+def test_every_kind_and_command_has_a_largest_form() -> None:
+    assert REQUESTS.keys() == KINDS.keys()
+    assert COMMANDS.keys() == TABLE.keys()
+    for form in REQUESTS.values():
+        assert form()
+
+
+class FullNode:
+    def __init__(self, cluster: RedisClusterUnderTest, longest: memoryview[float]) -> None:
+        self.cluster = cluster
+        self._longest = longest
+        self._process = Path(f"/proc/{cluster.processes['n1'].pid}")
+        self._rid = self._version = 0
+        with self.connected("zmq") as ask:
+            hello = ask(Kind.HELLO, wire.Hello(), b"")
+        assert isinstance(hello.fields, wire.Welcome)
+        self._version, self._direct_port = hello.map_version, hello.fields.direct_port
+
+    def fill(self) -> None:
+        """Small values in all tiers, and what the largest forms ask for, as far as it is gone."""
+        rng = random.Random(1)
+        with self.cluster.client() as client:
+            for at in range(0, SMALL_KEYS, 2000):
+                if not client.exists(f"k{at + 1999}"):
+                    client.set_many({f"k{n}": rng.randbytes(300) for n in range(at, at + 2000)})
+            client.set_many(dict.fromkeys([*LONG, *(key[1:] for key in KEYS)], b"v"))
+            client.set_many(dict.fromkeys(BIG, VALUE))
+        text = b'"%b"' % (b"\\u00e9" * (MAX_VALUE_BYTES // 6 - 1))
+        fields = wire.Store(0, (b"\0json",), (len(text),), bytes((Encoding.JSON,)), (None,))
+        with self.connected("zmq") as ask:
+            assert ask(Kind.STORE, fields, text).status is Status.OK
+
+    @contextmanager
+    def connected(self, port: str) -> Iterator[Callable[[Kind, Fields, bytes], Reply]]:
+        """A function that sends a request and returns its answer."""
+        with (self._zmq if port == "zmq" else self._direct)() as (send, receive):
+
+            def ask(kind: Kind, fields: Fields, body: bytes) -> Reply:
+                self._rid += 1
+                request = Request(
+                    kind, self._rid, self._version, 0, b"12345678", False, fields, body
+                )
+                send(encode_request(request))
+                while (reply := decode_reply(receive())).rid != self._rid:
+                    assert reply.status is Status.OK, reply.fields  # else it was not decoded
+                return reply
+
+            yield ask
+
+    @contextmanager
+    def _zmq(self) -> Iterator[tuple[Callable[..., object], Callable[[], list[bytes]]]]:
+        with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
+            dealer.linger, dealer.rcvtimeo = 0, round(PATIENCE_S * 1000)
+            dealer.connect(f"tcp://{self.cluster.address('n1')}")
+            yield dealer.send_multipart, dealer.recv_multipart
+
+    @contextmanager
+    def _direct(self) -> Iterator[tuple[Callable[..., object], Callable[[], list[bytes]]]]:
+        reader, messages = FrameReader(), list[list[bytes]]()
+
+        def receive() -> list[bytes]:
+            while not messages:
+                data = connection.recv(MIB)
+                assert data, "hung up"
+                messages.extend(reader.feed(data))
+            return messages.pop(0)
+
+        with socket.create_connection(("127.0.0.1", self._direct_port), PATIENCE_S) as connection:
+            yield lambda frames: connection.sendall(joined(frames)), receive
+
+    @contextmanager
+    def within_budget(self, name: str, port: str, ports_s: float = TURN_S) -> Iterator[None]:
+        self.fill()
+        (self._process / "clear_refs").write_text("5")  # the peak starts anew
+        before = self._peak_bytes()
+        for at in range(len(self._longest)):
+            self._longest[at] = 0.0
+        yield
+        with self.connected("zmq") as ask:  # the last turn is over
+            ask(Kind.HELLO, wire.Hello(), b"")
+        (whole, ports, core), grown = self._longest, self._peak_bytes() - before
+        report(
+            f"budget_{port}_{name}",
+            turn_ms=round(1000 * whole),
+            ports_ms=round(1000 * ports),
+            core_ms=round(1000 * core),
+            peak_mib=grown // MIB,
+        )
+        assert ports < ports_s
+        assert grown < PEAK_BYTES
+        assert core < TURN_S or name in CORE_IS_OVER
+
+    def _peak_bytes(self) -> int:
+        (kib,) = re.findall(r"VmHWM:\s+(\d+)", (self._process / "status").read_text())
+        return 1024 * int(kib)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FullNode]:
+    if sys.platform != "linux":
+        pytest.skip("peak memory is read from /proc")
+    directory = tmp_path_factory.mktemp("budgets")
+    env = {
+        measured_node.VARIABLE: str(directory / "turns"),
+        "PYTHONPATH": str(Path(__file__).parents[2]),
+    }
+    program = (sys.executable, "-m", measured_node.__name__)
+    with RedisClusterUnderTest(
+        directory, nodes=1, sizes=SIZES, env=env, program=program
+    ) as cluster:
+        yield FullNode(cluster, measured_node.mapped(directory / "turns"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("port", ["zmq", "direct"])
+@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
+def test_the_largest_request_stays_within_its_budget(node: FullNode, kind: Kind, port: str) -> None:
+    forms = REQUESTS[kind]()
+    ports_s = TURN_S + COPY_S * any(body for _, body in forms)
+    with node.within_budget(kind.name, port, ports_s), node.connected(port) as ask:
+        for fields, body in forms:
+            is_own = type(fields) is KINDS[kind].request
+            others = (other for other, spec in KINDS.items() if spec.request is type(fields))
+            reply = ask(kind if is_own else next(others), fields, body)
+            assert reply.status is Status.OK or KINDS[kind].role is not wire.Role.CLIENT
+
+
+@pytest.mark.slow
+def test_a_message_of_a_million_frames_is_thrown_away_over_many_turns(node: FullNode) -> None:
+    def is_refused() -> bool:
+        status = admin.status_of(node.cluster.address("n1"))
+        return status is not None and "bad_requests" in status["counters"]
+
+    with (
+        node.within_budget("frames", "zmq"),
+        zmtp.connect(node.cluster.ports["n1"].client) as connection,
+        node.cluster.admin() as admin,
+    ):
+        connection.sendall(zmtp.frame(b"", more=True) * 1_000_000 + zmtp.frame(b""))
+        wait_until(is_refused, "it is refused")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", TABLE, ids=bytes.decode)
+def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes) -> None:
+    commands, client = COMMANDS[name], Wire(node.cluster.redis_port())
+    client.socket.settimeout(PATIENCE_S)
+    with (
+        closing(client.socket),
+        node.within_budget(name.decode(), "redis", TURN_S + COPY_S * (name == b"MGET")),
+        ThreadPoolExecutor() as pool,
+    ):
+        sent = pool.submit(client.socket.sendall, b"".join([resp(*words) for words in commands]))
+        for _ in commands:
+            answer = client.receive()
+            assert not re.search(
+                "Protocol|too many|wrong number",
+                str(answer)[:99] if isinstance(answer, Exception) else "",
+            )
+        sent.result()
