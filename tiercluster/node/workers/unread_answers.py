@@ -1,8 +1,8 @@
 """Sends answers on the ZeroMQ port, and counts those that have not left the node yet.
 
 ZeroMQ limits a connection's queue by the number of messages, whatever their size, and does not say
-how full it is. But it says when it is done with a buffer that it was lent. So large answers are
-lent to it, not copied.
+how full it is. But it says when it is done with a buffer that it was lent. That costs as much as a
+request, so only one answer is lent for every STEP_BYTES: when it has left, so have those before it.
 """
 
 from __future__ import annotations
@@ -16,10 +16,13 @@ import zmq
 from tiercluster.tiermap.sockets.connections import shut
 from tiercluster.tiermap.sockets.frames import NOBLOCK, Socket, send_frames
 
-LARGE_BYTES = 2**14  # smaller answers are not counted: a connection's queue holds 4 MiB of them
+SMALL_BYTES = 2**10  # smaller answers are not counted: a connection's queue holds 256 KiB of them
+STEP_BYTES = 2**19
 CLOGGED_BYTES = 16 * 2**20  # of one connection; above it, its reads wait
 CROWDED_BYTES = 256 * 2**20  # of all connections; above it, all reads wait
-MOST_BYTES = 2 * CROWDED_BYTES  # above it, the answers to reads that had already begun are dropped
+MOST_BYTES = (
+    2 * CROWDED_BYTES
+)  # above it, large answers to reads that had already begun are dropped
 SLOW_S, CROWDED_SLOW_S = 30.0, 2.0  # time for a client to read one answer
 _MORE = int(zmq.SNDMORE) | NOBLOCK
 
@@ -28,7 +31,8 @@ log = structlog.get_logger("tiercluster.clients")
 
 @dataclass(slots=True)
 class _Queue:
-    """One connection's large answers, oldest first. ``moved_at``: when the last one left."""
+    """One connection's lent answers with the bytes that each stands for, oldest first.
+    ``moved_at``: when the last one left."""
 
     moved_at: float
     answers: deque[tuple[zmq.MessageTracker, int]] = field(default_factory=deque)
@@ -45,24 +49,36 @@ class UnreadAnswers:
         self._counters = counters
         self._queues: dict[bytes, _Queue] = {}
         self.identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
+        self._uncounted: dict[bytes, int] = {}  # bytes since the last lent answer
         self.size_bytes = 0
 
     def send(self, identity: bytes, frames: list[bytes], now: float) -> bool:
         """False if there is no room for the answer."""
         size = sum(map(len, frames))
         try:
-            if size < LARGE_BYTES:
+            if size < SMALL_BYTES:
                 send_frames(self._router, [identity, *frames])
-            elif self.size_bytes > MOST_BYTES:
+            elif self.size_bytes > MOST_BYTES and size >= STEP_BYTES:
                 return False
             else:
-                self._lend(identity, frames, size, now)
+                self._send_counted(identity, frames, size, now)
         except zmq.Again:
             return False
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:  # the client has hung up
                 raise
         return True
+
+    def _send_counted(self, identity: bytes, frames: list[bytes], size: int, now: float) -> None:
+        size += self._uncounted.get(identity, 0)
+        if size < STEP_BYTES:
+            send_frames(self._router, [identity, *frames])
+        else:
+            self._lend(identity, frames, size, now)
+        self._uncounted[identity] = size if size < STEP_BYTES else 0
+        if len(self._uncounted) > 2 * len(self.identities):  # most are of closed connections
+            known = self.identities.values()
+            self._uncounted = {one: self._uncounted.get(one, 0) for one in known}
 
     def _lend(self, identity: bytes, frames: list[bytes], size: int, now: float) -> None:
         for frame in (identity, *frames[:-1]):

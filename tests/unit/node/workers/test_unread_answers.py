@@ -77,3 +77,10 @@ def test_a_client_that_never_reads_is_hung_up_on(
 def test_an_answer_without_room_is_not_lost_in_silence(world: World) -> None:
     assert not all(world.unread.send(b"c", [b"small"], 0.0) for _ in range(100))
     assert world.unread.send(b"gone", [b"small"], 0.0)
+
+
+def test_smaller_answers_are_counted_together(world: World) -> None:
+    before = world.unread.size_bytes
+    for _ in range(2):
+        assert world.unread.send(b"c", [bytes(300_000)], 0.0)
+    assert world.unread.size_bytes == before + 600_000
