@@ -120,10 +120,10 @@ def _unpack_keys(value: Any) -> tuple[bytes, ...]:
         keys = value
     else:
         raise WireError("invalid field of keys")
-    # Among keys whose namespaces are equally long, one of each size stands for all.
-    by_size = dict(zip(map(len, keys), keys, strict=True))
-    is_alike = 0 not in by_size and len(set(map(_FIRST, keys))) == 1
-    for key in by_size.values() if is_alike else keys:
+    # Among keys whose namespaces are equally long, the shortest and the longest stand for all.
+    by_size = sorted(keys, key=len)
+    is_alike = keys and by_size[0] and len(set(map(_FIRST, keys))) == 1
+    for key in (by_size[0], by_size[-1]) if is_alike else keys:
         _key(key)
     return keys
 

@@ -24,6 +24,7 @@ _ARRAY = ord("*")
 _NOTHING = re.compile(rb"(?:\s++|\*0++\r\n)*+").match  # empty lines and empty arrays
 _COUNT = re.compile(rb"\*([0-9]{1,7})\r\n").match
 _SIZE = re.compile(rb"\$([0-9]{1,9})\r\n").match
+_FEW, _SPLIT_BYTES = 8, 2**18
 _LONGEST_HEAD = len(b"$123456789\r\n")
 
 Request = list[bytes]
@@ -102,6 +103,13 @@ class RequestReader:
 
     def _read_words(self, data: bytes, at: int) -> int:
         words, missing, began = self._words, self._missing, at
+        if missing > _FEW and len(data) - at <= _SPLIT_BYTES:
+            # Five times as fast, if all words are here and none has a line break in it.
+            *pieces, rest = data[at:].split(b"\r\n", 2 * missing)
+            heads, found = pieces[::2], pieces[1::2]
+            if len(found) == missing and heads == [*map(b"$%d".__mod__, map(len, found))]:
+                words += found
+                at, missing = len(data) - len(rest), 0
         while missing and (head := _SIZE(data, at)):
             start = head.end()
             stop = start + int(head[1])

@@ -77,3 +77,9 @@ def test_a_client_that_has_given_no_password_may_say_little() -> None:
     reader = RequestReader(trusts=False)
     with pytest.raises(NoRequest):
         list(reader.feed(packed([b"x" * 17_000])))
+
+
+@pytest.mark.parametrize("value", VALUES)
+def test_requests_of_many_words_are_the_same_whatever_is_in_them(value: bytes) -> None:
+    sent = [[b"MGET", *[b"k"] * 20, value], [b"MGET", value, *[b"k"] * 20]] * 2
+    assert list(RequestReader().feed(b"".join(map(packed, sent)))) == sent
