@@ -6,6 +6,8 @@ so the simulation runs it unchanged."""
 
 from __future__ import annotations
 
+from collections import Counter
+
 from tiercluster.cluster.wire import (
     KINDS,
     Confirmed,
@@ -171,11 +173,13 @@ class ShardCore:
         self._flush(now)
 
     def _count_caps(self) -> None:
-        counters, near = self.reports.counters, self._engine.invalidations
-        counters["writes_forgotten"] = self._pipeline.forgotten
-        counters["subscribers_refused"] = self._replies.subscribers.refused
-        counters["near_clients_refused"] = near.refused
-        counters["near_caches_emptied"] = near.emptied
+        near = self._engine.invalidations
+        self.reports.counters |= Counter(
+            writes_forgotten=self._pipeline.forgotten,
+            subscribers_refused=self._replies.subscribers.refused,
+            near_clients_refused=near.refused,
+            near_caches_emptied=near.emptied,
+        )
 
     def _flush(self, now: float) -> None:
         """Send the writes of this turn to the replicas, one message to each. If the ring changed,
