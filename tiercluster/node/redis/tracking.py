@@ -8,7 +8,6 @@ A value fetched from another node is invalidated at once.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from heapq import heappop, heappush
@@ -21,7 +20,7 @@ from .resp import Push
 from .values import PREFIX
 
 MAX_KEPT = 100_000  # tracked values, over all connections
-EXPIRED_A_TURN = 1000
+EXPIRED_A_TURN = 500
 RENEW_S = 0.25  # between lease renewals; without a lease, nothing may be cached
 
 
@@ -79,8 +78,10 @@ class Tracker:
         return replace(reply, fields=values)
 
     def refuse(self, number: int, keys: Iterable[bytes]) -> None:
-        """Send a connection an invalidation for these keys."""
-        self._tell(number, Push((b"invalidate", [key.removeprefix(PREFIX) for key in keys])))
+        """Send a connection an invalidation for each of these keys. One message for all would be
+        valid, but redis-py fails on it if a cached answer depends on two of them."""
+        for key in keys:
+            self._tell(number, Push((b"invalidate", [key.removeprefix(PREFIX)])))
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -106,15 +107,11 @@ class Tracker:
         self._take_back(keys)
 
     def _take_back(self, keys: Iterable[bytes]) -> None:
-        """One message to each connection."""
-        by_number: defaultdict[int, list[bytes]] = defaultdict(list)
         for key in keys:
             keepers = self._keepers.pop(key, ())
             self._count -= len(keepers)
             for number in keepers:
-                by_number[number].append(key)
-        for number, kept in by_number.items():
-            self.refuse(number, kept)
+                self.refuse(number, (key,))
 
     def forget_all(self) -> None:
         """Invalidate all cached values on all connections."""

@@ -97,6 +97,13 @@ def test_values_that_expire_together_are_taken_back_over_several_turns() -> None
     for number in range(tracking.EXPIRED_A_TURN + 1):
         world.read(1, b"\0%d" % number, ttl=0.1)
     world.tracker.expire(0.1)
+    assert len(world.told) == tracking.EXPIRED_A_TURN
     assert world.tracker.due <= 0.1
     world.tracker.expire(0.1)
-    assert [len(names) for _, names in world.told] == [tracking.EXPIRED_A_TURN, 1]  # type: ignore[arg-type]
+    assert len(world.told) == tracking.EXPIRED_A_TURN + 1
+
+
+def test_each_key_has_a_message_of_its_own() -> None:
+    world = World()
+    world.tracker.refuse(1, (A, B))
+    assert world.told == [(1, [b"a"]), (1, [b"b"])]
