@@ -51,6 +51,7 @@ SMALL_KEYS = 400_000
 CORE_IS_OVER = {
     *("GET", "WATCH_GET", "PEEK", "STORE", "DELETE", "TOUCH", "MGET"),
     *("KEYS", "DBSIZE", "FLUSHDB", "FLUSHALL"),
+    "NEAR_LEASE",  # a new subscription drops the 100,000 watches of the old one at once
 }
 
 LONG = [b"%0*d" % (MAX_KEY_BYTES, number) for number in range(MAX_ARGUMENTS - 1)]
