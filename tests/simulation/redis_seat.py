@@ -67,8 +67,9 @@ class RedisSeat:
         self._here = Here(node.name)
         context: Any = FakeContext(network, node, wake)
         tracker = Tracker(lambda number, push: None)
+        poller, address = cast(Any, _NoPoller()), node.settings.listen
         self._operations = Operations(
-            context, cast(Any, _NoPoller()), node.settings.listen, None, self, self._here, tracker
+            context, poller, address, None, self, self._here, tracker, node.clock, lambda: True
         )
         client = f"{node.name}-{node.boot:<8}".encode()[:8]
         self._operations._client = self._operations._session.client = client
@@ -110,7 +111,9 @@ class RedisSeat:
         for connection in self._connections:
             while connection.unread:
                 connection.lane.take(connection.unread.popleft())
-        for run in operations.turn(True):
+        operations.resumable += operations.turn(True)
+        while operations.resumable:
+            run = operations.resumable.popleft()
             run.lane.resume(run)
         for connection in self._connections:
             self._flush(connection)

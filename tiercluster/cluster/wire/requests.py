@@ -313,4 +313,4 @@ class ReplicaKeys(Fields):
     slots: tuple[int, ...]
     slot: int
     word: int
-    shape: ClassVar[str] = "p N u u"
+    shape: ClassVar[str] = "y N u u"

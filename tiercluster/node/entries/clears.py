@@ -29,7 +29,7 @@ class Mark:
 
     @property
     def namespace(self) -> bytes:
-        return self.prefix[: 1 + self.prefix[0]] if self.prefix else b""
+        return self.prefix[: 1 + self.prefix[0]]
 
 
 class Clears:

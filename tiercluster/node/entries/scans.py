@@ -19,7 +19,6 @@ from .walk import END, PAGE, Listing, Walk
 LAST = -1  # in place of the next cursor
 
 _NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
-_NO_NAMESPACE = Status.BAD_REQUEST, Refusal("a prefix must begin with a whole namespace"), b""
 _MANY_MARKS = Status.RETRY, Refusal("too many prefix deletes are under way"), b""
 
 
@@ -45,8 +44,6 @@ class ScanVerbs:
     def scan(self, asked: Scan, origin: Origin, now: float) -> Answered | None:
         """A page of keys; it may be longer than ``limit``, or empty. A cursor is a position without
         the namespace: ``slot << 24 | hash``."""
-        if not asked.prefix or len(asked.prefix) <= asked.prefix[0]:
-            return _NO_NAMESPACE
         if not 0 <= asked.cursor < SLOTS << TAG_BITS:
             return _NO_CURSOR
         slot, tag = divmod(asked.cursor, 1 << TAG_BITS)
@@ -72,8 +69,6 @@ class ScanVerbs:
     def delete_prefix(self, asked: DeletePrefix, origin: Origin, now: float) -> Answered | None:
         """With cursor 0, delete the keys here and on the replicas. With the cursor that this
         returns, count them, a page at a time. Entries that cannot be read are not counted."""
-        if asked.prefix and len(asked.prefix) <= asked.prefix[0]:
-            return _NO_NAMESPACE
         if asked.cursor:
             return self._count(asked.cursor, origin, now) if asked.cursor > 0 else _NO_CURSOR
         store, slots = self._store, self._owned()

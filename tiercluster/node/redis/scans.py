@@ -1,14 +1,13 @@
 """The commands that concern all keys: SCAN, KEYS, DBSIZE and FLUSHDB.
 
-A scan visits the owners one by one. A cursor has the node's position in the scan in its high bits,
-and the node's own cursor in its low bits.
+A scan visits the owners one by one. A cursor has the ring version, the node's place among those that
+serve, and the node's own cursor. If keys have changed owner since, the scan begins again: one may
+have moved from a node that is still to come to one that is done.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from xxhash import xxh3_64_intdigest
+from collections.abc import Callable, Sequence
 
 from tiercluster.cluster.errors import Unavailable
 from tiercluster.cluster.routing.router import Router
@@ -23,14 +22,15 @@ from .resp import OK, CommandError
 from .talk import Here, Script, Steps, Talk
 from .values import PREFIX
 
-CURSOR_BITS, PLACE_BITS = 40, 22  # 62 together: clients keep a cursor in a signed 64-bit integer
-MAX_CHANGES = 100  # ring changes during one FLUSHDB
+# 62 together: clients keep a cursor in a signed 64-bit integer.
+RING_BITS, PLACE_BITS, CURSOR_BITS = 17, 11, 34
+MAX_CHANGES = 100  # ring changes during one command
 USUAL_COUNT = 10
 
 
 def scan(talk: Talk, args: list[bytes]) -> Script:
     at = int(args[0]) if args[0].isdigit() and len(args[0]) < 20 else -1
-    if not 0 <= at < 1 << (CURSOR_BITS + PLACE_BITS):
+    if not 0 <= at < 1 << (RING_BITS + PLACE_BITS + CURSOR_BITS):
         raise CommandError("ERR invalid cursor")
     count, pattern, has_type = _scan_options(args[1:])
     if not has_type:
@@ -60,22 +60,32 @@ def _scan_options(given: list[bytes]) -> tuple[int, bytes, bool]:
 
 
 def keys(talk: Talk, args: list[bytes]) -> Script:
-    with LongAnswer(talk) as answer:
-        page, at = yield from _page(talk.here, args[0], 0, MAX_SCAN_PAGE)
-        answer.extend(page)
-        while at:
-            page, at = yield from _page(talk.here, args[0], at, MAX_SCAN_PAGE)
-            answer.extend(page)
-        return answer.whole()
+    for _ in range(MAX_CHANGES):
+        with LongAnswer(talk) as answer:
+            if (yield from _all_pages(talk.here, args[0], answer.extend)):
+                return answer.whole()
+    raise too_busy()
 
 
 def dbsize(talk: Talk, args: list[bytes]) -> Script:
-    page, at = yield from _page(talk.here, b"*", 0, MAX_SCAN_PAGE)
-    count = len(page)
-    while at:
-        page, at = yield from _page(talk.here, b"*", at, MAX_SCAN_PAGE)
-        count += len(page)
-    return count
+    counts: list[int] = []
+    for _ in range(MAX_CHANGES):
+        if (yield from _all_pages(talk.here, b"*", lambda page: counts.append(len(page)))):
+            return sum(counts)
+        counts.clear()
+    raise too_busy()
+
+
+def _all_pages(here: Here, pattern: bytes, take: Callable[[list[bytes]], object]) -> Steps[bool]:
+    """False if keys changed owner meanwhile, so that some may have been taken twice."""
+    ring, at = here.router.tier_map.ring_version, 0
+    while True:
+        page, at = yield from _page(here, pattern, at, MAX_SCAN_PAGE)
+        take(page)
+        if here.router.tier_map.ring_version != ring:
+            return False
+        if not at:
+            return True
 
 
 def flushdb(talk: Talk, args: list[bytes]) -> Script:
@@ -95,19 +105,16 @@ def _flush(here: Here, router: Router) -> Steps[Router]:
     """Delete the keys on every owner, stopping if the ring changes. Return the newest map."""
     ring = router.tier_map.ring_version
     for node in _serving(router):
-        cursor = 0
-        while cursor >= 0:
-            operation = DeletePrefixOp(node, PREFIX, cursor)
-            try:
-                yield operation
-            except Unavailable:
-                if node in _serving(here.router):
-                    raise
-                return here.router
-            newest = operation.router or router
-            if newest.tier_map.ring_version != ring:
-                return newest
-            cursor = operation.count.cursor
+        operation = DeletePrefixOp(node, PREFIX, 0)
+        try:
+            yield operation
+        except Unavailable:
+            if node in _serving(here.router):
+                raise
+            return here.router
+        newest = operation.router or router
+        if newest.tier_map.ring_version != ring:
+            return newest
     return router
 
 
@@ -115,19 +122,20 @@ def _page(here: Here, pattern: bytes, at: int, count: int) -> Steps[tuple[list[b
     """The matching keys from a cursor on, and the next cursor; 0: the end."""
     if len(pattern) > MAX_PATTERN_BYTES:
         raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
-    place, cursor = divmod(at, 1 << CURSOR_BITS)
-    nodes = sorted((_place(node), node) for node in _serving(here.router))
-    left = [one for one in nodes if one[0] >= place]
-    if not left:
-        return [], 0
-    found, node = left[0]
-    operation = ScanOp(node, PREFIX + prefix_of(pattern), cursor if found == place else 0, count)
+    nodes, ring = _serving(here.router), here.router.tier_map.ring_version
+    first = ring % (1 << RING_BITS) << PLACE_BITS | 1  # above 0, which ends a scan
+    node_at, cursor = divmod(at, 1 << CURSOR_BITS)
+    if not 0 <= node_at - first < len(nodes):
+        node_at, cursor = first, 0
+    operation = ScanOp(nodes[node_at - first], PREFIX + prefix_of(pattern), cursor, count)
     yield operation
     page = operation.page
+    if (operation.router or here.router).tier_map.ring_version != ring:
+        return [], node_at << CURSOR_BITS | cursor  # this node's map is about to change, too
     if page.cursor >= 0:
-        after = (found << CURSOR_BITS) + page.cursor
+        after = node_at << CURSOR_BITS | page.cursor
     else:
-        after = left[1][0] << CURSOR_BITS if len(left) > 1 else 0
+        after = node_at + 1 << CURSOR_BITS if node_at + 1 - first < len(nodes) else 0
     return (yield from _matching(pattern, page.keys)), after
 
 
@@ -140,11 +148,6 @@ def _matching(pattern: bytes, wires: Sequence[bytes]) -> Steps[list[bytes]]:
         yield None
         found += [key[1:] for key in wires[at : at + count] if is_match(key, 1)]
     return found
-
-
-def _place(node: str) -> int:
-    """A node's position in every scan: above 0, and stable across membership changes."""
-    return xxh3_64_intdigest(node.encode()) % ((1 << PLACE_BITS) - 1) + 1
 
 
 def _serving(router: Router) -> list[str]:

@@ -171,7 +171,7 @@ class ReplicationReceiver:
         self.messages += 1
         self._replica_state.witness.heard(asked.node, now)
         self._take_ops(asked, body, now)
-        if asked.cleared:
+        if asked.cleared and asked.prefix:
             table = enumerate(self._replica_state.table)
             its = {slot for slot, holders in table if holders[:1] == (asked.node,)}
             slots = sorted(its.intersection(asked.cleared))

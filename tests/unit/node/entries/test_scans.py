@@ -86,13 +86,10 @@ def test_a_key_that_a_scan_could_not_list_does_not_come_back_with_its_tier(tier:
     [
         Scan(b"\0", -2, 10),
         Scan(b"\0", 2**62, 10),
-        Scan(b"", 0, 10),
-        Scan(b"\5ns", 0, 10),
         DeletePrefix(b"\0", -2),
-        DeletePrefix(b"\5ns", 0),
     ],
 )
-def test_an_impossible_cursor_or_prefix_is_refused(asked: Scan | DeletePrefix) -> None:
+def test_an_impossible_cursor_is_refused(asked: Scan | DeletePrefix) -> None:
     world = World()
     assert world.answers[world.send(asked)][0] is Status.BAD_REQUEST
 
