@@ -76,3 +76,4 @@ nav:
       - decisions/0022-bulk-loads.md
       - decisions/0023-full-disk.md
       - decisions/0024-events-and-effects.md
+      - decisions/0025-complete-slots.md
