@@ -146,7 +146,8 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.GET: lambda: plain(
         wire.Get(KEYS, True), wire.Get(KEYS, False, True), wire.Get(BIG_KEYS * 1250)
     ),
-    Kind.REPLICA_GET: lambda: plain(wire.Get(KEYS, True)),
+    Kind.REPLICA_GET: lambda: plain(wire.ReplicaGet(KEYS)),
+    Kind.REPLICA_KEYS: lambda: plain(wire.ReplicaKeys(b"", tuple(range(1024)), 0, 0)),
     Kind.WATCH_GET: lambda: plain(wire.NearLease(0), wire.WatchGet(KEYS, b"12345678")),
     Kind.NEAR_LEASE: lambda: plain(
         wire.NearLease(0),

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tiercluster.cluster.calls.members import Scanning, delete_prefix, serving, went_down
+from tiercluster.cluster.calls.members import Scanning, delete_prefix
 from tiercluster.cluster.calls.on_error import Swallowed
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Script, Step
-from tiercluster.cluster.errors import TierclusterError, Unavailable
+from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.keys import Space
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.session.operation import Operation
@@ -52,15 +52,8 @@ def _api(space: Space) -> Api:
 def _scanned(api: Api, prefix: str) -> Script[list[str]]:
     """As `Client.scan` does it."""
     scanning, listed = Scanning(api, prefix, None, None), []
-    for node in (yield from serving(api)):
-        cursor = 0
-        while cursor >= 0:
-            try:
-                keys, cursor = yield from scanning.page(node, cursor)
-            except Unavailable as error:
-                yield from went_down(api, node, error)
-                break
-            listed += keys
+    while not scanning.is_done:
+        listed += yield from scanning.page()
     return listed
 
 

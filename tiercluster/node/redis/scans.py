@@ -1,8 +1,8 @@
 """The commands that concern all keys: SCAN, KEYS, DBSIZE and FLUSHDB.
 
-A scan visits the owners one by one. A cursor has the ring version, the node's place among those that
-serve, and the node's own cursor. If keys have changed owner since, the scan begins again: one may
-have moved from a node that is still to come to one that is done.
+A scan visits the owners one by one. A cursor has the ring version, the node's place among those
+that serve, and the node's own cursor. If keys have changed owner since, the scan begins again: one
+may have moved from a node that is still to come to one that is done.
 """
 
 from __future__ import annotations
@@ -80,12 +80,13 @@ def _all_pages(here: Here, pattern: bytes, take: Callable[[list[bytes]], object]
     """False if keys changed owner meanwhile, so that some may have been taken twice."""
     ring, at = here.router.tier_map.ring_version, 0
     while True:
-        page, at = yield from _page(here, pattern, at, MAX_SCAN_PAGE)
+        page, after = yield from _page(here, pattern, at, MAX_SCAN_PAGE)
         take(page)
-        if here.router.tier_map.ring_version != ring:
+        if here.router.tier_map.ring_version != ring or after == at > 0:
             return False
-        if not at:
+        if not after:
             return True
+        at = after
 
 
 def flushdb(talk: Talk, args: list[bytes]) -> Script:

@@ -148,7 +148,7 @@ def test_of_a_write_that_may_be_forgotten_no_retry_is_told_that_it_was_refused(
 def test_a_clear_by_an_old_map_learns_of_the_members_that_came_since() -> None:
     """A client that clears asks every member of its map. The refusal tells it about the others."""
     world = CoreWorld()
-    fields = DeletePrefix(b"", 0)
+    fields = DeletePrefix(b"\0", 0)
     assert world.ask(1, fields, version=1).status is Status.STALE_MAP
     assert world.ask(2, fields, version=2).status is Status.OK
 
@@ -183,7 +183,7 @@ def test_that_the_keys_had_moved_is_said_once() -> None:
     world = CoreWorld()
     world.core._pipeline._writes.begin(CLIENT, 7, 200.0, world.now)
     world.core._pipeline._writes.finish(CLIENT, 7, SavedAnswer(Status.MOVED, Refusal("moved"), b""))
-    clear = DeletePrefix(b"", 0)
+    clear = DeletePrefix(b"\0", 0)
     again = Request(Kind.DELETE_PREFIX, 8, world.map.version, 200_000, CLIENT, False, clear, b"")
     world.step(Requested(b"new", replace(again, prior=7)))
     assert world.replies[b"new", 8].status is Status.OK
