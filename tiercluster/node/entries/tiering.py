@@ -32,6 +32,7 @@ from .store import EntryStore
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
 FULL_LEAVING_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
+MOST_DEMOTED = 1500  # between two ticks, about 15 ms; then writers wait for the next
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
@@ -54,6 +55,7 @@ class Tiering:
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = 0
         self.was_full = False
+        self._may_demote = MOST_DEMOTED
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (
@@ -87,6 +89,7 @@ class Tiering:
     def tick(self, now: float) -> None:
         self.retention.tick()
         self._charge_index()
+        self._may_demote = MOST_DEMOTED
         self.make_room(now)
         self.backpressure.release(now)
 
@@ -97,7 +100,8 @@ class Tiering:
         store, leaving = self._store, self._packed.leaving
         hot, admission = store.hot, self.retention.admission
         policy, room = hot.policy, hot.capacity - self._index_in_hot
-        while policy.size_bytes > room and (row := policy.victim()):
+        while policy.size_bytes > room and self._may_demote and (row := policy.victim()):
+            self._may_demote -= 1
             victim = hot.entry(row)
             slot = slot_of(victim.key)
             if admission and policy.is_new(row) and not admission.admits(victim.key):
@@ -106,8 +110,8 @@ class Tiering:
                 self.demote(victim, slot, now)
         excess = self._above(LEAVING_SHARE)
         if excess <= 0 and not leaving.size_bytes:
-            self.was_full = False
-            return False
+            self.was_full = self.is_overfull
+            return self.was_full
         if COLD in self._tier_health.writable:
             self._writer.write(excess, now)
             self._drop_overflow(MOST_LENT_BYTES, "dropped_disk_too_slow")
@@ -200,15 +204,24 @@ class Tiering:
 
     @property
     def is_full(self) -> bool:
-        """Whether memory is full of blocks that the disk has not taken yet."""
-        is_above = self._packed.leaving.size_bytes > FULL_LEAVING_BYTES
-        return (is_above or self._above(FULL_SHARE) > 0) and COLD in self._tier_health.writable
+        """Whether memory is full of entries that the next tier has not taken yet."""
+        is_above = (
+            self._packed.leaving.size_bytes > FULL_LEAVING_BYTES or self._above(FULL_SHARE) > 0
+        )
+        return (is_above and COLD in self._tier_health.writable) or self.is_overfull
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether hot is above its limit until the next tick: one value may displace thousands."""
+        return not self._may_demote and self._store.hot.size_bytes > self.room_bytes[HOT]
 
     @property
     def pressure(self) -> int:
         """What this node cannot take now, as `Pressure` flags."""
         writable, leaving = self._tier_health.writable, self._packed.leaving.size_bytes
         flags = Pressure.MARKS * (self._store.clears.count >= 2 * MOST_MARKS)
+        waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
+        flags |= _pressure_of(waiting) | Pressure.BUSY * (waiting > 0)
         if COLD not in writable:  # half of a tier is kept for what is on its way, and for writes
             in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
             in_warm = WARM in writable and self._above(2) < 0
@@ -216,11 +229,9 @@ class Tiering:
         excess = self._above(LEAVING_SHARE)
         if excess <= 0 and not leaving:
             return flags
-        lent = max(0, self._above()) + leaving
         is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
         flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
-        flags |= Pressure.BEHIND * (lent > MOST_LENT_BYTES // 8)
-        return flags | Pressure.FULL * (lent > MOST_LENT_BYTES // 2)
+        return flags | _pressure_of(waiting + max(0, self._above()) + leaving)
 
     # --- up -------------------------------------------------------------------------------------
 
@@ -237,3 +248,8 @@ class Tiering:
         self._packed.forget(key, slot)
         self.promoted += 1
         self.make_room(now)
+
+
+def _pressure_of(lent_bytes: int) -> int:
+    is_behind, is_full = lent_bytes > MOST_LENT_BYTES // 8, lent_bytes > MOST_LENT_BYTES // 2
+    return Pressure.BEHIND * is_behind | Pressure.FULL * is_full

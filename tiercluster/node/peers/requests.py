@@ -33,7 +33,7 @@ class PeerRequests:
         self._asked: dict[int, _Pending] = {}
         self._bytes = 0
         self._token = 0
-        self.failures = 0
+        self.failures = self.refused = 0
 
     def ask(
         self,
@@ -48,6 +48,7 @@ class PeerRequests:
         """Send a request. False, without a call of ``finish``, if too much is in progress.
         ``patience_s`` extends the usual deadline, for an answer that may need a disk."""
         if len(self._asked) >= MAX_ASKED or self._bytes + len(body) > MAX_BYTES:
+            self.refused += 1
             return False
         self._token += 1
         due = now + max(self._deadline_s, patience_s)

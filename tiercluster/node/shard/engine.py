@@ -249,7 +249,9 @@ class ShardEngine:
         is_idle = (
             (self._queue.is_idle and self._peers.is_idle and not self._reads.ready)
             and (self._writer.is_idle and not self._tiering.backpressure.waiting)
-            and not (self._purge.is_ready or self._second_chance.is_needed)
+            and not (
+                self._purge.is_ready or self._second_chance.is_needed or self._tiering.is_overfull
+            )
             and (self._refill.is_idle and not self._receiver.is_asking)
             and self._drains.is_idle
         )
@@ -257,7 +259,8 @@ class ShardEngine:
 
     def is_ready(self, now: float) -> bool:
         """True if background work waits only for the next turn."""
-        return bool(self._reads.ready) or self._purge.is_ready or self._refill.is_ready(now)
+        is_due = bool(self._reads.ready) or self._purge.is_ready or self._tiering.is_overfull
+        return is_due or self._refill.is_ready(now)
 
     @property
     def is_whole(self) -> bool:
@@ -273,7 +276,9 @@ class ShardEngine:
     def is_still(self) -> bool:
         """True if no I/O or effect is pending, so an answered read needs no follow-up."""
         is_idle = self._queue.is_idle and self._writer.is_idle and self._peers.is_idle
-        return is_idle and not (self._effects.waiting or self._reads.ready)
+        return is_idle and not (
+            self._effects.waiting or self._reads.ready or self._tiering.is_overfull
+        )
 
     def tick(self, now: float) -> None:
         """Run what is due: deadlines, a slice of the sweep, of each drain and of each walk."""
@@ -359,6 +364,7 @@ class ShardEngine:
             ("cold_reads_shed", self._reads.shed),
             ("cold_operations_shed", self._queue.sheds),
             ("peer_failures", self._peers.failures),
+            ("peer_requests_refused", self._peers.refused),
             ("near_invalidations", self.invalidations.count),
             ("near_told", self.invalidations.told),
             ("leases", self.locks.table.count),

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from tests.unit.node.shard_world import NOISE, World, fill, key, noise, only, put
+import pytest
+
+from tests.unit.node.shard_world import CLIENT, NOISE, World, counter, fill, key, noise, only, put
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.routing.ring import SLOTS
-from tiercluster.cluster.wire import Get, Mode
+from tiercluster.cluster.wire import Get, Kind, Mode, Request, Status
 from tiercluster.node.cold_messages import ColdRead, ColdWrite
+from tiercluster.node.effects import Origin
+from tiercluster.node.entries import tiering
 from tiercluster.node.entries.directory import VERSION_SHIFT
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
@@ -116,3 +120,20 @@ def test_a_write_that_waits_while_another_node_owns_the_slot_does_not_come_back(
     added = world.store("k", b"2", Mode.ADD)
     assert added > 0
     assert world.get("k") == b"2"
+
+
+def test_a_value_that_displaces_thousands_does_so_over_several_turns(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World(is_alone=True)
+    for number in range(4000):
+        world.store(number, b"v")
+    monkeypatch.setattr(tiering, "MOST_DEMOTED", 50)
+    world.tick()
+    before, value = counter(world, "demoted"), noise(0, 60_000)
+    request = Request(Kind.STORE, 0, 1, 0, CLIENT, False, put(key("large"), value), value)
+    assert world.shard.handle(request, Origin(b"me", 0, Kind.STORE), world.now) is None
+    assert counter(world, "demoted") == before + 50
+    world.run()
+    assert world.answers[0][0] is Status.OK
+    assert world.shard._store.hot.size_bytes <= MiB
