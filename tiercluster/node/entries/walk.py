@@ -115,7 +115,8 @@ class Walk:
         add their keys in incomplete slots, or with ``everywhere`` in all."""
 
         def arrived(now: float) -> None:
-            mine, incomplete = self._own_keys(listing, now), self._store.completeness.incomplete
+            mine = self._own_keys(listing, now)
+            incomplete = before | self._store.completeness.incomplete
             doubtful = [
                 slot
                 for slot in (listing.slots if everywhere or incomplete else ())
@@ -134,6 +135,8 @@ class Walk:
 
             self._replicas.keys(listing.prefix, doubtful, listing.first, joined, now)
 
+        # A refill may end while the page is read. The keys that it brought are not on the page.
+        before = set(self._store.completeness.incomplete)
         self.read(listing, arrived, now)
 
     def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:

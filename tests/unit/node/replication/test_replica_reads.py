@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, put
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.routing.ring import SLOTS, slot_of
 from tiercluster.cluster.wire import (
     LEFT_OUT,
     Delete,
@@ -205,3 +205,20 @@ def test_a_merged_read_leaves_out_what_a_failing_tier_cannot_give() -> None:
     names = tuple(cluster.fill(cluster.keys_of("n1", "n2", count=40), size=10))
     cluster.ask("n1", Fault("warm", "eio", 0.0, 1.0))
     assert cluster.ask("n1", Get(names, at_once=True))[1] == Values((LEFT_OUT,) * 40, bytes(40))
+
+
+def test_a_slot_that_becomes_complete_while_its_page_is_read_is_listed_whole() -> None:
+    cluster = Cluster()
+    values = cluster.fill(cluster.keys_of("n1", "n2", count=80))
+    without_refill(cluster).recover("n1", Tier.HOT)
+    cluster["n1"].holds_cold = True
+    rid = cluster.send("n1", Scan(b"\0", 0, 1000))
+    cluster.release()
+    cluster.tick()
+    cluster["n1"].shard._store.completeness.complete(range(SLOTS))  # as that refill ends
+    cluster["n1"].holds_cold = False
+    cluster.run()
+    page = cluster.answers[rid][1]
+    assert isinstance(page, Page)
+    end = page.cursor >> 24 if page.cursor >= 0 else SLOTS
+    assert set(page.keys) >= {name for name in values if slot_of(name) < end} != set()
