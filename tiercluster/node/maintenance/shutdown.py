@@ -40,7 +40,8 @@ _SERVING, _CLOSING, _OVER = _Phase.SERVING, _Phase.CLOSING, _Phase.OVER  # asked
 
 
 class Shutdown:
-    """``wall_offset_s``: the wall clock minus the monotonic one."""
+    """``wall_offset_s``: the wall clock minus the monotonic one. ``unsaved``: the entries that the
+    next process will lack, if this node owned keys to the end."""
 
     def __init__(
         self, store: EntryStore, tiering: Tiering, writer: BlockWriter, queue: ColdQueue,
@@ -54,7 +55,7 @@ class Shutdown:
         self._incarnation = incarnation
         self._phase = _Phase.SERVING
         self._deadline = 0.0
-        self._swept = 0
+        self._swept = self.unsaved = 0
         self._work: list[Evacuation] = []
         self.wall_offset_s = 0.0
 
@@ -117,7 +118,9 @@ class Shutdown:
         self._phase = _Phase.CLOSING
         store = self._store
         marker, index = None, b""
-        if self._cold_is_usable and self._writer.is_idle:
+        self.unsaved = store.held if any(store.directory.owned) else 0
+        if self._cold_is_usable:  # the index does not know the blocks of a write under way
+            self.unsaved = max(0, self.unsaved - store.packed.disk.count)
             marker = (self._incarnation, store.tier_health.generation(COLD))
             index = saved(store, self.wall_offset_s)
         self._queue.serve(lambda token: ColdClose(token, marker, index), self._closed, now)

@@ -102,6 +102,11 @@ class ShardCore:
         """True once a requested stop is complete."""
         return self._heartbeats.is_leaving and self._engine.is_stopped
 
+    @property
+    def unsaved(self) -> int:
+        """How many entries the stop could not save or hand over."""
+        return self._engine.unsaved
+
     def step(self, event: events.Event, now: float) -> list[Effect]:
         """Handle one event. Its effects must be carried out in order, before the next event."""
         gap_s, self._last_moment = now - self._last_moment, now

@@ -329,6 +329,10 @@ class ShardEngine:
     def is_stopped(self) -> bool:
         return self._stopping.is_over
 
+    @property
+    def unsaved(self) -> int:
+        return self._stopping.unsaved
+
     # --- effects and figures --------------------------------------------------------------------
 
     def take_effects(self) -> list[EngineEffect]:

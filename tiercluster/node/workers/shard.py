@@ -201,6 +201,9 @@ class ShardWorker:
             now = time.monotonic()
             if core.has_work or now >= core.due:
                 drive(core, self, TurnEnded(len(ready) > requests), now)
+        if core.unsaved:
+            remedy = "keep the cold tier in service, and raise stop_grace_s"
+            log.warning("entries_not_saved", entries=core.unsaved, remedy=remedy)
 
     def _hear_workers(self, ready: dict[Any, int], now: float) -> None:
         """Handle the control worker, the cold process, and the shell's own timers."""

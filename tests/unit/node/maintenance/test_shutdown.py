@@ -107,3 +107,18 @@ def test_a_store_that_cannot_be_opened_is_out_at_once() -> None:
     world.shard.wipe_cold(world.now)
     world.run()
     assert ColdOpen(1, wipe=True) in world.cold.log
+
+
+def test_a_stop_whose_grace_ends_amid_a_write_keeps_what_is_on_the_disk() -> None:
+    world = World(is_alone=True)
+    fill(world, 100)
+    on_disk = [number for number in range(100) if world.place(number) == "cold"]
+    world.hold_cold = True
+    world.shard.begin_stop(world.now, 0.2)
+    world.tick(0.01, 22)
+    world.hold_cold = False
+    world.run()
+    assert world.shard.is_stopped
+    assert world.shard.unsaved == 100 - len(on_disk)
+    restarted(world)
+    assert [number for number in range(100) if world.get(number) == noise(number)] == on_disk != []
