@@ -253,7 +253,8 @@ class Coordinator:
         is_caught_up, incarnation = self._consensus.is_caught_up, self._membership.incarnation
         if takes_part and is_caught_up:
             desires += self._peers.desires(incarnation)
-            desires += self._copies.desires(map_, incarnation, now, self._peers.patience)
+            have_all = self._rebalance.serving_have_all(map_)
+            desires += self._copies.desires(map_, incarnation, now, self._peers.patience, have_all)
             desires += self._rebalance.desires(map_)
             desires += self._rebalance.going_desires(map_, self.is_stopping)
         own_desires, actions = self._lifecycle.desires(self._state, is_caught_up, now, wall)

@@ -52,6 +52,9 @@ class Rebalancer:
         command = Rebalanced(id="", by=self._node, known=version)
         return [Desire("rebalance", version, command)]
 
+    def serving_have_all(self, tier_map: TierMap) -> bool:
+        return all(self._has_all(member, tier_map.version) for member in tier_map.serving)
+
     def _has_all(self, member: Member, version: int) -> bool:
         """Whether it has reported all copies that this map version assigns to it."""
         return self._whole.get(member.id) == (member.incarnation, version)

@@ -37,20 +37,28 @@ class ReplicaHealth:
         self._together_after_s: dict[str, float] = {}  # of peers that were apart
         self._apart: frozenset[str] = frozenset()  # from this node, in the last map seen
         self._damper = ReplicaDamper()
-        self._is_whole = False
+        self._is_whole = self._is_full = False
         self._told_version = 0  # of the map in the shard's last report
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is filling
         self._phase_version, self._phase_at = 0, 0.0
 
     def shard_turned(self, turn: ShardTurn) -> None:
         self._told_version = turn.version
-        self._unreachable, self._is_whole = turn.unreachable, turn.whole or turn.is_full
+        self._unreachable, self._is_whole = turn.unreachable, turn.whole
+        self._is_full = turn.is_full
         self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
     def desires(
-        self, tier_map: TierMap, incarnation: str, now: float, patience: float = 1.0
+        self,
+        tier_map: TierMap,
+        incarnation: str,
+        now: float,
+        patience: float = 1.0,
+        others_have_all: bool = True,
     ) -> list[Desire]:
-        """The commands that the map lacks; ``incarnation`` is this node's."""
+        """The commands that the map lacks; ``incarnation`` is this node's. A node that cannot be
+        filled serves only if ``others_have_all``: two such nodes might push the only complete
+        holder out of a slot."""
         me = tier_map.member(self._node)
         if me is None or me.incarnation != incarnation or tier_map.copies == 1:
             return []
@@ -60,7 +68,8 @@ class ReplicaHealth:
         self._note_apart(tier_map, now)
         found = []
         is_filled = me.filling and not is_new(tier_map, me)
-        if is_filled and (self._has_all(me, tier_map) or now > self._phase_at + FILL_PATIENCE_S):
+        gives_up = self._is_full or now > self._phase_at + FILL_PATIENCE_S
+        if is_filled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
             facts = evidence(whole=int(self._is_whole))
             filled = NodeFilled(id="", by=self._node, node=self._node, incarnation=incarnation,
                                 known=tier_map.version, evidence=facts)  # fmt: skip

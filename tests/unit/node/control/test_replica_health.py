@@ -141,3 +141,11 @@ def test_a_node_that_nobody_reports_replaces_all_replicas_that_confirm_nothing()
     watch = ReplicaHealth("n1")
     watch.shard_turned(turn(1.0, "n2", "n3"))
     assert len(wanted(watch, map_of(N1, N2, N3), 1.0)) == 2
+
+
+def test_a_node_without_room_serves_only_if_those_that_serve_lack_nothing() -> None:
+    watch, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
+    watch.shard_turned(replace(turn(10.0), is_full=True))
+    for now in (10.0, 11.0 + FILL_PATIENCE_S):
+        assert watch.desires(tier_map, "i1", now, others_have_all=False) == []
+        assert len(wanted(watch, tier_map, now)) == 1
