@@ -48,6 +48,7 @@ class Listing:
     heads: bool = True
     enough: int = PAGE
     most: int = PAGE
+    gives_up: bool = True  # entries in a tier that is out; else the page is not known
     end: int = END
     looks: int = LOOKS
     hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
@@ -143,8 +144,11 @@ class Walk:
         """Entries in a tier that is out are given up. Else they could return with it, after a scan
         and a delete of all that it found, or beside a replica that was filled without them."""
         store, keys = self._store, []
+        is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
+        if not listing.gives_up and (is_hot_out or OUT in listing.seen.values()):
+            return None
         for slot, entry in listing.hot:
-            if store.tier_health.live[HOT] != NOT_LIVE:
+            if not is_hot_out:
                 keys += [entry.key] * store.is_visible(entry, slot, now)
             elif store.place_of(entry.key, slot, now) == HOT:
                 store.directory.remove(entry.key, slot)

@@ -24,6 +24,7 @@ from tiercluster.node.entries.sight import GONE, Found, Keys, Seen, Unknown
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.walk import END, Listing, Walk
+from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import REMOTE
 
@@ -31,6 +32,7 @@ from .replica_reads import ReplicaReads
 from .sender import ReplicationSender
 
 MOST_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not wait long
+OUTAGE_S = 30.0  # a tier that is out may have the only copies, and is waited for this long
 PAUSE_S = 0.05  # after a page that could not be read
 
 _SELF = ""  # in place of a node
@@ -68,6 +70,7 @@ class Refill:
         self._replicas = replicas
         self._sender = sender
         self._fills: dict[str, _Fill] = {}
+        self._all_in_at = 0.0  # when no tier with entries was out
         self.entries = self.bytes = 0
 
     def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
@@ -100,6 +103,9 @@ class Refill:
 
     def tick(self, now: float) -> None:
         """Take one step of each refill."""
+        live = self._store.tier_health.live
+        if not any(self._store.count(place) for place, one in enumerate(live) if one == NOT_LIVE):
+            self._all_in_at = now
         if self._completeness.incomplete and _SELF not in self._fills:
             self._begin_own(now)
         for node, fill in list(self._fills.items()):
@@ -126,6 +132,7 @@ class Refill:
             fill.position = 0
         fill.page = sorted(slot for slot in fill.tickets if slot >= fill.position >> WORD_BITS)
         listing = Listing(b"", fill.page, fill.position, False, PORTION, PORTION)
+        listing.gives_up = now > self._all_in_at + OUTAGE_S
         listed = partial(self._listed, fill, listing.seen)
         if fill.node:
             self._walk.keys(listing, listed, now)

@@ -10,7 +10,7 @@ from tiercluster.cluster.wire import DeletePrefix, Kind, Status
 from tiercluster.node.entries import tiering
 from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.messages import DrainDone
-from tiercluster.node.replication.refill import MOST_AHEAD_BYTES
+from tiercluster.node.replication.refill import MOST_AHEAD_BYTES, OUTAGE_S
 from tiercluster.node.replication.stand_ins import RESTART_S
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import FORCED, STOPPED, TIERS, AdminState, NodeState, Tier
@@ -57,6 +57,7 @@ def test_an_owner_without_room_passes_on_what_its_other_replica_has() -> None:
     cluster.change("n3", state=NodeState.DOWN)
     cluster.settle()
     cluster.fail("n1", Tier.COLD)
+    cluster.tick(OUTAGE_S)
     cluster.change("n3", state=NodeState.UP, incarnation="n3#2", filling=True)
     cluster.settle()
     assert {node for node, _ in cluster.lacking(values)} == {"n1"}
@@ -218,3 +219,16 @@ def test_the_others_copy_after_all(why: str) -> None:
         cluster.set_tier("n3", Tier.WARM, admin=AdminState.DRAINING)
     cluster.settle()
     assert "n2" not in {node for node, _ in cluster.lacking(values)}
+
+
+@pytest.mark.parametrize("tier", TIERS)
+def test_a_refill_waits_for_a_tier_that_has_the_only_copies(tier: Tier) -> None:
+    cluster, values = stopped()
+    cluster.fail("n2", tier)
+    cluster.change("n1", state=NodeState.UP, handed_over=False, incarnation="n1#2", filling=True)
+    cluster.settle()
+    cluster.recover("n2", tier, keep=True)
+    cluster.settle()
+    cluster.change("n1", filling=False)
+    cluster.settle()
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
