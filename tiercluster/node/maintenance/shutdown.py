@@ -18,6 +18,7 @@ from tiercluster.node.entries.cold_queue import Answered, ColdQueue
 from tiercluster.node.entries.expiry import ExpirySweep
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
+from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.entry import COLD
 
 from .evacuation import Evacuation, HotEvacuation, WarmEvacuation
@@ -118,12 +119,15 @@ class Shutdown:
         self._phase = _Phase.CLOSING
         store = self._store
         marker, index = None, b""
-        self.unsaved = store.held if any(store.directory.owned) else 0
+        held, on_disk = store.held if any(store.directory.owned) else 0, store.packed.disk.count
+        self.unsaved = held
         if self._cold_is_usable:  # the index does not know the blocks of a write under way
-            self.unsaved = max(0, self.unsaved - store.packed.disk.count)
             marker = (self._incarnation, store.tier_health.generation(COLD))
             index = saved(store, self.wall_offset_s)
-        self._queue.serve(lambda token: ColdClose(token, marker, index), self._closed, now)
 
-    def _closed(self, outcome: Answered, now: float) -> None:
-        self._phase = _Phase.OVER
+        def closed(outcome: Answered, now: float) -> None:
+            self._phase = _Phase.OVER
+            if marker and not isinstance(outcome, Failure):
+                self.unsaved = max(0, held - on_disk)
+
+        self._queue.serve(lambda token: ColdClose(token, marker, index), closed, now)

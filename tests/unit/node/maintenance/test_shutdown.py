@@ -122,3 +122,11 @@ def test_a_stop_whose_grace_ends_amid_a_write_keeps_what_is_on_the_disk() -> Non
     assert world.shard.unsaved == 100 - len(on_disk)
     restarted(world)
     assert [number for number in range(100) if world.get(number) == noise(number)] == on_disk != []
+
+
+def test_a_stop_whose_store_fails_to_close_says_that_nothing_is_saved() -> None:
+    world = only(Tier.COLD)
+    fill(world, 10)
+    world.cold.failing = FailureKind.NO_SPACE
+    stop(world)
+    assert world.shard.unsaved == 10
