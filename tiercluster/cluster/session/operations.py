@@ -174,6 +174,7 @@ class StoreOp(Operation):
 
     kind = Kind.STORE
     is_write = True
+    keeps_ttl = False
 
     def __init__(
         self,
@@ -202,7 +203,9 @@ class StoreOp(Operation):
             keys, datas = picked(keys, part), picked(datas, part)
             flags = bytes(picked(flags, part))
         expected = (self.expected,) if self.mode is _CAS else ()
-        fields = Store(self.mode, keys, tuple(map(len, datas)), flags, (self.ttl,), expected)
+        fields = Store(
+            self.mode, keys, tuple(map(len, datas)), flags, (self.ttl,), expected, self.keeps_ttl
+        )
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
     def take(self, part: Part, reply: Reply) -> Part:

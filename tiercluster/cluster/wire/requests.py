@@ -33,7 +33,8 @@ class Get(Fields):
 @message
 class Store(Fields):
     """The values are in the body. ``ttls`` has one element for all keys, or one per key; None:
-    never expires. ``versions`` is only for CAS."""
+    never expires. ``versions`` is only for CAS. ``keeps_ttl``: a conditional write keeps the
+    expiry of the entry that it replaces, which a touch may have changed without a new version."""
 
     mode: int
     keys: tuple[bytes, ...]
@@ -41,7 +42,8 @@ class Store(Fields):
     flags: bytes
     ttls: tuple[float | None, ...]
     versions: tuple[int, ...] = ()
-    shape: ClassVar[str] = "i K N y t?* V"
+    keeps_ttl: bool = False
+    shape: ClassVar[str] = "i K N y t?* V b"
 
 
 @message

@@ -181,6 +181,8 @@ class WriteVerbs:
             for at in range(count)[part]:
                 key, slot = asked.keys[at], slots[at]
                 if found is None or _is_allowed(asked, at, found[at]):
+                    if asked.keeps_ttl and found and (old := found[at]):
+                        expiries[at] = old.expires
                     record = Record(key, self._next_version(), asked.flags[at], values[at])
                     place = self._put(record, slot, expiries[at], name, now)
                     versions[at] = failed if place == GONE else record.version

@@ -156,17 +156,17 @@ def change(key: bytes, decide: Callable[[Current | None], New | None]) -> Steps[
 
 def _store_after(key: bytes, before: Current | None, new: New) -> Steps[bool]:
     """Store the value unless the key was written since ``before``."""
-    kept = before.ttl if before is not None else None
-    ttl = kept if new.ttl == KEEP else new.ttl
     if before is None:
-        return (yield from store_if(Mode.ADD, key, New(new.data, ttl, new.flags)))
-    return (yield from store_if(Mode.CAS, key, New(new.data, ttl, new.flags), before.version))
+        return (yield from store_if(Mode.ADD, key, new))
+    return (yield from store_if(Mode.CAS, key, new, before.version))
 
 
 def store_if(mode: Mode, key: bytes, new: New, version: int = 0) -> Steps[bool]:
     """Store under the condition of ``mode``; return whether it held."""
     flags = flags_for(new.data) if new.flags is None else new.flags
-    operation = OnceStoreOp(mode, (key,), (new.data,), bytes((flags,)), new.ttl, version)
+    ttl = None if new.ttl == KEEP else new.ttl
+    operation = OnceStoreOp(mode, (key,), (new.data,), bytes((flags,)), ttl, version)
+    operation.keeps_ttl = new.ttl == KEEP
     yield operation
     if operation.versions[0] == UNSTORED:
         raise not_stored()

@@ -237,3 +237,12 @@ def test_what_does_not_fit_into_one_answer_is_left_out_and_the_client_asks_again
     _, values, body = world.answers[world.send(Get((key("b"), key("d"))))]
     assert values == Values((30, 20), bytes(2))
     assert body == b"b" * 30 + b"d" * 20
+
+
+def test_a_cas_that_keeps_the_ttl_does_not_undo_a_touch() -> None:
+    world = World()
+    version = world.store("k", b"1")
+    world.ask(Touch((key("k"),), 9.0))
+    world.ask(Store(int(Mode.CAS), (key("k"),), (1,), b"\0", (None,), (version,), True), b"2")
+    assert world.ask(Peek((key("k"),))).ttls == (9.0,)  # type: ignore[union-attr]
+    assert world.get("k") == b"2"
