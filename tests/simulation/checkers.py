@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 __all__ = ["Call", "Checkers", "Violation"]
 
 MOST_DRIFT = 1e-3  # of a node's clock
-LEARNED_S = 0.5  # until the members have a committed map
 
 
 class Checkers:
@@ -68,7 +67,6 @@ class Checkers:
         self.misses = Misses(loop, keys, self.promises, self.excuses, waits)
         self.reached: set[str] = set()  # caps, and kinds of requests
         self._losses = None if waits else Losses(keys, self.promises)
-        self._ring_changed_at = -INF
         self._moments: dict[str, Callable[[str], None]] = {}
         self._digests: dict[int, str] = {0: ""}
         self._masks: dict[bytes, int] = {}
@@ -88,8 +86,6 @@ class Checkers:
             return
         self._newest = self.copies.newest_map = new
         self.excuses.committed(command, new)
-        if new.ring_version != old.ring_version:
-            self._ring_changed_at = self._loop.now
         if not old.may_have_copies:
             self.promises.unnamed_until = self._loop.now if new.may_have_copies else INF
         if self._losses is not None:
@@ -329,12 +325,9 @@ class Checkers:
             self._judge(parts)
 
     def scan_ended(self, call: Call, outcome: str, listed: set[bytes]) -> None:
-        """A scan asks one member after the other, and promises nothing if keys move between
-        them meanwhile. Whoever scans may have learned of that move late."""
         for part in call.parts:
             part.number = part.key in listed
-        has_moved = self._ring_changed_at >= call.began - LEARNED_S
-        self.ended(call, "unknown" if has_moved else outcome)
+        self.ended(call, outcome)
 
     def _judge(self, parts: list[Call]) -> None:
         for part in parts:
