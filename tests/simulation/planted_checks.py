@@ -130,7 +130,7 @@ CHECK_BUGS: dict[str, Bug] = {
         set_to(Gate, "is_clear", lambda self, slot, request, now: True), 0, only(GROW),
         ("cut", "one_way", "kill", "flap"), every_s=0.5, spikes=0.1),
     "the shortest read waits for no replica": Bug(
-        wrapped(HotReads, "answer", _hasty), 6, only(STALE), ("isolate",), every_s=1.0,
+        wrapped(HotReads, "answer", _hasty), 38, only(STALE), ("isolate",), every_s=1.0,
         spikes=0.0, clients=10, mute=COPIES),
     "a batch in another order": Bug(
         wrapped(Gathering, "answer", _in_another_order), 5, only("another key's value")),

@@ -106,7 +106,7 @@ COPY_BUGS: dict[str, Bug] = {
     "copies taken from who owns no more": Bug(
         wrapped(ReplicationReceiver, "_refusal", _from_anybody), 36, only(OLDER),
         ("crash", "kill", "past"), every_s=1.0, replicas=3, spikes=0.2),
-    "eras that do not rise": Bug(wrapped(ReplicaState, "_begin", _same_era), 1, only(OLDER),
+    "eras that do not rise": Bug(wrapped(ReplicaState, "_begin", _same_era), 44, only(OLDER),
         OWNERS_GO),
     "who is apart keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5),
@@ -126,7 +126,7 @@ COPY_BUGS: dict[str, Bug] = {
         ("kill",),
         every_s=3.0, counts=0.6),
     "what another copy may lack is shown": Bug(
-        set_to(replica_state, "_may_differ", lambda *args: False), 0, only(OLDER),
+        set_to(replica_state, "_may_differ", lambda *args: False), 25, only(OLDER),
         ("kill",), every_s=1.0, replicas=3, spikes=0.1),
     "maps passed over are no gap": Bug(
         wrapped(ReplicaState, "_compare", _knows_of_no_gap), 0, only(OLDER),
@@ -136,7 +136,7 @@ COPY_BUGS: dict[str, Bug] = {
         only(OLDER),
         ("crash", "kill"), every_s=1.0, spikes=0.1),
     "a touch is not copied": Bug(
-        set_to(ReplicationSender, "touch", lambda self, *args: None), 23, only(EXPIRED),
+        set_to(ReplicationSender, "touch", lambda self, *args: None), 69, only(EXPIRED),
         ("kill", "crash"), every_s=0.8, touches=True),
     "said to be filled, and nothing sent": Bug(
         set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True,
