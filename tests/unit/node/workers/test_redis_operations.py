@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 
 import pytest
@@ -28,7 +29,6 @@ from tiercluster.node.redis.tracking import Tracker
 from tiercluster.node.workers.redis_operations import CALL_S, Operations
 
 KEY = b"\0k"
-NOBODY = "127.0.0.1:1"
 
 
 class Core:
@@ -57,13 +57,20 @@ def core() -> Core:
 
 
 @pytest.fixture
-def operations(core: Core) -> Iterator[Operations]:
+def silent() -> Iterator[str]:
+    """An address that never answers. One that refuses would end an attempt, sooner or later."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+@pytest.fixture
+def operations(core: Core, silent: str) -> Iterator[Operations]:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     here = RedisWorld().here
     core.operations = made = Operations(
         context,
         zmq.Poller(),
-        NOBODY,
+        silent,
         None,
         core,
         here,
