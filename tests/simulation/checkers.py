@@ -50,6 +50,7 @@ if TYPE_CHECKING:
 __all__ = ["Call", "Checkers", "Violation"]
 
 MOST_DRIFT = 1e-3  # of a node's clock
+_NO_MAP = TierMap()
 
 
 class Checkers:
@@ -159,9 +160,9 @@ class Checkers:
         if core is None:
             return
         tier_map = core.view.map
-        boot, known = self._map_of.get(node.name, (0, TierMap()))
+        boot, known = self._map_of.get(node.name, (0, _NO_MAP))
         if boot != node.boot:
-            known = TierMap()
+            known = _NO_MAP
         has_new_map = tier_map is not known
         if has_new_map:
             self._judge_map(node, known, tier_map)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
@@ -80,8 +81,13 @@ def _record(
         found = (store.packed.warm.blocks if place == WARM else store.packed.leaving).read(address)
         return None if isinstance(found, Failure) else found
     block = node.disk.blocks.get(serial)
-    plain = _PACKER.unpack(block) if block else b""
-    return None if isinstance(plain, Failure) else record_at(plain, address % MOST_ENTRIES)
+    return _record_in(block, address % MOST_ENTRIES) if block else None
+
+
+@lru_cache(maxsize=2048)
+def _record_in(block: bytes, ordinal: int) -> Record | None:
+    plain = _PACKER.unpack(block)
+    return None if isinstance(plain, Failure) else record_at(plain, ordinal)
 
 
 def _engine(node: SimNode) -> Any:
