@@ -78,7 +78,10 @@ class Replies:
     def push(self, now: float) -> None:
         """Send the newest change of the map to all subscribers."""
         old = self._view.previous
-        update = MapUpdate(old.version, encode_delta(diff(old, self._view.map)))
+        if old.version:
+            update = MapUpdate(old.version, encode_delta(diff(old, self._view.map)))
+        else:  # a base of 0 stands for a whole map
+            update = self._snapshot()
         self._changes.append(update)
         for identity in self.subscribers.identities():
             self.say(identity, 0, Kind.MAP_PUSH, Status.OK, update, b"", now)

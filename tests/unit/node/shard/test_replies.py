@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tiercluster.cluster.session.map_feed import MapFeed
 from tiercluster.cluster.wire import Kind, Request, Subscribe
 from tiercluster.node.effects import Origin
 from tiercluster.node.map_view import MapView
 from tiercluster.node.shard.replies import KEPT_CHANGES, REPLAYED_CHANGES, Replies
-from tiercluster.tiermap import MapState, TierMap
+from tiercluster.tiermap import MapState, TierMap, decode_map
 
 NEWEST = KEPT_CHANGES + 10
 
@@ -35,3 +36,14 @@ def test_missed_changes_come_in_order_before_the_whole_map(
     request = Request(Kind.SUBSCRIBE, 1, 0, 0, bytes(8), False, asked)
     replies.subscribe(Origin(b"follower", 1, Kind.SUBSCRIBE), request, 0.0)
     assert bases == [sent.reply.fields.base for sent in outbox]
+
+
+def test_a_client_that_subscribed_before_the_first_map_can_read_it() -> None:
+    view, outbox, feed = MapView("n1", "boot"), [], MapFeed()
+    replies = Replies(view, outbox)
+    replies.subscribers.add(b"client", 0.0)
+    view.advance(MapState(TierMap("c", 1)), 0.0)
+    replies.push(0.0)
+    (sent,) = outbox
+    feed.take(sent.reply.fields, 1)
+    assert decode_map(sent.reply.fields.data) == view.map
