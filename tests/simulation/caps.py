@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import islice
 from types import ModuleType
 from typing import Any
 from unittest.mock import patch
+
+from tiercluster.node.replication import stream
 
 KIB = 1024
 
@@ -78,8 +81,13 @@ class Cap(int):
     def __add__(self, other: int) -> int:
         return Cap(int(self) + other, self.name, self.reached)
 
+    __radd__ = __add__
+
     def __sub__(self, other: int) -> int:
         return Cap(self._meets(other) - other, self.name, self.reached)
+
+    def __floordiv__(self, other: int) -> int:
+        return Cap(int(self) // other, f"{self.name} / {other}", self.reached)
 
 
 @contextmanager
@@ -97,7 +105,13 @@ def small_caps(reached: set[str]) -> Iterator[None]:
                     defaults = tuple(cap if one is original else one for one in init.__defaults__)
                     stack.callback(setattr, init, "__defaults__", init.__defaults__)
                     init.__defaults__ = defaults
+        stack.enter_context(patch.object(stream, "islice", _islice))
         yield
+
+
+def _islice(messages: Collection[Any], window: int) -> Iterator[Any]:
+    """The stream compares nothing with its window."""
+    return islice(messages, min(window, len(messages)))
 
 
 def _users(constant: str, original: int) -> list[ModuleType]:

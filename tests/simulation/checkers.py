@@ -51,6 +51,7 @@ __all__ = ["Call", "Checkers", "Violation"]
 
 MOST_DRIFT = 1e-3  # of a node's clock
 _NO_MAP = TierMap()
+_OF_CLIENTS = DATA | {Kind.WATCH_GET}
 
 
 class Checkers:
@@ -222,7 +223,7 @@ class Checkers:
             self.excuses.injected(node, fields)
         if isinstance(fields, Replicate) and fields.resync:
             self.excuses.struck(node.name)
-        if request.kind in DATA:
+        if request.kind in _OF_CLIENTS:
             client = _client_of(identity, node)
             self._loop.note(node.name, f"takes {request.kind.name} {client}/{request.rid}")
             if client.startswith("c"):  # a Redis port's request ids begin anew with its process
@@ -231,7 +232,7 @@ class Checkers:
                 self._is_moment("taken", node.name)
 
     def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
-        if reply.kind not in DATA:
+        if reply.kind not in _OF_CLIENTS:
             return
         client = _client_of(identity, node)
         core: Any = node.core

@@ -8,6 +8,7 @@ holders have been out since all of them last said that they are complete.
 | --- | --- |
 | a full disk evicted the key's block | any miss of that key |
 | memory let entries go, above a disk that is full, sick or out | any miss in that node's slots |
+| a surge made a node drop entries | nothing yet: that node is out through a fault |
 | two holders were out, at least one through a fault | any miss in the slot |
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
@@ -204,6 +205,8 @@ class Excuses:
         has_spilled, self._spills[node.name] = spills > self._spills.get(node.name, 0), spills
         if not has_spilled or self._plan.is_spacious:
             return
+        if self._plan.has_surges:  # it may have been overrun
+            self._faulty_until[node.name] = self._loop.now + AFTER_S
         is_full = node.disk.size_bytes > FULL_SHARE * node.disk.capacity_bytes
         if is_full or node.name in self.faulty or self._is_worked_on(node):
             for number, slot in self._slots.items():

@@ -84,6 +84,8 @@ class Plan:
     voters: int = 0  # nodes that vote at first; operators change that. None: all, for ever
     snapshots: float = 0.05  # probability that a lagging node learns only the newest map
     has_users: bool = False  # all kinds of calls and sizes, Redis ports, and small caps
+    has_near_cache: bool = False  # one of the users
+    has_surges: bool = False  # now and then, users write and read all keys of one node at once
     is_spacious: bool = False  # the values exceed memory, and fit the disks easily
     cold_bytes: int = SMALL_TIER_BYTES
     stock: int = 120  # the users' keys
@@ -98,6 +100,10 @@ class Plan:
             return tuple(map(wire_key, cycle(NAMESPACES), names))
         count = FILLERS * self.nodes * (6 if self.is_full else 1)
         return tuple(wire_key(b"f", b"f%d" % i) for i in range(count))
+
+    @property
+    def seeds(self) -> tuple[str, ...]:
+        return tuple(f"10.0.0.1:{name}" for name in self.names)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -189,6 +195,8 @@ def mixed_plan(plan: Plan) -> Plan:
         memory_bytes=32_000,  # hot and warm take values of up to a sixteenth of that
         largest_bytes=random.choice((200, 1800, 1800, 5000, 5000)),
         cold_bytes=random.choice((100_000, 2**22)),
+        has_near_cache=random.random() < 0.4,
+        has_surges=random.random() < 0.25,
     )
 
 

@@ -11,11 +11,12 @@ from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.walk import Walk
 from tiercluster.node.entries.writes import WriteVerbs
+from tiercluster.node.near_cache.invalidation_table import InvalidationTable
 from tiercluster.node.replication import replica_reads
 from tiercluster.node.tiers.entry import COLD
 
 from .misses import ABSENT, COMPLETE, LOST
-from .planting import EXPIRED, Bug, all_of, only, set_to, wrapped
+from .planting import EXPIRED, STALE, Bug, all_of, only, set_to, wrapped
 
 
 def _in_another_order(original: Any) -> Any:
@@ -114,4 +115,7 @@ LOSS_BUGS: dict[str, Bug] = {
         wrapped(WriteVerbs, "touch", _unknown_is_absent), 2, ABSENT, LOST
     ),
     "a scan lists only hot": _of_users(wrapped(Walk, "_own_keys", _lists_only_hot), 0, LOST),
+    "a near cache is not told of a write": _of_users(
+        set_to(InvalidationTable, "fire", lambda self, key, slot: None), 0, STALE
+    )._replace(has_near_cache=True),
 }

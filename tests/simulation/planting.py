@@ -98,10 +98,12 @@ class Bug(NamedTuple):
     is_full: bool = False
     clients: int = 3
     has_users: bool = False  # and operators who work by the book, in place of all of the above
+    has_near_cache: bool = False  # one of those users
 
     def plan(self, seed: int) -> Plan:
         if self.has_users:
-            return users_plan(plan_of(seed))
+            plan = users_plan(plan_of(seed))
+            return replace(plan, has_near_cache=self.has_near_cache, has_surges=False)
         plan = rough_plan(seed, *self.faults, victims=self.victims)
         plan = replace(plan, fault_every_s=self.every_s, lags=self.lags, replicas=self.replicas,
                        on_quorum_loss=self.on_quorum_loss, ends_apart=self.ends_apart,

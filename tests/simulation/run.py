@@ -118,7 +118,7 @@ def _run_many(first: int, count: int, kind: Kind) -> int:
 def never_reached(reached: set[str]) -> str:
     """Two lines: the caps and the kinds of requests that are not among these."""
     requests = [kind.name for kind in RequestKind if kind.name not in PUSHES]
-    requests += ["merged GET", *(f"Redis {name}" for name in REDIS_COMMANDS)]
+    requests += ["merged GET", "near hit", *(f"Redis {name}" for name in REDIS_COMMANDS)]
     return "\n".join(
         f"{what} never reached: {', '.join(n for n in names if n not in reached) or 'none'}"
         for what, names in (("caps", list(CAPS)), ("requests", requests))

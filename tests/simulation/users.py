@@ -19,6 +19,7 @@ from . import scripts
 from .checkers import Checkers
 from .client_model import SimClient
 from .loop import Loop
+from .near_reader import NearReader
 from .node_model import SimNode
 from .plan import GROUPS, NAMESPACES, Plan
 from .promises import Call
@@ -28,6 +29,11 @@ EVERY_S = 0.04  # between two calls, on average
 CALL_TIMEOUT_S = 3.0
 LOAD_KEYS = 10  # in one call
 LOAD_EVERY_S = 0.04
+NEAR_EVERY_S = 0.1
+SURGE_EVERY_S = 3.0
+SURGE_KEYS = 60
+SURGE_READS = 3
+OWNED, COPIED = slice(1), slice(1, None)  # of a key's holders; several owners can overrun a replica
 SIZES = ((10, 35), (200, 30), (900, 20), (1800, 7), (5000, 8))  # bytes, with their weights
 TTLS = (0.0, 0.3, 60.0, 60.0, 60.0, None, None)
 CALLS = (
@@ -62,10 +68,13 @@ class Users:
         self._of_redis = [key for key in self._keys if key.startswith(PREFIX)]
         self._recent = self._keys[:LOAD_KEYS]  # written or touched lately
         self._sizes = [(size, weight) for size, weight in SIZES if size <= plan.largest_bytes]
+        self._surge_ranks = (OWNED,) if plan.is_spacious else (OWNED, COPIED, COPIED)
         self._count = 0
         self._is_on = True
         for number, keys in enumerate(self._portions()):
             loop.after(number * LOAD_EVERY_S, self._store, clients[number % len(clients)], keys)
+        if plan.has_surges:
+            loop.after(self._random.uniform(0.5, SURGE_EVERY_S), self._surge)
         self._next()
 
     def stop(self) -> None:
@@ -97,9 +106,10 @@ class Users:
     def _note(self, keys: list[bytes]) -> None:
         self._recent = list(dict.fromkeys(keys + self._recent))[: 3 * LOAD_KEYS]
 
-    def _value(self, key: bytes) -> bytes:
+    def _value(self, key: bytes, size: int = 0) -> bytes:
         self._count += 1
-        return b"*%d;%s;" % (self._count, key) + self._random.randbytes(self._pick(self._sizes))
+        size = size or self._pick(self._sizes)
+        return b"*%d;%s;" % (self._count, key) + self._random.randbytes(size)
 
     # --- our own client -------------------------------------------------------------------------
 
@@ -122,10 +132,10 @@ class Users:
     def _write(self, client: SimClient) -> None:
         self._store(client, self._some(6))
 
-    def _store(self, client: SimClient, keys: list[bytes]) -> None:
+    def _store(self, client: SimClient, keys: list[bytes], size: int = 0) -> None:
         call = batch_of(client.name, "set", keys)
         for part in call.parts:
-            part.value = self._value(part.key)
+            part.value = self._value(part.key, size)
         values = [part.value for part in call.parts]
         self._note(keys)
         client.begin(StoreOp(Mode.SET, keys, values, b"\1" * len(keys), None), call, CALL_TIMEOUT_S)
@@ -156,6 +166,31 @@ class Users:
         space = Space(self._random.choice(NAMESPACES))
         keys = [key for key in self._keys if key.startswith(space.starting_with(prefix))]
         script(client, self._checkers, space, prefix, keys)
+
+    def read_near(self, near: NearReader) -> None:
+        """From now on the first client also reads through this near cache."""
+        if not self._is_on:
+            near.stop()
+            return
+        if self._clients[0].is_running:
+            near.read(self._some(4), CALL_TIMEOUT_S)
+        self._loop.after(NEAR_EVERY_S, self.read_near, near)
+
+    def _surge(self) -> None:
+        """Many keys of one node are read at once, written with the largest values, and read."""
+        if not self._is_on:
+            return
+        holders_of, name = self._checkers.excuses.holders_of, self._random.choice(self._nodes).name
+        ranks = self._random.choice(self._surge_ranks)
+        keys = [key for key in self._keys if name in holders_of(key)[ranks]][:SURGE_KEYS]
+        client = self._random.choice(self._clients)
+        if keys and client.is_running:
+            self._get(client, keys)
+            for at in range(0, len(keys), LOAD_KEYS // 2):
+                self._store(client, keys[at : at + LOAD_KEYS // 2], self._sizes[-1][0])
+            for _ in range(SURGE_READS):
+                self._loop.after(0.5, self._get, client, self._random.sample(keys, len(keys)))
+        self._loop.after(SURGE_EVERY_S, self._surge)
 
     # --- Redis clients --------------------------------------------------------------------------
 

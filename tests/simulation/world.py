@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import tiercluster.cluster.session.session
 import tiercluster.node.replication.replica_state
@@ -17,6 +18,7 @@ from tiercluster.cluster.routing import replica_sets, ring
 from tiercluster.cluster.session.operations import GetOp, StoreOp
 from tiercluster.cluster.wire import Mode
 from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.node.entries import store
 from tiercluster.tiermap import NodeState, TierState
 
 from .busy_host import HELD_UP_S
@@ -25,6 +27,7 @@ from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
 from .loop import Loop
+from .near_reader import NearReader
 from .nemesis import Nemesis
 from .network import Network
 from .node_model import SimNode
@@ -41,6 +44,7 @@ WELL_S = 9.0  # until all must be well after everything is healed
 DECIDED_S = 9.0  # until the outcome of every operator's request is certain
 STOPPED_S = 9.0  # until a stopping node has handed over its data
 CALM_S = 0.5
+OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
 AGREE_S = 3.0  # until all copies are there after the last change
 APART_S = 2.5  # until nobody waits for a node that its owner does not reach
 
@@ -119,8 +123,7 @@ class World:
         return node
 
     def _client(self, index: int) -> SimClient:
-        seeds = tuple(f"10.0.0.1:{name}" for name in self.plan.names)
-        return SimClient(self.loop, self.network, self.checkers, f"c{index + 1}", seeds,
+        return SimClient(self.loop, self.network, self.checkers, f"c{index + 1}", self.plan.seeds,
                          self.plan.is_direct)  # fmt: skip
 
     def run(self) -> None:
@@ -148,13 +151,23 @@ class World:
             if self.plan.ends_apart:
                 self._prove_apart()
 
-    def _caps(self) -> AbstractContextManager[None]:
-        return small_caps(self.checkers.reached) if self.plan.has_users else nullcontext()
+    @contextmanager
+    def _caps(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            if self.plan.has_users:
+                stack.enter_context(small_caps(self.checkers.reached))
+            if self.plan.has_surges and not self.plan.is_spacious:
+                stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
+            yield
 
     def _users(self) -> Users | None:
         if not self.plan.has_users:
             return None
-        return Users(self.loop, self.plan, self.clients, self.nodes, self.checkers)
+        users = Users(self.loop, self.plan, self.clients, self.nodes, self.checkers)
+        if self.plan.has_near_cache:
+            client, seeds = self.clients[0], self.plan.seeds
+            users.read_near(NearReader(self.loop, self.network, self.checkers, client, seeds))
+        return users
 
     def _join(self) -> None:
         self.consensus.start()
