@@ -174,6 +174,7 @@ class Checkers:
 
     def _judge_map(self, node: SimNode, old: TierMap, new: TierMap) -> None:
         self._loop.note(node.name, f"uses map {new.version}")
+        self.excuses.applied(node, old, new)
         if 0 < old.version < new.version - 1:  # it cannot trust its replicas any more
             self.excuses.struck(node.name)
         if new.version < old.version:

@@ -125,6 +125,15 @@ class Excuses:
                 slot.lost_at = self._loop.now
         self.look(clears=False)
 
+    def applied(self, node: SimNode, old: TierMap, new: TierMap) -> None:
+        """A process takes writes for a slot until it learns that the slot has moved."""
+        me = old.member(node.name)
+        if old.copies == 1 and me is not None and me.process == node.token:
+            before, after = holders(old), holders(new)
+            for number, slot in self._slots.items():
+                if before[number] == (node.name,) != after[number][:1]:
+                    slot.lost_at = self._loop.now
+
     def struck(self, name: str) -> None:
         """A fault has cost this node copies just now."""
         self._faulty_until[name] = max(self._faulty_until[name], self._loop.now)

@@ -90,7 +90,7 @@ class SimNode:
         self.is_up = self.is_running = True
         self._is_asked_to_stop = False
         self.running_since = self._loop.now - RELINK_S
-        token, settings = self._token, self._consensus.settings_of(self.settings)
+        token, settings = self.token, self._consensus.settings_of(self.settings)
         now = self.clock()
         self._to_control: deque[ShardReport | ReplicaEvent[MapState]] = deque()
         self._control_due = self._is_held_up = False
@@ -111,7 +111,7 @@ class SimNode:
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._control_tick, self.boot)
 
     @property
-    def _token(self) -> str:
+    def token(self) -> str:
         """Names this process."""
         return f"{self.name}-{self.boot}"
 
@@ -288,7 +288,7 @@ class SimNode:
         self._consensus.follow(self.name, is_following)
 
     def use_voters(self, state: MapState) -> None:
-        self._consensus.use_voters(self.name, state, self._token)
+        self._consensus.use_voters(self.name, state, self.token)
 
     @property
     def is_settled_member(self) -> bool:
@@ -300,7 +300,7 @@ class SimNode:
     def is_settled_process(self) -> bool:
         """Whether this process runs, and is the one that the newest map has as UP."""
         member = self._consensus.state.map.member(self.name)
-        is_known = member is not None and member.process == self._token
+        is_known = member is not None and member.process == self.token
         return self.is_up and is_known and self.is_settled_member
 
     @property
