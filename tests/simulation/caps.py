@@ -36,6 +36,7 @@ CAPS = {
     "redis.lane.MAX_RUNNING": 2,
     "output.MAX_OUTPUT_BYTES": 4 * KIB,
     "replication.refill.MOST_AHEAD_BYTES": 8 * KIB,
+    "replication.sender.MOST_UNSETTLED_BYTES": 48 * KIB,
     "replication.stream.MAX_BYTES": 64 * KIB,
     "replication.stream.MESSAGE_BYTES": 4 * KIB,
     "replication.stream.MESSAGE_OPS": 8,

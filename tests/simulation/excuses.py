@@ -9,7 +9,7 @@ holders have been out since all of them last said that they are complete.
 | a full disk evicted the key's block | any miss of that key |
 | memory let entries go, above a disk that is full, sick or out | any miss in that node's slots |
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
-| two holders were out, at least one through a fault | any miss in the slot |
+| the holders of all its copies were out, at least one through a fault | any miss in the slot |
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
@@ -57,6 +57,7 @@ class _Slot:
     """Times are the latest at which something was so."""
 
     out: set[str] = field(default_factory=set)
+    copies: int = 2  # that it had when it was last complete
     has_fault: bool = False
     is_single: bool = False
     lost_at: float = -INF
@@ -183,13 +184,16 @@ class Excuses:
             names = self.holders[number]
             if slot.out and len(names) > 1 and filled.issuperset(names):
                 slot.out, slot.has_fault, slot.is_single = set(), False, False
+                slot.copies = max(2, min(self.map.copies, len(names)))
             if len(names) < 2:
                 slot.out.add(NOBODY)
                 slot.is_single |= is_single
             if not out.isdisjoint(names):
                 slot.out |= out.intersection(names)
                 slot.has_fault |= not self.faulty.isdisjoint(names)
-            if len(slot.out) > 1 and (slot.has_fault or slot.is_single):
+            if len(slot.out) >= (2 if slot.is_single else slot.copies) and (
+                slot.has_fault or slot.is_single
+            ):
                 self._may_lose(slot, names, out)
             if is_disturbed and len(slot.out) > (NOBODY in slot.out):
                 slot.unreachable_at = now

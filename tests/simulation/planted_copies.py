@@ -6,7 +6,6 @@ from typing import Any
 
 from tiercluster.node.control.replica_health import ReplicaHealth
 from tiercluster.node.entries.writes import WriteVerbs
-from tiercluster.node.replication import replica_state
 from tiercluster.node.replication.receiver import _OLD_MAP, ReplicationReceiver, _Source
 from tiercluster.node.replication.refill import Refill
 from tiercluster.node.replication.replica_state import ReplicaState
@@ -50,8 +49,8 @@ def _from_anybody(original: Any) -> Any:
 
 
 def _same_era(original: Any) -> Any:
-    def begin(self: ReplicaState, slot: int, is_owner: bool) -> None:
-        original(self, slot, is_owner)
+    def begin(self: ReplicaState, slot: int, is_complete: bool) -> None:
+        original(self, slot, is_complete)
         self.floors[slot] = 0
 
     return begin
@@ -126,7 +125,7 @@ COPY_BUGS: dict[str, Bug] = {
         ("kill",),
         every_s=3.0, counts=0.6),
     "what another copy may lack is shown": Bug(
-        set_to(replica_state, "_may_differ", lambda *args: False), 25, only(OLDER),
+        set_to(ReplicationSender, "send_tail", lambda self: None), 25, only(OLDER),
         ("kill",), every_s=1.0, replicas=3, spikes=0.1),
     "maps passed over are no gap": Bug(
         wrapped(ReplicaState, "_compare", _knows_of_no_gap), 0, only(OLDER),

@@ -14,7 +14,6 @@ import pytest
 
 from .planted import BUGS, found_in
 from .planting_table import invariant_cell
-from .promises import Violation
 from .world import World
 
 HERE = Path(__file__).parent
@@ -43,11 +42,6 @@ def test_a_planted_bug_is_found(name: str) -> None:
             return
         others.add(found)
     pytest.fail(f"{name}: {sorted(bug.found)} not in worlds {bug.seed} to {seed}, but {others}")
-
-
-@pytest.mark.xfail(raises=Violation, strict=True, reason="a known limit: decision 0025")
-def test_a_third_copy_outlives_its_owner_while_the_second_is_incomplete() -> None:
-    World(11, plan=BUGS["what another copy may lack is shown"].plan(11)).run()
 
 
 def invariants() -> set[str]:

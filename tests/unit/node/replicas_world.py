@@ -129,10 +129,12 @@ def status(answer: Callable[[], Reply | None]) -> Status | None:
     return None if reply is None else reply.status
 
 
-def replicated(world: World, name: bytes, value: bytes, names: bytes, seq: int = 1) -> None:
+def replicated(
+    world: World, name: bytes, value: bytes, names: bytes, seq: int = 1, position: int = 0
+) -> None:
     message = Replicate(
         "n3", "i3", "boot#1", 1, seq, False, b"\0", (name,), (7,), (len(value),), b"\0", (None,),
-        names, 0,
+        names, 0, position=position,
     )  # fmt: skip
     request = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-n3-", False, message, value)
     world.step(Requested(b"n3", request))

@@ -261,7 +261,8 @@ class Replicate(Fields):
     slots, and the ``filled`` slots have been sent completely, as asked for with ``ticket``.
     ``resync``: the receiver must discard its entries from this owner.
     ``sent_ms``: the time of sending on the receiver's clock, from which ``ttls`` count; 0 if
-    unknown."""
+    unknown. ``position``: how many bytes the owner has queued for more than one replica so far;
+    all replicas have those up to ``settled``."""
 
     node: str
     incarnation: str
@@ -282,7 +283,9 @@ class Replicate(Fields):
     filled: tuple[int, ...] = ()
     cleared_version: int = 0
     ticket: int = 0
-    shape: ClassVar[str] = "s s s u u b y K V N y t?* y u y N N u u"
+    position: int = 0
+    settled: int = 0
+    shape: ClassVar[str] = "s s s u u b y K V N y t?* y u y N N u u u u"
 
 
 @message

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import repeat
 
 from tiercluster.cluster.routing.ring import slots_of
 from tiercluster.cluster.wire import (
@@ -48,6 +49,8 @@ from .contact import Contact
 from .refill import Refill
 from .replica_state import ReplicaState
 from .stand_ins import StandIns
+from .stream import Op
+from .tail import Tail
 
 ASK_AGAIN_S = 1.0  # for slots that have not been filled
 ASK_SOON_S = 0.1  # while no messages arrive
@@ -87,6 +90,7 @@ class ReplicationReceiver:
         purge: Purge,
         refill: Refill,
         contact: Contact,
+        tail: Tail,
     ) -> None:
         self._node = node
         self._store = store
@@ -97,6 +101,8 @@ class ReplicationReceiver:
         self._purge = purge
         self._refill = refill
         self._contact = contact
+        self._tail = tail
+        self._floors = list(replica_state.floors)  # when the tail was last compared with them
         self._stand_ins = StandIns(node)
         self._view = view
         self._sources: dict[str, _Source] = {}
@@ -113,6 +119,21 @@ class ReplicationReceiver:
                 del self._sources[node]
         self._stand_ins.use_map(self._view.map, now)
         self._ask_at, self.is_asking = 0.0, True
+
+    def use_floors(self) -> None:
+        """Forget the tail of slots whose entries have become invisible."""
+        before, self._floors = self._floors, list(self._replica_state.floors)
+        if self._tail:
+            self._tail.take({slot for slot, was in enumerate(before) if was != self._floors[slot]})
+
+    def use_owners(self, now: float) -> None:
+        """Have the slots refilled in which this node may be ahead of a new owner."""
+        state = self._replica_state
+        sources = {member.id: member.incarnation for member in self._view.map.members}
+        slots = self._tail.orphan(lambda slot: sources.get(state.owner_of(slot), ""))
+        if slots:
+            state.doubt(slots, now)
+            self._store.set_floors(state.floors, state.era)
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -166,28 +187,37 @@ class ReplicationReceiver:
             if asked.resync:
                 self._replica_state.missed_writes(asked.node, now)
                 self._store.set_floors(self._replica_state.floors, self._replica_state.era)
+                self.use_floors()
                 self._ask_at, self.is_asking = 0.0, True
         source.applied = asked.seq
         self.messages += 1
         self._replica_state.witness.heard(asked.node, now)
-        self._take_ops(asked, body, now)
+        columns, clear = self._take_ops(asked, body, now), None
         if asked.cleared and asked.prefix:
             table = enumerate(self._replica_state.table)
             its = {slot for slot, holders in table if holders[:1] == (asked.node,)}
             slots = sorted(its.intersection(asked.cleared))
             self._purge.clear(asked.prefix, slots, asked.cleared_version, now)
+            clear = asked.prefix, tuple(slots), asked.cleared_version
+        if asked.position > asked.settled or self._tail:
+            ops = map(Op._make, zip(asked.kinds, *columns, repeat(NO_NAME)))
+            self._tail.add(asked.incarnation, asked.position, ops, clear)
+            self._tail.settle(asked.incarnation, asked.settled)
         if asked.filled:
             self._replica_state.filled(asked.node, asked.filled, asked.ticket)
+            complete = set(asked.filled) - self._store.completeness.incomplete
+            for op in self._tail.take_orphans(complete):
+                self._store.forget(op.key, op.slot)
         self._tiering.make_room(now)
 
-    def _take_ops(self, asked: Replicate, body: bytes, now: float) -> None:
+    def _take_ops(self, asked: Replicate, body: bytes, now: float) -> Batch:
         placer, slots, values = self._placer, slots_of(asked.keys), values_of(body, asked.sizes)
         sent_at = min(asked.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         expiries = [NEVER if ttl is None else sent_at + ttl for ttl in asked.ttls]
-        columns = slots, asked.keys, asked.versions, asked.flags, expiries, values
+        columns = Batch(slots, asked.keys, asked.versions, asked.flags, expiries, values)
         self.taken += len(slots)
         if len(slots) > 1 and not any(asked.kinds) and placer.takes_in_hot(values):  # only PUTs
-            placer.put_all_in_hot(Batch(*columns))
+            placer.put_all_in_hot(columns)
         else:
             for kind, slot, key, version, flags, expires, value in zip(
                 asked.kinds, *columns, strict=True
@@ -209,6 +239,7 @@ class ReplicationReceiver:
             if name != NO_NAME:
                 self._remember(name, slots[at], asked.kinds[at], asked.versions[at],
                                asked.flags[at], values[at])  # fmt: skip
+        return columns
 
     def _remember(self, name: bytes, slot: int, kind: int, version: int, flags: int,
                   value: bytes) -> None:  # fmt: skip

@@ -10,7 +10,8 @@ entry carries the era in which it was stored. Each slot has a floor, the era sin
 kept without a gap, and entries below the floor are invisible.
 
 Two replicas of a lost owner may differ by the writes that were on their way to both. One of them
-owns the slot now and answers with what it has; the other starts again.
+owns the slot now and sends the other what it may lack (`tail`). Both keep their entries, but what
+the other remembers of earlier writes no longer says what it holds.
 
 A pure core, and the last of the rules in decision 0004 that keep old data from being served.
 """
@@ -18,7 +19,7 @@ A pure core, and the last of the rules in decision 0004 that keep old data from 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import SLOTS, Choices
@@ -34,7 +35,8 @@ NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
 
 class ReplicaState:
     """The slots that one process of ``node`` keeps. ``table`` has the owner and the replicas of
-    each slot, ``floors`` are eras, and ``era`` is the current one."""
+    each slot, ``floors`` are eras, and ``era`` is the current one. ``since``: by slot, the era
+    since which this node holds exactly what the writes that it saw have left."""
 
     def __init__(self, node: str, token: str, completeness: Completeness | None = None) -> None:
         self._node = node
@@ -50,7 +52,7 @@ class ReplicaState:
         self._had = bytearray(SLOTS)
         self.era = 1
         self._completeness = completeness or Completeness()
-        self._since = [0] * SLOTS  # the era in which each slot began to be kept
+        self.since = [0] * SLOTS
         self._began: dict[int, float] = {}  # when the newest eras began
         self._noted = 0
         self.witness = Witness(node)
@@ -117,7 +119,7 @@ class ReplicaState:
         another node may have owned the slots that it replicates."""
         if self.table is before and not has_gap:
             return
-        node, floors, is_new_era = self._node, self.floors, False
+        node, floors, era = self._node, self.floors, self.era + 1
         for slot, kept_by in enumerate(self.table):
             if kept_by == before[slot] and not has_gap:
                 continue
@@ -127,23 +129,31 @@ class ReplicaState:
                     self._completeness.complete((slot,))
                 continue
             was, is_owner = before[slot], kept_by[0] == node
-            if node in was and (
-                (is_owner and was[0] == node) or not (has_gap or _may_differ(node, was, kept_by[0]))
-            ):
-                # An owner can ignore the skipped maps: nobody else served before this node had
-                # confirmed the map that says so. An incomplete slot stays so with a new owner.
-                continue
-            if not is_new_era:
-                is_new_era, self.era = True, self.era + 1
-            self._begin(slot, is_owner)
+            # An owner can ignore the skipped maps: nobody else served before this node had
+            # confirmed the map that says so. An incomplete slot stays so with a new owner.
+            stayed = [holder for holder in kept_by if holder in was]
+            if node not in was or (has_gap and not (is_owner and was[0] == node)):
+                self.era = era
+                self._begin(slot, is_complete=is_owner and (has_gap or not stayed))
+            elif kept_by[0] not in was and node != stayed[0]:
+                # The new owner was apart from the old one. It has no tail that would make the
+                # replicas equal, so it takes its entries from only one of them.
+                self.era = era
+                self._begin(slot, is_complete=False)
+            elif _may_differ(node, was, kept_by[0]):
+                self.era = era
+                self._forget_writes(slot)
 
-    def _begin(self, slot: int, is_owner: bool) -> None:
-        self._since[slot] = self.era
+    def _forget_writes(self, slot: int) -> None:
+        self.since[slot] = self.era
+        self.witness.begin(slot)
+
+    def _begin(self, slot: int, is_complete: bool) -> None:
+        self._forget_writes(slot)
         self.floors[slot] = self.era if self._had[slot] else 0
         self._had[slot] = True
-        self.witness.begin(slot)
-        if is_owner:
-            self._completeness.complete((slot,))  # no other node has more
+        if is_complete:
+            self._completeness.complete((slot,))
         else:
             self._completeness.lose((slot,))
 
@@ -158,7 +168,7 @@ class ReplicaState:
     def is_new(self, slots: Sequence[int], now: float) -> bool:
         """Whether any of these slots was gained so recently that an earlier write, unknown to this
         node, may still be retried."""
-        return any(now - self._began.get(self._since[slot], -math.inf) < NEW_S for slot in slots)
+        return any(now - self._began.get(self.since[slot], -math.inf) < NEW_S for slot in slots)
 
     # --- the writes of the owners ---------------------------------------------------------------
 
@@ -167,13 +177,21 @@ class ReplicaState:
         its = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
         self._completeness.complete(its, ticket)
 
+    def doubt(self, slots: Iterable[int], now: float) -> None:
+        """This node may have changes in these slots that their new owners lack."""
+        self.era += 1
+        self.note_time(now)
+        for slot in slots:
+            self._forget_writes(slot)
+            self._completeness.lose((slot,))
+
     def missed_writes(self, owner: str, now: float) -> None:
         """Some writes of this owner have not reached this node: start again with its slots."""
         self.era += 1
         self.note_time(now)
         for slot, kept_by in enumerate(self.table):
             if kept_by and kept_by[0] == owner and self._node in kept_by[1:]:
-                self._begin(slot, is_owner=False)
+                self._begin(slot, is_complete=False)
 
 
 def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:

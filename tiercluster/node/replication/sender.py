@@ -35,9 +35,11 @@ from tiercluster.tiermap import NodeState, Tier, TierMap
 from .contact import Contact
 from .owned_slots import OwnedSlots
 from .pending_acks import PendingAcks
-from .stream import Message, Op, Stream, key_of, packed
+from .stream import OP_BYTES, Message, Op, Stream, cost_of, key_of, packed
+from .tail import Tail
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
+MOST_UNSETTLED_BYTES = 64 * 2**20  # that a replica may have and another lack; then writes wait
 
 _PUT, _DROP, _TOUCH = map(int, (OpKind.PUT, OpKind.DROP, OpKind.TOUCH))
 _OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS))  # about slots that are not ours
@@ -46,7 +48,8 @@ _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constru
 
 class ReplicationSender:
     """All streams of this node, whose id is ``node``. ``waits`` False acknowledges writes without
-    waiting. ``is_suspended``: this node, in a minority, answers without its replicas."""
+    waiting. ``is_suspended``: this node, in a minority, answers without its replicas.
+    ``tail``: the unsettled changes of slots that it replicates."""
 
     def __init__(self, node: str, effects: Effects, waits: bool = True) -> None:
         self._node = node
@@ -57,6 +60,9 @@ class ReplicationSender:
         self.owned = OwnedSlots(node)
         self._streams: dict[str, Stream] = {}
         self._epoch = 0
+        self.tail = Tail()
+        self._position = 0  # bytes queued in slots with more than one replica
+        self._settled = 0  # of those, the ones before every unconfirmed message
         self.is_suspended = False
         self._lost: set[str] = set()  # peers that lack writes of ours and do not know it yet
         self._pressure: dict[str, int] = {}  # of the peers that report any
@@ -77,12 +83,14 @@ class ReplicationSender:
             self._answers.fail_all()
             self._spoil(b"")
             self._streams.clear()
+            self._settled = self._position
             self._lost.clear()
             self.contact.clear()
             self._incarnation, self.is_suspended = incarnation, False
         before, self.owned = self.owned, OwnedSlots(self._node, table)
         if before.replicas != self.owned.replicas:
             self._spoil(b"")
+            self._keep_unconfirmed(before.replicas.keys() - self.owned.replicas.keys())
         self._with_disk = {m.id for m in tier_map.members if m.tier(Tier.COLD).is_readable}
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
@@ -103,10 +111,28 @@ class ReplicationSender:
         for node in self._pressure.keys() - self._streams.keys():
             self._press(node, 0)
 
+    def send_tail(self) -> None:
+        """Send what the replicas may lack in the slots that this node has taken over."""
+        clears, ops = self.tail.take(self.owned.replicas)
+        for clear in clears:
+            self.clear(*clear)
+        for op in ops:
+            self._queue(op)
+
+    def _keep_unconfirmed(self, lost: set[int]) -> None:
+        """The new owner may lack these changes, and this node may own their slots again."""
+        for stream in self._streams.values():
+            for message in stream.unconfirmed:
+                ops, clear = [op for op in message.ops if op.slot in lost], message.clear
+                if clear:
+                    clear = clear[0], tuple(lost.intersection(clear[1])), clear[2]
+                self.tail.add(self._incarnation, 0, ops, clear)
+
     def _begin(self, node: str, to: str, now: float) -> None:
         self._press(node, 0)
         self._epoch += 1
         self._streams[node] = Stream(node, to, self._epoch, now, node in self._lost)
+        self._streams[node].position = self._position
         if node in self._lost and not self.is_suspended:
             # An empty message: the peer must know of its gap before it takes over.
             self._streams[node].message(now)
@@ -192,7 +218,10 @@ class ReplicationSender:
         for stream in self._streams.values():
             if stream.is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
                 return True
-        return False
+        return self._position - self._settled > MOST_UNSETTLED_BYTES and self._has_several(slots)
+
+    def _has_several(self, slots: Sequence[int]) -> bool:
+        return any(len(self.owned.replicas.get(slot, ())) > 1 for slot in slots)
 
     def put(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
             name: bytes = NO_NAME) -> None:  # fmt: skip
@@ -207,6 +236,8 @@ class ReplicationSender:
         for op in map(_op, zip(repeat(_PUT), *batch, repeat(name))):
             parts[replicas.get(op.slot, ())].append(op)
         for nodes, ops in parts.items():
+            if len(nodes) > 1:
+                self._position += cost_of(ops)
             for node in nodes:
                 self._streams[node].put_all(ops, self.now)
                 self._answers.queued(map(key_of, ops))
@@ -222,7 +253,10 @@ class ReplicationSender:
     def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
         """Queue a change for these nodes; by default for all replicas of its slot."""
         if not self.is_suspended:
-            for node in nodes or self.owned.replicas.get(op.slot, ()):
+            replicas = self.owned.replicas.get(op.slot, ())
+            if len(replicas) > 1:
+                self._position += cost_of((op,))
+            for node in nodes or replicas:
                 self._streams[node].put(op, self.now)
                 self._answers.queued((op.key,))
 
@@ -231,6 +265,7 @@ class ReplicationSender:
         if self.is_suspended:
             return
         self._spoil(prefix)
+        self._position += OP_BYTES * self._has_several(slots)
         for node, stream in self._streams.items():
             its = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
             stream.message(self.now).clear = prefix, its, version
@@ -251,9 +286,11 @@ class ReplicationSender:
             message.filled += good  # after the ops of the message
 
     def backlog(self, node: str) -> int:
-        """Unconfirmed bytes; -1 if there is no stream to the node."""
+        """Unconfirmed or unsettled bytes; -1 if there is no stream to the node."""
         stream = self._streams.get(node)
-        return stream.size if stream is not None and not self.is_suspended else -1
+        if stream is None or self.is_suspended:
+            return -1
+        return max(stream.size, self._position - self._settled)
 
     def epoch(self, node: str) -> int:
         """The epoch of the current stream to the node; 0 if there is none."""
@@ -299,6 +336,7 @@ class ReplicationSender:
         """Send what was queued since the last flush, as far as the window allows."""
         self.now = now
         for stream in self._streams.values():
+            stream.position = self._position
             for message in stream.to_send(now) if stream.unconfirmed else ():
                 self._send(stream, message, now)
 
@@ -306,7 +344,8 @@ class ReplicationSender:
         stream.sent(message, now)
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)
-        fields, body = packed(stream, message, self._node, self._incarnation, now, sent_ms)
+        marks = sent_ms, self._position, self._settled
+        fields, body = packed(stream, message, self._node, self._incarnation, now, *marks)
         self._effects.waiting.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
     def not_sent(self, node: str, seq: int, now: float) -> None:
@@ -333,6 +372,9 @@ class ReplicationSender:
         for message in messages:
             self._answers.arrived(map(key_of, message.ops))
             self._answers.settle(message.held)
+        if self._settled < self._position:
+            oldest = [s.unconfirmed[0].position for s in self._streams.values() if s.unconfirmed]
+            self._settled = min(oldest, default=self._position)
 
     def tick(self, now: float) -> None:
         """Send unconfirmed messages again. Ask a peer under pressure whether it still is."""

@@ -47,6 +47,8 @@ class Op(NamedTuple):
     name: bytes
 
 
+Clear = tuple[bytes, tuple[int, ...], int]  # prefix, slots, version
+
 key_of, _value_of = attrgetter("key"), attrgetter("value")
 
 
@@ -58,14 +60,15 @@ def cost_of(ops: Sequence[Op]) -> int:
 
 
 class Message:
-    """One message; ``held`` are the answers that wait for its confirmation."""
+    """One message; ``held`` are the answers that wait for its confirmation. ``position``: that of
+    its stream when it was opened."""
 
-    __slots__ = ("clear", "filled", "held", "ops", "sent_at", "seq", "size", "ticket")
+    __slots__ = ("clear", "filled", "held", "ops", "position", "sent_at", "seq", "size", "ticket")
 
-    def __init__(self, seq: int) -> None:
-        self.seq = seq
+    def __init__(self, seq: int, position: int) -> None:
+        self.seq, self.position = seq, position
         self.ops: list[Op] = []
-        self.clear: tuple[bytes, tuple[int, ...], int] | None = None  # prefix, slots, version
+        self.clear: Clear | None = None
         self.filled: tuple[int, ...] = ()
         self.ticket = 0  # the lowest of the filled slots
         self.held: list[PendingAnswer] = []
@@ -79,15 +82,15 @@ class Message:
 
 class Stream:
     """A stream to one incarnation of one peer. ``resync``: the peer lacks writes that were
-    acknowledged."""
+    acknowledged. ``position``: the sender's, as of its last flush."""
 
-    __slots__ = ("resync", "epoch", "first_at", "node", "open", "ops", "paused_until",
+    __slots__ = ("resync", "epoch", "first_at", "node", "open", "ops", "paused_until", "position",
                  "resends", "seq", "size", "to", "unconfirmed")  # fmt: skip
 
     def __init__(self, node: str, to: str, epoch: int, now: float, resync: bool) -> None:
         self.node, self.to, self.epoch = node, to, epoch
         self.resync = resync
-        self.seq = 0
+        self.seq = self.position = 0
         self.open: Message | None = None
         self.unconfirmed: deque[Message] = deque()
         self.size = self.ops = 0
@@ -112,7 +115,7 @@ class Stream:
             self.first_at = now
         if self.open is None or self.open.is_closed:
             self.seq += 1
-            self.open = Message(self.seq)
+            self.open = Message(self.seq, self.position)
             self.unconfirmed.append(self.open)
         return self.open
 
@@ -225,7 +228,8 @@ class Stream:
 
 
 def packed(stream: Stream, message: Message, node: str, incarnation: str,
-           now: float, sent_ms: int) -> tuple[Replicate, bytes]:  # fmt: skip
+           now: float, sent_ms: int, position: int,
+           settled: int) -> tuple[Replicate, bytes]:  # fmt: skip
     """A message of ``node`` in its wire format: fields and body."""
     prefix, cleared, version = message.clear or (b"", (), 0)
     columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
@@ -235,7 +239,7 @@ def packed(stream: Stream, message: Message, node: str, incarnation: str,
         bytes(kinds), keys, versions, tuple(map(len, values)), bytes(flags),
         _ttls(expiries, now),
         b"" if names.count(NO_NAME) == len(names) else b"".join(names),
-        sent_ms, prefix, cleared, message.filled, version, message.ticket,
+        sent_ms, prefix, cleared, message.filled, version, message.ticket, position, settled,
     )  # fmt: skip
     return fields, values[0] if len(values) == 1 else b"".join(values)
 

@@ -117,7 +117,7 @@ class ShardEngine:
         self._refill = Refill(store, self._tiering, placer, lookup, walk, replicas, self.sender)
         self._receiver = ReplicationReceiver(
             settings.id, self.view, store, self._tiering, placer, self.replica_state, self._effects,
-            self._purge, self._refill, self.sender.contact,
+            self._purge, self._refill, self.sender.contact, self.sender.tail,
         )  # fmt: skip
         self._as_replica = ReplicaAnswers(lookup, walk, self._effects, self._receiver.may_tell)
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
@@ -157,6 +157,9 @@ class ShardEngine:
                 tier_map.ring_version, replica_state.floors, replica_state.era, owned
             )
         self.sender.use_map(tier_map, incarnation, replica_state.table, now)
+        self._receiver.use_floors()
+        self.sender.send_tail()
+        self._receiver.use_owners(now)
         if is_new_table:
             self._refill.stop()
         self._peers.give_up(lambda node: node not in self.view.others_up, now)

@@ -164,8 +164,10 @@ class RequestPipeline:
                 self._apply(origin, rest, slots_of(keys_of(rest)), deadline, now)
             return True
         if known is not None and known.status is Status.OK and self._holds(known):
-            self._writes.begin(request.client, request.rid, deadline, now, known)
-            self._say(origin, known, now)
+            # Other replicas of the lost owner may lack the write until they confirm our tail.
+            self._writes.begin(request.client, request.rid, deadline, now)
+            origin.deadline, origin.client = deadline, request.client
+            self._answer(origin, (known.status, known.fields, known.body), now)
             return True
         # This node knows the write, but its keys changed owner since, or had several owners.
         has_moved = known is not None and known.status is not Status.RETRY
@@ -179,7 +181,7 @@ class RequestPipeline:
 
     def _holds(self, known: SavedAnswer) -> bool:
         """True if the entry served now is the one this node had when it recorded that write."""
-        return known.slot < 0 or self._engine.replica_state.floors[known.slot] <= known.era
+        return known.slot < 0 or self._engine.replica_state.since[known.slot] <= known.era
 
     def _say(self, origin: Origin, known: SavedAnswer, now: float) -> None:
         self._replies.send(origin, known.status, known.fields, known.body, now)

@@ -100,7 +100,7 @@ class SetRetries:
               now: float) -> int | None:  # fmt: skip
         if not eras:
             return 0 if began > max(self._state.witness.since[slot], self._forgotten_at) else None
-        kept = [version for version, era in eras.items() if era >= self._state.floors[slot]]
+        kept = [version for version, era in eras.items() if era >= self._state.since[slot]]
         if kept:
             return min(kept)
         entry = self._engine.in_hot(key, slot, now)

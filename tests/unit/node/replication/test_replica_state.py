@@ -116,8 +116,8 @@ def test_a_member_that_fills_keeps_what_it_will_own_and_owns_nothing() -> None:
 
 
 def test_two_copies_of_an_owner_that_is_gone_may_differ() -> None:
-    """The last writes of n1 reached n2 and not n3, and n2 answers reads with them at once. So n3's
-    entries are older, and must not be served when n2 goes, too."""
+    """The last writes of n1 reached n2 and not n3, and n2 answers reads with them at once. n3 gets
+    them from n2 (`test_tail`), but not their names: it must not answer a retry as if it knew."""
     replica_state = state_after(map_of(1, *ALL, replicas=3))
     both = [s for s in range(SLOTS) if replica_state.table[s][:1] == ("n1",)
             and replica_state.table[s][1:3] == ("n2", "n3")]  # fmt: skip
@@ -125,8 +125,8 @@ def test_two_copies_of_an_owner_that_is_gone_may_differ() -> None:
     replica_state.use_map(map_of(2, down(N1, 2), N2, N3, N4, replicas=3))
     assert both
     assert all(replica_state.owner_of(s) == "n2" for s in both)
-    assert hidden(replica_state, both, era) == set(both)
-    assert set(both) <= set(replica_state.wanted()["n2"])
+    assert not hidden(replica_state, both, era)
+    assert all(replica_state.since[s] > era for s in both)
 
 
 def test_an_owner_that_keeps_a_copy_for_the_next_has_all_that_it_has() -> None:

@@ -171,6 +171,18 @@ def test_the_next_owner_answers_the_retry_of_what_it_has_a_copy_of() -> None:
     assert again.fields == counted.fields
 
 
+def test_that_answer_waits_until_the_other_replica_has_the_write_too() -> None:
+    world, counter = World(map_of(1, N1, N2, N3, replicas=3)), key_of("n3", "n1")
+    replicated(world, counter, b"5", named(70, counts=True), position=100)
+    world.use(map_of(2, N1, N2, down(N3, 2), replicas=3))
+    world.now += 0.1
+    world.granted()
+    answer = world.begin(1, Incr(counter, 1, 1, None), prior=70)
+    assert answer() is None
+    world.confirm()
+    assert status(answer) is Status.OK
+
+
 def test_what_it_was_not_told_of_is_done_if_it_was_told_of_all() -> None:
     world = World()
     counter = key_of("n3", "n1")

@@ -23,6 +23,7 @@ from tests.unit.node.replicas_world import (
     taken_over,
 )
 from tests.unit.node.shard_world import put
+from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import NAME_BYTES, Delete, Mode, Replicate, Status, Store, Stored
 from tiercluster.node.shard import set_retries
 from tiercluster.node.write_names import BY_KEY
@@ -107,6 +108,7 @@ def test_a_key_that_left_came_back_and_was_deleted_stays_deleted(is_applied: boo
     world.use(LATER)
     world.use(map_of(3, N1, down(N2, 3), N3))
     settle(world)
+    world.core._engine.replica_state.filled("n1", (slot_of(name),))  # n3 had nothing to add
     world.begin(2, Delete((name,)))
     again = world.begin(3, put(name), b"A", prior=1)
     assert read(world, name) == [b""]

@@ -1,0 +1,137 @@
+"""When an owner goes, its replicas become equal again, and neither gives up what it has."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.engines_world import Cluster
+from tests.unit.node.shard_world import key, put
+from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.wire import Delete, DeletePrefix, Fields, Kind, Touch
+from tiercluster.node.replication import sender
+from tiercluster.tiermap import NodeState, Tier
+
+CHANGES = ("set", "delete", "touch", "prefix", "set, touch", "set, prefix", "prefix, set")
+
+
+def three() -> tuple[Cluster, bytes]:
+    cluster = Cluster(replicas=3)
+    (name,) = cluster.keys_of("n1", "n2", "n3")
+    cluster.fill([name], 10)
+    return cluster, name
+
+
+def change(cluster: Cluster, name: bytes, changes: str) -> None:
+    requests: dict[str, tuple[Fields, bytes]] = {
+        "set": (put(name, b"new"), b"new"),
+        "delete": (Delete((name,)), b""),
+        "touch": (Touch((name,), 500.0), b""),
+        "prefix": (DeletePrefix(name, 0), b""),
+    }
+    for one in changes.split(", "):
+        cluster.send("n1", *requests[one])
+
+
+def dies(cluster: Cluster, node: str) -> None:
+    cluster.held.clear()
+    cluster.holds = lambda message: message.node == node
+    cluster.change(node, state=NodeState.DOWN)
+
+
+def entry(cluster: Cluster, node: str, name: bytes) -> tuple[bytes, float] | None:
+    found = cluster[node].shard.in_hot(name, slot_of(name), cluster.now)
+    return found and (found.value, found.expires)
+
+
+@pytest.mark.parametrize("changes", CHANGES)
+def test_a_new_owner_sends_on_what_reached_only_itself(changes: str) -> None:
+    cluster, name = three()
+    cluster.holds = lambda message: message.node == "n3"
+    change(cluster, name, changes)
+    expected = entry(cluster, "n2", name)
+    assert entry(cluster, "n3", name) != expected
+    dies(cluster, "n1")
+    assert entry(cluster, "n2", name) == entry(cluster, "n3", name) == expected
+
+
+@pytest.mark.parametrize("changes", CHANGES)
+def test_a_replica_that_is_ahead_of_the_new_owner_is_refilled(changes: str) -> None:
+    cluster, name = three()
+    cluster.fill(cluster.keys_of("n1", "n2", "n3", count=2)[1:], 10)  # says that all is settled
+    expected = entry(cluster, "n2", name)
+    cluster.holds = lambda message: message.node == "n2"
+    change(cluster, name, changes)
+    dies(cluster, "n1")
+    cluster.settle()
+    assert entry(cluster, "n2", name) == entry(cluster, "n3", name) == expected
+    assert not cluster["n3"].shard.sender.tail.take_orphans({slot_of(name)})
+
+
+def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
+    cluster = Cluster(replicas=3)
+    (name,) = cluster.keys_of("n1", "n2", "n3")
+    cluster.holds = lambda message: message.node == "n2"
+    change(cluster, name, "set")
+    dies(cluster, "n1")
+    cluster.settle()
+    assert entry(cluster, "n3", name) is None
+
+
+def test_three_copies_outlive_two_owners_that_die_one_after_the_other() -> None:
+    cluster = Cluster(replicas=3)
+    values = cluster.fill(map(key, range(100)), 100)
+    dies(cluster, "n1")
+    dies(cluster, "n2")
+    assert {name: cluster.get(name) for name in values} == values
+
+
+def test_the_third_copy_helps_a_new_owner_that_has_lost_a_tier() -> None:
+    cluster = Cluster(replicas=3)
+    values = cluster.fill(cluster.keys_of("n1", "n2", "n3", count=20), 100)
+    cluster.fail("n2", Tier.HOT)
+    cluster.recover("n2", Tier.HOT)
+    dies(cluster, "n1")
+    cluster.settle()
+    assert cluster.lacking(values) == []
+
+
+@pytest.mark.parametrize(("count", "replicas"), [(3, 2), (3, 3), (4, 3)])
+def test_a_new_owner_that_was_apart_takes_the_entries_of_a_replica(
+    count: int, replicas: int
+) -> None:
+    cluster = Cluster(count, replicas)
+    cluster.change("n2", apart=("n1",))
+    values = cluster.fill(map(key, range(100)), 100)
+    dies(cluster, "n1")
+    assert {name: cluster.get(name) for name in values} == values
+    cluster.settle()
+    assert cluster.lacking(values) == []
+
+
+def test_only_slots_with_unsettled_changes_are_copied_again() -> None:
+    cluster = Cluster(replicas=3)
+    cluster.fill(map(key, range(200)), 100)
+    dies(cluster, "n1")
+    cluster.settle()
+    assert sum(node.counter("filled_entries") for node in cluster.nodes.values()) <= 3
+
+
+def test_with_two_copies_nothing_is_remembered() -> None:
+    cluster = Cluster()
+    cluster.fill(map(key, range(20)), 100)
+    assert not any(node.shard.sender.tail for node in cluster.nodes.values())
+
+
+def test_writes_wait_while_a_replica_has_too_much_to_remember(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(sender, "MOST_UNSETTLED_BYTES", 5000)
+    cluster, name = three()
+    owner, slots = cluster["n1"].shard.sender, [slot_of(name)]
+    cluster.holds = lambda message: message.node == "n3" and message.kind is Kind.REPLICATE
+    for _ in range(5):
+        assert not owner.is_full(slots)
+        cluster.store(name, bytes(1000))
+    assert owner.is_full(slots)
+    cluster.release()
+    assert not owner.is_full(slots)

@@ -1,0 +1,119 @@
+"""The changes that this node has, and that another holder of their slot may lack.
+
+An owner sends to each replica by itself. When it goes, two replicas may differ by its last changes:
+
+    1. A sends w to B and C. It reaches only B, and A dies.
+    2. B owns the key now, and answers a read, or the retry of the write, with w.
+    3. B dies, and C answers with the value before w.
+
+So a replica remembers a change until the owner says that all have it. A new owner first sends what
+it remembers, and its answers about those keys wait as they do for any write. It is Raft's rule for
+a new leader's uncommitted entries, with only the last change of each key.
+
+If w has reached only C, nobody was told of it. But C is no longer what its owner was: it takes
+such *orphans* for a loss, the refill overwrites them, and it forgets the keys that are left over.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass, field
+
+from tiercluster.cluster.wire import OpKind
+
+from .stream import Clear, Op
+
+_DROP, _TOUCH = int(OpKind.DROP), int(OpKind.TOUCH)
+
+
+@dataclass(slots=True, eq=False)
+class _Part:
+    """What one message brought. ``source``: the incarnation of the owner that sent it."""
+
+    source: str
+    position: int
+    keys: list[bytes] = field(default_factory=list)
+    clear: Clear | None = None
+
+
+class Tail:
+    """Its size is limited by the owners (`sender.MOST_UNSETTLED_BYTES`)."""
+
+    def __init__(self) -> None:
+        self._ops: dict[bytes, tuple[Op, _Part | None]] = {}  # no part: an orphan
+        self._parts = defaultdict[str, deque[_Part]](deque)  # by source, oldest first
+
+    def __bool__(self) -> bool:
+        return bool(self._ops or self._parts)
+
+    def add(self, source: str, position: int, ops: Iterable[Op], clear: Clear | None) -> None:
+        """Remember a message, which is settled once its source says so of ``position``."""
+        part = _Part(source, position, clear=clear)
+        self._parts[source].append(part)
+        for op in ops:
+            self._ops[op.key] = self._after(op), part
+            part.keys.append(op.key)
+        if clear:
+            prefix, slots, version = clear[0], set(clear[1]), clear[2]
+            for key, (op, its) in self._ops.items():
+                if key.startswith(prefix) and op.slot in slots and op.version <= version:
+                    self._ops[key] = op._replace(kind=_DROP, flags=0, value=b""), its
+
+    def _after(self, op: Op) -> Op:
+        """The one change that does the same as the key's earlier one followed by this."""
+        if op.kind == _TOUCH and op.key in self._ops:
+            return self._ops[op.key][0]._replace(expires=op.expires)
+        return op
+
+    def settle(self, source: str, position: int) -> None:
+        """All holders have what this owner had sent at ``position``."""
+        parts = self._parts[source]
+        while parts and parts[0].position <= position:
+            part = parts.popleft()
+            for key in part.keys:
+                if key in self._ops and self._ops[key][1] is part:
+                    del self._ops[key]
+        if not parts:
+            del self._parts[source]
+
+    def take(self, slots: Container[int]) -> tuple[list[Clear], list[Op]]:
+        """Remove and return the changes in these slots. The clears are to be applied first."""
+        clears: list[Clear] = []
+        for part in (part for parts in self._parts.values() for part in parts):
+            if part.clear:
+                prefix, its, version = part.clear
+                part.clear = prefix, tuple(slot for slot in its if slot not in slots), version
+                if taken := tuple(slot for slot in its if slot in slots):
+                    clears.append((prefix, taken, version))
+        keys = [key for key, (op, _) in self._ops.items() if op.slot in slots]
+        return clears, [self._ops.pop(key)[0] for key in keys]
+
+    def orphan(self, source_of: Callable[[int], str]) -> set[int]:
+        """Take note of each slot's owner now. Return the slots that have new orphans."""
+        doubtful: set[int] = set()
+        for key, (op, part) in self._ops.items():
+            if part and part.source != source_of(op.slot):
+                self._ops[key] = op, None
+                doubtful.add(op.slot)
+        for source, parts in list(self._parts.items()):
+            for part in parts:
+                if part.clear:
+                    prefix, its, version = part.clear
+                    moved = {slot for slot in its if source_of(slot) != source}
+                    part.clear = prefix, tuple(slot for slot in its if slot not in moved), version
+                    doubtful |= moved
+            self._parts[source] = deque(filter(self._has_any, parts))
+            if not self._parts[source]:
+                del self._parts[source]
+        return doubtful
+
+    def _has_any(self, part: _Part) -> bool:
+        if part.clear and part.clear[1]:
+            return True
+        return any(key in self._ops and self._ops[key][1] is part for key in part.keys)
+
+    def take_orphans(self, slots: Container[int]) -> list[Op]:
+        """Remove and return the orphans in these slots."""
+        keys = [key for key, (op, part) in self._ops.items() if not part and op.slot in slots]
+        return [self._ops.pop(key)[0] for key in keys]
