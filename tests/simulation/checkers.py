@@ -75,6 +75,7 @@ class Checkers:
         self._map_of: dict[str, tuple[int, TierMap]] = {}  # process and map of a node
         self._weak: set[tuple[str, int]] = set()  # (client, rid) answered in a minority
         self._moved: set[tuple[str, int]] = set()  # perhaps applied, and to be asked for again
+        self._taken_by: dict[tuple[str, int], int] = {}  # the first process, for each write
         self._out_since: dict[TierRef, float] = {}
         self._newest = TierMap()
         self.steps = 0
@@ -230,6 +231,8 @@ class Checkers:
             if client.startswith("c"):  # a Redis port's request ids begin anew with its process
                 self.copies.taken(node, client, request)
             if request.kind in WRITES:
+                if self._taken_by.setdefault((client, request.rid), node.boot) != node.boot:
+                    self._moved.add((client, request.rid))  # the next process does not know it
                 self._is_moment("taken", node.name)
 
     def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
