@@ -8,9 +8,10 @@ for complete copies.
 from __future__ import annotations
 
 from tiercluster.cluster.routing.ring import ring_of
-from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, TierMap
+from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, TierMap
 
-RESTART_S = 90.0  # for so long a member is expected after a clean stop; then while it fills
+RESTART_S = 90.0  # for so long a member is expected after a clean stop
+FILLED_S = 900.0  # and for so long if it is back, and fills
 
 
 class StandIns:
@@ -31,8 +32,7 @@ class StandIns:
         expected = {
             m.id
             for m in tier_map.members
-            if m.id in self._stopped_at
-            and (not m.apart if m.fills else now < self._stopped_at[m.id] + RESTART_S)
+            if m.id in self._stopped_at and _is_expected(m, now - self._stopped_at[m.id])
         }
         if not expected or tier_map.old_ring:
             return set()
@@ -42,6 +42,14 @@ class StandIns:
             return set()
         usual = ring_of(tier_map).leaders(serving | expected, tier_map.copies)
         return {slot for slot, holders in enumerate(usual) if self._node not in holders}
+
+
+def _is_expected(member: Member, away_s: float) -> bool:
+    """A member that cannot be filled serves only once its stand-ins are complete
+    (`control/replica_health`), so they must not wait for it in turn."""
+    if not member.fills:
+        return away_s < RESTART_S
+    return not member.apart and member.tier(Tier.COLD).is_usable and away_s < FILLED_S
 
 
 def _has_stopped(member: Member) -> bool:

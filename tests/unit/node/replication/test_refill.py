@@ -11,7 +11,7 @@ from tiercluster.node.entries import tiering
 from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.messages import DrainDone
 from tiercluster.node.replication.refill import MOST_AHEAD_BYTES, OUTAGE_S
-from tiercluster.node.replication.stand_ins import RESTART_S
+from tiercluster.node.replication.stand_ins import FILLED_S, RESTART_S
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import FORCED, STOPPED, TIERS, AdminState, NodeState, Tier
 
@@ -219,6 +219,19 @@ def test_the_others_copy_after_all(why: str) -> None:
         cluster.set_tier("n3", Tier.WARM, admin=AdminState.DRAINING)
     cluster.settle()
     assert "n2" not in {node for node, _ in cluster.lacking(values)}
+
+
+@pytest.mark.parametrize("why", ["its disk is out", "it takes too long"])
+def test_the_others_copy_if_the_node_is_back_but_cannot_be_filled(why: str) -> None:
+    cluster, values = stopped()
+    cluster.change("n1", state=NodeState.UP, handed_over=False, incarnation="n1#2", filling=True)
+    if why == "its disk is out":
+        cluster.fail("n1", Tier.COLD)
+    else:
+        cluster.tick(FILLED_S)
+    cluster.settle()
+    assert {node for node, _ in cluster.lacking(values)} <= {"n1"}
+    assert set(cluster.incomplete) <= {"n1"}
 
 
 @pytest.mark.parametrize("tier", TIERS)
