@@ -94,6 +94,10 @@ class Refill:
         """Whether `tick` would do something at once."""
         return any(self._may_go_on(fill, now) for fill in self._fills.values())
 
+    def gives_up(self, now: float) -> bool:
+        """Whether a refill has waited long enough for the tiers of this node that are out."""
+        return now > self._all_in_at + OUTAGE_S
+
     def _pressure(self, fill: _Fill) -> int:
         return self._sender.pressure_of(fill.node) if fill.node else self._tiering.pressure
 
@@ -132,7 +136,7 @@ class Refill:
             fill.position = 0
         fill.page = sorted(slot for slot in fill.tickets if slot >= fill.position >> WORD_BITS)
         listing = Listing(b"", fill.page, fill.position, False, PORTION, PORTION)
-        listing.gives_up = now > self._all_in_at + OUTAGE_S
+        listing.gives_up = self.gives_up(now)
         listed = partial(self._listed, fill, listing.seen)
         if fill.node:
             self._walk.keys(listing, listed, now)

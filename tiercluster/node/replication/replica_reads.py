@@ -146,16 +146,18 @@ def _joined(pages: list[ReplicaPage | None]) -> tuple[list[bytes], int] | None:
 
 
 class ReplicaAnswers:
-    """The replica's side. ``may_tell`` takes slots and the version of the asker's map."""
+    """The replica's side. ``may_tell`` takes slots and the version of the asker's map;
+    ``gives_up`` is that of `Refill`."""
 
     def __init__(
         self, lookup: Lookup, walk: Walk, effects: Effects,
-        may_tell: Callable[[Sequence[int], int], bool],
+        may_tell: Callable[[Sequence[int], int], bool], gives_up: Callable[[float], bool],
     ) -> None:  # fmt: skip
         self._lookup = lookup
         self._walk = walk
         self._effects = effects
         self._may_tell = may_tell
+        self._gives_up = gives_up
 
     def get(self, request: Request, origin: Origin, now: float) -> Answered | None:
         asked = request.fields
@@ -193,7 +195,7 @@ class ReplicaAnswers:
 
         if not self._may_tell(slots, request.map_version):
             return _NO_REPLICA
-        self._walk.keys(
-            Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word), listed, now
-        )
+        listing = Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word)
+        listing.gives_up = bool(asked.prefix) or self._gives_up(now)  # only a refill has no prefix
+        self._walk.keys(listing, listed, now)
         return None

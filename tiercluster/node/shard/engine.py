@@ -119,7 +119,9 @@ class ShardEngine:
             settings.id, self.view, store, self._tiering, placer, self.replica_state, self._effects,
             self._purge, self._refill, self.sender.contact, self.sender.tail,
         )  # fmt: skip
-        self._as_replica = ReplicaAnswers(lookup, walk, self._effects, self._receiver.may_tell)
+        self._as_replica = ReplicaAnswers(
+            lookup, walk, self._effects, self._receiver.may_tell, self._refill.gives_up
+        )
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
         self.locks = LockRequests(settings.id, store.directory, self._peers)
         self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)

@@ -245,3 +245,29 @@ def test_a_refill_waits_for_a_tier_that_has_the_only_copies(tier: Tier) -> None:
     cluster.change("n1", filling=False)
     cluster.settle()
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
+def only_on_a_disk_that_is_out() -> tuple[Cluster, dict[bytes, bytes]]:
+    """n1 has a new disk, and the one of its replica has failed."""
+    cluster = Cluster()
+    values = cluster.fill(cluster.keys_of("n1", "n2", count=10), 500_000)
+    cluster.settle()
+    cluster.fail("n2", Tier.COLD)
+    cluster.recover("n1", Tier.COLD)
+    cluster.settle()
+    return cluster, values
+
+
+def test_an_owners_refill_waits_for_the_tier_of_its_replica() -> None:
+    cluster, values = only_on_a_disk_that_is_out()
+    cluster.recover("n2", Tier.COLD, keep=True)
+    cluster.settle()
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
+def test_an_owners_refill_does_not_wait_for_ever() -> None:
+    cluster, _ = only_on_a_disk_that_is_out()
+    assert "n1" in cluster.incomplete
+    cluster.tick(OUTAGE_S)
+    cluster.settle()
+    assert "n1" not in cluster.incomplete
