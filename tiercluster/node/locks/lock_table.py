@@ -44,6 +44,7 @@ ASK_S = 0.25  # retry interval if the last owner does not answer
 AGAIN_S = 0.03  # retry interval if it does not know yet
 PATIENCE_S = 0.6  # after asking for this long, tell waiting clients that the lock is held
 SWEEP_S = 5.0  # between removals of expired locks
+SWEEP_LOCKS = 5000  # looked at in one tick
 
 HELD = 0  # by a client that this node may not know; also the version of a refused ADD
 
@@ -99,6 +100,7 @@ class LockTable:
         self._farewells: dict[Owner, Farewell] = {}
         self._unsettled = False
         self._swept_at = -inf
+        self._unswept: list[bytes] = []
         self.refused = 0  # locks that an unknown client may have held
 
     @property
@@ -303,8 +305,10 @@ class LockTable:
                 self._since[slot] = now
 
     def tick(self, now: float) -> None:
-        if now - self._swept_at >= SWEEP_S:
-            self._swept_at = now
-            self._held = {k: held for k, held in self._held.items() if held.expires > now}
+        if now - self._swept_at >= SWEEP_S and not self._unswept:
+            self._swept_at, self._unswept = now, list(self._held)
             waiting_s = 2 * SWEEP_S
             self._asked = {s: t for s, t in self._asked.items() if now - t[1] < waiting_s}
+        for _ in range(min(SWEEP_LOCKS, len(self._unswept))):
+            if self._find(key := self._unswept.pop(), now) is None:
+                self._held.pop(key, None)

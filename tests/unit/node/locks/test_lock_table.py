@@ -175,6 +175,20 @@ def test_more_leases_than_there_is_room_for_are_refused(monkeypatch: pytest.Monk
     assert cluster.add(KEYS[2]) is not No.FULL
 
 
+def test_expired_locks_go_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock_table, "SWEEP_LOCKS", 2)
+    table = lock_table.LockTable("n1", lambda: 1, lambda *_: None)
+    for key in KEYS[:5]:
+        table._grant(key, 0, 1.0, 0.0)
+    table.tick(2.0)
+    assert table.count == 3
+    table._grant(KEYS[0], 0, 1.0, 2.0)  # anew, before the sweep has come to it
+    table.tick(2.0)
+    table.tick(2.0)
+    assert table.count == 1
+    assert table.look(KEYS[0], 2.0) == (1, 1.0)
+
+
 @pytest.mark.parametrize("seed", seeds(8, 200))
 def test_at_most_one_holder_whatever_members_do(seed: int) -> None:
     """Holders by their own view: from before they ask until they expire or release."""
