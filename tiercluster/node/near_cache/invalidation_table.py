@@ -6,11 +6,15 @@
 Messages to a client are numbered within a subscription; a new subscription begins without watches.
 An evicted entry keeps its watch: the client's copy is still the newest value, until the key is
 written.
+
+A client's `keys` say what it watches. When it drops them all, they leave the buckets a few at a
+time, so a bucket may name a client that no longer watches the key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from itertools import islice
 
 from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.cluster.wire import Invalidated
@@ -20,6 +24,8 @@ MAX_WATCHERS = 1000
 MAX_A_WATCHER = 100_000  # keys; above it the client is told to drop everything
 MAX_WATCHES = 200_000  # of all clients; above it the one with the most must drop everything
 MAX_TOLD_KEYS = 1000  # per message
+MAX_FIRED = 5000  # watched keys of one prefix delete; above it all clients must drop everything
+TIDY_KEYS = 2000  # dropped watches that leave the buckets in one `expire`
 WATCHER_S = 15.0  # of silence, after which a client is forgotten
 
 
@@ -42,6 +48,14 @@ _Bucket = dict[bytes, Watcher | dict[Watcher, None]]
 NOT_WATCHING = Watching(0, 0)
 
 
+def _remove(watcher: Watcher, key: bytes, bucket: _Bucket) -> None:
+    held = bucket.get(key)
+    if isinstance(held, dict):
+        held.pop(watcher, None)
+    if held is watcher or held == {}:
+        del bucket[key]
+
+
 class InvalidationTable:
     """The watches of all clients. ``count``: current watches; ``told``: keys reported to clients;
     ``has_news``: whether `take` has something to return."""
@@ -59,6 +73,7 @@ class InvalidationTable:
         self._buckets: tuple[_Bucket, ...] = tuple({} for _ in range(SLOTS))
         self._open: dict[Watcher, None] = {}  # those with something to report
         self._sealed: list[Recall] = []
+        self._dropped: list[tuple[Watcher, dict[bytes, _Bucket]]] = []  # still in the buckets
 
     # --- clients --------------------------------------------------------------------------------
 
@@ -81,6 +96,7 @@ class InvalidationTable:
         """Forget clients that have been silent for WATCHER_S."""
         for client in [c for c, w in self._watchers.items() if w.until < now]:
             self._leave(client)
+        self._tidy(TIDY_KEYS)
 
     def _leave(self, client: bytes) -> None:
         watcher = self._watchers.pop(client, None)
@@ -97,6 +113,7 @@ class InvalidationTable:
         if watcher is None or len(keys) > MAX_A_WATCHER:
             return NOT_WATCHING
         self._make_room(watcher, len(keys))
+        self._tidy(len(keys))  # as many as may come, so the buckets stay within MAX_WATCHES
         self._seal(watcher)  # earlier changes concern earlier reads
         added = [k for k, s in zip(keys, slots, strict=True) if self._add(watcher, k, s)]
         return Watching(watcher.subscription, watcher.seq, frozenset(added))
@@ -127,20 +144,27 @@ class InvalidationTable:
     def unwatch(self, client: bytes, keys: Sequence[bytes]) -> None:
         """Stop watching keys that were not found: the client has nothing to cache."""
         watcher = self._watchers.get(client)
-        if watcher is not None:
-            self._remove(watcher, {k: watcher.keys.pop(k) for k in keys if k in watcher.keys})
+        for key in keys:
+            if watcher is not None and key in watcher.keys:
+                _remove(watcher, key, watcher.keys.pop(key))
+                self.count -= 1
 
     def _unwatch_all(self, watcher: Watcher) -> None:
-        keys, watcher.keys = watcher.keys, {}
-        self._remove(watcher, keys)
+        if watcher.keys:
+            self._dropped.append((watcher, watcher.keys))
+            self.count -= len(watcher.keys)
+            watcher.keys = {}
 
-    def _remove(self, watcher: Watcher, keys: Mapping[bytes, _Bucket]) -> None:
-        for key, bucket in keys.items():
-            held = bucket.pop(key)
-            if isinstance(held, dict) and len(held) > 1:
-                del held[watcher]
-                bucket[key] = held
-        self.count -= len(keys)
+    def _tidy(self, most: int) -> None:
+        """Take some dropped watches out of the buckets."""
+        while self._dropped and most:
+            most -= 1
+            watcher, keys = self._dropped[-1]
+            key, bucket = keys.popitem()
+            if key not in watcher.keys:  # else it was read again
+                _remove(watcher, key, bucket)
+            if not keys:
+                self._dropped.pop()
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -150,7 +174,8 @@ class InvalidationTable:
         if held is None:
             return
         for watcher in held if isinstance(held, dict) else (held,):
-            del watcher.keys[key]
+            if watcher.keys.pop(key, None) is None:
+                continue
             self.count -= 1
             watcher.fired.append(key)
             self._open[watcher] = None
@@ -161,9 +186,15 @@ class InvalidationTable:
     def fire_prefix(self, prefix: bytes, slots: Sequence[int]) -> None:
         """Report all watched keys with this prefix in these slots, whether or not they still have
         an entry."""
-        for slot in slots if self.count else ():
-            for key in [key for key in self._buckets[slot] if key.startswith(prefix)]:
-                self.fire(key, slot)
+        buckets = self._buckets
+        found = ((k, slot) for slot in slots for k in buckets[slot] if k.startswith(prefix))
+        watched = list(islice(found, MAX_FIRED + 1)) if self.count else []
+        if len(watched) > MAX_FIRED:
+            self.emptied += len(self._watchers)
+            self.drop_all()
+            return
+        for key, slot in watched:
+            self.fire(key, slot)
 
     def drop_all(self) -> None:
         """Key owners have changed: tell all clients to drop everything, and forget their

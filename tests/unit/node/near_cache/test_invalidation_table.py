@@ -175,6 +175,38 @@ def test_when_all_watch_too_much_the_one_with_the_most_drops_everything(
     assert node.watches.count == 2
 
 
+def test_dropped_watches_go_a_few_at_a_time_and_tell_nobody(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "TIDY_KEYS", 2)
+    node, keys = Node(b"a", b"b"), [b"\0%d" % number for number in range(9)]
+    node.watch(b"a", K, L, *keys)
+    node.watch(b"b", K)
+    node.watches.drop_all()
+    node.told()
+    node.watch(b"a", K)
+    node.fire(L)
+    left = []
+    for _ in range(6):
+        node.watches.expire(node.now)
+        left.append(sum(map(len, node.watches._buckets)))
+    assert left == [8, 6, 4, 2, 1, 1]
+    node.fire(K, *keys)
+    assert node.told() == [(b"a", 2, (K,))]
+    assert node.watches.count == 0
+
+
+def test_a_prefix_with_very_many_watches_makes_all_drop_everything(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "MAX_FIRED", 2)
+    node = Node(b"a")
+    node.watch(b"a", K, L, M)
+    node.watches.fire_prefix(b"\0", list({slot_of(K), slot_of(L), slot_of(M)}))
+    assert node.told() == [(b"a", 1, "everything")]
+    assert node.watches.emptied == 1
+
+
 def test_there_are_only_so_many_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_WATCHERS", 1)
     node = Node(b"a")
