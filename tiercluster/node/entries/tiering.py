@@ -32,7 +32,8 @@ from .store import EntryStore
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
 FULL_LEAVING_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
-MOST_DEMOTED = 1500  # between two ticks, about 15 ms; then writers wait for the next
+MOST_DEMOTED = 500  # between two ticks, about 10 ms; then writers wait for the next
+DEMOTED_BYTES = 8192  # of a value count as one more entry
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
@@ -87,9 +88,12 @@ class Tiering:
         self._index_in_hot += min(hot.spare_bytes, int(hot.capacity * HOT_SPARE_SHARE))
 
     def tick(self, now: float) -> None:
+        self._may_demote = MOST_DEMOTED
+        self.go_on(now)
+
+    def go_on(self, now: float) -> None:
         self.retention.tick()
         self._charge_index()
-        self._may_demote = MOST_DEMOTED
         self.make_room(now)
         self.backpressure.release(now)
 
@@ -101,8 +105,8 @@ class Tiering:
         hot, admission = store.hot, self.retention.admission
         policy, room = hot.policy, hot.capacity - self._index_in_hot
         while policy.size_bytes > room and self._may_demote and (row := policy.victim()):
-            self._may_demote -= 1
             victim = hot.entry(row)
+            self._may_demote = max(self._may_demote - 1 - len(victim.value) // DEMOTED_BYTES, 0)
             slot = slot_of(victim.key)
             if admission and policy.is_new(row) and not admission.admits(victim.key):
                 self._leave_out(victim, slot, now)

@@ -233,7 +233,7 @@ class ShardEngine:
         self._now = now
         self._queue.answered(answer, now)
         self._second_chance.tick(now)
-        self._tiering.tick(now)
+        self._tiering.go_on(now)
 
     def cold_shed(self, command: ColdCommand, now: float) -> None:
         """Handle a command that did not fit into the cold worker's inbox."""

@@ -122,6 +122,21 @@ def test_a_write_that_waits_while_another_node_owns_the_slot_does_not_come_back(
     assert world.get("k") == b"2"
 
 
+def test_large_values_count_as_many_and_answers_of_the_disk_do_not_lengthen_a_turn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World(is_alone=True)
+    world.hold_cold = True
+    fill(world, 65)
+    monkeypatch.setattr(tiering, "MOST_DEMOTED", 8)
+    world.shard._store.hot.capacity //= 2
+    before = counter(world, "demoted")
+    world.shard._tiering.tick(world.now)
+    assert counter(world, "demoted") == before + 2
+    world._release_cold()
+    assert counter(world, "demoted") == before + 2
+
+
 def test_a_value_that_displaces_thousands_does_so_over_several_turns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
