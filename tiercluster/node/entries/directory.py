@@ -22,7 +22,7 @@ class Directory:
 
     def __init__(self, hot: HotTier) -> None:
         self._hot = hot
-        self.rows: tuple[dict[bytes, int], ...] = tuple({} for _ in range(SLOTS))
+        self.rows: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
         self.floors: list[int] = [0] * SLOTS
         self.kept: list[int] = []
         self.era = 0

@@ -15,6 +15,7 @@ from operator import itemgetter
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.blocks import Record
+from tiercluster.node.tiers.crowded import part_of
 from tiercluster.node.tiers.entry import HOT, Entry
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
@@ -27,7 +28,7 @@ from .store import EntryStore
 
 END = 1 << 80  # the position after all slots
 PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
-PAGE_LOOKS = 50_000  # keys of hot whose prefix is checked; a page completes the slot that it began
+PAGE_LOOKS = 50_000  # keys of hot whose prefix is checked; a page completes the part that it began
 
 _Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
 
@@ -93,10 +94,11 @@ class Walk:
             if count >= listing.enough or looks >= PAGE_LOOKS:
                 listing.end = base
                 return
-            span, last = range(max(words.start, listing.first - base), words.stop), -1
-            looks += len(rows)
-            hot: list[_Row] = [(word_of(key), key, 0.0) for key in rows if key.startswith(prefix)]
-            hot = nsmallest(2 * listing.most, [one for one in hot if one[0] >= span.start])
+            start, last = max(words.start, listing.first - base), -1
+            keys, span = part_of(store.directory.rows, slot, range(start, words.stop), word_of)
+            looks += len(keys)
+            hot: list[_Row] = [(word_of(key), key, 0.0) for key in keys if key.startswith(prefix)]
+            hot = nsmallest(2 * listing.most, [one for one in hot if one[0] >= start])
             packed: Iterable[_Row] = store.packed.index.rows(slot, span)
             for word, which, expires in merge(hot, packed, key=itemgetter(0)):
                 if word != last and (count >= listing.most or size_bytes >= PORTION_BYTES):
@@ -110,6 +112,9 @@ class Walk:
                     place, _, block_bytes = store.packed.locate(which)
                     size_bytes += block_bytes
                     listing.below += [Below(slot, which)] * (place != GONE)
+            if span.stop < words.stop:
+                listing.end = base + span.stop
+                return
 
     def keys(self, listing: Listing, then: Listed, now: float, everywhere: bool = False) -> None:
         """``then`` gets the page's keys and its end; None if that cannot be known now. The replicas

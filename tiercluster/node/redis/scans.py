@@ -128,11 +128,14 @@ def _page(here: Here, pattern: bytes, at: int, count: int) -> Steps[tuple[list[b
     node_at, cursor = divmod(at, 1 << CURSOR_BITS)
     if not 0 <= node_at - first < len(nodes):
         node_at, cursor = first, 0
-    operation = ScanOp(nodes[node_at - first], PREFIX + prefix_of(pattern), cursor, count)
-    yield operation
-    page = operation.page
-    if (operation.router or here.router).tier_map.ring_version != ring:
-        return [], node_at << CURSOR_BITS | cursor  # this node's map is about to change, too
+    while True:
+        operation = ScanOp(nodes[node_at - first], PREFIX + prefix_of(pattern), cursor, count)
+        yield operation
+        page = operation.page
+        if (operation.router or here.router).tier_map.ring_version != ring:
+            return [], node_at << CURSOR_BITS | cursor  # this node's map is about to change, too
+        if page.keys or page.cursor != cursor:  # else the owner is still sorting a crowded slot
+            break
     if page.cursor >= 0:
         after = node_at << CURSOR_BITS | page.cursor
     else:

@@ -43,6 +43,16 @@ def test_what_ticks_have_missed_is_swept_by_the_next_but_never_all_at_once() -> 
     assert world.shard._sweep.swept == 500
 
 
+def test_a_large_slot_is_swept_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiercluster.node.entries.expiry.SWEPT_KEYS", 4)
+    world = World()
+    for number in range(10):
+        world.store(f"{{tag}}{number}", b"v", ttl=1.0)
+    sizes = [world.shard._sweep.sweep_slot(world.now + 2) for _ in range(1100)]
+    assert [size for size in sizes if size] == [4, 4, 2]
+    assert world.shard._sweep.swept == 10
+
+
 def touched_in_warm(later: int) -> World:
     """Only "kept" is alive, by a touch. ``later`` entries followed it."""
     world = only(Tier.WARM, Tier.COLD)

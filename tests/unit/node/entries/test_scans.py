@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from random import Random
+from unittest.mock import Mock
+
 import pytest
 
 from tests.unit.node.shard_world import World, counter, fill, key, noise, only, put, settings
+from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Count, DeletePrefix, Page, Scan, Status, Store, wire_key
 from tiercluster.node.cold_messages import ColdRead
-from tiercluster.node.entries import purge, scans
+from tiercluster.node.entries import purge, scans, walk
 from tiercluster.node.entries.purge import AGAIN_S
 from tiercluster.node.entries.walk import PAGE
 from tiercluster.node.settings import MiB
+from tiercluster.node.tiers import crowded
 from tiercluster.tiermap import TIERS, Tier
 
 
@@ -46,6 +51,51 @@ def test_a_slot_with_very_many_keys_is_given_in_pages(tier: Tier) -> None:
     pages = all_pages(world, b"\0", 1)
     assert sorted(k for p in pages for k in p.keys) == sorted(keys)
     assert max(len(p.keys) for p in pages) <= PAGE + 1
+
+
+@pytest.fixture
+def crowd(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Names that crowd a slot."""
+    for name, small in (("CROWDED_KEYS", 20), ("PART_KEYS", 8), ("DEALT_KEYS", 10)):
+        monkeypatch.setattr(crowded, name, small)
+    return [f"{{tag}}{number}" for number in range(300)]
+
+
+def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
+    crowd: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(walk, "word_of", word_of := Mock(wraps=vars(walk)["word_of"]))
+    world = World()
+    store, slot = world.shard._store, slot_of(key("{tag}"))
+    for name in crowd:
+        world.store(name, b"v")
+    keys, cursor, random = list[bytes](), 0, Random(1)
+    while cursor >= 0:
+        word_of.reset_mock()
+        page = world.ask(Scan(b"\0", cursor, PAGE))
+        assert isinstance(page, Page)
+        assert word_of.call_count < 60
+        keys, cursor = keys + list(page.keys), page.cursor
+        for name in random.sample(crowd, 10):  # down, or up again
+            if entry := store.directory.get(key(name), slot):
+                world.shard._tiering.demote(entry, slot, world.now)
+            else:
+                world.store(name, b"v")
+    assert sorted(keys) == sorted(map(key, crowd))
+
+
+def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: list[str]) -> None:
+    world = World()
+    for name in crowd:
+        world.store(name, b"v")
+    world.tick()
+    rows = world.shard._store.directory.rows[slot_of(key("{tag}"))]
+    assert isinstance(rows, crowded.CrowdedRows)
+    world.ask(DeletePrefix(key("{tag}1"), 0))
+    world.tick(crowded.KEPT_S, times=3)
+    assert not world.shard._store.clears.count
+    assert rows.keys() == {key(name) for name in crowd if name[5] != "1"}
+    assert not rows._parts
 
 
 def test_a_key_that_moves_between_tiers_during_a_scan_is_listed_once() -> None:

@@ -94,3 +94,12 @@ def test_nothing_is_changed_if_a_late_key_is_invalid(world: RedisWorld) -> None:
 
 def test_options_are_few(world: RedisWorld) -> None:
     assert "too many" in str(world.play("COMMAND INFO" + " get" * 1000))
+
+
+def test_keys_waits_until_a_crowded_slot_is_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiercluster.node.tiers.crowded.CROWDED_KEYS", 2)
+    monkeypatch.setattr("tiercluster.node.tiers.crowded.DEALT_KEYS", 1)
+    world = RedisWorld()
+    for number in range(300):
+        world.play(f"SET {{tag}}{number} v")
+    assert world.play("DBSIZE") == 300
