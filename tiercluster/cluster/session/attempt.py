@@ -21,6 +21,7 @@ takes the replies. Nothing here touches a socket or a clock; times are monotonic
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import assert_never
 
@@ -43,6 +44,7 @@ from .operation import LookOp, Operation, Part
 from .retry_budget import Retries
 
 MAX_SHED = 3  # SHED answers to one part of a call, after which the call fails
+MAX_ASKED = 64  # parts of a call that one node has not answered; the others wait
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
@@ -133,7 +135,8 @@ class Attempt:
             return []
         if self._unplanned:
             self._plan(router)
-        return [ask for ask in self.asks if self._is_due(ask, now, router, reach)]
+        asks = self.asks if len(self.asks) <= MAX_ASKED else self._within_window(router)
+        return [ask for ask in asks if self._is_due(ask, now, router, reach)]
 
     def sent(self, ask: Asking, node: str, rid: int, link_epoch: int, now: float) -> None:
         """Record that the shell has sent this part."""
@@ -193,6 +196,16 @@ class Attempt:
         self._unplanned = False
         if self.operation.node is None:
             self.asks = split_by_owner(self.asks, self.operation, router)
+
+    def _within_window(self, router: Router) -> list[Asking]:
+        """The parts that were sent, and those for which their node has room."""
+        asks = [ask for ask in self.asks if ask.node is not None]
+        asked = Counter[str | None](ask.node for ask in asks)
+        for ask in self.asks:
+            if ask.node is None and asked[node := self.target(ask, router)] < MAX_ASKED:
+                asked[node] += 1
+                asks.append(ask)
+        return asks
 
     def _is_due(self, ask: Asking, now: float, router: Router, reach: Reach) -> bool:
         if ask.node is None and now < ask.not_before:

@@ -11,11 +11,7 @@ from typing import ClassVar, TypeVar
 
 from tiercluster.cluster.errors import ProtocolError, TierclusterError
 from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.wire import MAX_KEYS, Fields, Kind, Reply
-
-MAX_REQUEST_BYTES = 16 * 2**20  # of values in one message; a larger value goes alone
-MAX_REQUEST_KEY_BYTES = 2 * 2**20  # of keys in one message: half of what a header may hold
-KEY_EXTRA_BYTES = 32  # header bytes for a key besides the key itself, at most
+from tiercluster.cluster.wire import MAX_REQUEST_KEYS, MAX_VALUE_BYTES, Fields, Kind, Reply
 
 T = TypeVar("T")
 Part = tuple[int, ...]  # indices of keys
@@ -72,28 +68,22 @@ def picked(items: Sequence[T], part: Part) -> tuple[T, ...]:
 
 def fits_one_message(operation: Operation) -> bool:
     """Whether all keys, and so any part of them, fit in one message."""
-    keys = operation.keys
-    return (
-        len(keys) <= MAX_KEYS
-        and operation.total_size() <= MAX_REQUEST_BYTES
-        and sum(map(len, keys)) + KEY_EXTRA_BYTES * len(keys) <= MAX_REQUEST_KEY_BYTES
-    )
+    return len(operation.keys) <= MAX_REQUEST_KEYS and operation.total_size() <= MAX_VALUE_BYTES
 
 
 def split(operation: Operation, part: Part) -> Iterator[Part]:
     """Split a part into pieces that each fit in one message."""
-    start, body, heads = 0, 0, 0
-    for at, index in enumerate(part):
-        value, key = operation.size(index), len(operation.keys[index]) + KEY_EXTRA_BYTES
-        is_full = (
-            at - start >= MAX_KEYS
-            or body + value > MAX_REQUEST_BYTES
-            or heads + key > MAX_REQUEST_KEY_BYTES
+    if operation.total_size() <= MAX_VALUE_BYTES:  # only the number of keys matters
+        yield from (
+            part[at : at + MAX_REQUEST_KEYS] for at in range(0, len(part), MAX_REQUEST_KEYS)
         )
-        if is_full and at > start:
+        return
+    start = body = 0
+    for at, size in enumerate(map(operation.size, part)):
+        if at - start >= MAX_REQUEST_KEYS or (body + size > MAX_VALUE_BYTES and at > start):
             yield part[start:at]
-            start, body, heads = at, 0, 0
-        body, heads = body + value, heads + key
+            start, body = at, 0
+        body += size
     yield part[start:]
 
 

@@ -34,11 +34,13 @@ from . import (
     MAX_BODY_BYTES,
     MAX_HEADER_BYTES,
     MAX_KEYS,
+    MAX_REQUEST_KEYS,
     MAX_VALUE_BYTES,
     NAME_BYTES,
     OK,
     REPLIES,
     REPLY,
+    Locks,
     MapUpdate,
     Mode,
     OpKind,
@@ -173,6 +175,8 @@ def decode_request(frames: Sequence[bytes]) -> Request:
         raise WireError("invalid client id")
     kind, build = _REQUEST_KINDS.get(code) or _no_message(code)
     asked, body = build(values), frames[1] if len(frames) == 2 else b""
+    if len(frames[0]) > MAX_REQUEST_KEYS:  # else it has no room for too many
+        _count_keys(asked)
     if type(asked) is Store:
         _check_store(asked, len(body))
     elif type(asked) is Replicate:
@@ -189,6 +193,11 @@ def _no_message(code: int) -> Any:
     raise WireError(f"unknown message kind {code}")
 
 
+def _count_keys(asked: object) -> None:
+    if type(asked) not in (Locks, Replicate) and len(getattr(asked, "keys", ())) > MAX_REQUEST_KEYS:
+        raise WireError(f"a request has at most {MAX_REQUEST_KEYS} keys")
+
+
 def _fill(sizes: tuple[int, ...], body: int) -> bool:
     """Whether values of these sizes are valid, and make up a body of this size."""
     if len(sizes) == 1:
@@ -202,6 +211,8 @@ def _check_store(s: Store, body: int) -> None:
         raise WireError("a store whose lists differ in length")
     if not _fill(sizes, body):
         raise WireError("a store whose sizes do not match its body")
+    if body > MAX_VALUE_BYTES:
+        raise WireError(f"a store has at most {MAX_VALUE_BYTES} bytes of values")
     if s.mode not in (0, 1, 2, 3) or len(s.versions) != (n if s.mode == _CAS else 0):
         raise WireError("a store with an unknown mode or missing versions")
 

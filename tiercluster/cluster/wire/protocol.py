@@ -11,6 +11,9 @@ REPLY = 128
 MAX_HEADER_BYTES = 4 * 2**20
 MAX_BODY_BYTES = 64 * 2**20
 MAX_KEYS = 10_000  # per message
+# A node serves a request in one piece, so these keep its turns short. Clients split larger calls.
+MAX_REQUEST_KEYS = 1000
+MAX_READ_BYTES = 16 * 2**20  # of values in the answer to a GET; the others are LEFT_OUT
 MAX_KEY_BYTES = 1024  # the user's key, in UTF-8
 MAX_NAMESPACE_BYTES = 200
 MAX_WIRE_KEY_BYTES = 1 + MAX_NAMESPACE_BYTES + MAX_KEY_BYTES

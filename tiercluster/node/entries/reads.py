@@ -5,16 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import accumulate
 
-from tiercluster.cluster.wire import (
-    LEFT_OUT,
-    MAX_BODY_BYTES,
-    MISS,
-    Get,
-    Peek,
-    Peeked,
-    Status,
-    Values,
-)
+from tiercluster.cluster.wire import LEFT_OUT, MAX_READ_BYTES, MISS, OK, Get, Peek, Peeked, Values
 from tiercluster.node.effects import Answered, Origin
 from tiercluster.node.tiers.entry import COLD, HOT, NEVER, REMOTE, Entry
 from tiercluster.node.tiers.eviction import MOST_FREQ
@@ -53,10 +44,10 @@ class Gathering:
                 self.sizes[index], self.chunks[index] = LEFT_OUT, b""
         body = b"".join(self.chunks)
         if not self.meta:
-            return Status.OK, Values(tuple(self.sizes), bytes(self.flags)), body
+            return OK, Values(tuple(self.sizes), bytes(self.flags)), body
         found = [self.entries.get(i, _NOTHING) for i in range(len(self.sizes))]
         return (
-            Status.OK,
+            OK,
             Values(
                 tuple(self.sizes),
                 bytes(self.flags),
@@ -148,10 +139,10 @@ class ReadVerbs:
             self.hits[HOT] += hits
             store.tier_health.succeeded(HOT, now)
         # A miss counts as -1.
-        if not (holes and is_doubtful) and sum(sizes) + count <= MAX_BODY_BYTES:
+        if not (holes and is_doubtful) and sum(sizes) + count <= MAX_READ_BYTES:
             self.misses += len(holes)
             body = chunks[0] if count == 1 else b"".join(chunks)
-            return Status.OK, Values(tuple(sizes), bytes(flags)), body
+            return OK, Values(tuple(sizes), bytes(flags)), body
         gathering = Gathering(False, sizes, flags, chunks)
         return self._gather(gathering, asked, slots, holes, origin, now)
 
@@ -184,10 +175,11 @@ class ReadVerbs:
                     self._store.directory.hit(key, slot)
                 elif retention.note_hit(key, one):
                     self._tiering.promote(key, slot, one, now)
-            return gathering.answer(now, MAX_BODY_BYTES)
+            return gathering.answer(now, MAX_READ_BYTES)
 
         until, looks = (now + until_of(origin, now)) / 2, 0 if asked.at_once else LOOKS
-        return self._lookup.look(Looking(wanted, answer, origin, until, looks=looks), now)
+        looking = Looking(wanted, answer, origin, until, looks=looks, most_bytes=MAX_READ_BYTES)
+        return self._lookup.look(looking, now)
 
     def peek(
         self, asked: Peek, slots: Sequence[int], origin: Origin, now: float
@@ -198,7 +190,7 @@ class ReadVerbs:
             found = [one if isinstance(one, Found) else _NOTHING for one in outcomes]
             versions, flags = tuple(one.version for one in found), bytes(one.flags for one in found)
             ttls = tuple(seconds_left(one.expires, now) for one in found)
-            return Status.OK, Peeked(versions, ttls, flags), b""
+            return OK, Peeked(versions, ttls, flags), b""
 
         keys = list(zip(asked.keys, slots, strict=True))
         return self._lookup.look(Looking(keys, answer, origin, until_of(origin, now), True), now)

@@ -17,7 +17,8 @@ from tiercluster.cluster.session.operation import split
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, NodeOp, StoreOp
 from tiercluster.cluster.wire import (
     LEFT_OUT,
-    MAX_KEYS,
+    MAX_REQUEST_KEYS,
+    MAX_VALUE_BYTES,
     Flags,
     Kind,
     MapUpdate,
@@ -238,17 +239,33 @@ def test_pieces_are_small_enough_and_lose_nothing(sizes: list[int]) -> None:
         def size(self, index: int) -> int:
             return sizes[index]
 
+        def total_size(self) -> int:
+            return sum(sizes)
+
     operation = Sized(tuple(b"\0k%d" % i for i in range(len(sizes))))
     part = tuple(range(len(sizes)))
     pieces = list(split(operation, part))
     assert tuple(i for piece in pieces for i in piece) == part
-    assert all(sum(sizes[i] for i in piece) <= 16 * 2**20 for piece in pieces)
+    assert all(sum(sizes[i] for i in piece) <= MAX_VALUE_BYTES for piece in pieces)
 
 
 def test_no_piece_has_more_keys_than_a_message() -> None:
-    operation = GetOp([b"\0k"] * (2 * MAX_KEYS + 1))
-    pieces = list(split(operation, tuple(range(2 * MAX_KEYS + 1))))
-    assert [len(piece) for piece in pieces] == [MAX_KEYS, MAX_KEYS, 1]
+    operation = GetOp([b"\0k"] * (2 * MAX_REQUEST_KEYS + 1))
+    pieces = list(split(operation, tuple(range(2 * MAX_REQUEST_KEYS + 1))))
+    assert [len(piece) for piece in pieces] == [MAX_REQUEST_KEYS, MAX_REQUEST_KEYS, 1]
+
+
+def test_only_so_many_pieces_wait_for_one_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiercluster.cluster.session.operation.MAX_REQUEST_KEYS", 1)
+    monkeypatch.setattr("tiercluster.cluster.session.attempt.MAX_ASKED", 2)
+    world = world_of(DeleteOp(KEYS))
+    assert Counter(node for node, *_ in world.step()) == {"n1": 2, "n2": 2, "n3": 2}
+    assert world.step() == []
+    for node, _, _, ask in world.sent:  # which grows
+        world.answer(ask, Status.OK, Flags((True,)))
+        assert [to for to, *_ in world.step()] in ([node], [])
+    assert world.attempt.is_done
+    assert len(world.sent) == len(KEYS)
 
 
 def test_kinds_of_operations_are_those_of_their_requests() -> None:

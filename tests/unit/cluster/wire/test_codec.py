@@ -356,7 +356,38 @@ def test_numbers_are_finite_and_fit_into_64_bits(kind: Kind, fields: list[Any]) 
 def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> None:
     with pytest.raises(WireError, match="items"):
         decode_request(request_of([[[]] * 1_000_000]))
-    keys = tuple(b"\0\xff%300d" % number for number in range(wire.MAX_KEYS))
-    store = Store(0, keys, (0,) * len(keys), bytes(len(keys)), (1.5,) * len(keys))
-    request = Request(Kind.STORE, 1, 1, 0, b"12345678", False, store)
+    count = wire.MAX_KEYS
+    keys, zeros = tuple(b"\0\xff%300d" % number for number in range(count)), (0,) * count
+    changes = bytes(count), keys, zeros, zeros, bytes(count), (1.5,) * count
+    fields = wire.Replicate("n2", "", "", 1, 1, False, *changes, b"", 0)
+    request = Request(Kind.REPLICATE, 1, 1, 0, b"12345678", False, fields)
     assert decode_request(encode_request(request)) == request
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields_of"),
+    [
+        (Kind.GET, Get),
+        (Kind.PEEK, wire.Peek),
+        (Kind.DELETE, wire.Delete),
+        (Kind.REPLICA_GET, wire.ReplicaGet),
+        (Kind.TOUCH, lambda keys: wire.Touch(keys, None)),
+        (Kind.WATCH_GET, lambda keys: wire.WatchGet(keys, b"12345678")),
+        (Kind.STORE, lambda keys: Store(0, keys, (0,) * len(keys), bytes(len(keys)), (None,))),
+    ],
+)
+def test_a_request_has_only_so_many_keys(kind: Kind, fields_of: Any) -> None:
+    def sent(count: int) -> Request:
+        fields = fields_of((b"\0k",) * count)
+        return decode_request(encode_request(Request(kind, 1, 1, 0, b"12345678", False, fields)))
+
+    assert sent(wire.MAX_REQUEST_KEYS).kind is kind
+    with pytest.raises(WireError, match="at most"):
+        sent(wire.MAX_REQUEST_KEYS + 1)
+
+
+def test_a_store_has_no_more_bytes_than_the_largest_value() -> None:
+    store = Store(0, (b"\0a", b"\0b"), (wire.MAX_VALUE_BYTES, 1), bytes(2), (None,))
+    body = bytes(wire.MAX_VALUE_BYTES + 1)
+    with pytest.raises(WireError, match="at most"):
+        decode_request(encode_request(Request(Kind.STORE, 1, 1, 0, bytes(8), False, store, body)))

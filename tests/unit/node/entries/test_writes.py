@@ -201,9 +201,9 @@ def test_a_counter_written_while_its_old_value_was_read_counts_from_the_new() ->
 def test_an_answer_never_has_a_body_above_the_limit() -> None:
     huge = b"x" * (8 * 2**20)
     gathering = Gathering(False, [len(huge)] * 9, [0] * 9, [huge] * 9)  # type: ignore[arg-type]
-    _, values, body = gathering.answer(0.0, reads.MAX_BODY_BYTES)
-    assert len(body) == 8 * len(huge)
-    assert values.sizes == (len(huge),) * 8 + (LEFT_OUT,)  # type: ignore[union-attr]
+    _, values, body = gathering.answer(0.0, reads.MAX_READ_BYTES)
+    assert len(body) == 2 * len(huge)
+    assert values.sizes == (len(huge),) * 2 + (LEFT_OUT,) * 7  # type: ignore[union-attr]
 
 
 def test_nothing_to_do_costs_no_list() -> None:
@@ -225,7 +225,7 @@ def test_figures_are_counted() -> None:
 def test_what_does_not_fit_into_one_answer_is_left_out_and_the_client_asks_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reads, "MAX_BODY_BYTES", 50)
+    monkeypatch.setattr(reads, "MAX_READ_BYTES", 50)
     world = World()
     for name, size in (("a", 30), ("b", 30), ("c", 0), ("d", 20)):
         world.store(name, name.encode() * size)
