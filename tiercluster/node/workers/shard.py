@@ -65,6 +65,7 @@ from .direct_port import ID_BYTES, DirectPort
 from .poller import Poller
 from .redis_port import RedisPort
 from .unread_answers import CLOGGED_BYTES, UnreadAnswers
+from .unread_requests import UnreadRequests
 
 REQUEST_TURN = 64  # requests handled before timers and inboxes are checked again
 MOST_FRAMES = 3  # of a request: identity, header, body
@@ -119,6 +120,9 @@ class ShardWorker:
         )  # fmt: skip
         self._core = ShardCore(settings, token, time.monotonic())
         self._unread = UnreadAnswers(self._router, self._core.reports.counters)
+        self._queued = UnreadRequests(
+            self._connections, self._unread.identities, self._core.reports.counters
+        )
         self._backlog = Backlog(self.request, time.monotonic, self._is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._redis = (
@@ -218,6 +222,9 @@ class ShardWorker:
         self._port.mend()
         if now >= self._look_at_all_at:  # rebinding a port also uses its socket
             self._look_at_all_at, self._poller.has_used_zmq = now + LOOK_AT_ALL_S, True
+            if self._queued.dropped and not is_readable(self._router):
+                self._queued.dropped.clear()
+            self._queued.look(now)
         self._faults.tick(now)
 
     def _hear_sockets(self, ready: dict[Any, int], now: float) -> int:
@@ -298,8 +305,9 @@ class ShardWorker:
             # client may choose an identity whose answers would go to the direct port.
             self._core.reports.count("bad_requests")
             hang_up(parts[-1])
-        else:
+        elif parts[0].bytes not in self._queued.dropped:
             identity, *frames = [part.bytes for part in parts]
+            self._queued.read(source, frames)
             self._unread.identities[source] = identity
             self._serve(identity, frames, role, source not in self._connections.without_room)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket as os_socket
+from collections.abc import Iterator
 from itertools import islice
 
 import zmq
@@ -27,6 +28,9 @@ class Places:
 
     def __len__(self) -> int:
         return len(self._open)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._open)
 
     def accepted(self, fd: int) -> tuple[int, ...]:
         """Add a connection. Returns the connections to close: the oldest ones over the limit."""
@@ -63,6 +67,9 @@ class Connections:
 
     def __len__(self) -> int:
         return len(self._places)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._places)
 
     def read_monitor(self) -> None:
         """Record opened and closed connections, and close the excess ones."""

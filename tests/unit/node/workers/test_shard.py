@@ -80,3 +80,18 @@ def test_a_command_that_arrives_during_a_long_turn_is_checked_against_the_time_a
     event, now = step.call_args.args
     assert now >= arrived
     assert event.request.deadline_ms > 1000 * arrived
+
+
+def test_requests_are_counted_as_read_and_those_of_a_dropped_connection_are_not_served() -> None:
+    worker = ShardWorker(settings(), "t", lambda report: True)
+    worker._queued.dropped.add(b"gone")
+    with patch.object(worker, "_serve") as serve:
+        for identity in (b"gone", b"there"):
+            worker._serve_known(
+                [Mock(bytes=identity, __len__=lambda _: 5), Mock(bytes=b"x", get=lambda _: 9)]
+            )
+    assert [call.args[0] for call in serve.call_args_list] == [b"there"]
+    assert worker._queued._read[9]
+    worker.orders.tell(StopServing(0.0))
+    worker.start()
+    worker.join(PATIENCE_S)
