@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import cast
 
 import pytest
 import zmq
@@ -26,6 +27,7 @@ from tiercluster.cluster.wire import (
     KINDS,
     MAX_KEY_BYTES,
     MAX_KEYS,
+    MAX_REQUEST_KEYS,
     MAX_VALUE_BYTES,
     Fields,
     Kind,
@@ -38,6 +40,7 @@ from tiercluster.cluster.wire.framing import FrameReader, joined
 from tiercluster.node.redis.batches import MAX_QUEUED
 from tiercluster.node.redis.requests import MAX_ARGUMENT_BYTES, MAX_ARGUMENTS
 from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, TABLE
+from tiercluster.node.workers.unread_requests import MOST_BYTES
 
 from .redis_port.examples import Wire
 
@@ -47,12 +50,6 @@ COPY_S = 0.1  # on top of that, for a message of 64 MiB that has to be put toget
 PEAK_BYTES = 320 * MIB
 SIZES = {"hot": "128MiB", "warm": "16MiB", "cold": "512MiB"}
 SMALL_KEYS = 400_000
-# Their work inside the shard's core is not sliced yet, so only that at the port is checked.
-CORE_IS_OVER = {
-    *("GET", "WATCH_GET", "PEEK", "STORE", "DELETE", "TOUCH", "MGET"),
-    *("KEYS", "DBSIZE", "FLUSHDB", "FLUSHALL"),
-    "NEAR_LEASE",  # a new subscription drops the 100,000 watches of the old one at once
-}
 
 LONG = [b"%0*d" % (MAX_KEY_BYTES, number) for number in range(MAX_ARGUMENTS - 1)]
 KEY, VALUE = LONG[0], bytes(MAX_VALUE_BYTES)
@@ -116,7 +113,8 @@ COMMANDS: dict[bytes, Commands] = {
 # --- requests of our own protocol: each is a list of fields with their bodies ---------------------
 
 Forms = list[tuple[Fields, bytes]]
-KEYS = tuple(b"\0" + key[-400:] for key in LONG[:MAX_KEYS])  # as long as a header allows
+KEYS = tuple(b"\0" + key for key in LONG[:MAX_REQUEST_KEYS])
+PEERS_KEYS = tuple(b"\0" + key[-400:] for key in LONG[:MAX_KEYS])  # as long as a header allows
 BIG_KEYS = tuple(b"\0" + key for key in BIG)
 TEXT = "x" * (wire.MAX_HEADER_BYTES - 200)
 SLOTS = tuple(range(1024))
@@ -132,19 +130,19 @@ def store(keys: tuple[bytes, ...], size: int) -> tuple[Fields, bytes]:
 
 
 def replicate() -> Forms:
-    count, ones = len(KEYS), (1,) * len(KEYS)
-    changes = bytes(count), KEYS, ones, (6000,) * count, bytes(count), (None,) * count
+    count, ones = len(PEERS_KEYS), (1,) * len(PEERS_KEYS)
+    changes = bytes(count), PEERS_KEYS, ones, (6000,) * count, bytes(count), (None,) * count
     return [(wire.Replicate("n2", "", "", 1, 1, False, *changes, b"", 0), bytes(6000 * count))]
 
 
 def locks() -> Forms:
-    keys, ones = tuple(b"\6\0lock:" + key[20:] for key in KEYS), (1,) * len(KEYS)
+    keys, ones = tuple(b"\6\0lock:" + key[20:] for key in PEERS_KEYS), (1,) * MAX_KEYS
     return plain(wire.Locks("n2", "", True, SLOTS, keys, ones, ones, SLOTS))
 
 
 REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.GET: lambda: plain(
-        wire.Get(KEYS, True), wire.Get(KEYS, False, True), wire.Get(BIG_KEYS * 1250)
+        wire.Get(KEYS, True), wire.Get(KEYS, False, True), wire.Get(BIG_KEYS * 125)
     ),
     Kind.REPLICA_GET: lambda: plain(wire.ReplicaGet(KEYS)),
     Kind.REPLICA_KEYS: lambda: plain(wire.ReplicaKeys(b"", tuple(range(1024)), 0, 0)),
@@ -158,10 +156,13 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
         wire.NearLease(0),
     ),
     Kind.PEEK: lambda: plain(wire.Peek(KEYS)),
-    Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 1250, 9999.0)),
+    Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 125, 9999.0)),
     Kind.INCR: lambda: plain(wire.Incr(BIG_KEYS[0], 1, 0, None)),
     Kind.SCAN: lambda: plain(wire.Scan(b"\0", 0, 2**62), wire.Scan(b"\0", 1, 2**62)),
-    Kind.STORE: lambda: [store(KEYS, 6700), store(BIG_KEYS, MAX_VALUE_BYTES)],
+    Kind.STORE: lambda: [
+        store(KEYS, MAX_VALUE_BYTES // len(KEYS)),
+        store(BIG_KEYS[:1], MAX_VALUE_BYTES),
+    ],
     Kind.DELETE: lambda: plain(wire.Delete(KEYS)),
     Kind.DELETE_PREFIX: lambda: plain(wire.DeletePrefix(b"\0k1", 0)),
     Kind.SUBSCRIBE: lambda: plain(wire.Subscribe(1, True)),
@@ -207,7 +208,7 @@ class FullNode:
             for at in range(0, SMALL_KEYS, 2000):
                 if not client.exists(f"k{at + 1999}"):
                     client.set_many({f"k{n}": rng.randbytes(300) for n in range(at, at + 2000)})
-            client.set_many(dict.fromkeys([*LONG, *(key[1:] for key in KEYS)], b"v"))
+            client.set_many(dict.fromkeys(LONG, b"v"))
             client.set_many(dict.fromkeys(BIG, VALUE))
         text = b'"%b"' % (b"\\u00e9" * (MAX_VALUE_BYTES // 6 - 1))
         fields = wire.Store(0, (b"\0json",), (len(text),), bytes((Encoding.JSON,)), (None,))
@@ -272,7 +273,7 @@ class FullNode:
         )
         assert ports < ports_s
         assert grown < PEAK_BYTES
-        assert core < TURN_S or name in CORE_IS_OVER
+        assert core < TURN_S
 
     def _peak_bytes(self) -> int:
         (kib,) = re.findall(r"VmHWM:\s+(\d+)", (self._process / "status").read_text())
@@ -322,6 +323,31 @@ def test_a_message_of_a_million_frames_is_thrown_away_over_many_turns(node: Full
     ):
         connection.sendall(zmtp.frame(b"", more=True) * 1_000_000 + zmtp.frame(b""))
         wait_until(is_refused, "it is refused")
+
+
+@pytest.mark.slow
+def test_one_huge_hash_tag_is_scanned_and_deleted_within_the_budget(node: FullNode) -> None:
+    keys, redis = [f"{{tag}}{n}" for n in range(200_000)], Wire(node.cluster.redis_port())
+    redis.socket.settimeout(PATIENCE_S)
+    with (
+        node.within_budget("tag", "direct"),
+        node.cluster.client() as client,
+        closing(redis.socket),
+    ):
+        for at in range(0, len(keys), 5000):
+            client.set_many(dict.fromkeys(keys[at : at + 5000], b""))
+        redis.socket.sendall(resp(b"KEYS", b"{tag}*"))
+        assert len(cast(list[bytes], redis.receive())) == len(keys)
+        assert client.delete_prefix("{tag}") == len(keys)
+
+
+@pytest.mark.slow
+def test_an_endless_message_is_hung_up_on(node: FullNode) -> None:
+    frame = zmtp.frame(VALUE, more=True)
+    with zmtp.connect(node.cluster.ports["n1"].client) as connection:
+        connection.settimeout(PATIENCE_S)
+        with pytest.raises(ConnectionError):
+            any(map(connection.sendall, [frame] * (2 * MOST_BYTES // len(frame))))
 
 
 @pytest.mark.slow

@@ -62,6 +62,19 @@ def test_no_more_than_a_limit_run_at_a_time(world: RedisWorld) -> None:
     assert world.lane.is_idle
 
 
+def test_running_commands_hold_only_so_much(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.node.redis.lane.MAX_RUNNING_BYTES", 30_000)
+    world.is_slow = True
+    for i in range(5):
+        world.send(f"SET k{i} {'v' * 20_000}")
+    assert 0 < len(world.waiting) <= 2
+    while world.waiting:
+        world.finish()
+    assert world.answers() == ["OK"] * 5
+
+
 def test_nothing_more_begins_until_much_output_is_taken(
     world: RedisWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
