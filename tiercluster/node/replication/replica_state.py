@@ -134,7 +134,8 @@ class ReplicaState:
             stayed = [holder for holder in kept_by if holder in was]
             if node not in was or (has_gap and not (is_owner and was[0] == node)):
                 self.era = era
-                self._begin(slot, is_complete=is_owner and (has_gap or not stayed))
+                others_may_have = bool(was and kept_by[1:] if has_gap else stayed)
+                self._begin(slot, is_complete=is_owner and not others_may_have)
             elif kept_by[0] not in was and node != stayed[0]:
                 # The new owner was apart from the old one. It has no tail that would make the
                 # replicas equal, so it takes its entries from only one of them.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.unit.node.engines_world import Cluster
@@ -9,7 +11,7 @@ from tests.unit.node.shard_world import key, put
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Delete, DeletePrefix, Fields, Kind, Touch
 from tiercluster.node.replication import sender
-from tiercluster.tiermap import NodeState, Tier
+from tiercluster.tiermap import MapState, NodeState, Tier
 
 CHANGES = ("set", "delete", "touch", "prefix", "set, touch", "set, prefix", "prefix, set")
 
@@ -106,6 +108,17 @@ def test_a_new_owner_that_was_apart_takes_the_entries_of_a_replica(
     assert {name: cluster.get(name) for name in values} == values
     cluster.settle()
     assert cluster.lacking(values) == []
+
+
+def test_a_new_owner_that_has_skipped_maps_takes_the_entries_of_a_replica() -> None:
+    cluster, name = three()
+    cluster.map = replace(cluster.map, version=cluster.map.version + 1)
+    cluster["n3"].shard.use_map(MapState(cluster.map), cluster.now)
+    cluster["n3"].shard.use_ownership("n3#1", False, cluster.now)
+    expected = cluster.get(name)
+    dies(cluster, "n1")
+    assert entry(cluster, "n2", name) is None
+    assert cluster.get(name) == expected
 
 
 def test_only_slots_with_unsettled_changes_are_copied_again() -> None:
