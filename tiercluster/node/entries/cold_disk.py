@@ -33,7 +33,9 @@ class ColdDisk:
         self.first = self.oldest = self.hand = 1
         self.live, self.read, self.stored = array("Q"), array("Q"), array("I")
         self.raw_kib, self.counts = array("H"), array("B")
-        self._rows = self.live, self.read, self.stored, self.raw_kib, self.counts
+        self.large, self.large_shares = array("Q"), array("B")  # see `Block`
+        sizes = self.stored, self.raw_kib, self.counts, self.large, self.large_shares
+        self._rows = self.live, self.read, *sizes
         self.run_numbers, self.run_serials, self.run_sizes = array("Q"), array("Q"), array("I")
         self._runs = self.run_numbers, self.run_serials, self.run_sizes
 
@@ -72,7 +74,8 @@ class ColdDisk:
         self.stored[row] = HEADER_BYTES + len(block.data)
         self.raw_kib[row] = block.raw_bytes // 1024 + 1
         self.ahead_bytes += self.stored[row]
-        self._count(row, block.live.bit_count())
+        self.large[row], self.large_shares[row] = block.large, block.large_share
+        self._count(row, block.live, 1)
         run = bisect_right(self.run_numbers, number)
         if run and row and self.row_of(number - 1) == row - 1:
             self.run_sizes[run - 1] += 1
@@ -82,15 +85,19 @@ class ColdDisk:
 
     def release(self, row: int, bits: int) -> int:
         """These entries of a block are dead; return how many were alive."""
-        count = (self.live[row] & bits).bit_count()
-        if count:
-            self.live[row] &= ~bits
-            self._count(row, -count)
-        return count
+        if bits := self.live[row] & bits:
+            self.live[row] ^= bits
+            self._count(row, bits, -1)
+        return bits.bit_count()
 
-    def _count(self, row: int, entries: int) -> None:
-        self.count += entries
-        self.live_bytes += entries * (self.stored[row] // self.counts[row])
+    def _count(self, row: int, bits: int, sign: int) -> None:
+        """A block's large entries count as equally large, and so do its others."""
+        large, in_large = self.large[row], self.stored[row] * self.large_shares[row] // 256
+        each = (self.stored[row] - in_large) // (self.counts[row] - large.bit_count())
+        self.count += sign * bits.bit_count()
+        self.live_bytes += sign * (bits & ~large).bit_count() * each
+        if large:
+            self.live_bytes += sign * (bits & large).bit_count() * (in_large // large.bit_count())
 
     def pass_to(self, serial: int) -> None:
         """Advance the hand."""

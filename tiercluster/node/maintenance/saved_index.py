@@ -11,7 +11,8 @@ from tiercluster.node.entries.clears import Mark
 from tiercluster.node.entries.packed_index import Part
 from tiercluster.node.entries.store import EntryStore
 
-_COLUMNS = "live", "read", "stored", "raw_kib", "counts", "run_numbers", "run_serials", "run_sizes"
+_ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares"
+_COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
 _FIGURES = "size_bytes", "live_bytes", "ahead_bytes", "count", "first", "oldest", "hand", "longest"
 
 

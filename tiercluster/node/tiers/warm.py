@@ -32,13 +32,14 @@ class Numbers:
 
 class Block:
     """``count`` entries of ``raw_bytes`` in all. ``live`` has a bit for each that can still be
-    found, ``read`` for each that was read. ``data`` is empty while the block is open."""
+    found, ``read`` for each that was read. ``data`` is empty while the block is open. ``large``
+    has a bit for each entry well above the mean size; they make up ``large_share`` / 256 of it."""
 
-    __slots__ = ("count", "data", "live", "raw_bytes", "read")
+    __slots__ = ("count", "data", "large", "large_share", "live", "raw_bytes", "read")
 
     def __init__(self) -> None:
         self.data = b""
-        self.count = self.live = self.read = self.raw_bytes = 0
+        self.count = self.live = self.read = self.raw_bytes = self.large = self.large_share = 0
 
 
 class Blocks:
@@ -93,6 +94,11 @@ class Blocks:
         self.size_bytes -= _size_of(block)
         block.data = self._packer.pack(records)
         self.size_bytes += _size_of(block)
+        sizes = [len(key) + len(value) for key, _, _, value in records]
+        if max(sizes) > (least := 1.5 * sum(sizes) / len(sizes)):
+            large = {at: size for at, size in enumerate(sizes) if size > least}
+            block.large = sum([1 << at for at in large])
+            block.large_share = min(255, 256 * sum(large.values()) // sum(sizes))
 
     def read(self, address: int) -> Record | Failure | None:
         """The entry at this address, in a block that is here. A Failure if that is damaged."""

@@ -238,6 +238,15 @@ def test_dead_bytes_leave_the_disk_before_live_ones(size: int) -> None:
     assert all(world.get(number) == noise(number, size) for number in range(count))
 
 
+def test_small_entries_that_stay_do_not_count_for_the_dead_large_ones_in_their_blocks() -> None:
+    world = only(Tier.WARM, Tier.COLD)
+    for round_ in range(2000):
+        for number in range(4 * round_, 4 * round_ + 4):
+            world.store(number, b"small")
+        world.store(f"page {round_ % 200}", noise(round_, 7900))
+    assert counter(world, "evicted") == 0 < counter(world, "compacted")
+
+
 def test_a_disk_that_is_full_of_live_entries_evicts_and_counts_them() -> None:
     world = World(is_alone=True)
     fill(world, 2 * ROOM)
