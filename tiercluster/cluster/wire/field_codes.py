@@ -30,17 +30,19 @@ def _check_of(code: str) -> Check:
     check = _CHECKS[code[0]]
     if "?" in code:
         check = _optional(check)
-    return _many(check) if "*" in code else check
+    return _many(check, "?" in code) if "*" in code else check
 
 
 def _optional(check: Check) -> Check:
     return lambda value: None if value is None else check(value)
 
 
-def _many(check: Check) -> Check:
+def _many(check: Check, is_optional: bool) -> Check:
     def check_each(values: Any) -> tuple[Any, ...]:
         if type(values) is not tuple or len(values) > MAX_KEYS:
             raise WireError("a field is not a list, or is too long")
+        if is_optional and values.count(None) == len(values):  # the usual times to live
+            return values
         return tuple(map(check, values))
 
     return check_each
@@ -78,20 +80,13 @@ def _ttl(value: Any) -> Any:
     return value if -MAX_TTL_S <= value <= MAX_TTL_S else copysign(MAX_TTL_S, value)
 
 
-def _prefix(value: Any) -> bytes:
-    """A whole namespace, and the beginning of a key in it."""
+def _key(value: Any, least_bytes: int = 1) -> bytes:
+    """A whole namespace, and a key in it. A prefix of keys may have no bytes of its own."""
     if type(value) is not bytes or not value or value[0] > MAX_NAMESPACE_BYTES:
         raise WireError("a key or prefix has no valid namespace")
-    if not 0 < len(value) - value[0] <= 1 + MAX_KEY_BYTES:
-        raise WireError("a key or prefix is shorter than its namespace, or too long")
+    if not least_bytes <= len(value) - 1 - value[0] <= MAX_KEY_BYTES:
+        raise WireError("a key is empty, shorter than its namespace, or too long")
     return value
-
-
-def _key(value: Any) -> bytes:
-    key = _prefix(value)
-    if len(key) == 1 + key[0]:
-        raise WireError("a key is empty")
-    return key
 
 
 # --- packed lists -------------------------------------------------------------------------------
@@ -162,7 +157,7 @@ _CHECKS: dict[str, Check] = {
     "t": _ttl,
     "s": str.__str__,  # this and the next raise TypeError for any other type
     "y": bytes.__bytes__,
-    "p": _prefix,
+    "p": partial(_key, least_bytes=0),
     "k": _key,
     "K": _unpack_keys,
     "N": _unpacker("i"),

@@ -154,4 +154,5 @@ class ColdDisk:
     @property
     def waits_for_hand(self) -> bool:
         """Whether the next write could evict a live entry that has room on the disk."""
-        return self.due_bytes > 0 and self.hand < self.end and not self.is_crowded
+        is_due = 2 * self.ahead_bytes > self.capacity and self.due_bytes > 0  # cheapest test first
+        return is_due and self.hand < self.end and not self.is_crowded

@@ -60,10 +60,10 @@ class PackedEntries:
         return self.locate(address)[0] == GONE
 
     def add(
-        self, record: Record, slot: int, expires: float, blocks: Blocks | WarmTier
+        self, record: Record, slot: int, expires: float, is_for_disk: bool = False
     ) -> Failure | None:
-        """Pack an entry whose key is not here."""
-        address = (blocks.store if isinstance(blocks, WarmTier) else blocks.add)(record)
+        """Pack an entry whose key is not here: into warm, or into a block that bypasses it."""
+        address = self.leaving.add(record) if is_for_disk else self.warm.store(record)
         if isinstance(address, Failure):
             return address
         self.index.put(record.key, slot, address, expires)

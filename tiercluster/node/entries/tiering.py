@@ -10,7 +10,6 @@ The index of the packed entries is charged to the memory tiers: first to warm, t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.wire import Pressure
@@ -193,9 +192,9 @@ class Tiering:
         if place == COLD:
             has_room = packed.leaving.size_bytes < MOST_LENT_BYTES
             is_taken = has_room and len(record.value) <= packed.disk.largest
-            return is_taken and not packed.add(record, slot, expires, packed.leaving)
-        store = self._store.put_hot if place == HOT else partial(packed.add, blocks=packed.warm)
-        failure: Failure | None = store(record, slot, expires)
+            return is_taken and not packed.add(record, slot, expires, is_for_disk=True)
+        store = self._store.put_hot if place == HOT else packed.add
+        failure = store(record, slot, expires)
         # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
         while failure and (
             self._recovery.failed(place, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE
@@ -225,17 +224,17 @@ class Tiering:
         writable, leaving = self._tier_health.writable, self._packed.leaving.size_bytes
         flags = Pressure.MARKS * (self._store.clears.count >= 2 * MOST_MARKS)
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
-        flags |= _pressure_of(waiting) | Pressure.BUSY * (waiting > 0)
+        flags |= Pressure.BUSY * (waiting > 0)
         if COLD not in writable:  # half of a tier is kept for what is on its way, and for writes
             in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
             in_warm = WARM in writable and self._above(2) < 0
-            return flags | Pressure.NO_ROOM * (not (in_hot or in_warm))
-        excess = self._above(LEAVING_SHARE)
-        if excess <= 0 and not leaving:
-            return flags
-        is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
-        flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
-        return flags | _pressure_of(waiting + max(0, self._above()) + leaving)
+            flags |= Pressure.NO_ROOM * (not (in_hot or in_warm))
+        elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
+            is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
+            flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
+            waiting += max(0, self._above()) + leaving
+        is_behind, is_full = waiting > MOST_LENT_BYTES // 8, waiting > MOST_LENT_BYTES // 2
+        return flags | Pressure.BEHIND * is_behind | Pressure.FULL * is_full
 
     # --- up -------------------------------------------------------------------------------------
 
@@ -252,8 +251,3 @@ class Tiering:
         self._packed.forget(key, slot)
         self.promoted += 1
         self.make_room(now)
-
-
-def _pressure_of(lent_bytes: int) -> int:
-    is_behind, is_full = lent_bytes > MOST_LENT_BYTES // 8, lent_bytes > MOST_LENT_BYTES // 2
-    return Pressure.BEHIND * is_behind | Pressure.FULL * is_full

@@ -40,15 +40,14 @@ _SET = int(Mode.SET)
 class BoundedRead(GetOp):
     """A read that ends with an error once its values exceed what an answer may hold."""
 
+    size_bytes = 0
+
     def take(self, part: Part, reply: Reply) -> Part:
         left = super().take(part, reply)
+        self.size_bytes = sum(map(len, filter(None, self.datas)))
         if len(self.keys) > 1 and self.size_bytes + bool(left) > MAX_BODY_BYTES:
             raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")
         return left
-
-    @property
-    def size_bytes(self) -> int:
-        return sum(map(len, filter(None, self.datas)))
 
 
 class ReadOne(Operation):

@@ -73,6 +73,7 @@ class Lane:
         self._waiting: deque[Request] = deque()
         self._running: deque[Run] = deque()
         self._running_bytes = 0  # their requests, and answers that wait for earlier ones
+        self.input_bytes = 0  # read from the connection, but not yet taken as requests
         self.output = Output()
         self._refusal = ""  # the error for input that could not be parsed
         self._begun = 0  # since the output was taken
@@ -87,10 +88,10 @@ class Lane:
     def held_bytes(self) -> int:
         """The memory that commands take until their answers are in the output."""
         talk = self.talk
-        held = self._running_bytes + talk.held_bytes + (talk.queued_bytes if talk.queued else 0)
+        held = self.input_bytes + self._running_bytes + talk.held_bytes
+        held += talk.queued_bytes if talk.queued else 0
         return held + sum(map(size_of, self._waiting)) if self._waiting else held
 
-    @property
     def _must_wait(self) -> bool:
         return self._begun >= MAX_BEGUN or self.output.is_full or not self._asks.has_time()
 
@@ -99,13 +100,14 @@ class Lane:
         """The connection can be closed once the output is sent."""
         return self.talk.is_closing and not self._running
 
-    def take(self, request: Request) -> None:
-        """Add a request, and start it if possible."""
-        if self._running or self._waiting or self.talk.is_closing or self._must_wait:
+    def take(self, request: Request) -> bool:
+        """Add a request, and start it if possible; False if the next one has to wait."""
+        if self._running or self._waiting or self.talk.is_closing or self._must_wait():
             self._waiting.append(request)
             self._begin_waiting()
-        else:
-            self._begin(find(request), request)
+            return self.is_idle
+        self._begin(find(request), request)
+        return not self.talk.is_closing
 
     def end(self, reason: str) -> None:
         """Answer the requests taken so far, then send this error and hang up."""
@@ -127,7 +129,7 @@ class Lane:
             command = find(waiting[0])
             if self._running and not self._may_join(command, waiting[0]):
                 return
-            if self._must_wait:
+            if self._must_wait():
                 self.is_cut = True
                 return
             self._begin(command, waiting.popleft())
@@ -151,7 +153,7 @@ class Lane:
         try:
             outcome = begin(self.talk, command, request)
         except CommandError as error:
-            outcome = error
+            outcome, self.talk.is_spoiled = error, True
         if type(outcome) is not GeneratorType:
             self._answer(cast(Answer, outcome))
             return
@@ -215,8 +217,7 @@ class Lane:
         running = self._running
         while running and (answer := running[0].answer) is not None:
             self._running_bytes -= running.popleft().held_bytes
-            for piece in answer:
-                self.output.add(piece)
+            self.output.add(answer)
 
     def tell(self, push: Push) -> None:
         """Output a push message, after the answers to the commands started so far."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
 
 from tiercluster.cluster.wire import MAX_BODY_BYTES
 
@@ -16,14 +18,12 @@ TOO_LARGE = f"ERR the answer would exceed {MAX_BODY_BYTES} bytes: ask for less a
 
 def slices(sizes: Iterable[int]) -> Iterator[slice]:
     """Cut items of these sizes into runs within both limits; a larger item goes alone."""
-    start = end = total = 0
-    for size in sizes:
-        if end - start == SLICE_KEYS or (total + size > SLICE_BYTES and end > start):
-            yield slice(start, end)
-            start, total = end, 0
-        end, total = end + 1, total + size
-    if end:
+    before, start = list(accumulate(sizes, initial=0)), 0  # the bytes before each item
+    while start < len(before) - 1:
+        fits = bisect_right(before, before[start] + SLICE_BYTES) - 1
+        end = min(max(fits, start + 1), start + SLICE_KEYS)
         yield slice(start, end)
+        start = end
 
 
 class LongAnswer:

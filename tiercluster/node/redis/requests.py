@@ -78,11 +78,9 @@ class RequestReader:
     def _begin(self, data: bytes, at: int) -> int:
         """Read the header of a request, or an inline command. Like the methods below, it returns
         where to go on."""
-        head = _COUNT(data, at)
-        count = int(head[1]) if head else 0
-        if count > (MAX_ARGUMENTS if self.trusts else MAX_STRANGERS_ARGUMENTS):
-            raise NoRequest("Protocol error: invalid multibulk length")
-        if head and count:
+        if (head := _COUNT(data, at)) and (count := int(head[1])):
+            if count > (MAX_ARGUMENTS if self.trusts else MAX_STRANGERS_ARGUMENTS):
+                raise NoRequest("Protocol error: invalid multibulk length")
             self._missing = count
             return head.end()
         nothing = _NOTHING(data, at)
@@ -104,12 +102,13 @@ class RequestReader:
     def _read_words(self, data: bytes, at: int) -> int:
         words, missing, began = self._words, self._missing, at
         if missing > _FEW and len(data) - at <= _SPLIT_BYTES:
-            # Five times as fast, if all words are here and none has a line break in it.
+            # Five times as fast, if no word has a line break in it.
             *pieces, rest = data[at:].split(b"\r\n", 2 * missing)
+            left = len(rest) + (len(pieces.pop()) + 2 if len(pieces) % 2 else 0)
             heads, found = pieces[::2], pieces[1::2]
-            if len(found) == missing and heads == [*map(b"$%d".__mod__, map(len, found))]:
+            if b"\r\n".join([*heads, b""]) == b"$%d\r\n" * len(found) % tuple(map(len, found)):
                 words += found
-                at, missing = len(data) - len(rest), 0
+                at, missing = len(data) - left, missing - len(found)
         while missing and (head := _SIZE(data, at)):
             start = head.end()
             stop = start + int(head[1])

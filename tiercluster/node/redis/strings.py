@@ -37,7 +37,16 @@ from .changes import (
 from .long_work import SLICE_BYTES, LongAnswer, slices
 from .resp import OK, CommandError
 from .talk import Script, Steps, Talk
-from .values import check_keys, flags_for, integer_in, text_of, text_or_none, wire, wires
+from .values import (
+    check_keys,
+    flags_for,
+    flags_for_all,
+    integer_in,
+    text_of,
+    text_or_none,
+    wire,
+    wires,
+)
 
 INT64 = range(-(2**63), 2**63)
 OVERFLOW = "ERR increment or decrement would overflow"
@@ -152,7 +161,7 @@ def mset(talk: Talk, args: list[bytes]) -> Script:
     for some in slices(map(len, values)):
         pairs = dict(zip(wires(keys[some]), values[some], strict=True))
         datas = tuple(pairs.values())
-        operation = StoreOp(Mode.SET, tuple(pairs), datas, bytes(map(flags_for, datas)), None)
+        operation = StoreOp(Mode.SET, tuple(pairs), datas, flags_for_all(datas), None)
         yield operation
         is_stored &= all(operation.versions)
     if not is_stored:

@@ -144,14 +144,6 @@ def begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer |
     """Begin a command: its answer, or a script that will return it. CommandError if it is
     refused."""
     talk.here.commands += 1
-    try:
-        return _begin(talk, command, request)
-    except CommandError:
-        talk.is_spoiled = True
-        raise
-
-
-def _begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer | Script:
     if command is None and request[0][:6].upper() in HTTP_WORDS:
         talk.is_closing = True
         raise CommandError("ERR this port does not speak HTTP")

@@ -19,6 +19,7 @@ from __future__ import annotations
 import json
 import re
 import struct
+from collections.abc import Sequence
 
 from tiercluster.cluster.serialization import (
     INT,
@@ -26,6 +27,7 @@ from tiercluster.cluster.serialization import (
     MAX_INT,
     MIN_INT,
     RAW,
+    RAW_FLAGS,
     Encoding,
 )
 from tiercluster.cluster.wire import MAX_KEY_BYTES, MAX_VALUE_BYTES, wire_key
@@ -58,8 +60,9 @@ def wire(key: bytes) -> bytes:
 
 def check_keys(keys: list[bytes]) -> None:
     """CommandError unless each of at least one key is valid."""
-    wire(min(keys, key=len))
-    wire(max(keys, key=len))
+    by_size = sorted(keys, key=len)  # faster than min and max
+    wire(by_size[0])
+    wire(by_size[-1])
 
 
 def wires(keys: list[bytes]) -> tuple[bytes, ...]:
@@ -82,6 +85,13 @@ def flags_for(data: bytes) -> int:
     if len(data) > MAX_VALUE_BYTES:
         raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
     return RAW
+
+
+def flags_for_all(datas: Sequence[bytes]) -> bytes:
+    """`flags_for` for values that are known not to be too large."""
+    if min(map(len, datas)) > _LONGEST_INTEGER:
+        return RAW_FLAGS * len(datas)
+    return bytes(map(flags_for, datas))
 
 
 def text_or_none(data: bytes, flags: int) -> bytes | None:

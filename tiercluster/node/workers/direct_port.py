@@ -35,8 +35,7 @@ class DirectPort:
         speaker = self._speakers.get(identity)
         if speaker is None:
             return False
-        for piece in pieces(frames):
-            speaker.output.add(piece)
+        speaker.output.add(pieces(frames))
         if not speaker.is_heard:
             self.clients.flush(speaker.client)
         return True
@@ -70,42 +69,34 @@ class _DirectSpeaker:
         self._speakers = speakers
         self._reader = FrameReader()
         self._waiting: deque[list[bytes]] = deque()  # requests that have been read
-        self._waiting_bytes = 0
+        self.held_bytes = 0
         self.client = client
         self.output = Output()
         self.is_heard = self.is_known = self.is_over = self.is_cut = False
-
-    @property
-    def is_idle(self) -> bool:
-        return not self.is_cut and not self.is_over
-
-    @property
-    def held_bytes(self) -> int:
-        return self._reader.held_bytes + self._waiting_bytes
+        self.is_idle = True
 
     def hear(self, data: bytes) -> None:
-        held_bytes = self._reader.held_bytes
+        self.held_bytes += len(data)
         try:
             self._waiting += self._reader.feed(data)
         except WireError:  # not one of our clients
             self.is_over = True
-        self._waiting_bytes = held_bytes + len(data)
         self.go()
 
     def go(self) -> None:
-        waiting, has_time = self._waiting, self.client.home.has_time
-        self.is_heard = True
+        waiting, self.is_heard = self._waiting, True
         while waiting and not self.output.is_full:
             self._serve(self._identity, waiting.popleft())
             self.is_known = True
-            if waiting and not has_time():
+            if waiting and not self.client.home.has_time():
                 break
         self.is_heard, self.is_cut = False, bool(waiting)
+        self.is_idle = not (waiting or self.is_over)
         if not waiting:
-            self._waiting_bytes = 0
+            self.held_bytes = self._reader.held_bytes
 
     def hear_end(self) -> None:
-        self.is_over = True
+        self.is_idle, self.is_over = False, True
 
     def take_output(self) -> bytes:
         return self.output.take()

@@ -107,8 +107,9 @@ class Operations:
         if self._late or self._has_begun or self.resumable:
             return 0.0
         wake = self._session.wake_at() if self._attempts else math.inf
-        oldest = next(iter(self._asked.values()), None)
-        return wake if oldest is None else min(wake, oldest.began + CALL_S)
+        for oldest in self._asked.values():
+            return min(wake, oldest.began + CALL_S)
+        return wake
 
     # --- begin ----------------------------------------------------------------------------------
 
@@ -117,12 +118,12 @@ class Operations:
         self.now = self._clock()
         here, keys = self._here, operation.keys
         part, router = _ONE, here.router
-        if len(keys) > 1:
-            part = tuple(range(len(keys)))
-        if (operation.node or router.sole_owner(keys)) != here.node or (
-            len(keys) > 1 and not fits_one_message(operation)
-        ):
+        if (operation.node or router.sole_owner(keys)) != here.node:
             return self._pass_on(operation, run, None)
+        if len(keys) > 1:
+            if not fits_one_message(operation):
+                return self._pass_on(operation, run, None)
+            part = tuple(range(len(keys)))
         fields, body = operation.ask(part)
         kind = operation.kind
         if run.lane.talk.is_tracking and not operation.is_write:

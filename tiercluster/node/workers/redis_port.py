@@ -103,7 +103,7 @@ class RedisPort:
         served = self._clients.turn(ready, now)
         if now >= self._count_at:
             self._count(now)
-        others = operations.owned(ready)
+        others = operations.owned(ready) if served < len(ready) else 0
         if others or not operations.is_idle:
             self._poller.has_used_zmq = True
             self._go_on(others > 0)
@@ -164,34 +164,31 @@ class _RedisSpeaker(Lane):
         self._read_bytes = 0
 
     @property
-    def held_bytes(self) -> int:
-        return super().held_bytes + self._reader.held_bytes + self._read_bytes
-
-    @property
     def is_known(self) -> bool:
         return self.talk.is_known
 
     def hear(self, data: bytes) -> None:
         self._requests, self._read_bytes = self._reader.feed(data), len(data)
-        self._take_requests()
+        self._take_requests(self._requests)
 
     def go(self) -> None:
         super().go()
-        self._take_requests()
+        if self._requests is not None and self.is_idle:
+            self._take_requests(self._requests)
 
-    def _take_requests(self) -> None:
+    def _take_requests(self, requests: Iterator[Request]) -> None:
         """Parse no further than the first command that has to wait."""
-        while self._requests is not None and self.is_idle:
-            self._reader.trusts = self.talk.is_known
-            try:
-                request = next(self._requests, None)
-            except NoRequest as error:
-                self.end(f"ERR {error}")
-                return
-            if request is None:
-                self._requests, self._read_bytes = None, 0
-            else:
-                self.take(request)
+        reader, talk = self._reader, self.talk
+        reader.trusts = talk.is_known
+        try:
+            for request in requests:
+                if not self.take(request):
+                    self.input_bytes = reader.held_bytes + self._read_bytes
+                    return
+                reader.trusts = talk.is_known
+        except NoRequest as error:
+            self.end(f"ERR {error}")
+        self._requests, self.input_bytes = None, reader.held_bytes
 
     def hear_end(self) -> None:
         self.talk.is_closing = True

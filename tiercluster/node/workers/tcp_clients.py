@@ -99,17 +99,11 @@ class TcpClient:
     def unsent_bytes(self) -> int:
         return len(self.unsent) + self.speaker.output.size_bytes
 
-    @property
     def is_calm(self) -> bool:
         """Nothing is buffered for the client, and its socket is polled for input."""
         speaker = self.speaker
-        return (
-            not self.unsent_bytes
-            and not self.held
-            and self.events == READ
-            and speaker.is_idle
-            and not speaker.held_bytes
-        )
+        is_holding = self.held or self.unsent or speaker.output.size_bytes or speaker.held_bytes
+        return not is_holding and self.events == READ and speaker.is_idle
 
     def read(self) -> bool:
         """Begin the requests that have arrived; False: the connection is broken."""
@@ -188,11 +182,12 @@ class TcpClients:
             if type(client) is TcpClient and client.home is self:
                 served += 1
                 line[client] = events
-        self.renew_time()
-        for client in tuple(line):
-            self._serve(client, line.pop(client))
-            if not line or not self.has_time():
-                break
+        if line:
+            self.renew_time()
+            for client in tuple(line):
+                self._serve(client, line.pop(client))
+                if not line or not self.has_time():
+                    break
         if self in ready:
             served += 1
             self._accept()
@@ -271,7 +266,7 @@ class TcpClients:
         if not client.send(self.now):
             self._drop(client)
             return
-        if client.is_calm:
+        if client.is_calm():
             return
         speaker, has_room = client.speaker, not client.speaker.output.is_full
         if speaker.is_over and not client.unsent_bytes:
