@@ -32,7 +32,7 @@ x-node: &node
   tmpfs: ["/tmp"]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  stop_grace_period: 90s  # until others have what this node had
+  stop_grace_period: 15m  # until others have what this node had
   depends_on:
     keys:
       condition: service_completed_successfully

@@ -19,7 +19,7 @@ spec:
         prometheus.io/port: "7901"
     spec:
       # No preStop hook: SIGTERM is a clean stop, which lasts until others have what this node had.
-      terminationGracePeriodSeconds: 90
+      terminationGracePeriodSeconds: 900
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:

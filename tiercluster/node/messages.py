@@ -61,7 +61,7 @@ class ProbeDenied:
 @dataclass(frozen=True, slots=True)
 class PeerHeard:
     """A member's ping arrived at ``at`` (monotonic seconds). Our answer lets the member serve until
-    ``leased_until``."""
+    ``leased_until``. ``lacking``: its incomplete slots."""
 
     node: str
     incarnation: str
@@ -71,6 +71,7 @@ class PeerHeard:
     leaving: bool
     whole: bool = False
     leased_until: float = 0.0
+    lacking: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,9 +252,12 @@ class HandOver:
 @dataclass(frozen=True, slots=True)
 class StopServing:
     """Answer no more data requests, say goodbye to the peers, move what fits to cold within
-    ``grace_s``, close the cold store with a clean marker, and end with ShardStopped."""
+    ``grace_s``, close the cold store with a clean marker, and end with ShardStopped.
+    ``is_last``: no other member can take over its keys, so the next process may use the disk. Then
+    the grace begins anew whenever entries have moved."""
 
     grace_s: float
+    is_last: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -193,7 +193,8 @@ class Ping(Fields):
     """``sent_ms``: on the sender's clock, returned in the Pong; ``map_version``: of the map that
     the sender's shard has applied; ``whole``: the sender has all entries that this map assigns to
     it; ``long_ms``: how long unusually long leases may still be in force, as far as the sender
-    knows; ``hands_over``: it was asked to stop, and waits until the others are whole."""
+    knows; ``hands_over``: it was asked to stop, and waits until the others are whole;
+    ``lacking``: how many of its slots are incomplete."""
 
     node: str
     incarnation: str
@@ -204,7 +205,8 @@ class Ping(Fields):
     whole: bool = False
     long_ms: int = 0
     hands_over: bool = False
-    shape: ClassVar[str] = "s s i i s b b u b"
+    lacking: int = 0
+    shape: ClassVar[str] = "s s i i s b b u b u"
 
 
 @message

@@ -137,6 +137,7 @@ class Coordinator:
         if isinstance(event, ShardTurn):
             self._stalled(self._peers.shard_turned(event), "shard")
             self._copies.shard_turned(event)
+            self._lifecycle.shard_turned(now)
             mine = self._membership.incarnation
             self._rebalance.heard(self._settings.id, mine, event.version, event.whole)
             return self._take_actions()
@@ -207,6 +208,7 @@ class Coordinator:
         self._consensus.heard_of(heard.map_version, heard.node)
         self._rebalance.heard(heard.node, heard.incarnation, heard.map_version, heard.whole,
                               heard.leaving)  # fmt: skip
+        self._lifecycle.heard(heard)
         if heard.map_version > self._state.map.version:
             self._rests_until = 0.0
         if self._peers.heard(heard, self._state.map):
@@ -226,9 +228,11 @@ class Coordinator:
         self._actions += [TellShard(answer) for answer in answers]
 
     def order_lost(self) -> None:
-        """The shard's inbox was full: send the map, the withheld members and the leader again."""
+        """The shard's inbox was full: send again what it must not miss."""
         self._told_withhold = self._told_status = None
         self._actions.append(TellShard(UseMap(self._state)))
+        if self._lifecycle.stop_order is not None:
+            self._actions.append(TellShard(self._lifecycle.stop_order))
 
     # --- decisions ------------------------------------------------------------------------------
 
@@ -298,8 +302,9 @@ class Coordinator:
     def _hand_over(self, now: float) -> None:
         if self.is_stopping:
             others_lack = self._rebalance.has_to_hand_over(self._state.map)
+            others_stay = self._rebalance.others_stay(self._state.map)
             lost_s = self._consensus.quorum_lost_s(now)
-            self._actions += self._lifecycle.hand_over(others_lack, lost_s, now)
+            self._actions += self._lifecycle.hand_over(others_lack, others_stay, lost_s, now)
 
     def _tell_shard(self) -> None:
         """Call this before proposing: a member must get no more grants once it is reported."""

@@ -1,7 +1,7 @@
 """The lifecycle of a node's process: joining, readiness, stopping and exit. Pure.
 
 starting --barrier applied--> caught up --joined--> ready to grant --serving--> ready
-any --Stop--> its keys are handed over, or HAND_OVER_S over --> shard stops
+any --Stop--> its keys are handed over, or no progress for HAND_OVER_S --> shard stops
     --> NodeStopped applied, or STOPPED_S over --> Finish
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tiercluster.node.messages import ColdReady, HandOver, StopServing
+from tiercluster.node.messages import ColdReady, HandOver, PeerHeard, StopServing
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, TierMap
 
@@ -19,9 +19,10 @@ from .proposals import Desire
 
 COLD_PATIENCE_S = 3.0  # wait for the cold store after catching up; then it starts empty
 READY_PATIENCE_S = 2.0  # for the shard to serve after joining
-HAND_OVER_S = 60.0  # for others to copy our keys at a clean stop; a second signal ends it at once
+HAND_OVER_S = 60.0  # in which no other member completes a slot; then a stop gives up on them
+TELL_EACH_S = 10.0  # between two log lines about a hand-over
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
-STOP_MARGIN_S = 2.0  # for the shard to stop, on top of the grace period
+SILENT_SHARD_S = 30.0  # a stopping shard keeps its own deadlines, unless it hangs for this long
 STOPPED_S = 1.0  # for NodeStopped to be committed
 REMOVED = (
     "{node} was {why} from this cluster for good: `tiercluster node restore {node}` lets it join "
@@ -43,6 +44,9 @@ class Lifecycle:
         self._joined_at: float | None = None
         self.is_ready = self._is_held_down = False
         self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
+        self._lacking: dict[str, tuple[int, int]] = {}  # by member: a map, and its fewest slots
+        self._tell_at = 0.0
+        self.stop_order: StopServing | None = None
         self._stop_by: float | None = None
         self._leave_by: float | None = None
         self._is_finished = False
@@ -124,27 +128,49 @@ class Lifecycle:
     def stop(self, now: float) -> list[Action]:
         if self.is_stopping:
             return []
-        self._hand_over_by = now + HAND_OVER_S
+        self._hand_over_by, self._tell_at = now + HAND_OVER_S, now + TELL_EACH_S
         return [TellShard(HandOver()), decided("info", "asked_to_stop")]
 
-    def hand_over(self, others_lack: bool, quorum_lost_s: float, now: float) -> list[Action]:
+    def heard(self, heard: PeerHeard) -> None:
+        """A hand-over makes progress when a member lacks fewer slots than ever under its map. Slots
+        that it gains and loses again, for lack of room, do not keep this node waiting."""
+        if self._hand_over_by is None:
+            return
+        version, fewest = self._lacking.get(heard.node, (-1, 0))
+        if heard.map_version > version:
+            self._lacking[heard.node] = heard.map_version, heard.lacking
+        elif heard.map_version == version and heard.lacking < fewest:
+            self._lacking[heard.node] = version, heard.lacking
+            self._hand_over_by = max(self._hand_over_by, heard.at + HAND_OVER_S)
+
+    def hand_over(
+        self, others_lack: bool, others_stay: bool, quorum_lost_s: float, now: float
+    ) -> list[Action]:
         """Stop the shard once the other members have copies of all its entries."""
         if self._hand_over_by is None or self._stop_by is not None:
             return []
         actions: list[Action] = []
+        can_commit = quorum_lost_s <= ELECTION_S
         if others_lack and self._membership.stage is JoinStage.JOINED:
-            can_commit = quorum_lost_s <= ELECTION_S
+            slots = {node: fewest for node, (_, fewest) in self._lacking.items() if fewest}
             if can_commit and now < self._hand_over_by:
-                return []
-            actions.append(decided("warning", "others_lack_copies", quorum=can_commit))
+                if now < self._tell_at:
+                    return []
+                self._tell_at = now + TELL_EACH_S
+                return [decided("info", "waits_for_copies", slots=slots)]
+            actions.append(decided("warning", "others_lack_copies", slots=slots, quorum=can_commit))
         grace_s = self._settings.stop_grace_s
-        self._stop_by = now + grace_s + STOP_MARGIN_S
-        stopping = decided("info", "stopping", grace_s=grace_s)
-        return [*actions, TellShard(StopServing(grace_s)), stopping]
+        self._stop_by = now + SILENT_SHARD_S
+        self.stop_order = StopServing(grace_s, is_last=not (others_stay and can_commit))
+        return [*actions, TellShard(self.stop_order), decided("info", "stopping", grace_s=grace_s)]
+
+    def shard_turned(self, now: float) -> None:
+        if self._stop_by is not None:
+            self._stop_by = now + SILENT_SHARD_S
 
     def shard_stopped(self, reason: str, now: float) -> list[Action]:
         actions: list[Action] = []
-        if self._stop_by is None:
+        if self._stop_by is None or reason != "stopped":
             actions.append(decided("critical", "shard_ended", reason=reason))
             self._stop_by = now
             self._counters["shard_failures"] += 1
@@ -158,7 +184,9 @@ class Lifecycle:
             return []
         if self._leave_by is None:
             is_late = now >= self._stop_by
-            return self.shard_stopped("it did not stop in time", now) if is_late else []
+            return (
+                self.shard_stopped("it hangs, and may have saved nothing", now) if is_late else []
+            )
         has_left = self._membership.stage is not JoinStage.JOINED
         if not has_left and now < self._leave_by:
             return []

@@ -63,9 +63,11 @@ class Rebalancer:
         """Whether this node has keys to hand over, or soon will, and another member that stays can
         take them, if necessary once it has recovered."""
         me = tier_map.member(self._node)
-        if me is None or not me.has_tier or tier_map.copies == 1:
-            return False
-        up = [m for m in tier_map.members if m.state is NodeState.UP and m is not me]
+        has_keys = me is not None and me.has_tier and tier_map.copies > 1
+        return has_keys and self.others_stay(tier_map)
+
+    def others_stay(self, tier_map: TierMap) -> bool:
+        up = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         return any(self._leaving.get(m.id) != m.incarnation for m in up)
 
     def going_desires(self, tier_map: TierMap, is_stopping: bool) -> list[Desire]:

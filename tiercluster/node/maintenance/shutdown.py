@@ -5,6 +5,9 @@
 The marker says that the index beside it is valid. Replicas of other nodes' entries are left out:
 their owners may still change them, and this node confirms no writes once it begins to close its
 store.
+
+Only the last node's disk is used again, so only that node goes on for as long as entries move. Any
+other would just keep its keys from their next owners.
 """
 
 from __future__ import annotations
@@ -14,7 +17,12 @@ from enum import Enum, auto
 from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.node.cold_messages import ColdClose
 from tiercluster.node.entries.block_writer import BlockWriter
-from tiercluster.node.entries.cold_queue import Answered, ColdQueue
+from tiercluster.node.entries.cold_queue import (
+    SERVICE_DEADLINE_S,
+    SLOWEST_BYTES_PER_S,
+    Answered,
+    ColdQueue,
+)
 from tiercluster.node.entries.expiry import ExpirySweep
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
@@ -55,8 +63,9 @@ class Shutdown:
         self._sweep = sweep
         self._incarnation = incarnation
         self._phase = _Phase.SERVING
-        self._deadline = 0.0
-        self._swept = self.unsaved = 0
+        self._deadline = self._grace_s = 0.0
+        self._is_last = False
+        self._swept = self._moved = self._left_before = self.unsaved = 0
         self._work: list[Evacuation] = []
         self.wall_offset_s = 0.0
 
@@ -77,10 +86,17 @@ class Shutdown:
         """Whether the store's content is final, for the next process to take over."""
         return self._phase in (_CLOSING, _OVER)
 
-    def begin(self, now: float, grace_s: float) -> None:
+    def begin(self, now: float, grace_s: float, is_last: bool) -> None:
         if self._phase is _Phase.SERVING:
-            self._deadline = now + grace_s
+            self._deadline, self._grace_s, self._is_last = now + grace_s, grace_s, is_last
+            self._left_before = self._store.left.total()
             self._phase = _Phase.SWEEPING
+
+    def _is_late(self, now: float) -> bool:
+        moved = sum(work.moved for work in self._work)
+        if self._is_last and moved > self._moved:
+            self._moved, self._deadline = moved, now + self._grace_s
+        return now >= self._deadline
 
     def tick(self, now: float) -> None:
         match self._phase:
@@ -92,7 +108,7 @@ class Shutdown:
                 self._move_some(now)
             case _Phase.SETTLING:
                 is_idle = self._writer.is_idle and self._queue.is_idle
-                if is_idle or now >= self._deadline or not self._cold_is_usable:
+                if is_idle or self._is_late(now) or not self._cold_is_usable:
                     self._close(now)
 
     def _sweep_some(self, now: float) -> None:
@@ -112,22 +128,24 @@ class Shutdown:
         for work in self._work:
             work.step(STOP_STEP_BYTES, now)
         is_done = all(work.is_done for work in self._work)
-        if is_done or now >= self._deadline or not self._cold_is_usable:
+        if is_done or self._is_late(now) or not self._cold_is_usable:
             self._phase = _Phase.SETTLING
 
     def _close(self, now: float) -> None:
         self._phase = _Phase.CLOSING
         store = self._store
         marker, index = None, b""
-        held, on_disk = store.held if any(store.directory.owned) else 0, store.packed.disk.count
-        self.unsaved = held
+        on_disk = store.packed.disk.count
+        if any(store.directory.owned):
+            self.unsaved = store.held + store.left.total() - self._left_before
         if self._cold_is_usable:  # the index does not know the blocks of a write under way
             marker = (self._incarnation, store.tier_health.generation(COLD))
             index = saved(store, self.wall_offset_s)
 
         def closed(outcome: Answered, now: float) -> None:
             self._phase = _Phase.OVER
-            if marker and not isinstance(outcome, Failure):
-                self.unsaved = max(0, held - on_disk)
+            if marker and self._is_last and not isinstance(outcome, Failure):
+                self.unsaved = max(0, self.unsaved - on_disk)
 
-        self._queue.serve(lambda token: ColdClose(token, marker, index), closed, now)
+        deadline_s = SERVICE_DEADLINE_S + len(index) / SLOWEST_BYTES_PER_S
+        self._queue.serve(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)

@@ -82,7 +82,9 @@ class ShardCore:
         self._gate = gate = Gate(view, ownership, lease, settings.on_quorum_loss)
         self.reports = StatusReports(settings, token, view, now)
         self._replies = Replies(view, outbox)
-        self._heartbeats = Heartbeats(settings, view, outbox, lease, ownership, self._sender)
+        self._heartbeats = Heartbeats(
+            settings, view, outbox, lease, ownership, self._sender, engine.replica_state
+        )
         self._serving = Serving(settings, engine, outbox, gate, lease, ownership, self._heartbeats)
         self._pipeline = RequestPipeline(engine, gate, lease, self._replies, self.reports, outbox)
         self._hot = HotReads(engine, gate, self._replies)
@@ -337,14 +339,14 @@ class ShardCore:
                 self._lease.use_quorum(order.quorum)
             case HandOver():
                 self._heartbeats.hands_over = True
-            case StopServing(grace_s):
-                self._stop(grace_s, now)
+            case StopServing(grace_s, is_last):
+                self._stop(grace_s, is_last, now)
 
-    def _stop(self, grace_s: float, now: float) -> None:
+    def _stop(self, grace_s: float, is_last: bool, now: float) -> None:
         self._heartbeats.is_leaving = True
         self._serving.open_gate()  # shuts it, so no lock is granted after the farewell
         self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.farewell(now, is_last=True))
-        self._engine.begin_stop(now, grace_s)
+        self._engine.begin_stop(now, grace_s, is_last)
         self._heartbeats.ping_all(now, self._engine.is_whole)
 
     def _use_map(self, state: MapState, now: float) -> None:

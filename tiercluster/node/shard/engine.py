@@ -324,11 +324,11 @@ class ShardEngine:
         """Empty the cold store, because its content cannot be trusted."""
         self._restart.wipe(now)
 
-    def begin_stop(self, now: float, grace_s: float) -> None:
-        """Move hot and warm to cold within ``grace_s``, then close the store with a clean marker.
+    def begin_stop(self, now: float, grace_s: float, is_last: bool = True) -> None:
+        """Move hot and warm to cold, then close the store with a clean marker; see `StopServing`.
         No requests may follow."""
         self._second_chance.is_stopped = True
-        self._stopping.begin(now, grace_s)
+        self._stopping.begin(now, grace_s, is_last)
 
     @property
     def is_stopped(self) -> bool:

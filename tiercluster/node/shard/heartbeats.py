@@ -25,6 +25,7 @@ from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import PeerHeard, ShardStats
 from tiercluster.node.ownership.serving_lease import ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership
+from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import NodeState
@@ -41,12 +42,13 @@ class Heartbeats:
 
     def __init__(self, settings: NodeSettings, view: MapView, outbox: list[Effect],
                  lease: ServingLease, ownership: SlotOwnership,
-                 sender: ReplicationSender) -> None:  # fmt: skip
+                 sender: ReplicationSender, replica_state: ReplicaState) -> None:  # fmt: skip
         self._settings = settings
         self._outbox = outbox
         self._lease = lease
         self._ownership = ownership
         self._sender = sender
+        self._replica_state = replica_state
         self._view = view
         self._grants = Grants(settings.detector)
         self._renewals = Renewals(settings.detector)
@@ -106,7 +108,8 @@ class Heartbeats:
         self._lease.pinged(now)
         version = self._view.version
         ping = Ping(self._settings.id, me, int(now * 1000), version, self._view.map.digest,
-                    self.is_leaving, is_whole, self._long_ms(now), self.hands_over)  # fmt: skip
+                    self.is_leaving, is_whole, self._long_ms(now), self.hands_over,
+                    self._replica_state.missing)  # fmt: skip
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
             self._renewals.asked(node, now)
@@ -133,7 +136,7 @@ class Heartbeats:
         long_ms = self._long_ms(now)
         if known:
             report = PeerHeard(ping.node, ping.incarnation, now, ping.map_version, ping.digest,
-                               ping.leaving, ping.whole, now + lease_s)  # fmt: skip
+                               ping.leaving, ping.whole, now + lease_s, ping.lacking)  # fmt: skip
             self._outbox.append(ToControl(report))
             whole_in = ping.map_version if ping.whole and not ping.leaving else 0
             self._sender.contact.pinged(ping.node, whole_in, ping.hands_over)

@@ -206,8 +206,8 @@ class ShardWorker:
             if core.has_work or now >= core.due:
                 drive(core, self, TurnEnded(len(ready) > requests), now)
         if core.unsaved:
-            remedy = "keep the cold tier in service, and raise stop_grace_s"
-            log.warning("entries_not_saved", entries=core.unsaved, remedy=remedy)
+            effect = "those that no other node has are lost"
+            log.warning("entries_not_saved", entries=core.unsaved, effect=effect)
 
     def _hear_workers(self, ready: dict[Any, int], now: float) -> None:
         """Handle the control worker, the cold process, and the shell's own timers."""

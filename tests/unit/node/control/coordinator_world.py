@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import count
 from typing import TypeVar
 
@@ -65,6 +66,8 @@ class World:
             self.state = apply(self.state, join(node))
         self.others, self.silent = list(others), set[str]()
         self.now, self.commits = 100.0, True
+        self.lacking: dict[str, int] = {}  # slots, by member
+        self.is_shard_silent = False
         self.withheld: frozenset[str] = frozenset()
         self.proposed: list[Command] = []
         self.orders: list[ShardOrder] = []
@@ -108,11 +111,13 @@ class World:
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / 0.05)):
             self.now += 0.05
-            self.tell(ShardTurn(self.now, self.withheld))
+            if not self.is_shard_silent:
+                self.tell(ShardTurn(self.now, self.withheld))
             for node in self.others:
                 member = self.state.map.member(node)
                 if node not in self.silent and member is not None:
-                    self.tell(PeerHeard(node, member.incarnation, self.now, 0, "", False))
+                    heard = PeerHeard(node, member.incarnation, self.now, 0, "", False)
+                    self.tell(replace(heard, lacking=self.lacking.get(node, 0)))
             self._do(self.node.tick(self.now, 1e9))
 
     def of(self, kind: type[O]) -> list[O]:

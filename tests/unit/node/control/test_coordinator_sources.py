@@ -11,6 +11,7 @@ from tiercluster.node.control.actions import (
     StopRequested,
     UseVoters,
 )
+from tiercluster.node.control.lifecycle import HAND_OVER_S, SILENT_SHARD_S
 from tiercluster.node.control.quorum import QuorumStatus
 from tiercluster.node.messages import (
     LeaderKnown,
@@ -229,13 +230,51 @@ def test_a_stop_without_quorum_ends_all_the_same() -> None:
     assert [f.ok for f in world.of(Finish)] == [True]
 
 
-def test_a_shard_that_does_not_stop_is_not_waited_for_longer_than_its_grace() -> None:
+def test_a_stopping_shard_is_waited_for_until_it_hangs_and_that_is_no_clean_stop() -> None:
     world = World()
     world.tell(StopRequested())
-    world.run(SETTINGS.stop_grace_s + 1.5)
+    world.run(SILENT_SHARD_S + 1.0)
+    world.is_shard_silent = True
+    world.run(SILENT_SHARD_S - 1.0)
     assert not world.of(Finish)
-    world.run(1.0)
-    assert world.of(Finish)
+    world.run(1.5)
+    assert [f.ok for f in world.of(Finish)] == [False]
+    assert world.logged("shard_ended")
+
+
+def test_an_order_to_stop_that_was_lost_is_sent_again() -> None:
+    world = World()
+    world.tell(StopRequested())
+    world.orders.clear()
+    world.node.order_lost()
+    world.run(0.05)
+    assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s, is_last=True)]
+
+
+def stopping_while_n2_lacks(*counts: int) -> World:
+    """n2 reports each of these numbers of slots for two fifths of HAND_OVER_S."""
+    world = World()
+    for node in ("n2", "n3"):
+        world.commit(join(node))
+        world.others.append(node)
+    world.tell(StopRequested())
+    for count in counts:
+        world.lacking["n2"] = count
+        world.run(0.4 * HAND_OVER_S)
+    return world
+
+
+def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:
+    world = stopping_while_n2_lacks(300, 200, 100, 100)
+    assert not world.of(StopServing)
+    assert world.logged("waits_for_copies")[-1] == {"slots": {"n2": 100}}
+    world.run(0.25 * HAND_OVER_S)
+    assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s, is_last=False)]
+    assert world.logged("others_lack_copies") == [{"slots": {"n2": 100}, "quorum": True}]
+
+
+def test_slots_that_come_and_go_are_no_progress() -> None:
+    assert stopping_while_n2_lacks(5, 6, 5).logged("others_lack_copies")
 
 
 def test_a_shard_that_ends_by_itself_ends_the_node_and_not_well() -> None:

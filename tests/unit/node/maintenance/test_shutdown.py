@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.shard_world import World, fill, key, noise, only
+from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.wire import DeletePrefix, Touch
 from tiercluster.node.cold_messages import ColdOpen
+from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.maintenance import shutdown
 from tiercluster.node.messages import TierTripped
+from tiercluster.node.settings import MiB
+from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import MapState, Tier
 
 WALL = 1_000_000.0  # the wall clock is so far ahead of the first process's clock
@@ -115,13 +119,62 @@ def test_a_stop_whose_grace_ends_amid_a_write_keeps_what_is_on_the_disk() -> Non
     on_disk = [number for number in range(100) if world.place(number) == "cold"]
     world.hold_cold = True
     world.shard.begin_stop(world.now, 0.2)
-    world.tick(0.01, 22)
+    world.tick(0.01, 35)
     world.hold_cold = False
     world.run()
     assert world.shard.is_stopped
     assert world.shard.unsaved == 100 - len(on_disk)
     restarted(world)
     assert [number for number in range(100) if world.get(number) == noise(number)] == on_disk != []
+
+
+def stop_on_a_slow_disk(is_last: bool) -> World:
+    """Each write takes half of the grace."""
+    world = World(is_alone=True)
+    fill(world, 100)
+    world.hold_cold = True
+    world.shard.begin_stop(world.now, 0.2, is_last)
+    for _ in range(100):
+        world.tick(0.01, 10)
+        world.release_cold()
+    world.hold_cold = False
+    assert world.shard.is_stopped
+    return world
+
+
+def test_the_last_node_goes_on_beyond_its_grace_while_entries_move() -> None:
+    world = stop_on_a_slow_disk(is_last=True)
+    assert world.shard.unsaved == 0
+    restarted(world)
+    assert all(world.get(number) == noise(number) for number in range(100))
+
+
+def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over() -> None:
+    world = stop_on_a_slow_disk(is_last=False)
+    assert 0 < world.shard._store.count(COLD) < 100, "the others were kept waiting"
+    assert world.shard.unsaved == 100
+
+
+def test_what_a_full_disk_evicts_during_a_stop_is_not_saved() -> None:
+    world = World(settings(cold=MiB), is_alone=True)
+    fill(world, 100)
+    held = world.shard._store.held
+    stop(world)
+    unsaved = world.shard.unsaved
+    restarted(world)
+    assert unsaved == held - sum(world.get(number) is not None for number in range(100)) > 0
+
+
+def test_a_large_index_gets_the_time_to_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shutdown, "SLOWEST_BYTES_PER_S", 10)
+    world = only(Tier.COLD)
+    fill(world, 10)
+    world.hold_cold = True
+    world.shard.begin_stop(world.now, 5.0)
+    world.tick(0.5, int(8 * SERVICE_DEADLINE_S))
+    assert not world.shard.is_stopped
+    world.release_cold()
+    assert (world.shard.is_stopped, world.shard.unsaved) == (True, 0)
 
 
 def test_a_stop_whose_store_fails_to_close_says_that_nothing_is_saved() -> None:

@@ -7,18 +7,28 @@ from dataclasses import replace
 from typing import Any
 
 from tests.unit.node.fake_cold import FakeCold
-from tests.unit.node.replicas_world import World
+from tests.unit.node.replicas_world import TABLE, World
 from tests.unit.node.shard_world import key, put, settings
 from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Confirmed, Kind, OpKind, Replicate, Request, Status, Values
+from tiercluster.cluster.wire import (
+    Confirmed,
+    Kind,
+    OpKind,
+    Ping,
+    Replicate,
+    Request,
+    Status,
+    Values,
+)
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
+from tiercluster.node.effects import ToControl
 from tiercluster.node.events import (
     Requested,
     Started,
     TurnBegan,
 )
-from tiercluster.node.messages import StopServing, UseMap, Withhold
+from tiercluster.node.messages import PeerHeard, StopServing, UseMap, Withhold
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.tiermap import (
     Command,
@@ -205,3 +215,15 @@ def test_the_store_of_a_node_that_was_called_apart_is_not_kept() -> None:
     assert after is not None
     assert after.tiers[2].generation == before.tiers[2].generation + 1
     assert after.apart_version == 0
+
+
+def test_pings_tell_a_stopping_node_how_many_slots_a_member_lacks() -> None:
+    world = World()
+    ping = [fields for _, fields in world.sent if isinstance(fields, Ping)][-1]
+    assert ping.lacking == sum(kept_by[1] == "n1" for kept_by in TABLE) > 0
+    theirs = replace(ping, node="n2", incarnation="i2")
+    request = Request(Kind.PEER_PING, 1, world.map.version, 0, bytes(8), False, theirs)
+    effects = world.core.step(Requested(b"n2", request), world.now)
+    (heard,) = [effect.report for effect in effects if isinstance(effect, ToControl)]
+    assert isinstance(heard, PeerHeard)
+    assert heard.lacking == ping.lacking
