@@ -240,8 +240,8 @@ def test_dead_bytes_leave_the_disk_before_live_ones(size: int) -> None:
 
 def test_small_entries_that_stay_do_not_count_for_the_dead_large_ones_in_their_blocks() -> None:
     world = only(Tier.WARM, Tier.COLD)
-    for round_ in range(2000):
-        for number in range(4 * round_, 4 * round_ + 4):
+    for round_ in range(1500):
+        for number in range(9 * round_, 9 * round_ + 9):
             world.store(number, b"small")
         world.store(f"page {round_ % 200}", noise(round_, 7900))
     assert counter(world, "evicted") == 0 < counter(world, "compacted")
