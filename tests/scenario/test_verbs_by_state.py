@@ -191,6 +191,7 @@ def promote(world: World, tier: Tier) -> str:
 def demote(world: World, tier: Tier) -> str:
     """More new values than the tier and those above it hold."""
     noise = random.Random(1)
+    world.shard._tiering._may_demote = 10_000  # in one turn: the next would end a drain
     for number in range({Tier.HOT: 40, Tier.WARM: 75, Tier.COLD: 260}[tier]):
         world.store(f"other-{number}", noise.randbytes(30_000))
         world.run()
