@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from tiercluster.node.refill_status import RefillStatus
 from tiercluster.tiermap import ON_ETCD, Event, Member, NodeState, TierMap
+from tiercluster.units import short_size
 
 from .cluster_view import Said, View
 from .troubles import Runbook, new_voter_for, of_tiers
-from .units import short_size
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 LEVELS = (FAIL, WARN, OK)  # as they are printed

@@ -17,6 +17,7 @@ from typing import Any, get_type_hints
 
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.etcd import EtcdPlace, load_secrets
+from tiercluster.units import exact_size
 
 from . import address
 from .setting_readers import (
@@ -32,7 +33,6 @@ from .setting_readers import (
     read_size,
     read_text,
 )
-from .units import exact_size
 
 ENV_PREFIX = "TIERCLUSTER_"
 MAX_FILE_BYTES = 2**20

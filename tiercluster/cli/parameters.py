@@ -9,8 +9,9 @@ from typing import Any
 
 import click
 
+from tiercluster.units import exact_size, parse_seconds, parse_size
+
 from .address import split_list
-from .units import exact_size, parse_seconds, parse_size
 
 MAX_NAME_BYTES = 64  # the same limit as for node ids
 

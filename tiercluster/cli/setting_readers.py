@@ -8,9 +8,9 @@ from typing import Any
 
 from tiercluster.cluster.session.curve_keys import check_directory
 from tiercluster.tiermap.etcd import EtcdPlace
+from tiercluster.units import parse_size
 
 from . import address
-from .units import parse_size
 
 
 def read_text(value: Any) -> str:

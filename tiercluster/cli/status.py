@@ -7,6 +7,7 @@ import click
 from tiercluster.cluster.routing.ring import SLOTS
 from tiercluster.node.refill_status import RefillStatus
 from tiercluster.tiermap import Member
+from tiercluster.units import short_size, short_time
 
 from .admin_connection import look, open_admin
 from .cluster_view import Said, View, cluster_document, hit_ratio
@@ -16,7 +17,6 @@ from .readiness import awaited, wait_until_none
 from .rendering import print_json, print_table
 from .session import session_of
 from .troubles import Runbook, of_tiers
-from .units import short_size, short_time
 
 
 @click.command()

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from tiercluster.tiermap import Drain, Event, Member, TierMap, TierRef, TierState, event_to_json
+from tiercluster.units import short_size
 
 from . import proposals
 from .admin_connection import look, open_admin
@@ -20,7 +21,6 @@ from .options import json_flag, reach_cluster, wait_flags
 from .proposals import Target, parse_target
 from .rendering import print_json, print_table
 from .session import AdminLike, session_of
-from .units import short_size
 
 
 @click.group()

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from tiercluster.tiermap import Member, NodeState, TierRecord, TierRef, TierState
+from tiercluster.units import short_size
 
 from .cluster_view import Said, View, state_of, told_of
-from .units import short_size
 
 
 class Runbook(StrEnum):

@@ -11,7 +11,6 @@ from tiercluster.cli.admin_connection import look_through
 from tiercluster.cli.cluster_view import View, tier_list_document
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.session import AdminLike
-from tiercluster.cli.units import short_size
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.tiermap import (
     Drain,
@@ -26,6 +25,7 @@ from tiercluster.tiermap import (
     evidence,
     outcome_of,
 )
+from tiercluster.units import short_size
 
 from .forecast import PLACES, Forecast, forecast
 

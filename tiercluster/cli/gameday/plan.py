@@ -16,8 +16,8 @@ import click
 from tiercluster.cli.admin_connection import not_found
 from tiercluster.cli.cluster_view import View, state_of
 from tiercluster.cli.exit_codes import TRY_FAULTS, Code, Stop
-from tiercluster.cli.units import short_size
 from tiercluster.tiermap import Guard, Health, Member, NodeState, Tier, TierMap, TierRef, TierState
+from tiercluster.units import short_size
 
 ALL = "all"
 SLOW_MS, HANG_MS = 1000.0, 10_000.0  # of one operation: beyond any tier's deadline

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from tiercluster.cli.units import short_size
+from tiercluster.units import short_size
 
 from .rows import COLUMNS, Row, shown
 

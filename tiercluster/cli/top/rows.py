@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from tiercluster.cli.cluster_view import View, cluster_document, hit_ratio, tier_list_document
-from tiercluster.cli.units import short_size
+from tiercluster.units import short_size
 
 SILENT = "no answer"  # the state of a tier whose node is UP in the map and does not answer
 
