@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tiercluster.cluster.errors import NoQuorum
+from tiercluster.tiermap import Command
 
 from .conftest import Run
-from .fakes import FakeCluster, stopped
+from .fakes import NODES, FakeCluster, stopped
 
 
 def test_a_vote_is_taken_and_given_again(run: Run, cluster: FakeCluster) -> None:
@@ -37,6 +40,23 @@ def test_without_a_quorum_it_says_who_is_missing(run: Run, cluster: FakeCluster)
     assert ran.code == 3
     assert "the voters are n1, n2, n3, more than half of them must run" in ran.err
     assert "no answer from n2, n3" in ran.err
+
+
+def test_a_vote_is_not_given_until_the_new_voters_have_a_quorum(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run("voter", "remove", "n3")
+    apply = cluster.apply
+
+    def lose_the_quorum_with_it(command: Command) -> None:
+        apply(command)
+        if len(cluster.map.voters) == 3:
+            cluster.trouble_of_proposals = NoQuorum("too few voters reach each other")
+            cluster.said = {node: {"quorum": False} for node in NODES}
+
+    monkeypatch.setattr(cluster, "apply", lose_the_quorum_with_it)
+    ran = run("voter", "add", "n3", "--timeout", "0")
+    assert (ran.code, ran.out) == (5, "")
 
 
 def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: FakeCluster) -> None:

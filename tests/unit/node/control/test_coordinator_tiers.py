@@ -124,6 +124,19 @@ def test_a_drain_and_a_probe_do_not_undo_each_other() -> None:
     assert (world.tier().admin, world.tier().health) == (AdminState.IN, Health.UP)
 
 
+def test_the_end_of_an_earlier_drain_does_not_end_the_next_one() -> None:
+    """The second drain has moved nothing yet, and has not waited for other copies."""
+    world = World("n2", "n3")
+    world.commit(Drain(id="first", by="op", node="n1", tiers=(Tier.COLD,)))
+    world.tell(DrainDone((Tier.COLD,), 3, 1))
+    world.run(0.5)
+    world.commit(Restore(id="r", by="op", node="n1", tiers=(Tier.COLD,)))
+    world.answer_probes(5)
+    world.commit(Drain(id="second", by="op", node="n1", tiers=(Tier.COLD,)))
+    world.run(3)
+    assert world.tier().admin is AdminState.DRAINING
+
+
 def stats(*breakers: str) -> ShardStats:
     return ShardStats((TierStats(0, 0, 1, 0, 0),) * 3, (), breakers)
 
