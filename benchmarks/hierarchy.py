@@ -104,7 +104,7 @@ def of_nodes(play: Play, nodes: int) -> tuple[float, float]:
                     cache.set(key, noise(crc32(key), play.size(key)), ttl=play.ttl_of(key))
         said = admin.status_of(address)
     assert said is not None
-    written, read = said["counters"]["cold_bytes_written"], said["counters"]["cold_bytes_read"]
+    written, read = said.counters["cold_bytes_written"], said.counters["cold_bytes_read"]
     return misses / len(play.keys), written / max(read, 1)
 
 

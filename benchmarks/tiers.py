@@ -65,7 +65,7 @@ class Node:
         with Admin(self.address) as admin:
             said = admin.status_of(self.address)
         assert said is not None
-        return {tier["tier"]: tier[figure] for tier in said["tiers"]}
+        return {tier.tier: getattr(tier, figure) for tier in said.tiers}
 
     def cold_process(self) -> int:
         pid = self.process.pid

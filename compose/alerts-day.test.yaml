@@ -5,13 +5,13 @@ tests:
   - name: A disk that somebody took out yesterday
     interval: 5m
     input_series:
-      - series: 'tiercluster_tier_state{instance="a",ref="n1/cold",state="DRAINED"}'
+      - series: 'tiercluster_finding{instance="a",kind="tier_drained",subject="n1/cold"}'
         values: "1x400"
     alert_rule_test:
       - alertname: TierclusterDrainForgotten
         eval_time: 26h
         exp_alerts:
-          - exp_labels: {ref: n1/cold, severity: warning}
+          - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
               summary: n1/cold has been out of service for a day, by an operator
               what_to_do: docs/operations.md#a-disk-out-of-service-on-a-tuesday

@@ -5,21 +5,21 @@ tests:
   - name: What comes back by itself wakes nobody, and what does not is told with its name
     interval: 1m
     input_series:
-      - series: 'tiercluster_tier_state{instance="a",ref="n1/cold",state="DOWN"}'
-        values: "1x3 0x27"
-      - series: 'tiercluster_tier_state{instance="a",ref="n2/cold",state="DOWN"}'
-        values: "0x2 1x27"
-      - series: 'tiercluster_tier_state{instance="b",ref="n2/cold",state="DOWN"}'
-        values: "0x2 1x27"
-      - series: 'tiercluster_node_state{instance="a",node="n3",state="DOWN"}'
-        values: "0x9 1x20"
+      - series: 'tiercluster_finding{instance="a",kind="tier_down",subject="n1/cold"}'
+        values: "1x3 stale"
+      - series: 'tiercluster_finding{instance="a",kind="tier_failing",subject="n2/cold"}'
+        values: "_ _ _ 1x2 stale"
+      - series: 'tiercluster_finding{instance="b",kind="tier_down",subject="n2/cold"}'
+        values: "_x6 1x24"
+      - series: 'tiercluster_finding{instance="a",kind="node_down",subject="n3"}'
+        values: "_x10 1x20"
     alert_rule_test:
       - alertname: TierclusterTierDown
         eval_time: 7m
       - alertname: TierclusterTierDown
         eval_time: 9m
         exp_alerts:
-          - exp_labels: {ref: n2/cold, severity: warning}
+          - exp_labels: {subject: n2/cold, severity: warning}
             exp_annotations:
               summary: n2/cold has failed and does not come back by itself
               what_to_do: docs/operations.md#a-tier-is-down
@@ -28,7 +28,7 @@ tests:
       - alertname: TierclusterNodeDown
         eval_time: 16m
         exp_alerts:
-          - exp_labels: {node: n3, severity: critical}
+          - exp_labels: {subject: n3, severity: critical}
             exp_annotations:
               summary: "n3 is down: one node less may be lost"
               what_to_do: docs/operations.md#a-node-does-not-answer
@@ -36,31 +36,15 @@ tests:
   - name: A node that was drained on purpose may serve nothing, another may not
     interval: 1m
     input_series:
-      - series: 'tiercluster_serving{instance="a"}'
-        values: "0x20"
-      - series: 'tiercluster_serving{instance="b"}'
-        values: "0x20"
-      - series: 'tiercluster_serving{instance="c"}'
+      - series: 'tiercluster_finding{instance="a",kind="node_drained",subject="n1"}'
         values: "1x20"
-      - series: 'tiercluster_info{instance="a",node="n1",cluster="default",program="1"}'
+      - series: 'tiercluster_finding{instance="b",kind="not_serving",subject="n2"}'
         values: "1x20"
-      - series: 'tiercluster_info{instance="b",node="n2",cluster="default",program="1"}'
-        values: "1x20"
-      - series: 'tiercluster_info{instance="c",node="n3",cluster="default",program="1"}'
-        values: "1x20"
-      - series: 'tiercluster_tier_state{instance="c",ref="n1/hot",state="DRAINED"}'
-        values: "1x20"
-      - series: 'tiercluster_tier_state{instance="c",ref="n1/cold",state="DRAINED"}'
-        values: "1x20"
-      - series: 'tiercluster_tier_state{instance="c",ref="n2/hot",state="DRAINED"}'
-        values: "1x20"
-      - series: 'tiercluster_tier_state{instance="c",ref="n2/cold",state="DRAINED"}'
-        values: "0x20"
     alert_rule_test:
       - alertname: TierclusterNotServing
         eval_time: 10m
         exp_alerts:
-          - exp_labels: {instance: b, node: n2, severity: critical}
+          - exp_labels: {subject: n2, severity: critical}
             exp_annotations:
               summary: n2 runs and answers no data requests
               what_to_do: docs/operations.md#a-node-serves-no-keys
@@ -68,14 +52,14 @@ tests:
   - name: Without a quorum, without metrics, and when maps differ
     interval: 1m
     input_series:
-      - series: 'tiercluster_quorum{instance="a"}'
-        values: "1x4 0x10"
+      - series: 'tiercluster_finding{instance="a",kind="no_quorum",subject=""}'
+        values: "_x5 1x10"
+      - series: 'tiercluster_finding{instance="a",kind="no_vote",subject="n1"}'
+        values: "1x20"
       - series: 'up{job="tiercluster",instance="b"}'
         values: "0x20"
-      - series: 'tiercluster_node_events_total{instance="a",kind="copies_stale"}'
-        values: "0x4 1x10"
-      - series: 'tiercluster_node_events_total{instance="a",kind="stored"}'
-        values: "7x20"
+      - series: 'tiercluster_finding{instance="a",kind="disagree",subject="n1"}'
+        values: "_x5 1x10"
     alert_rule_test:
       - alertname: TierclusterNoQuorum
         eval_time: 5m
@@ -86,6 +70,13 @@ tests:
             exp_annotations:
               summary: "a sees no quorum: no failover can be decided"
               what_to_do: docs/operations.md#no-quorum
+      - alertname: TierclusterVoteMissing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {subject: n1, severity: warning}
+            exp_annotations:
+              summary: "n1 takes no part in decisions: `tiercluster doctor` says why"
+              what_to_do: docs/operations.md#a-dead-voter
       - alertname: TierclusterNoMetrics
         eval_time: 6m
         exp_alerts:
@@ -96,9 +87,9 @@ tests:
       - alertname: TierclusterMembersDisagree
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {instance: a, kind: copies_stale, severity: critical}
+          - exp_labels: {instance: a, severity: critical}
             exp_annotations:
-              summary: a counts copies_stale, which must never happen
+              summary: a finds that members disagree, which must never happen
               what_to_do: docs/operations.md#members-disagree
 
   - name: What a node turns away, lacks or had to give up
@@ -108,9 +99,9 @@ tests:
         values: "0+300x40"
       - series: 'tiercluster_node_events_total{instance="b",kind="refused_shed"}'
         values: "0+30x40"
-      - series: 'tiercluster_slots_to_fill{instance="a"}'
-        values: "9x20 0x5 9x40"
-      - series: 'tiercluster_tier_remedied{instance="a",tier="cold",note="read-only"}'
+      - series: 'tiercluster_finding{instance="a",kind="lacks_copies",subject="n1"}'
+        values: "1x20 stale _x5 1x40"
+      - series: 'tiercluster_finding{instance="a",kind="tier_limited",subject="n1/cold"}'
         values: "1x40"
     alert_rule_test:
       - alertname: TierclusterOverload
@@ -125,14 +116,14 @@ tests:
       - alertname: TierclusterCopiesMissing
         eval_time: 60m
         exp_alerts:
-          - exp_labels: {instance: a, severity: warning}
+          - exp_labels: {subject: n1, severity: warning}
             exp_annotations:
-              summary: "a lacks copies of 9 slots: losing another node may lose entries"
+              summary: "n1 lacks copies: losing another node may lose entries"
               what_to_do: docs/operations.md#slots-lack-copies
       - alertname: TierclusterTierRemedied
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {instance: a, tier: cold, note: read-only, severity: warning}
+          - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
-              summary: cold of a is read-only
+              summary: n1/cold is shrunk or read-only
               what_to_do: docs/operations.md#disk-full

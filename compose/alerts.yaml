@@ -1,10 +1,11 @@
 # What an operator must act on. Each rule names the part of the documentation that says what to do.
 # They work in any Prometheus that scrapes the nodes' HTTP ports as job "tiercluster".
+# Most only choose among the findings that `tiercluster doctor` prints, and say how long one may last.
 groups:
   - name: tiercluster
     rules:
       - alert: TierclusterNoQuorum
-        expr: tiercluster_quorum == 0
+        expr: max by (instance) (tiercluster_finding{kind=~"no_quorum|cut_off"})
         for: 1m
         labels:
           severity: critical
@@ -13,33 +14,29 @@ groups:
           what_to_do: docs/operations.md#no-quorum
 
       - alert: TierclusterNodeDown
-        expr: max by (node) (tiercluster_node_state{state="DOWN"}) == 1
+        expr: max by (subject) (tiercluster_finding{kind="node_down"})
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.node }} is down: one node less may be lost"
+          summary: "{{ $labels.subject }} is down: one node less may be lost"
           what_to_do: docs/operations.md#a-node-does-not-answer
 
       - alert: TierclusterNotServing
-        expr: |  # but for nodes that an operator has drained
-          (tiercluster_serving == 0) * on (instance) group_left (node) tiercluster_info
-            unless on (node) min by (node) (
-              label_replace(tiercluster_tier_state{state="DRAINED"}, "node", "$1", "ref", "(.*)/.*")
-            ) == 1
+        expr: max by (subject) (tiercluster_finding{kind=~"not_serving|no_tier|syncing"})
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.node }} runs and answers no data requests"
+          summary: "{{ $labels.subject }} runs and answers no data requests"
           what_to_do: docs/operations.md#a-node-serves-no-keys
 
       - alert: TierclusterMembersDisagree
-        expr: tiercluster_node_events_total{kind=~"digest_mismatches|raft_digest_mismatches|raft_failed_frames|copies_stale"} > 0
+        expr: max by (instance) (tiercluster_finding{kind="disagree"})
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} counts {{ $labels.kind }}, which must never happen"
+          summary: "{{ $labels.instance }} finds that members disagree, which must never happen"
           what_to_do: docs/operations.md#members-disagree
 
       - alert: TierclusterNoMetrics
@@ -51,31 +48,40 @@ groups:
           summary: "{{ $labels.instance }} does not answer on its HTTP port"
           what_to_do: docs/operations.md#a-node-does-not-answer
 
-      - alert: TierclusterTierDown
-        expr: max by (ref) (tiercluster_tier_state{state="DOWN"}) == 1
+      - alert: TierclusterVoteMissing
+        expr: max by (subject) (tiercluster_finding{kind="no_vote"})
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.ref }} has failed and does not come back by itself"
+          summary: "{{ $labels.subject }} takes no part in decisions: `tiercluster doctor` says why"
+          what_to_do: docs/operations.md#a-dead-voter
+
+      - alert: TierclusterTierDown
+        expr: max by (subject) (tiercluster_finding{kind=~"tier_down|tier_failing"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.subject }} has failed and does not come back by itself"
           what_to_do: docs/operations.md#a-tier-is-down
 
       - alert: TierclusterTierRemedied
-        expr: tiercluster_tier_remedied == 1
+        expr: max by (subject) (tiercluster_finding{kind="tier_limited"})
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.tier }} of {{ $labels.instance }} is {{ $labels.note }}"
+          summary: "{{ $labels.subject }} is shrunk or read-only"
           what_to_do: docs/operations.md#disk-full
 
       - alert: TierclusterCopiesMissing
-        expr: tiercluster_slots_to_fill > 0
+        expr: max by (subject) (tiercluster_finding{kind=~"lacks_copies|no_room|apart"})
         for: 30m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} lacks copies of {{ $value }} slots: losing another node may lose entries"
+          summary: "{{ $labels.subject }} lacks copies: losing another node may lose entries"
           what_to_do: docs/operations.md#slots-lack-copies
 
       - alert: TierclusterOverload
@@ -88,10 +94,10 @@ groups:
           what_to_do: docs/operations.md#overload
 
       - alert: TierclusterDrainForgotten
-        expr: max by (ref) (tiercluster_tier_state{state="DRAINED"}) == 1
+        expr: max by (subject) (tiercluster_finding{kind=~"tier_drained|node_drained"})
         for: 1d
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.ref }} has been out of service for a day, by an operator"
+          summary: "{{ $labels.subject }} has been out of service for a day, by an operator"
           what_to_do: docs/operations.md#a-disk-out-of-service-on-a-tuesday

@@ -9,10 +9,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+import cbor2
+
 from tiercluster import Item, Placement
+from tiercluster.cli.admin_connection import look_through
 from tiercluster.cli.session import Invocation
 from tiercluster.cluster.errors import Refused, TierclusterError, Unavailable, UnknownRef
-from tiercluster.cluster.wire import Decided
+from tiercluster.cluster.node_status import NodeStatus, decode_status
+from tiercluster.cluster.wire import Decided, Report
+from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     Command,
     Drained,
@@ -89,6 +94,7 @@ class FakeCluster:
     allows_faults: bool = True
     read_sample: dict[str, Any] = field(default_factory=lambda: {"room": (9, 9, 9)})
     probe_answer: dict[str, Any] = field(default_factory=lambda: {"ok": True, "took_ms": 2.0})
+    broken: set[str] = field(default_factory=set)  # tiers whose probes fail
     lagging: list[TierMap] = field(default_factory=list)  # reported first by the members
     on_watch: Callable[[], None] = lambda: None
 
@@ -131,7 +137,18 @@ class FakeCluster:
             "counters": {}, "pid": 1, "digest": self.map.digest,
             "allows_faults": self.allows_faults,
         }  # fmt: skip
-        return told | self.said.get(node, {})
+        told |= self.said.get(node, {})
+        return {"hears_quorum": told["quorum"]} | told
+
+    def status(self, node: str) -> NodeStatus:
+        return status_from(self.status_dict(node))
+
+    def view(self) -> View:
+        return look_through(FakeAdmin(self))
+
+
+def status_from(plain: dict[str, Any]) -> NodeStatus:
+    return decode_status(Report(cbor2.dumps(plain)))
 
 
 class FakeAdmin:
@@ -158,11 +175,11 @@ class FakeAdmin:
         assert outcome is not None
         return Decided(str(outcome.code), outcome.reason, outcome.version)
 
-    def status_of(self, address: str) -> dict[str, Any] | None:
+    def status_of(self, address: str) -> NodeStatus | None:
         found = next((m.id for m in self._cluster.map.members if m.address == address), None)
         if found is None or found in self._cluster.silent:
             return None
-        return self._cluster.status_dict(found)
+        return self._cluster.status(found)
 
     def events(self, since: int) -> list[Event]:
         self._check()
@@ -181,8 +198,12 @@ class FakeAdmin:
         self._cluster.faults.append((node, kind, for_ms))
 
     def probe(self, node: str, tier: str) -> dict[str, Any]:
-        if self._cluster.map.member(node) is None:
+        if node not in {member.id for member in self._cluster.map.present}:
             raise UnknownRef(f"{node}/{tier}")
+        if node in self._cluster.silent:
+            raise Unavailable(f"no answer from {node}")
+        if f"{node}/{tier}" in self._cluster.broken:
+            return {"ok": False, "failure": "io_error", "detail": "EIO", "took_ms": 1.0}
         return dict(self._cluster.probe_answer)
 
     def read_sample(self, node: str) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from tiercluster.errors import Unauthorized
 from .conftest import Run
 from .fakes import UNREACHABLE, FakeCluster, drained, failed, stopped
 
+TRIPPED = {"tier": "cold", "breaker": "open"}
 FIGURES = re.compile(r"(\w+=\d+(B|c)?(;\d+){0,4})( \w+=\d+(B|c)?(;\d+){0,4})*")
 
 
@@ -31,6 +32,12 @@ def trouble(cluster: FakeCluster, what: str) -> None:
             cluster.said = {"n3": {"counters": {"slots_to_fill": 7}}}
         case "differ":
             cluster.said = {"n3": {"digest_mismatches": 1}}
+        case "all disks":
+            cluster.said = {node: {"tiers": [TRIPPED]} for node in ("n1", "n2", "n3")}
+        case "a vote":
+            cluster.said = {"n3": {"voting": False, "note": "no space"}}
+        case "a frame":
+            cluster.said = {"n3": {"failed_frames": 2}}
         case "unreachable":
             cluster.trouble = UNREACHABLE
         case "keys":
@@ -46,10 +53,13 @@ def trouble(cluster: FakeCluster, what: str) -> None:
         ("a tier", "-c 0", 2, "CRITICAL - n2/cold is DOWN: "),
         ("a node", "", 2, "CRITICAL - n3 is DOWN: "),
         ("a node", "--critical 3", 1, "WARNING - n3 is DOWN: "),
-        ("quorum", "", 2, "CRITICAL - no quorum"),
+        ("quorum", "", 2, "CRITICAL - there is no quorum"),
         ("silence", "", 1, "WARNING - n2 does not answer"),
         ("copies", "", 1, "WARNING - n3 lacks copies of 7 slots, and is copying"),
-        ("differ", "", 2, "CRITICAL - n3 finds that members disagree"),
+        ("differ", "", 2, "CRITICAL - n3 has found 1 times that another"),
+        ("all disks", "", 2, "CRITICAL - n1/cold fails"),
+        ("a vote", "", 1, "WARNING - n3 does not vote"),
+        ("a frame", "", 2, "CRITICAL - n3 could not apply 2 decisions"),
         ("unreachable", "", 2, "CRITICAL - no member answers"),
         ("keys", "", 3, "UNKNOWN - n1 does not accept"),
         ("", "--warning many", 3, "UNKNOWN - Invalid value for '--warning'"),

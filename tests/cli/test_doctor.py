@@ -9,21 +9,14 @@ from typing import Any
 import pytest
 
 from tiercluster.cli import diagnosis
-from tiercluster.cli.cluster_view import View
 from tiercluster.tiermap import Drain, Event, Tier
 
 from .conftest import Run
-from .fakes import UNREACHABLE, FakeAdmin, FakeCluster, drained, failed, stopped
-
-
-def view(cluster: FakeCluster) -> View:
-    admin = FakeAdmin(cluster)
-    answers = {m.id: admin.status_of(m.address) for m in cluster.map.members if m.state == "UP"}
-    return View(cluster.map, {node: said for node, said in answers.items() if said})
+from .fakes import UNREACHABLE, FakeCluster, drained, failed, stopped
 
 
 def found(cluster: FakeCluster, now: float = 5000.0) -> dict[str, tuple[str, str]]:
-    lines = diagnosis.cluster(view(cluster), cluster.state.events, now)
+    lines = diagnosis.cluster(cluster.view(), cluster.state.events, now)
     return {line.check: (line.level, line.text) for line in lines}
 
 
@@ -45,6 +38,7 @@ def trouble(cluster: FakeCluster, what: str) -> None:
         "not serving": {"n3": {"serving": False, "serving_reason": "no lease"}},
         "shrunk": {"n3": cold(note="shrunk", capacity_bytes=5 * 2**20)},
         "read-only": {"n3": cold(note="read-only")},
+        "tripped": {"n3": cold(breaker="open")},
         "latched": {"n3": cold(latched=True)},
         "sick voter": {"n3": {"voting": False, "note": "cannot write raft/journal: No space"}},
         "index": {"n3": {"counters": {"index_excess_bytes": 5 * 2**20}}},
@@ -69,22 +63,23 @@ def trouble(cluster: FakeCluster, what: str) -> None:
 @pytest.mark.parametrize(
     ("what", "check", "level", "text"),
     [
-        ("quorum", "quorum", "fail", "none"),
-        ("behind", "map version", "warn", "n3 at 1"),
-        ("digest", "map digest", "fail", "n1, n2 against n3"),
-        ("mismatches", "map digest", "fail", "n2 has found 3"),
+        ("quorum", "quorum", "fail", "no quorum"),
+        ("behind", "map version", "warn", "n3 has version 1"),
+        ("digest", "agreement", "fail", "n1, n2 against n3"),
+        ("mismatches", "agreement", "fail", "n2 has found 3"),
         ("not serving", "node n3", "warn", "no lease"),
         ("node down", "node n3", "fail", "DOWN: stopped"),
         ("tier down", "tier n3/cold", "fail", "DOWN: I/O errors; it comes back by itself"),
         ("latched", "tier n3/cold", "fail", "no longer probed"),
         ("shrunk", "tier n3/cold", "warn", "UP, but shrunk to 5.0 MiB"),
         ("read-only", "tier n3/cold", "warn", "its disk is read-only"),
-        ("drained", "tier n3/cold", "warn", "DRAINED on purpose"),
+        ("drained", "tier n3/cold", "warn", "n3/cold is DRAINED"),
         ("sick voter", "vote of n3", "fail", "does not vote: cannot write raft/journal"),
-        ("index", "memory of n3", "warn", "takes 5.0 MiB more"),
+        ("index", "memory of n3", "warn", "needs 5.0 MiB more"),
         ("dropped", "disk of n3", "warn", "1,500 entries"),
-        ("suspect", "tier n3/cold", "warn", "suspect: it fails (I/O errors)"),
-        ("silent", "node n3", "fail", "no answer from 127.0.0.1:7703"),
+        ("suspect", "tier n3/cold", "fail", "suspect: it fails (I/O errors)"),
+        ("tripped", "tier n3/cold", "fail", "its node does not use it"),
+        ("silent", "node n3", "fail", "does not answer at 127.0.0.1:7703"),
     ],
 )
 def test_each_trouble_is_found(
@@ -97,10 +92,10 @@ def test_each_trouble_is_found(
 
 def test_without_a_quorum_the_silent_voters_are_named(cluster: FakeCluster) -> None:
     cluster.silent, cluster.said = {"n2", "n3"}, {"n1": {"quorum": False}}
-    advice = {f.check: f.advice for f in diagnosis.cluster(view(cluster), [], 0.0)}
+    advice = {f.check: f.advice for f in diagnosis.cluster(cluster.view(), [], 0.0)}
     assert advice["quorum"].startswith("start n2, n3, ")
     cluster.silent, cluster.said = set(), {node: {"quorum": False} for node in ("n1", "n2", "n3")}
-    advice = {f.check: f.advice for f in diagnosis.cluster(view(cluster), [], 0.0)}
+    advice = {f.check: f.advice for f in diagnosis.cluster(cluster.view(), [], 0.0)}
     assert advice["quorum"].startswith("all voters are running")
 
 
@@ -123,7 +118,7 @@ def test_events_from_the_future_mean_that_clocks_differ() -> None:
 
 def test_a_clock_that_no_event_tells_about_is_ok() -> None:
     nothing: list[Event] = []
-    levels = [f.level for f in diagnosis.cluster(view(FakeCluster()), nothing, 0.0)]
+    levels = [f.level for f in diagnosis.cluster(FakeCluster().view(), nothing, 0.0)]
     assert set(levels) == {"ok"}
 
 
@@ -153,7 +148,7 @@ def test_doctor_is_0_if_nothing_fails(
     ran = run("doctor", "--config", str(config), "--json")
     assert [line for line in ran.json if line["level"] == "fail"] == []
     assert ran.code == 0
-    assert {"configuration", "data", "port listen", "quorum", "map digest", "clock"} <= {
+    assert {"configuration", "data", "port listen", "quorum", "agreement", "clock"} <= {
         line["check"] for line in ran.json
     }
 
@@ -206,7 +201,7 @@ def test_a_data_directory_that_cannot_even_be_looked_at_is_a_finding(
     lines = {line["check"]: line for line in run("doctor", "--config", str(file), "--json").json}
     assert lines["data"]["level"] == "fail"
     assert "too long" in lines["data"]["text"]
-    assert "map digest" in lines, "it ended there"
+    assert "agreement" in lines, "it ended there"
 
 
 def test_a_wrong_setting_is_a_finding(run: Run, tmp_path: Path) -> None:

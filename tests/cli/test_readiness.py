@@ -14,7 +14,7 @@ from .fakes import UNREACHABLE, FakeCluster, drained, joined, stopped
 
 NOW = ("--wait", "--timeout", "0")
 NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
-COPYING = "lacks copies of 3 slots, and is copying"
+COPYING = "lacks copies of 3 slots, and is copying (99% done)"
 
 
 def change(cluster: FakeCluster, **changes: Any) -> None:
@@ -37,13 +37,13 @@ def test_the_next_node_may_go_where_all_serve_and_have_their_copies(run: Run) ->
     ("said", "text"),
     [
         ({"serving": False, "serving_reason": "lease waiting"}, "serves no keys: lease waiting"),
-        ({"counters": {"slots_to_fill": 1}}, "lacks copies of 1 slot, and is copying"),
+        ({"counters": {"slots_to_fill": 1}}, "lacks copies of 1 slot, and is copying (99% done)"),
         ({"counters": NO_ROOM}, "lacks copies of 3 slots, and has no room until its disk is back"),
         (
             {"counters": {"slots_to_fill": 3, "refill_waits_for_restart": 1}},
             "lacks copies of 3 slots, and waits up to 90 s for a stopped node to come back",
         ),
-        ({"version": 1}, "has a different version of the map"),
+        ({"version": 1}, "has version 1 of the map, not 5"),
         ({"voting": False, "note": "it catches up"}, "does not vote: it catches up"),
     ],
 )
@@ -70,21 +70,21 @@ def test_what_the_map_tells_of_copies_is_awaited(
 def test_a_voter_that_was_never_started_is_awaited(run: Run, cluster: FakeCluster) -> None:
     cluster.said = {"n2": {"absent": ["n4"]}, "n3": {"version": 1, "absent": ["n2"]}}
     assert "n4 has not joined yet" in run("status", *NOW).err
-    assert "n4 has not joined yet: start it\n" in run("status").out
+    assert "n4 has not joined yet\n" in run("status").out
 
 
 def test_nodes_that_are_out_are_awaited(run: Run, cluster: FakeCluster) -> None:
     cluster.silent = {"n3"}
     cluster.apply(stopped("n2"))
-    assert "n2 is DOWN; n3 does not answer" in run("status", *NOW).err
+    assert "n2 is DOWN: stopped; n3 does not answer" in run("status", *NOW).err
 
 
 def test_a_drained_node_is_awaited_with_the_way_back(run: Run, cluster: FakeCluster) -> None:
     run("node", "drain", "n2")
     for tier in ("hot", "warm", "cold"):
         cluster.apply(drained(f"n2/{tier}"))
-    text = "n2 is out of service (`node restore n2` puts it back)"
-    assert text in run("status", *NOW).err
+    assert "n2 is drained and serves no keys" in run("status", *NOW).err
+    assert "`tiercluster node restore n2` puts it back" in run("doctor").out
 
 
 def test_it_returns_when_the_last_node_is_back_and_has_said_what_it_waited_for(
@@ -94,7 +94,7 @@ def test_it_returns_when_the_last_node_is_back_and_has_said_what_it_waited_for(
     back = replace(joined("n2"), id="again", incarnation="n2-b", expected="n2-a")
     cluster.later = [back]
     ran = run("status", "--wait")
-    assert (ran.code, ran.err) == (0, "waiting: n2 is DOWN\n")
+    assert (ran.code, ran.err) == (0, "waiting: n2 is DOWN: stopped\n")
 
 
 def test_that_no_member_answers_is_waited_out(run: Run, cluster: FakeCluster) -> None:
@@ -105,8 +105,7 @@ def test_that_no_member_answers_is_waited_out(run: Run, cluster: FakeCluster) ->
 
 def test_a_drain_waits_for_the_replicas_of_those_that_stay(run: Run, cluster: FakeCluster) -> None:
     cluster.later = [drained(f"n2/{tier}") for tier in ("hot", "warm", "cold")]
-    ran = run("node", "drain", "n2", "--wait")
-    assert (ran.code, ran.err) == (0, "")
+    assert run("node", "drain", "n2", "--wait").code == 0
     cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
     ran = run("node", "drain", "n2", *NOW)
     assert (ran.code, ran.err) == (5, f"error: not ready after 0 s: n3 {COPYING}\n")

@@ -10,7 +10,6 @@ import pytest
 from rich.console import Console, RenderableType
 
 from tiercluster.cli import rendering
-from tiercluster.cli.cluster_view import View
 from tiercluster.cli.events import pictures
 from tiercluster.cli.gameday.report import COLUMNS
 from tiercluster.cli.top.command import frame
@@ -68,7 +67,8 @@ def test_top_fits(cluster: FakeCluster) -> None:
     said = {m.id: cluster.status_dict(m.id) for m in cluster.map.members}
     for node in said.values():
         node["tiers"][0] |= {"entries": 1_234_567, "bytes": 900 << 20, "capacity_bytes": 999 << 20}
-    lines = shown(frame(View(cluster.map, said), {"n1/hot": 123_456.0}))
+    cluster.said = said
+    lines = shown(frame(cluster.view(), {"n1/hot": 123_456.0}))
     heads, first = next((a, b) for a, b in itertools.pairwise(lines) if "REF" in a)
     assert heads.endswith("HIT RATIO  LOOKUPS/S")
     assert first.split()[0] == "n1/hot"

@@ -23,7 +23,7 @@ def test_status_tells_what_the_table_does_not_show(run: Run, cluster: FakeCluste
     lines = run("status").out.splitlines()
     assert "n1 has found 2 times that another member's state differs" in lines
     assert "n2 serves no keys: no lease" in lines
-    assert "n3 sees no quorum; its map is 5.0 s old" in lines
+    assert "n3 sees no quorum; its map is 5.0 s old; it answers as before, " in "\n".join(lines)
 
 
 @pytest.mark.parametrize("flags", [(), ("--json",)])
@@ -48,7 +48,7 @@ def test_without_a_quorum_status_is_3_and_counts_only_members_that_answer(
 def test_status_says_what_a_node_without_a_quorum_does(
     run: Run, cluster: FakeCluster, setting: str, text: str
 ) -> None:
-    cluster.said = {"n3": {"quorum": False, "map_age_s": 5, "on_quorum_loss": setting}}
+    cluster.said = {"n3": {"quorum": False, "is_alone": True, "on_quorum_loss": setting}}
     assert text in run("status").out
 
 
@@ -74,9 +74,9 @@ def test_status_tells_how_much_a_node_still_takes(run: Run, cluster: FakeCluster
     out = run("status").out
     assert "n1 lacks copies of 100 slots, and is copying (90% done)" in out
     assert "lacks copies of 100 slots" in run("doctor").out
-    assert "n2 is syncing (33% done) and serves no keys yet; wait before you stop another" in out
+    assert "n2 is syncing (33% done) and serves no keys yet" in out
     assert "n2 serves no keys: " not in out
-    assert "n3 is not replicating the keys of n1 yet; it retries by itself within a minute" in out
+    assert "n3 is not replicating the keys of n1 yet" in out
     assert "n3 has found 2 copies older than the owner's entry; this is a bug" in out
 
 
@@ -103,12 +103,12 @@ def test_tier_list_json_adds_reason_and_version(run: Run, cluster: FakeCluster) 
     assert "io_error" in cold["reason"]
 
 
-def test_nodes_that_do_not_answer_show_zeros_and_are_no_error(
+def test_nodes_that_do_not_answer_show_zeros_and_prove_no_quorum(
     run: Run, cluster: FakeCluster
 ) -> None:
     cluster.silent = {"n1", "n2", "n3"}
     ran = run("status", "--json")
-    assert ran.code == 0
+    assert ran.code == 3
     assert (ran.json["leader"], ran.json["quorum"]) == (None, False)
     assert all(t["entries"] == 0 for node in ran.json["nodes"] for t in node["tiers"])
 
@@ -139,9 +139,10 @@ def test_of_members_with_the_same_map_one_that_sees_a_quorum_is_believed(
 
 def test_the_table_says_who_does_not_answer(run: Run, cluster: FakeCluster) -> None:
     cluster.silent = {"n2"}
-    out = run("status").out
-    assert "n2 is UP in the map and does not answer at 127.0.0.1:7702" in out
-    assert "75.0%" in out
+    ran = run("status")
+    assert ran.code == 0
+    assert "n2 does not answer at 127.0.0.1:7702, although it is UP in the map" in ran.out
+    assert "75.0%" in ran.out
 
 
 def test_tiers_of_a_node_that_is_down_are_shown_down(run: Run, cluster: FakeCluster) -> None:

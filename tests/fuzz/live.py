@@ -155,7 +155,7 @@ class Health:
 
     def _has_quorum(self) -> bool:
         said = [self.admin.status_of(self.cluster.address(node)) for node in self.cluster.ids]
-        return all(status is not None and status["quorum"] for status in said)
+        return all(status is not None and status.quorum for status in said)
 
     def logs(self) -> list[str]:
         """Log lines that report a failure inside a node."""

@@ -19,6 +19,7 @@ from tiercluster.cli.node_settings import ConfigError, combine, from_env, from_t
 from tiercluster.cluster.calls.members import report_of
 from tiercluster.cluster.errors import InvalidKey, ProtocolError, SerializationError
 from tiercluster.cluster.keys import decode_text, encode_text
+from tiercluster.cluster.node_status import decode_status, encode_status
 from tiercluster.cluster.options import arguments_of_url
 from tiercluster.cluster.serialization import ValueCodec
 from tiercluster.cluster.session.curve_keys import read_pair, read_public
@@ -103,6 +104,9 @@ def plain(data: bytes) -> None:
         decode_plain(data)
     with contextlib.suppress(ProtocolError):
         report_of(Report(data))
+    with contextlib.suppress(ProtocolError):
+        status = decode_status(Report(data))
+        assert decode_status(encode_status(status)) == status
 
 
 def command(data: bytes) -> None:

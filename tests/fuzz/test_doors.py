@@ -78,7 +78,7 @@ def test_a_connection_that_could_not_be_told_apart_or_closed_is_not_served(
 
         def is_counted() -> bool:
             status = admin.status_of(cluster.address("n1"))
-            return status is not None and "bad_requests" in status["counters"]
+            return status is not None and "bad_requests" in status.counters
 
         with connection:
             wait_until(is_counted, "the request is refused")

@@ -204,7 +204,7 @@ class FakeNode(FakeEntries):
     def _status(self) -> dict[str, Any]:
         figures = {"bytes": 1, "capacity_bytes": 2, "hits": 3, "misses": 4}
         tiers = [{"tier": t, "entries": len(self.entries), **figures} for t in ("hot", "warm")]
-        return {"id": self.id, "tiers": tiers}
+        return {"id": self.id, "quorum": True, "tiers": tiers}
 
 
 class FakeCluster:

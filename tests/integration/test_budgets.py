@@ -314,7 +314,7 @@ def test_the_largest_request_stays_within_its_budget(node: FullNode, kind: Kind,
 def test_a_message_of_a_million_frames_is_thrown_away_over_many_turns(node: FullNode) -> None:
     def is_refused() -> bool:
         status = admin.status_of(node.cluster.address("n1"))
-        return status is not None and "bad_requests" in status["counters"]
+        return status is not None and "bad_requests" in status.counters
 
     with (
         node.within_budget("frames", "zmq"),

@@ -24,7 +24,7 @@ def is_everywhere(cluster: ClusterUnderTest, ref: str, state: str) -> None:
 def has_quorum(cluster: ClusterUnderTest, node: str) -> bool:
     with cluster.admin(node) as admin:
         said = admin.status_of(cluster.address(node))
-    return bool(said and said["quorum"])
+    return bool(said and said.quorum)
 
 
 def has_hit(traffic: Traffic, since: float) -> bool:
@@ -35,6 +35,10 @@ def lose_etcd(cluster: ClusterOnEtcd, traffic: Traffic, out_s: float) -> None:
     """The nodes go on, with the promise kept; only decisions wait."""
     cluster.etcd.kill()
     wait_until(lambda: not has_quorum(cluster, "n1"), "n1 tells that etcd is away")
+    wait_until(
+        lambda: "no quorum" in cluster.cli("check").out.partition(";")[0],
+        "all tell it, and none repeats another",
+    )
     since = time.monotonic()
     time.sleep(out_s)
     wait_until(lambda: has_hit(traffic, since), "reads find something")

@@ -16,6 +16,8 @@ import pytest
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
 from tiercluster.cluster.wire import Status
+from tiercluster.node.health import findings
+from tiercluster.node.health.findings import Kind, Level
 
 COMPOSE = ROOT / "compose"
 RULES = (COMPOSE / "alerts.yaml").read_text()
@@ -43,9 +45,16 @@ def test_every_metric_that_is_asked_for_is_told_by_a_node(tmp_path: Path) -> Non
     # These counters are not exported before their first event.
     later = {f"refused_{status.name.lower()}" for status in Status} | {"digest_mismatches"}
     kinds = set(re.findall(r'kind="(\w+)"', told)) | later
-    for pattern in re.findall(r'kind=~?"(.+?)"', asked):
+    for pattern in re.findall(r'events_total{[^}]*kind=~?"(.+?)"', asked):
         for wanted in pattern.split("|"):
             assert any(re.fullmatch(wanted, kind) for kind in kinds), wanted
+
+
+def test_every_grave_finding_that_a_node_can_make_has_an_alert() -> None:
+    patterns = re.findall(r'tiercluster_finding{kind=~?"(.+?)"', RULES)
+    alerted = {Kind(name) for pattern in patterns for name in pattern.split("|")}
+    grave = {kind for kind, rule in findings.RULES.items() if rule.level >= Level.FAILURE}
+    assert grave - alerted == {Kind.SILENT}  # Prometheus sees that itself: TierclusterNoMetrics
 
 
 def test_every_alert_says_what_to_do_and_is_tested() -> None:

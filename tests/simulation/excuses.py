@@ -99,7 +99,7 @@ class Excuses:
         return self.holders[self._slot_of[key]]
 
     def is_complete(self) -> bool:
-        """Whether the status says that the replicas are complete (`cli/readiness.py`)."""
+        """Whether the status says that the replicas are complete (`node/health/`)."""
         serving = {node.name for node in self.nodes if node.is_serving}
         members = [member for member in self.map.members if member.has_tier]
         are_ready = (m.id in serving and self._is_filled(m.id) and not m.apart for m in members)

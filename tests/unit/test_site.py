@@ -9,7 +9,7 @@ import pytest
 
 from tests import ROOT
 from tests.harness.process import python_output
-from tiercluster.cli.troubles import Runbook
+from tiercluster.node.health.findings import Runbook
 
 DOCS = ROOT / "docs"
 PAGES = sorted(DOCS.rglob("*.md"))

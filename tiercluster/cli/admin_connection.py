@@ -6,13 +6,13 @@ import difflib
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import replace
 
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.node_status import NodeStatus
+from tiercluster.node.health.view import View
 from tiercluster.tiermap import Member, NodeState, TierMap
 
-from .cluster_view import Said, View
 from .exit_codes import Code, Stop
 from .session import AdminLike, Invocation
 
@@ -45,22 +45,17 @@ def look(session: Invocation) -> View:
 
 def look_through(admin: AdminLike) -> View:
     tier_map = admin.hello()
-    return View(without_left(tier_map), ask_all(admin, up_members(tier_map)))
-
-
-def without_left(tier_map: TierMap) -> TierMap:
-    """The map without removed nodes, which stay in it only so that they cannot rejoin unasked."""
-    return replace(tier_map, members=tier_map.present)
+    return View(tier_map, ask_all(admin, up_members(tier_map)))
 
 
 def up_members(tier_map: TierMap) -> list[Member]:
     return [m for m in tier_map.members if m.state is NodeState.UP]
 
 
-def ask_all(admin: AdminLike, members: Iterable[Member]) -> dict[str, Said]:
+def ask_all(admin: AdminLike, members: Iterable[Member]) -> dict[str, NodeStatus]:
     """Ask all members for their STATUS at once; omit those that do not answer in time."""
 
-    def ask(member: Member) -> Said | None:
+    def ask(member: Member) -> NodeStatus | None:
         try:
             return admin.status_of(member.address)
         except TierclusterError:

@@ -6,26 +6,23 @@ import os
 import queue
 import sys
 import threading
-from collections.abc import Iterator
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import click
 
 from tiercluster.cluster.errors import TierclusterError, Unauthorized
-from tiercluster.tiermap import NodeState, TierState
+from tiercluster.node.health import findings as health
+from tiercluster.node.health.findings import TIER_OUT, Finding, Kind, findings
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import AdminState
 
 from .admin_connection import look
-from .cluster_view import View, reason_of, state_of
 from .exit_codes import Stop, advice_on, one_line
 from .options import reach_cluster
 from .parameters import Seconds
-from .readiness import awaited_copies
 from .session import Invocation, session_of
 
-OUT = (TierState.DOWN, TierState.RECOVERING)
-ASIDE = (TierState.DRAINING, TierState.DRAINED)  # by an operator
-NEVER = ("copies_stale", "raft_failed_frames")  # counters that must stay 0
 MOST_TOLD = 5
 
 
@@ -79,9 +76,10 @@ class _Plugin(click.Command):
 def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> None:
     """One line for monitors such as Nagios. Exit 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
 
-    A tier is out if it is down or recovering; a node that is down counts as three. Drained tiers
-    are listed but not counted. No quorum or no answer is CRITICAL, slots that lack copies are a
-    WARNING (also while a disk is drained), and unusable keys are UNKNOWN.
+    A tier is out if it is down, failing or recovering; a node that is down counts as three. Drained
+    tiers are listed but not counted. No quorum, no answer or members that disagree are CRITICAL,
+    and unusable keys UNKNOWN. Any other problem is a WARNING, such as slots that lack copies (also
+    while a disk is drained).
 
     \b
     Example:
@@ -123,57 +121,41 @@ def line(found: CheckResult, figures: str = "") -> str:
 
 def judged(view: View, limits: Limits) -> CheckResult:
     """The worst level, with the findings in order of severity."""
-    found = sorted(_all(view, limits), key=lambda one: -one.level)
+    of_tiers = limits.level(_out(view))
+    levels = (CheckResult(_level(one, of_tiers), one.text) for one in findings(view))
+    found = sorted(levels, key=lambda one: -one.level)
     if not found:
-        return CheckResult(Level.OK, f"{len(view.map.members)} nodes, {_tiers(view)} tiers up")
+        return CheckResult(Level.OK, f"{len(view.map.present)} nodes, {_tiers(view)} tiers up")
     more = f"; {len(found) - MOST_TOLD} more" if len(found) > MOST_TOLD else ""
     return CheckResult(found[0].level, "; ".join(one.text for one in found[:MOST_TOLD]) + more)
 
 
-def _all(view: View, limits: Limits) -> Iterator[CheckResult]:
-    if not view.newest.get("quorum"):
-        yield CheckResult(Level.CRITICAL, "no quorum: no failover can be decided")
-    for node, said in view.said.items():
-        counters = said.get("counters", {})
-        if said.get("digest_mismatches") or any(counters.get(name) for name in NEVER):
-            yield CheckResult(
-                Level.CRITICAL, f"{node} finds that members disagree: `tiercluster doctor`"
-            )
-    level = limits.level(_out(view))
-    for member in view.map.members:
-        if member.state is not NodeState.UP:
-            yield CheckResult(level, f"{member.id} is {member.state}: {member.reason}")
-            continue
-        for record in member.tiers:
-            state, ref = state_of(member, record), f"{member.id}/{record.tier}"
-            if state in OUT:
-                yield CheckResult(level, f"{ref} is {state}: {reason_of(member, record)}")
-            elif state in ASIDE:
-                yield CheckResult(Level.OK, f"{ref} is {state}")
-            elif record.suspect:
-                yield CheckResult(
-                    Level.WARNING, f"{ref} fails, but too little capacity would be left without it"
-                )
-    for text in awaited_copies(view):
-        yield CheckResult(Level.WARNING, text)
+def _level(finding: Finding, of_tiers: Level) -> Level:
+    if finding.kind in TIER_OUT or finding.kind is Kind.NODE_DOWN:
+        return of_tiers
+    if finding.level is health.Level.CRITICAL:
+        return Level.CRITICAL
+    return Level.OK if finding.level is health.Level.NOTE else Level.WARNING
 
 
 def _out(view: View) -> int:
-    members = view.map.members
-    return sum(state_of(member, record) in OUT for member in members for record in member.tiers)
+    found = findings(view)
+    down = {one.subject for one in found if one.kind is Kind.NODE_DOWN}
+    with_nodes = (ref for ref, record in view.map.refs() if record.admin is not AdminState.OUT)
+    return sum(one.kind in TIER_OUT for one in found) + sum(ref.node in down for ref in with_nodes)
 
 
 def _tiers(view: View) -> int:
-    return sum(len(member.tiers) for member in view.map.members)
+    return sum(len(member.tiers) for member in view.map.present)
 
 
 def performance(view: View, limits: Limits) -> str:
     """Performance data in the Nagios format: ``name=value[unit];warning;critical;min;max``."""
-    tiers: list[dict[str, Any]] = [t for said in view.said.values() for t in said.get("tiers", ())]
-    sums = {name: sum(int(tier[name]) for tier in tiers) for name in ("entries", "bytes", "hits")}
-    misses = sum(int(said["counters"].get("misses", 0)) for said in view.said.values())
+    tiers = [tier for status in view.statuses.values() for tier in status.tiers]
     return (
         f"tiers_out={_out(view)};{limits.warning};{limits.critical};0;{_tiers(view)} "
-        f"slots_to_fill={sum(view.refill(node).slots for node in view.said)} "
-        f"entries={sums['entries']} size={sums['bytes']}B hits={sums['hits']}c misses={misses}c"
+        f"slots_to_fill={sum(view.refill(node).slots for node in view.statuses)} "
+        f"entries={sum(tier.entries for tier in tiers)} size={sum(tier.bytes for tier in tiers)}B "
+        f"hits={sum(tier.hits for tier in tiers)}c "
+        f"misses={sum(status.count('misses') for status in view.statuses.values())}c"
     )

@@ -19,9 +19,8 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.etcd import EtcdError, EtcdPlace, Gateway
 
 from . import diagnosis
-from .admin_connection import ask_all, open_admin, up_members, without_left
-from .cluster_view import View
-from .diagnosis import FAIL, LEVELS, OK, WARN, Finding
+from .admin_connection import look_through, open_admin
+from .diagnosis import FAIL, LEVELS, OK, WARN, Diagnosis
 from .exit_codes import START_OR_NAME, Code, advice_on
 from .node_settings import ConfigError, exposed, load
 from .options import json_flag, reach_cluster
@@ -58,14 +57,14 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     ctx.exit(Code.FAILED if any(one.level == FAIL for one in found) else Code.DONE)
 
 
-def _all(session: Invocation, file: Path | None) -> Iterator[Finding]:
+def _all(session: Invocation, file: Path | None) -> Iterator[Diagnosis]:
     try:
         settings = load(file, os.environ).settings
     except ConfigError as error:
-        yield from (Finding(FAIL, "configuration", p, "correct it") for p in error.problems)
+        yield from (Diagnosis(FAIL, "configuration", p, "correct it") for p in error.problems)
         settings = None
     else:
-        yield Finding(OK, "configuration", str(file) if file else "defaults and environment")
+        yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
     raise_limit()  # as a node does
     yield diagnosis.file_limit(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
     with open_admin(session) as admin:
@@ -74,11 +73,11 @@ def _all(session: Invocation, file: Path | None) -> Iterator[Finding]:
         yield from _cluster(session, admin)
 
 
-def machine(settings: NodeSettings, admin: AdminLike) -> Iterator[Finding]:
+def machine(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
     """Check whether a node with these settings could run on this machine."""
     for where in exposed(settings):
         advice = "`tiercluster keygen --out DIR`, then --keys DIR"
-        yield Finding(FAIL, "keys", f"{where} is open to the network and has no keys", advice)
+        yield Diagnosis(FAIL, "keys", f"{where} is open to the network and has no keys", advice)
     yield _data(settings.data)
     if settings.map:
         yield _etcd(settings)
@@ -90,34 +89,34 @@ def machine(settings: NodeSettings, admin: AdminLike) -> Iterator[Finding]:
             yield _port(name, where, running)
 
 
-def _etcd(settings: NodeSettings) -> Finding:
+def _etcd(settings: NodeSettings) -> Diagnosis:
     place = EtcdPlace.parse(settings.map)
     gateway = Gateway(place, settings.map_secrets)
     try:
         gateway.check()
     except EtcdError as error:
         advice = "start etcd, or correct --map and --map-secrets"
-        return Finding(FAIL, "etcd", str(error), advice)
+        return Diagnosis(FAIL, "etcd", str(error), advice)
     finally:
         gateway.close()
-    return Finding(OK, "etcd", f"{', '.join(place.endpoints)}: can be read")
+    return Diagnosis(OK, "etcd", f"{', '.join(place.endpoints)}: can be read")
 
 
-def _data(directory: Path) -> Finding:
+def _data(directory: Path) -> Diagnosis:
     existing = directory
     try:
         with suppress(FileNotFoundError, NotADirectoryError):
             directory.stat()  # since Python 3.14, `exists` hides all other errors too
         existing = next(p for p in (directory, *directory.absolute().parents) if p.exists())
         if not existing.is_dir():
-            return Finding(FAIL, "data", f"{existing} is not a directory", "give --data DIR")
+            return Diagnosis(FAIL, "data", f"{existing} is not a directory", "give --data DIR")
         with tempfile.TemporaryFile(dir=existing):
             pass
     except OSError as error:
         text = f"cannot write to {existing}: {error.strerror}"
-        return Finding(FAIL, "data", text, "give the node's user write access, or change --data")
+        return Diagnosis(FAIL, "data", text, "give the node's user write access, or change --data")
     word = "can be written" if existing == directory else "can be made"
-    return Finding(OK, "data", f"{directory} {word}")
+    return Diagnosis(OK, "data", f"{directory} {word}")
 
 
 def _node_at(admin: AdminLike, where: str) -> str:
@@ -126,33 +125,32 @@ def _node_at(admin: AdminLike, where: str) -> str:
         said = admin.status_of(where)
     except TierclusterError:
         return ""
-    return str(said.get("id", "")) if said else ""
+    return said.id if said else ""
 
 
-def _port(name: str, where: str, running: str) -> Finding:
+def _port(name: str, where: str, running: str) -> Diagnosis:
     problem = port_problem(where)
     if not problem:
-        return Finding(OK, f"port {name}", f"{where} is free")
+        return Diagnosis(OK, f"port {name}", f"{where} is free")
     if running:
-        return Finding(OK, f"port {name}", f"{where} is in use; node {running} runs here")
+        return Diagnosis(OK, f"port {name}", f"{where} is in use; node {running} runs here")
     advice = "stop the process that uses it, or choose another port"
-    return Finding(FAIL, f"port {name}", f"{where}: {problem.partition(';')[0]}", advice)
+    return Diagnosis(FAIL, f"port {name}", f"{where}: {problem.partition(';')[0]}", advice)
 
 
-def _cluster(session: Invocation, admin: AdminLike) -> Iterator[Finding]:
+def _cluster(session: Invocation, admin: AdminLike) -> Iterator[Diagnosis]:
     try:
-        tier_map = admin.hello()
-        view = View(without_left(tier_map), ask_all(admin, up_members(tier_map)))
+        view = look_through(admin)
         events = admin.events(0)
     except TierclusterError as error:
         advice = advice_on(error).removeprefix("; ") or START_OR_NAME
-        yield Finding(FAIL, "cluster", str(error), advice)
+        yield Diagnosis(FAIL, "cluster", str(error), advice)
         return
+    tier_map = view.map
     members = {member.address for member in tier_map.members}
     for where in session.addresses:
         if where not in members and not _node_at(admin, where):
             advice = "remove it from --cluster, or look at that machine"
-            yield Finding(WARN, "cluster", f"no answer from {where}", advice)
-    yield Finding(OK, "cluster", f"{tier_map.cluster}, {len(tier_map.present)} members")
-    yield from diagnosis.removed_voters(tier_map)
+            yield Diagnosis(WARN, "cluster", f"no answer from {where}", advice)
+    yield Diagnosis(OK, "cluster", f"{tier_map.cluster}, {len(tier_map.present)} members")
     yield from diagnosis.cluster(view, events, time.time())

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import click
 
+from tiercluster.node.health.findings import new_voter_for
+from tiercluster.node.health.view import View
 from tiercluster.tiermap import LEAST_FOR_COPIES, NodeState, RemoveNode
 
 from . import proposals, voter
 from .admin_connection import look, look_through, open_admin
-from .cluster_view import View, node_list_document
+from .cluster_view import node_list_document
 from .exit_codes import Code, Stop
 from .options import json_flag, reach_cluster, wait_flags
 from .readiness import awaited_of_others
 from .rendering import print_json, print_table
 from .session import session_of
-from .troubles import new_voter_for
 
 
 @click.group()

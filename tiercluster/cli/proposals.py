@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import click
 
 from tiercluster.cluster.wire import Decided
+from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     TIERS,
     Command,
@@ -27,7 +28,7 @@ from tiercluster.tiermap import (
 )
 
 from .admin_connection import ask_all, not_found, open_admin, up_members
-from .cluster_view import View, state_of
+from .cluster_view import state_of
 from .exit_codes import Code, Stop, tell
 from .forecast.preview import facts, foreseen
 from .readiness import awaited_of_others, awaited_refills, wait_until_none

@@ -17,6 +17,7 @@ import click
 from .address import DEFAULT_CLUSTER, split_list
 
 if TYPE_CHECKING:
+    from tiercluster.cluster.node_status import NodeStatus
     from tiercluster.cluster.wire import Decided
     from tiercluster.tiermap import Command, Event, TierMap
 
@@ -28,7 +29,7 @@ class AdminLike(Protocol):
 
     def propose(self, command: Command) -> Decided: ...
 
-    def status_of(self, address: str) -> dict[str, Any] | None: ...
+    def status_of(self, address: str) -> NodeStatus | None: ...
 
     def events(self, since: int) -> list[Event]: ...
 

@@ -113,7 +113,7 @@ def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> 
     while member.state is NodeState.UP:
         said = admin.status_of(member.address)
         if said is not None:
-            return str(said["raft"])
+            return said.raft
         if time.monotonic() >= until:
             break
         time.sleep(AGAIN_S)

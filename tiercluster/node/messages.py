@@ -134,11 +134,13 @@ class ColdReady:
 
 @dataclass(frozen=True, slots=True)
 class ServingChanged:
-    """Whether the shard answers for its slots now, and if not, why."""
+    """Whether the shard answers for its slots now, and if not, why. ``is_alone``: it has lost its
+    lease in a minority, and acts by ``on_quorum_loss``."""
 
     serving: bool
     reason: str
     map_version: int
+    is_alone: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +236,9 @@ class AdminAnswer:
 class LeaderKnown:
     """The consensus as this node sees it, for `status`. ``digest_mismatches``: how often another
     member computed a different state from the same commands. ``latched``: this node's tiers that
-    relapsed too often and are no longer probed."""
+    relapsed too often and are no longer probed. ``is_first_hand``: its own replica reports the
+    quorum, not a member that it follows. ``failed_frames``: committed commands that
+    its replica could not apply."""
 
     leader: str | None
     quorum: bool
@@ -242,6 +246,8 @@ class LeaderKnown:
     note: str
     digest_mismatches: int = 0
     latched: tuple[Tier, ...] = ()
+    is_first_hand: bool = False
+    failed_frames: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ import pytest
 
 from tests import ROOT
 from tests.cli.conftest import Run
-from tests.cli.fakes import FakeCluster, drained
+from tests.cli.fakes import FakeCluster, drained, status_from
 from tests.harness.process import python_output
 from tiercluster.cli.bench.workload import zipf_keys, zipf_weights
 from tiercluster.cli.forecast.forecast import forecast
@@ -167,13 +167,13 @@ def drain_events(**facts: float) -> list[Event]:
 def test_a_node_that_was_restarted_does_not_know_what_came() -> None:
     said = {"tiers": [{"hits": 80}], "counters": {"misses": 120}, "uptime_s": 500.0}
     history = drain_events(reads=100, hits=30)
-    assert outcome(history, said, 200.0) == {
+    assert outcome(history, status_from(said), 200.0) == {
         "before": 0.5, "foreseen": 0.4, "since": 0.5, "reads": 100,
     }  # fmt: skip
-    restarted = outcome(history, said | {"uptime_s": 50.0}, 200.0)
+    restarted = outcome(history, status_from(said | {"uptime_s": 50.0}), 200.0)
     assert restarted is not None
     assert restarted["since"] is None
-    assert outcome(history[1:], said, 200.0) is None
+    assert outcome(history[1:], status_from(said), 200.0) is None
 
 
 def test_a_drain_does_not_depend_on_the_forecast(

@@ -10,11 +10,11 @@ import pytest
 from tests import ROOT
 from tests.cli.conftest import Run
 from tests.cli.fakes import NODES, UNREACHABLE, FakeCluster, failed, stopped
-from tiercluster.cli.cluster_view import View
 from tiercluster.cli.gameday.keys import keys_on, mixed_keys
 from tiercluster.cli.gameday.plan import SCENARIOS, make_plan
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.wire import wire_key
+from tiercluster.node.health.view import View
 
 from .rehearsal import wish
 
@@ -68,7 +68,7 @@ def test_what_the_guard_would_refuse_is_refused(run: Run) -> None:
 
 def test_a_loss_of_the_quorum_is_refused(cluster: FakeCluster) -> None:
     alone = replace(cluster.map, members=cluster.map.members[:2], max_unavailable=1.0)
-    view = View(alone, {node: cluster.status_dict(node) for node in ("n1", "n2")})
+    view = View(alone, {node: cluster.status(node) for node in ("n1", "n2")})
     with pytest.raises(Exception, match="1 of 2 voters would be left, which is not a quorum"):
         make_plan(view, wish("freeze", "n2"))
 
@@ -170,6 +170,6 @@ def test_its_page_names_every_scenario() -> None:
 
 
 def test_a_node_with_two_targets_is_filled_for_the_lower_one(cluster: FakeCluster) -> None:
-    view = View(cluster.map, {node: cluster.status_dict(node) for node in NODES})
+    view = View(cluster.map, {node: cluster.status(node) for node in NODES})
     both = make_plan(view, wish("corrupt", "n2/cold", "n2/warm"))
     assert both.fill == make_plan(view, wish("corrupt", "n2/cold")).fill

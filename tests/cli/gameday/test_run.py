@@ -9,9 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from tests.cli.fakes import NODES
 from tiercluster.checks import INF, HistoryOp
-from tiercluster.cli.cluster_view import View
 from tiercluster.cli.demo.view import Teller
 from tiercluster.cli.gameday.plan import Plan, make_plan
 from tiercluster.cli.gameday.report import DayReport, longest_refusal
@@ -22,7 +20,7 @@ from .rehearsal import DURATION_S, Rehearsal, wish
 
 
 def plan_of(world: Rehearsal, *names: str, target: str = "n2/hot") -> Plan:
-    view = View(world.cluster.map, {node: world.cluster.status_dict(node) for node in NODES})
+    view = world.cluster.view()
     asked = replace(wish("eio", target), scenarios=names)
     return make_plan(view, asked)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import UNREACHABLE, FakeCluster, failed
-from tiercluster.cli.cluster_view import View
+from tests.cli.fakes import UNREACHABLE, FakeCluster, failed, status_from
 from tiercluster.cli.top import rows
+from tiercluster.node.health.view import View
 
 
 @pytest.fixture(autouse=True)
@@ -51,5 +51,8 @@ def test_lookups_a_second_are_measured_between_two_looks(cluster: FakeCluster) -
     later = {"n1": cluster.status_dict("n1"), "n3": cluster.status_dict("n3")}
     later["n1"]["tiers"][0]["hits"] += 500
     later["n1"]["tiers"][2]["hits"] = 0  # restarted
-    rates = rows.lookups_per_s(View(cluster.map, said), View(cluster.map, later), seconds=2.0)
+    views = [
+        View(cluster.map, {n: status_from(s) for n, s in one.items()}) for one in (said, later)
+    ]
+    rates = rows.lookups_per_s(*views, seconds=2.0)
     assert rates == {"n1/hot": 250.0, "n1/warm": 0.0}

@@ -19,7 +19,6 @@ import pytest
 from tests.cli.fakes import NODES, FakeAdmin, FakeCluster, failed
 from tests.harness.cluster import wait_until
 from tests.harness.process import environment
-from tiercluster.cli.cluster_view import View
 from tiercluster.cli.top.deeds import DEEDS, carry_out
 from tiercluster.cli.top.keyboard import keys_of
 from tiercluster.cli.top.model import BINDINGS, QUIT, Model, Order, press
@@ -33,7 +32,8 @@ def model(*, silent: Sequence[str] = ()) -> Model:
     cluster.apply(failed("n2/cold"))
     said = {node: cluster.status_dict(node) for node in NODES if node not in silent}
     said.get("n3", {"tiers": [{}]})["tiers"][0]["entries"] = 5000
-    rows = rows_of(View(cluster.map, said), {"n1/warm": 7.0})
+    cluster.said, cluster.silent = said, set(silent)
+    rows = rows_of(cluster.view(), {"n1/warm": 7.0})
     return Model(BINDINGS, headline="cluster c1", rows=rows)
 
 

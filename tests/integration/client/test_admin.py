@@ -83,7 +83,7 @@ def test_a_member_that_sheds_is_passed_over(fake: FakeCluster, admin: Admin) -> 
 def test_status_of_a_member_that_is_away_is_none(fake: FakeCluster, admin: Admin) -> None:
     status = admin.status_of(fake["n2"].address)
     assert status is not None
-    assert status["id"] == "n2"
+    assert status.id == "n2"
     assert admin.status_of("127.0.0.1:9") is None
     fake["n2"].stop()
     assert admin.status_of(fake["n2"].address) is None

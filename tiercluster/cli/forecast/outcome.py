@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from tiercluster.cluster.node_status import NodeStatus
 from tiercluster.tiermap import Event, TierState
 
 CLOCKS_S = 2.0  # allowed clock skew between two machines
 
 
-def outcome(history: Iterable[Event], said: Mapping[str, Any], now: float) -> dict[str, Any] | None:
+def outcome(history: Iterable[Event], said: NodeStatus, now: float) -> dict[str, Any] | None:
     """``history``: the events of a drained tier; ``said``: its node's status at wall-clock time
     ``now``. None if there was no forecast. ``since`` is None if nothing has been read since the
     drain, or the node has restarted."""
@@ -23,7 +24,7 @@ def outcome(history: Iterable[Event], said: Mapping[str, Any], now: float) -> di
     if "foreseen_hit_ratio" not in facts:
         return None
     reads, hits = _counts(said)
-    is_same = now - float(said.get("uptime_s", 0.0)) < drained_at + CLOCKS_S
+    is_same = now - said.uptime_s < drained_at + CLOCKS_S
     reads, hits = reads - facts.get("reads", reads), hits - facts.get("hits", hits)
     is_known = is_same and reads > 0
     return {
@@ -34,11 +35,10 @@ def outcome(history: Iterable[Event], said: Mapping[str, Any], now: float) -> di
     }
 
 
-def _counts(said: Mapping[str, Any]) -> tuple[int, int]:
+def _counts(said: NodeStatus) -> tuple[int, int]:
     """A node's reads and hits since it started."""
-    counters = said.get("counters", {})
-    hits = sum(tier["hits"] for tier in said.get("tiers", ())) + counters.get("remote_hits", 0)
-    return hits + counters.get("misses", 0), hits
+    hits = sum(tier.hits for tier in said.tiers) + said.count("remote_hits")
+    return hits + said.count("misses"), hits
 
 
 def line(found: Mapping[str, Any]) -> str:

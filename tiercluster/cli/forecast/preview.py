@@ -8,10 +8,11 @@ from typing import Any
 import click
 
 from tiercluster.cli.admin_connection import look_through
-from tiercluster.cli.cluster_view import View, tier_list_document
+from tiercluster.cli.cluster_view import tier_list_document
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.session import AdminLike
 from tiercluster.cluster.errors import TierclusterError
+from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     Drain,
     Evidence,

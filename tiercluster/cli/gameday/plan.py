@@ -14,14 +14,23 @@ from typing import Any
 import click
 
 from tiercluster.cli.admin_connection import not_found
-from tiercluster.cli.cluster_view import View, state_of
 from tiercluster.cli.exit_codes import TRY_FAULTS, Code, Stop
-from tiercluster.tiermap import Guard, Health, Member, NodeState, Tier, TierMap, TierRef, TierState
+from tiercluster.node.health.findings import TIER_OUT, Kind, findings
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import Guard, Health, Member, NodeState, Tier, TierMap, TierRef
 from tiercluster.units import short_size
 
 ALL = "all"
 SLOW_MS, HANG_MS = 1000.0, 10_000.0  # of one operation: beyond any tier's deadline
 FILL_MARGIN = 8 * 2**20  # more than the free space above a tier, so that entries move down to it
+NOT_UP = TIER_OUT | {
+    Kind.NODE_DOWN,
+    Kind.SYNCING,
+    Kind.DRAINING,
+    Kind.NODE_DRAINED,
+    Kind.TIER_DRAINED,
+}
+UNWELL = NOT_UP | {Kind.NO_QUORUM, Kind.SILENT}
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,9 +203,7 @@ def make_plan(view: View, wish: Wish) -> Plan:
 
 def check_health(view: View) -> None:
     """Stop (6) if anything is out of service already: a game day must not add to an incident."""
-    problems = [*_not_up(view.map), *_silent(view)]
-    if not view.newest.get("quorum"):
-        problems.append("there is no quorum")
+    problems = [one.text for one in findings(view) if one.kind in UNWELL]
     if problems:
         more = f" (and {len(problems) - 3} more)" if problems[3:] else ""
         told = "; ".join(problems[:3]) + more
@@ -204,27 +211,8 @@ def check_health(view: View) -> None:
 
 
 def is_all_up(tier_map: TierMap) -> bool:
-    return not _not_up(tier_map)
-
-
-def _not_up(tier_map: TierMap) -> list[str]:
-    present = tier_map.present
-    down = [f"{m.id} is {m.state}" for m in present if m.state is not NodeState.UP]
-    tiers = [
-        f"{TierRef(m.id, record.tier)} is {state_of(m, record)}"
-        + (" (suspect)" if record.suspect else "")
-        for m in present
-        if m.state is NodeState.UP
-        for record in m.tiers
-        if record.suspect or state_of(m, record) is not TierState.UP
-    ]
-    filling = [f"{m.id} is syncing" for m in present if m.fills]
-    return down + tiers + filling
-
-
-def _silent(view: View) -> list[str]:
-    up = (m for m in view.map.members if m.state is NodeState.UP)
-    return [f"{m.id} does not answer at {m.address}" for m in up if m.id not in view.said]
+    """By the map alone."""
+    return not any(one.kind in NOT_UP for one in findings(View(tier_map)))
 
 
 def _choose(view: View) -> Spot:
@@ -232,19 +220,19 @@ def _choose(view: View) -> Spot:
     allowing = [m.id for m in view.map.members if _allows(view, m.id)]
     if not allowing:
         raise Stop(Code.REFUSED, f"no node was started with --allow-faults; {TRY_FAULTS}")
-    leader = view.newest.get("leader")
+    leader = view.leader
     return Spot(next((node for node in allowing if node != leader), allowing[0]))
 
 
 def _allows(view: View, node: str) -> bool:
-    return bool(view.said.get(node, {}).get("allows_faults"))
+    return node in view.statuses and view.statuses[node].allows_faults
 
 
 def _check_targets(view: View, spots: Iterable[Spot]) -> None:
     for spot in spots:
         member = view.map.member(spot.node)
         if member is None or member.state is NodeState.LEFT:
-            raise not_found("node", spot.node, (m.id for m in view.map.members))
+            raise not_found("node", spot.node, (m.id for m in view.map.present))
         if not _allows(view, spot.node):
             text = f"{spot.node} was started without --allow-faults: restart it with that flag"
             raise Stop(Code.REFUSED, text)
@@ -311,8 +299,8 @@ def _fill(view: View, steps: Iterable[Step], limit: int) -> tuple[tuple[str, int
 
 def _free_above(view: View, spot: Spot) -> int:
     above = (Tier.HOT,) if spot.tier is Tier.WARM else (Tier.HOT, Tier.WARM)
-    told = {tier["tier"]: tier for tier in view.said[spot.node]["tiers"]}
-    return sum(max(0, told[t]["capacity_bytes"] - told[t]["bytes"]) for t in above)
+    reports = (view.tier(spot.node, tier) for tier in above)
+    return sum(max(0, report.capacity_bytes - report.bytes) for report in reports)
 
 
 def _too_much(node: str, size: int, limit: int) -> str:

@@ -11,7 +11,7 @@ from rich.console import Group
 from rich.text import Text
 
 from tiercluster.cli.admin_connection import look_through, open_admin
-from tiercluster.cli.cluster_view import View, cluster_document
+from tiercluster.cli.cluster_view import cluster_document
 from tiercluster.cli.exit_codes import tell
 from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.parameters import Seconds
@@ -19,6 +19,7 @@ from tiercluster.cli.rendering import console, print_json, table
 from tiercluster.cli.session import AdminLike, session_of
 from tiercluster.cli.status import TIER_COLUMNS, headline, notes, tier_rows
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.node.health.view import View
 
 from .rows import lookups_per_s
 from .screen import Screen

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from tiercluster.cli.cluster_view import View, cluster_document, hit_ratio, tier_list_document
+from tiercluster.cli.cluster_view import cluster_document, hit_ratio, tier_list_document
+from tiercluster.node.health.view import View
 from tiercluster.units import short_size
 
 SILENT = "no answer"  # the state of a tier whose node is UP in the map and does not answer
@@ -60,7 +61,7 @@ COLUMNS = (
 
 def rows_of(view: View, rates: Mapping[str, float]) -> tuple[Row, ...]:
     """All tiers of a view, in the order of the map."""
-    silent = {m.id for m in view.map.members if m.id not in view.said}
+    silent = {m.id for m in view.map.members if m.id not in view.statuses}
     rows = []
     for place, tier in enumerate(tier_list_document(view)):
         is_silent = tier["ref"].partition("/")[0] in silent
@@ -105,6 +106,6 @@ def _lookups(view: View) -> dict[str, int]:
     return {
         tier["ref"]: tier["hits"] + tier["misses"]
         for node in cluster_document(view)["nodes"]
-        if node["id"] in view.said
+        if node["id"] in view.statuses
         for tier in node["tiers"]
     }

@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tiercluster.cli.admin_connection import look_through
-from tiercluster.cli.cluster_view import View
 from tiercluster.cli.session import AdminLike
 from tiercluster.cli.status import headline, notes
 from tiercluster.cluster.errors import TierclusterError
+from tiercluster.node.health.view import View
 from tiercluster.node.inbox import Inbox
 
 from .deeds import DEEDS, Deed, Done, carry_out

@@ -14,6 +14,7 @@ from tiercluster.cluster.errors import (
 )
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.near_cache.copies import FOREVER
+from tiercluster.cluster.node_status import NodeStatus, decode_status
 from tiercluster.cluster.numbers import integer
 from tiercluster.cluster.patterns import Pattern
 from tiercluster.cluster.results import Placement, TierStatus
@@ -194,22 +195,20 @@ def tiers(api: Api) -> Script[list[TierStatus]]:
     for member in router.tier_map.members:
         operation = NodeOp(Kind.STATUS, member.id, StatusQuery())
         operation.until = until
-        figures: dict[str, Any] = {}
+        status = NodeStatus()
         if member.state == "UP":
-            try:
+            with suppress(Unavailable):
                 yield operation
-                figures = figures_of(operation.result)
-            except Unavailable:
-                figures = {}
+                status = decode_status(operation.result)
         for record in member.tiers:
-            own = figures.get(str(record.tier), {})
+            own = status.tier(record.tier)
             statuses.append(
                 TierStatus(
                     ref=f"{member.id}/{record.tier}",
                     tier=str(record.tier),
                     state=str(record.state),
                     generation=record.generation,
-                    **{name: own.get(name) for name in _FIGURES},
+                    **{name: getattr(own, name) if own.tier else None for name in _FIGURES},
                     reason=record.reason,
                     since_version=record.since_version,
                 )
@@ -227,15 +226,6 @@ def placement(route: SlotRoute, copies: tuple[str, ...]) -> Placement:
         skipped=dict(route.skipped),
         copies=copies,
     )
-
-
-def figures_of(result: object) -> dict[str, Any]:
-    """The figures of a status report by tier name; empty if there are none."""
-    report = report_of(result)
-    tiers = report.get("tiers", [])
-    if not isinstance(tiers, list):
-        return {}
-    return {str(t.get("tier")): t for t in tiers if isinstance(t, dict)}
 
 
 def report_of(result: object) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from tiercluster.cluster.calls.members import report_of
 from tiercluster.cluster.errors import DeadlineExceeded, Refused, Unavailable, UnknownRef
+from tiercluster.cluster.node_status import NodeStatus, decode_status
 from tiercluster.cluster.options import check_timeout, parse_nodes
 from tiercluster.cluster.session.blocking import call, watch
 from tiercluster.cluster.session.curve_keys import load_client_keys
@@ -97,7 +98,7 @@ class Admin:
                 error = unavailable
         raise error or DeadlineExceeded("no member decided in time")
 
-    def status_of(self, address: str) -> dict[str, Any] | None:
+    def status_of(self, address: str) -> NodeStatus | None:
         """The status report of the member at this address. None if it does not answer, or if the
         map has no such member."""
         try:
@@ -106,7 +107,7 @@ class Admin:
             if node is None:
                 return None
             timeout = min(self._timeout, STATUS_TIMEOUT_S)
-            return report_of(self._ask(node, Kind.STATUS, StatusQuery(), timeout))
+            return decode_status(self._ask(node, Kind.STATUS, StatusQuery(), timeout))
         except (Unavailable, DeadlineExceeded):
             return None
 

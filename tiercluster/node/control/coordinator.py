@@ -119,6 +119,8 @@ class Coordinator:
             stats=self._stats,
             counters=(*sorted(self.counters.items()), *self._consensus.counters()),
             events=self._state.events,
+            is_alone=self._serving.is_alone,
+            settings=self._settings,
         )
 
     def _known(self) -> LeaderKnown:

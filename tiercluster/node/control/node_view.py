@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
-from tiercluster.node.messages import LeaderKnown, ShardStats
+from tiercluster.cluster.node_status import NodeStatus
+from tiercluster.node.health.findings import Finding, Kind, findings
+from tiercluster.node.health.status import node_status
+from tiercluster.node.health.view import View
+from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats
+from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import Event, TierMap
 
 
@@ -19,3 +25,17 @@ class NodeView:
     stats: ShardStats | None
     counters: tuple[tuple[str, int], ...] = ()  # of the control worker
     events: tuple[Event, ...] = ()  # the last committed changes, oldest first
+    is_alone: bool = False
+    settings: NodeSettings = field(default_factory=NodeSettings)
+
+    def beside(self, others: Mapping[str, NodeStatus]) -> View:
+        """The cluster, by this node's own status and those of the others."""
+        reason = "starting" if self.serving and not self.ready else self.serving_reason
+        serves = self.serving and self.ready
+        serving = ServingChanged(serves, reason, self.map.version, self.is_alone)
+        own = node_status(self.settings, self.map, self.leader_status, serving, self.stats)
+        return View(self.map, {**others, self.node: own})
+
+    def findings(self) -> list[Finding]:
+        """What this node can tell without asking anybody."""
+        return [one for one in findings(self.beside({})) if one.kind is not Kind.SILENT]

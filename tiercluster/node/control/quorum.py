@@ -176,4 +176,12 @@ class QuorumStatus:
         is_voting = not note
         mismatches = map_mismatches + (self.counted.digest_mismatches if self.counted else 0)
         leader, quorum = self._leader_status.leader, self._leader_status.quorum
-        return LeaderKnown(leader, quorum, is_voting, note, mismatches)
+        return LeaderKnown(
+            leader,
+            quorum,
+            is_voting,
+            note,
+            mismatches,
+            is_first_hand=quorum and is_voting and self._leader_status.term > 0,
+            failed_frames=self.counted.failed_frames if self.counted else 0,
+        )

@@ -9,16 +9,15 @@ import json
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from math import isfinite
 from typing import Any
 
 from tiercluster import __version__
+from tiercluster.cluster.node_status import NodeStatus, TierReport
 from tiercluster.node.control.node_view import NodeView
-from tiercluster.node.refill_status import RefillStatus
-from tiercluster.node.shard.status import tier_figures
+from tiercluster.node.health.findings import Finding, findings
+from tiercluster.node.health.view import View
 from tiercluster.tiermap import MAX_EVENTS, Event, Member, TierRecord, event_to_json
 
-Said = Mapping[str, Any]  # a node's answer to STATUS
 FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses", "reads_p95_s", "writes_p95_s")
 
 
@@ -56,73 +55,64 @@ class PageState:
 
 
 def snapshot(
-    view: NodeView, said: Mapping[str, Said], changes: Changes, wall: float, has_keys: bool
+    view: NodeView, others: Mapping[str, NodeStatus], changes: Changes, wall: float, has_keys: bool
 ) -> PageState:
-    """``said``: the STATUS of the other members that answered; ``wall``: seconds since 1970."""
-    return PageState(_json(_head(view, said, wall, has_keys)), changes.use(view.events))
+    """``others``: the STATUS of the other members that answered; ``wall``: seconds since 1970."""
+    return PageState(_json(_head(view, others, wall, has_keys)), changes.use(view.events))
 
 
-def _head(view: NodeView, said: Mapping[str, Said], wall: float, has_keys: bool) -> dict[str, Any]:
-    status, mine = view.leader_status, _own(view)
+def _head(
+    own: NodeView, others: Mapping[str, NodeStatus], wall: float, has_keys: bool
+) -> dict[str, Any]:
+    view = own.beside(others)
     return {
-        "node": view.node,
+        "node": own.node,
         "time": wall,
         "program": __version__,
         "cluster": view.map.cluster,
         "founded": view.map.founded,
         "version": view.map.version,
-        "leader": status.leader if status.quorum else None,
-        "quorum": status.quorum,
-        "note": status.note,
+        "leader": view.leader,
+        "quorum": view.has_quorum,
+        "note": own.leader_status.note,
         "has_keys": has_keys,
         "max_events": MAX_EVENTS,
-        "nodes": [
-            _node(m, mine if m.id == view.node else said.get(m.id)) for m in view.map.present
-        ],
+        "findings": [_finding(one) for one in findings(view)],
+        "nodes": [_node(view, member) for member in view.map.present],
     }
 
 
-def _own(view: NodeView) -> Said:
-    said = {"serving": view.serving, "serving_reason": view.serving_reason}
-    if view.stats is None:
-        return said
-    return {**said, "tiers": tier_figures(view.stats), "counters": dict(view.stats.counters)}
+def _finding(one: Finding) -> dict[str, str]:
+    level = one.level.name.lower()
+    return {"kind": one.kind, "level": level, "subject": one.subject, "text": one.text}
 
 
-def _node(member: Member, said: Said | None) -> dict[str, Any]:
-    told = said or {}
-    tiers = told.get("tiers")
-    figures = {t.get("tier"): t for t in tiers if isinstance(t, dict)} if tiers else {}
-    refill = RefillStatus.of(told.get("counters", {}))
+def _node(view: View, member: Member) -> dict[str, Any]:
+    status, refill = view.statuses.get(member.id), view.refill(member.id)
     return {
         "id": member.id,
         "address": member.address,
         "state": str(member.state),
         "reason": member.reason,
-        "answers": said is not None,
-        "serving": told.get("serving") is True,
-        "serving_reason": str(told.get("serving_reason", "")),
-        "slots_to_fill": _number(refill.slots) if said is not None else None,
+        "answers": status is not None,
+        "serving": status is not None and status.serving,
+        "serving_reason": status.serving_reason if status else "",
+        "slots_to_fill": refill.slots if status else None,
         "refill": refill.text,
-        "tiers": [_tier(record, figures.get(str(record.tier), {})) for record in member.tiers],
+        "tiers": [_tier(record, view.tier(member.id, record.tier)) for record in member.tiers],
     }
 
 
-def _tier(record: TierRecord, figures: Said) -> dict[str, Any]:
+def _tier(record: TierRecord, report: TierReport) -> dict[str, Any]:
     return {
         "tier": str(record.tier),
         "state": str(record.state),
         "generation": record.generation,
         "suspect": record.suspect,
         "reason": record.reason,
-        "note": str(figures.get("note", "")),
-        **{name: _number(figures.get(name)) for name in FIGURES},
+        "note": report.note,
+        **{name: getattr(report, name) if report.tier else None for name in FIGURES},
     }
-
-
-def _number(told: object) -> float | None:
-    """A figure reported by a member; None unless it is a finite number."""
-    return told if isinstance(told, int | float) and isfinite(told) else None
 
 
 def _json(document: object) -> str:

@@ -242,7 +242,7 @@ class ShardCore:
             case Route.CONTROL:
                 self._ask_control(origin, request, now)
             case _ if request.kind is Kind.STATUS:
-                report = self.reports.report(self._engine.stats(), *self._serving.state(now), now)
+                report = self.reports.report(self._engine.stats(), self._serving.report(now), now)
                 self._replies.send(origin, Status.OK, report, b"", now)
             case _:
                 self._replies.send(origin, *self.reports.answer(request), b"", now)

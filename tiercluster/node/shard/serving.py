@@ -57,6 +57,10 @@ class Serving:
         settling = "" if self._ownership.is_settled else ", settling"
         return state is not LeaseState.WAITING, f"lease {state.value}{settling}"
 
+    def report(self, now: float) -> ServingChanged:
+        is_alone = self._gate.open and self._lease.state(now) is LeaseState.MINORITY
+        return ServingChanged(*self.state(now), self._view.version, is_alone)
+
     def _awaited(self) -> str:
         """The reason for waiting, until this node is in the map and has the newest version."""
         if source := self._settings.follows or self._settings.map:
@@ -69,7 +73,7 @@ class Serving:
         serving = self.state(now)
         if self._told != serving:
             self._told = serving
-            self._outbox.append(ToControl(ServingChanged(*serving, self._view.version)))
+            self._outbox.append(ToControl(self.report(now)))
 
     def tell_turn(self, now: float) -> None:
         """Tell the control worker that the shard runs, and the state of its replication."""

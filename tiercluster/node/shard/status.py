@@ -5,42 +5,25 @@ from __future__ import annotations
 import os
 from collections import Counter
 from dataclasses import replace
-from typing import Any
 
-import cbor2
-
+from tiercluster.cluster.node_status import encode_status
 from tiercluster.cluster.wire import (
     EventList,
     EventsQuery,
     Hello,
     Refusal,
-    Report,
     Request,
     Result,
     Status,
     Welcome,
 )
+from tiercluster.node.health.status import node_status
 from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import LeaderKnown, ShardStats
+from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import TIERS, encode_event
+from tiercluster.tiermap import encode_event
 
 LONGEST_CALL_S = 60.0  # how long a write without a deadline is remembered
-
-
-def tier_figures(stats: ShardStats) -> list[dict[str, Any]]:
-    """The figures of this node's tiers as plain values. A pace is the 95th percentile of the last
-    seconds, None if nothing was measured."""
-    return [
-        {"tier": str(tier), "entries": s.entries, "bytes": s.bytes,
-         "capacity_bytes": s.capacity_bytes, "hits": s.hits, "misses": s.misses,
-         "breaker": breaker, "note": s.note,
-         **{f"{work}_p95_s": pace.p95_s if pace.operations else None
-            for work, pace in zip(("reads", "writes"), paces, strict=True)}}
-        for tier, s, breaker, paces in zip(
-            TIERS, stats.tiers, stats.breakers, stats.paces, strict=True
-        )
-    ]  # fmt: skip
 
 
 class StatusReports:
@@ -81,33 +64,14 @@ class StatusReports:
         incarnation = me.incarnation if me else self._token
         return Welcome(self._settings.id, incarnation, self._view.encoded, self.direct_port)
 
-    def report(self, stats: ShardStats, serving: bool, reason: str, now: float) -> Result:
-        """Answer STATUS with plain values, measured here."""
-        leader_status, stats = self.leader_status, self.counted(stats)
-        tiers = [
-            {**figures, "latched": figures["tier"] in leader_status.latched}
-            for figures in tier_figures(stats)
-        ]
-        settings, tier_map = self._settings, self._view.map
-        return Report(cbor2.dumps({
-            "id": settings.id, "pid": os.getpid(), "incarnation": self._token,
-            "raft": settings.raft_address,
-            "version": tier_map.version, "ring_version": tier_map.ring_version,
-            "digest": tier_map.digest, "cluster": tier_map.cluster, "replicas": tier_map.replicas,
-            "leader": leader_status.leader, "quorum": leader_status.quorum,
-            "voting": leader_status.voting, "note": leader_status.note,
-            "serving": serving, "serving_reason": reason,
-            "map_age_s": round(now - self._view.applied_at, 3),
-            "uptime_s": round(now - self._started, 3),
-            "tiers": tiers, "counters": dict(stats.counters),
-            "digest_mismatches": leader_status.digest_mismatches,
-            "allows_faults": settings.allow_faults, "on_quorum_loss": settings.on_quorum_loss,
-            "write_ack": settings.write_ack, "absent": self._absent(),
-        }))  # fmt: skip
-
-    def _absent(self) -> list[str]:
-        """The initially configured voters that have never joined."""
-        tier_map = self._view.map
-        if not tier_map.members or tier_map.voters_since:
-            return []
-        return [node for node, _ in self._settings.peers if tier_map.member(node) is None]
+    def report(self, stats: ShardStats, serving: ServingChanged, now: float) -> Result:
+        """Answer STATUS."""
+        view, stats = self._view, self.counted(stats)
+        status = replace(
+            node_status(self._settings, view.map, self.leader_status, serving, stats),
+            pid=os.getpid(),
+            incarnation=self._token,
+            uptime_s=round(now - self._started, 3),
+            map_age_s=round(now - view.applied_at, 3),
+        )
+        return encode_status(status)

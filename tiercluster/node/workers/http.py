@@ -22,6 +22,7 @@ from tiercluster import __version__
 from tiercluster.addresses import join, resolve
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.control.slowness import WORK
+from tiercluster.node.health.findings import IDLE, Kind
 from tiercluster.node.refill_status import WAITS, RefillStatus
 from tiercluster.node.security.keys import NodeKeys
 from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
@@ -59,6 +60,7 @@ class _NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         view = self._view()
+        yield _findings(view)
         yield from _map_metrics(view)
         if view.stats is not None:
             yield from _tier_metrics(view)
@@ -68,6 +70,17 @@ class _NodeCollector(Collector):
 
 def _gauge(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(f"tiercluster_{name}", text, value=value)
+
+
+def _findings(view: NodeView) -> Metric:
+    found = GaugeMetricFamily(
+        "tiercluster_finding",
+        "1 for each thing that is wrong, as far as this node knows",
+        labels=("kind", "subject", "level"),
+    )
+    for labels in dict.fromkeys((f.kind, f.subject, f.level.name.lower()) for f in view.findings()):
+        found.add_metric(labels, 1)
+    return found
 
 
 def _map_metrics(view: NodeView) -> Iterator[Metric]:
@@ -232,9 +245,7 @@ def _handler(
                     ok = is_alive()
                     self._say(200 if ok else 503, b"alive\n" if ok else b"a worker hangs\n")
                 case "/readyz":
-                    now = view()
-                    ok = now.ready and now.serving
-                    self._say(200 if ok else 503, f"{now.serving_reason}\n".encode())
+                    self._say(*_readiness(view()))
                 case "/cluster.json":
                     self._say(200, page.document(_since(query)), "application/json")
                 case _ if path in page.files:
@@ -255,6 +266,14 @@ def _handler(
             """Log nothing: scrapes are not worth a line each."""
 
     return Handler
+
+
+def _readiness(view: NodeView) -> tuple[int, bytes]:
+    """Only whether this node answers for keys: a sick tier must not take the others with it."""
+    for one in view.findings():
+        if one.subject == view.node and (one.kind in IDLE or one.kind is Kind.NODE_DOWN):
+            return 503, f"{one.text}\n".encode()
+    return 200, f"{view.serving_reason}\n".encode()
 
 
 def _since(query: str) -> int:

@@ -17,7 +17,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tiercluster.cluster.errors import Unauthorized
+from tiercluster.cluster.errors import ProtocolError, Unauthorized
+from tiercluster.cluster.node_status import NodeStatus, decode_status
 from tiercluster.cluster.session.connection import CurveKeys, Link
 from tiercluster.cluster.session.sockets import new_context
 from tiercluster.cluster.session.waiting import wait_for
@@ -37,9 +38,8 @@ from tiercluster.cluster.wire import (
     Status,
     StatusQuery,
     Subscribe,
-    WireError,
 )
-from tiercluster.cluster.wire.codec import decode_plain, encode_request
+from tiercluster.cluster.wire.codec import encode_request
 from tiercluster.names import NAMES
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.security.keys import NodeKeys
@@ -260,7 +260,7 @@ class MapFollower:
             except OtherProtocol as error:
                 why = other_protocol(link.address, error.version, "this node")
                 log.error("cannot follow this member: %s", why)
-            except ValueError:  # ignore an invalid reply
+            except (ValueError, ProtocolError):  # ignore an invalid reply
                 pass
 
     def _take(self, reply: Reply) -> None:
@@ -271,8 +271,8 @@ class MapFollower:
                 self._followed.remember(events=tuple(map(decode_event, frames)))
             case Decided(code, reason, version):
                 self._decided(reply.rid, OutcomeCode(code), reason, version)
-            case Report(data):
-                self._report(data)
+            case Report():
+                self._report(decode_status(reply.fields))
             case _ if reply.rid in self._waiting:
                 self._turned_down(reply)
 
@@ -312,17 +312,16 @@ class MapFollower:
             outcome = Outcome(command_id, codes[reply.status], text, reply.map_version)
             self._followed.remember(outcomes=(outcome,))
 
-    def _report(self, data: bytes) -> None:
-        report = decode_plain(data)
-        if not isinstance(report, dict):
-            raise WireError("the status is not a map")
-        leader, has_quorum = report.get("leader"), report.get("quorum") is True
+    def _report(self, status: NodeStatus) -> None:
+        """Only a first-hand claim counts. When etcd dies, n1 notices first and follows n2, which
+        still sees a quorum. Then n2 notices and follows n1. If either repeated what it was told,
+        they would assure each other of a quorum for ever."""
         if not self._is_ours:
             return
         # Every time: a replica that fails to heal reports in between that it sees no quorum.
-        self._deliver(LeaderStatus(leader if type(leader) is str else None, False, has_quorum, 0))
-        if has_quorum and report.get("voting") is True:
-            self._upstream.confirmed(str(report.get("id")), time.monotonic())
+        self._deliver(LeaderStatus(status.leader, False, status.quorum, 0))
+        if status.quorum:
+            self._upstream.confirmed(status.id, time.monotonic())
 
 
 def curve_keys(keys: NodeKeys) -> CurveKeys:

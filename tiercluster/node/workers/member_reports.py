@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Any
 
 import zmq
 
-from tiercluster.cluster.calls.members import report_of
 from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.node_status import NodeStatus, decode_status
 from tiercluster.cluster.session.connection import Link
 from tiercluster.cluster.session.sockets import Context, new_context
 from tiercluster.cluster.session.waiting import wait_for
@@ -26,8 +25,6 @@ KEPT_S = 3.0  # a late member's last answer is shown for this long
 MAX_ASKED = 100  # members
 AGAIN_S = 0.02  # between two tries to send
 
-Said = dict[str, Any]
-
 
 class MemberReports:
     """For use by one thread at a time. Holds no sockets before `ask` or after `close`."""
@@ -39,7 +36,7 @@ class MemberReports:
         self._rid = 0
         self._context: Context | None = None
         self._links: dict[str, Link] = {}  # by address
-        self._heard: dict[str, tuple[float, Said]] = {}  # by address
+        self._heard: dict[str, tuple[float, NodeStatus]] = {}  # by address
 
     @property
     def has_keys(self) -> bool:
@@ -58,7 +55,7 @@ class MemberReports:
             self._context.term()
             self._context = None
 
-    def ask(self, tier_map: TierMap) -> dict[str, Said]:
+    def ask(self, tier_map: TierMap) -> dict[str, NodeStatus]:
         """The STATUS of each other member that is UP and answers in time, by node."""
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         addresses = {m.address for m in others[:MAX_ASKED]}
@@ -101,7 +98,7 @@ class MemberReports:
         """Keep the newest answer; True if it answers the latest request."""
         try:
             while (reply := link.receive(now)) is not None:
-                self._heard[link.address] = now, report_of(reply.fields)
+                self._heard[link.address] = now, decode_status(reply.fields)
                 if reply.rid == self._rid:
                     return True
         except (ValueError, TierclusterError):  # a malformed reply

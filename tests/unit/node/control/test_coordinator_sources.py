@@ -69,6 +69,17 @@ def test_what_the_feed_told_of_the_quorum_is_past_when_the_replica_takes_part_ag
     assert world.of(LeaderKnown)[-1].quorum
 
 
+def test_a_quorum_is_first_hand_only_if_the_node_s_own_replica_reports_it() -> None:
+    world = World("n2")
+    assert world.of(LeaderKnown)[-1].is_first_hand
+    world.tell(Sick("etcd cannot be used"))
+    world.tell(LeaderStatus("etcd", False, True, 0))  # from the feed
+    known = world.of(LeaderKnown)[-1]
+    assert (known.quorum, known.is_first_hand) == (True, False)
+    world.tell(Healed())
+    assert world.of(LeaderKnown)[-1].is_first_hand
+
+
 def hear_of_newer(world: World) -> None:
     version = world.state.map.version + 1
     world.tell(PeerHeard("n2", "n2-t#1", world.now, version, "", False))

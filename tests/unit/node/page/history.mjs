@@ -55,39 +55,28 @@ assert.deepEqual(page.sampled(samples, sample(71, 1, 0), 60), [sample(71, 1, 0)]
 assert.equal(page.recent([sample(1, 1, 1)]), null);
 
 // One sentence says what is the matter, the worst first.
-const node = (id, state, tiers, answers = true) => ({
-  id,
-  state,
-  answers,
-  serving: true,
-  tiers: ["hot", "warm", "cold"].map((tier, i) => ({ tier, state: tiers[i] ?? "UP" })),
-});
-const sentence = (nodes, quorum = true) =>
-  page.headline(
-    nodes.flatMap((one) => page.troubles(one, one.tiers)),
-    3 * nodes.length,
-    quorum,
-  );
-assert.equal(sentence([node("n1", "UP", [])]), "All 3 tiers are up");
-assert.equal(sentence([]), "No node has joined yet");
+const found = (kind, subject, level = "failure", text = "") => ({ kind, subject, level, text });
+assert.equal(page.headline([], 3), "All 3 tiers are up");
+assert.equal(page.headline([], 0), "No node has joined yet");
+const three = [
+  found("node_down", "n2"),
+  found("tier_down", "n3/cold"),
+  found("tier_drained", "n1/warm", "note"),
+  found("dropped", "n1", "note"),
+];
+assert.equal(page.headline(three, 9), "n2 and n3/cold are down, n1/warm is drained");
+assert.deepEqual(page.troubles(three, "n1"), [three[2]]);
 assert.equal(
-  sentence([
-    node("n1", "UP", ["UP", "DRAINED"]),
-    node("n2", "DOWN", []),
-    node("n3", "UP", ["UP", "UP", "DOWN"]),
-  ]),
-  "n2 and n3/cold are down, n1/warm is drained",
+  page.headline([found("lacks_copies", "n1"), found("apart", "n1")], 9),
+  "n1 is short of copies",
 );
+const lost = found("no_quorum", "", "critical", "there is no quorum");
 assert.equal(
-  sentence([{ ...node("n1", "UP", ["UP", "UP", "DRAINED"]), slots_to_fill: 7 }]),
-  "n1 is short of copies, n1/cold is drained",
-);
-const aside = { ...node("n2", "UP", ["DRAINED", "DRAINED", "DRAINED"]), serving: false };
-assert.equal(sentence([node("n1", "UP", []), aside]), "n2 is drained");
-assert.equal(
-  sentence([node("n1", "UP", [], false)], false),
+  page.headline([lost, found("silent", "n1"), found("cut_off", "n2")], 9),
   "There is no quorum, n1 is not answering",
 );
+const many = [..."1234567"].map((n) => found("no_vote", `n${n}`, "failure", n));
+assert.equal(page.headline(many, 21), "1, 2, 3, 4, 5, 2 more");
 
 assert.deepEqual([0.2, 61, 3700, 90061].map(page.duration), [
   "under 1 s",

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
-import math
+import re
 from dataclasses import replace
+from importlib.resources import files
 from typing import Any
 
+from tests.cli.fakes import status_from
 from tests.fuzz.seeds import view
+from tiercluster.node.health.findings import Kind
 from tiercluster.node.page.document import Changes, snapshot
 from tiercluster.tiermap import Event
 
@@ -20,7 +23,8 @@ OTHERS = [member.id for member in VIEW.map.present if member.id != VIEW.node]
 
 
 def document(said: dict[str, Any] | None = None, since: int = 0) -> Any:
-    return json.loads(snapshot(VIEW, said or {}, Changes(), 200.0, False).body(since))
+    others = {node: status_from(plain) for node, plain in (said or {}).items()}
+    return json.loads(snapshot(VIEW, others, Changes(), 200.0, False).body(since))
 
 
 def test_a_node_that_did_not_answer_has_a_state_and_no_figures() -> None:
@@ -33,10 +37,17 @@ def test_a_node_that_did_not_answer_has_a_state_and_no_figures() -> None:
     assert (heard["answers"], heard["serving"], heard["tiers"][0]["entries"]) == (True, True, 9)
 
 
-def test_a_figure_that_json_cannot_hold_is_left_out() -> None:
-    said = {OTHERS[0]: {"tiers": [{"tier": "hot", "entries": math.nan, "bytes": b"7"}]}}
-    heard = next(node for node in document(said)["nodes"] if node["id"] == OTHERS[0])
-    assert (heard["tiers"][0]["entries"], heard["tiers"][0]["bytes"]) == (None, None)
+def test_it_has_the_findings_of_what_the_node_itself_and_the_others_say() -> None:
+    found = {(one["kind"], one["subject"]) for one in document()["findings"]}
+    assert {("tier_failing", "n1/warm"), ("silent", OTHERS[0])} <= found
+    heard = document({OTHERS[0]: {"serving": True}})["findings"]
+    assert ("silent", OTHERS[0]) not in {(one["kind"], one["subject"]) for one in heard}
+
+
+def test_the_page_has_words_only_for_kinds_that_exist() -> None:
+    script = (files("tiercluster.node.page") / "files" / "history.js").read_text()
+    words = script.partition("const WORDS = {")[2].partition("};")[0]
+    assert {"tier_down"} < set(re.findall(r"(\w+):", words)) <= set(Kind)
 
 
 def test_only_later_changes_are_told_and_each_is_encoded_once() -> None:

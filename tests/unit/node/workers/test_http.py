@@ -10,6 +10,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -123,10 +124,28 @@ def test_a_node_whose_workers_hang_is_not_alive(scraped: Scraped) -> None:
 
 def test_only_a_serving_node_is_ready(scraped: Scraped) -> None:
     assert scraped.get("/healthz") == (200, "alive\n")
-    assert scraped.get("/readyz") == (503, "starting\n")
+    assert scraped.get("/readyz") == (503, "n1 serves no keys: starting\n")
     scraped.tell(ServingChanged(True, "lease held", 1))
     assert scraped.get("/readyz")[0] == 503, "it has not caught up yet"
     assert scraped.get("/nothing")[0] == 404
+
+
+def test_what_is_wrong_is_a_metric_also_before_the_map_says_so(scraped: Scraped) -> None:
+    failing = 'finding{kind="tier_failing",level="failure",subject="n1/cold"}'
+    assert scraped.metric(failing) is None
+    scraped.count("open")
+    assert scraped.metric(failing) == 1
+    assert 'kind="silent"' not in scraped.get("/metrics")[1], "it has not asked n2"
+
+
+@pytest.mark.parametrize(("setting", "code"), [("serve", 200), ("fence", 503)])
+def test_a_node_in_a_minority_with_a_failing_disk_is_ready_unless_it_answers_nothing(
+    scraped: Scraped, setting: str, code: int
+) -> None:
+    scraped.count("open")
+    settings = NodeSettings(on_quorum_loss=setting)
+    view = replace(scraped.node.view(), ready=True, serving=True, is_alone=True, settings=settings)
+    assert http._readiness(view)[0] == code
 
 
 def test_one_connection_too_many_is_hung_up_on_and_places_are_given_back(scraped: Scraped) -> None:

@@ -113,14 +113,15 @@ def test_it_stays_with_a_voter_that_has_a_quorum(world: World) -> None:
     assert world.proposes()
 
 
-@pytest.mark.parametrize(("quorum", "voting"), [(False, True), (True, False)])
+@pytest.mark.parametrize("hears_quorum", [False, True])
 def test_it_leaves_a_member_that_may_not_know_what_is_decided(
-    world: World, quorum: bool, voting: bool
+    world: World, hears_quorum: bool
 ) -> None:
     """One in a minority keeps its old map, and two that do not vote may follow each other."""
     world.hear_map(OURS)
-    world.hear_status(quorum=quorum, voting=voting)
+    world.hear_status(quorum=False, hears_quorum=hears_quorum)
     assert not world.stays
+    assert world.told == [LeaderStatus("n3", False, False, 0)]
 
 
 def test_it_leaves_a_member_of_another_cluster_and_believes_nothing_of_it(world: World) -> None:

@@ -1,16 +1,24 @@
 // Pure computations: states over time, rates and texts. No element is touched here.
 
-// The worst first.
-const ORDER = [
-  "not answering",
-  "down",
-  "not serving",
-  "recovering",
-  "suspect",
-  "short of copies",
-  "draining",
-  "drained",
-];
+// The word for each kind of finding (node/health/findings.py) that the headline puts in a list.
+const WORDS = {
+  silent: "not answering",
+  node_down: "down",
+  tier_down: "down",
+  tier_failing: "failing",
+  cut_off: "cut off",
+  not_serving: "not serving",
+  no_tier: "not serving",
+  syncing: "syncing",
+  tier_recovering: "recovering",
+  lacks_copies: "short of copies",
+  no_room: "short of copies",
+  apart: "short of copies",
+  draining: "draining",
+  node_drained: "drained",
+  tier_drained: "drained",
+};
+const MOST_WORDS = 5; // parts of the headline
 
 /** A tier's state for readers: DOWN with its node, unless an operator took it out. */
 export function effective(node, tier) {
@@ -83,29 +91,30 @@ export function aside(tiers) {
   return states.findLast((state) => tiers.some((tier) => tier.state === state)).toLowerCase();
 }
 
-/** The problems of a node and, unless it is down or drained, of its tiers: [{ref, state}]. */
-export function troubles(node, tiers) {
-  if (node.state !== "UP") return [{ ref: node.id, state: node.state.toLowerCase() }];
-  const put_aside = aside(tiers);
-  if (put_aside) return [{ ref: node.id, state: put_aside }];
-  const copies = node.slots_to_fill ? "short of copies" : null;
-  const own = node.answers ? (node.serving ? copies : "not serving") : "not answering";
-  const state = (tier) =>
-    tier.suspect && tier.state === "UP" ? "suspect" : tier.state.toLowerCase();
-  const found = tiers.map((tier) => ({ ref: `${node.id}/${tier.tier}`, state: state(tier) }));
-  return [{ ref: node.id, state: own }, ...found].filter((one) => ORDER.includes(one.state));
+/** The findings about a node and its tiers, but for mere notes that have no word. */
+export function troubles(findings, node) {
+  return findings.filter((one) => one.subject.split("/")[0] === node && isTold(one));
 }
 
-/** The cluster in one sentence. */
-export function headline(found, tiers, has_quorum) {
-  const words = has_quorum ? [] : ["There is no quorum"];
-  for (const state of ORDER) {
-    const refs = found.filter((one) => one.state === state).map((one) => one.ref);
-    if (!refs.length) continue;
-    const named = refs.length > 3 ? `${refs.length} nodes or tiers` : listed(refs);
-    words.push(`${named} ${refs.length > 1 ? "are" : "is"} ${state}`);
+const isTold = (one) => one.kind in WORDS || one.level !== "note";
+
+/** The cluster in one sentence. `findings` come with the worst first. */
+export function headline(findings, tiers) {
+  const groups = new Map(); // the subjects by word; a finding without one stands for itself
+  const has_quorum = !findings.some((one) => one.kind === "no_quorum");
+  for (const one of findings.filter(isTold)) {
+    if (one.kind === "cut_off" && !has_quorum) continue; // all of them are
+    const word = WORDS[one.kind];
+    if (word) groups.set(word, new Set(groups.get(word)).add(one.subject));
+    else groups.set(one.text.replace(/^there/, "There"), null);
   }
-  if (words.length) return words.join(", ");
+  const words = [...groups].map(([word, subjects]) => {
+    if (!subjects) return word;
+    const named = subjects.size > 3 ? `${subjects.size} nodes or tiers` : listed([...subjects]);
+    return `${named} ${subjects.size > 1 ? "are" : "is"} ${word}`;
+  });
+  const more = words.length > MOST_WORDS ? [`${words.length - MOST_WORDS} more`] : [];
+  if (words.length) return [...words.slice(0, MOST_WORDS), ...more].join(", ");
   return tiers === 0 ? "No node has joined yet" : `All ${tiers} tiers are up`;
 }
 

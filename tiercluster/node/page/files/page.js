@@ -3,7 +3,7 @@
 import { Card } from "./card.js";
 import { h, put } from "./dom.js";
 import { clock, day, eventItem, moment } from "./events.js";
-import { count, headline, percent, ticks, troubles } from "./history.js";
+import { count, headline, percent, ticks } from "./history.js";
 import { NodeRow, head } from "./rows.js";
 
 const EACH_MS = 1000;
@@ -72,8 +72,7 @@ function show(told) {
   rows(told.nodes).forEach((row, i) => row.update(told.nodes[i], told, view));
   $("only").hidden = told.nodes.length <= MANY;
   drawAxis(from, to);
-  const found = told.nodes.flatMap((node) => troubles(node, node.tiers));
-  const sentence = headline(found, 3 * told.nodes.length, told.quorum);
+  const sentence = headline(told.findings, 3 * told.nodes.length);
   put($("headline"), sentence);
   document.title = `${sentence} · ${told.cluster}`;
   put($("where"), `tiercluster · ${told.cluster}`);

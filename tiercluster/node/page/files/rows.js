@@ -52,11 +52,11 @@ export class NodeRow {
   }
 
   update(node, told, view) {
-    const is_whole = node.serving && !node.slots_to_fill;
-    const is_well = node.state === "UP" && node.answers && (is_whole || aside(node.tiers));
-    put(this.text, about(node, told, view));
-    this.row.classList.toggle("ill", !is_well);
-    this.element.classList.toggle("well", troubles(node, node.tiers).length === 0);
+    const found = troubles(told.findings, node.id);
+    const ills = found.filter((one) => one.subject === node.id && one.level !== "note");
+    put(this.text, about(node, ills, told, view));
+    this.row.classList.toggle("ill", ills.length > 0);
+    this.element.classList.toggle("well", found.length === 0);
     node.tiers.forEach((tier, i) => this.tiers[i].update(node, tier, told, view));
     const used = (name) =>
       node.answers ? node.tiers.reduce((sum, t) => sum + (t[name] ?? 0), 0) : null;
@@ -70,15 +70,13 @@ export class NodeRow {
   }
 }
 
-function about(node, told, { events }) {
+function about(node, ills, told, { events }) {
   if (node.state !== "UP") {
     const since = events.findLast((event) => event.ref === node.id)?.time ?? told.time;
     return `${node.state.toLowerCase()} for ${duration(told.time - since)}: ${node.reason}`;
   }
-  if (!node.answers) return `does not answer ${told.node} at ${node.address}`;
+  if (ills.length) return ills.map((one) => one.text.replace(`${node.id} `, "")).join(" · ");
   if (aside(node.tiers)) return `${aside(node.tiers)} · ${node.address}`;
-  const lacks = [!node.serving && `serves no keys: ${node.serving_reason}`, node.refill];
-  if (lacks.some(Boolean)) return lacks.filter(Boolean).join(" · ");
   const roles = [node.id === told.leader && "leader", node.id === told.node && "this node"];
   return [...roles, node.address].filter(Boolean).join(" · ");
 }
@@ -131,8 +129,9 @@ class TierRow {
     this.now = this.spans.at(-1).state ?? tier.state;
     this.latest = { node, tier, told, view };
     const word = this.now.toLowerCase();
-    put(this.state, tier.suspect ? `${word}, suspect` : word);
-    this.state.className = `state ${word}${tier.suspect ? " suspect" : ""}`;
+    const fails = told.findings.some((f) => f.kind === "tier_failing" && f.subject === this.ref);
+    put(this.state, fails ? `${word}, failing` : word);
+    this.state.className = `state ${word}${fails ? " suspect" : ""}`;
     this.draw(view);
     this.measure(tier, told.time);
     this.explain(node, tier, told);

@@ -1,0 +1,153 @@
+"""Each kind of finding arises from its cause, and whose word counts that there is a quorum."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tiercluster.cluster.node_status import NodeStatus, TierReport
+from tiercluster.node.health.findings import RULES, Kind, awaited, findings
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import (
+    ON_ETCD,
+    TIERS,
+    AdminState,
+    Health,
+    Member,
+    NodeState,
+    Tier,
+    TierMap,
+    TierRecord,
+)
+
+NODES = ("n1", "n2", "n3")
+WELL = NodeStatus(version=9, leader="n1", quorum=True, hears_quorum=True, voting=True, serving=True)
+LOST = {"quorum": False, "hears_quorum": False}
+TOLD = {"quorum": False, "voting": False}  # of a quorum, by another member
+NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
+TRIPPED = (TierReport("cold", breaker="half_open"),)
+
+
+def view(
+    member: dict[str, Any] | None = None,
+    says: dict[str, Any] | None = None,
+    all_say: dict[str, Any] | None = None,
+    silent: tuple[str, ...] = (),
+    raft: str = "h:2",
+    **of_map: Any,
+) -> View:
+    """A healthy cluster, but for n2 in the map (``member``) and in its own status (``says``)."""
+    members = [Member(node, "h:1", raft) for node in NODES]
+    members[1] = replace(members[1], **member or {})
+    statuses = {node: replace(WELL, **all_say or {}) for node in NODES}
+    statuses["n2"] = replace(statuses["n2"], **says or {})
+    tier_map = TierMap(version=9, members=tuple(members), replicas=2, **of_map)
+    return View(tier_map, {node: one for node, one in statuses.items() if node not in silent})
+
+
+def cold(**record: Any) -> dict[str, Any]:
+    return {"tiers": (TierRecord(Tier.HOT), TierRecord(Tier.WARM), TierRecord(Tier.COLD, **record))}
+
+
+def all_tiers(**record: Any) -> dict[str, Any]:
+    return {"tiers": tuple(TierRecord(tier, **record) for tier in TIERS)}
+
+
+# A view, what is found in it, and whether `status --wait` waits.
+CASES: list[tuple[View, str, bool]] = [
+    (view(), "", False),
+    (view(all_say=LOST), "no_quorum, cut_off n1, cut_off n2, cut_off n3", True),
+    (view(says=LOST), "cut_off n2", True),
+    (view(says={"is_alone": True, "on_quorum_loss": "serve"}), "cut_off n2", True),
+    (view(says={"is_alone": True, "on_quorum_loss": "fence"}), "not_serving n2, cut_off n2", True),
+    (view(says={"digest": "other"}), "disagree", False),
+    (view(says={"failed_frames": 1}), "disagree n2", False),
+    (view({"state": NodeState.DOWN}, silent=("n2",)), "node_down n2", True),
+    (view({"state": NodeState.LEFT}, silent=("n2",)), "no_vote n2", True),
+    (view({"state": NodeState.LEFT, "raft": ""}, silent=("n2",)), "", False),
+    (view(silent=("n2",)), "silent n2", True),
+    (view(says=TOLD), "no_vote n2", True),
+    (view(says=TOLD, raft=ON_ETCD), "no_vote n2", True),
+    (view({"raft": ""}, TOLD), "", False),
+    (view(all_say={"absent": ("n4",)}), "not_joined n4", True),
+    (view(says={"serving": False}), "not_serving n2", True),
+    (view({"handed_over": True}, {"serving": False}), "no_tier n2", True),
+    (view({"filling": True}, {"serving": False}), "syncing n2", True),
+    (view(says={"version": 8}), "other_version n2", True),
+    (view(cold(health=Health.DOWN), {"tiers": TRIPPED}), "tier_down n2/cold", True),
+    (view(cold(health=Health.RECOVERING)), "tier_recovering n2/cold", True),
+    (view(cold(suspect=True)), "tier_failing n2/cold", True),
+    (view(says={"tiers": TRIPPED}), "tier_failing n2/cold", True),
+    (view(says={"tiers": (TierReport("cold", note="shrunk"),)}), "tier_limited n2/cold", False),
+    (view(cold(admin=AdminState.DRAINING)), "draining n2/cold", True),
+    (view(cold(admin=AdminState.OUT), {"tiers": TRIPPED}), "tier_drained n2/cold", False),
+    (view(all_tiers(admin=AdminState.DRAINING)), "draining n2", True),
+    (view(all_tiers(admin=AdminState.OUT), {"serving": False}), "node_drained n2", True),
+    (view(says={"counters": NO_ROOM}), "lacks_copies n2", True),
+    (
+        view(says={"counters": NO_ROOM, "tiers": TRIPPED}),
+        "tier_failing n2/cold, no_room n2",
+        True,
+    ),
+    (
+        view(cold(admin=AdminState.OUT), {"counters": NO_ROOM}),
+        "no_room n2, tier_drained n2/cold",
+        True,
+    ),
+    (view({"apart": ("n1",)}), "apart n2", True),
+    (view(old_ring=(("n1", 1.0),)), "moving", True),
+    (view(says={"counters": {"index_excess_bytes": 1}}), "index_too_large n2", False),
+    (view(says={"counters": {"dropped_disk_too_slow": 1}}), "dropped n2", False),
+    (view(says={"write_ack": "owner"}), "weak_writes", False),
+]
+
+
+@pytest.mark.parametrize(("seen", "found", "waits"), CASES, ids=[case[1] for case in CASES])
+def test_a_cause_gives_its_findings_and_no_others(seen: View, found: str, waits: bool) -> None:
+    assert ", ".join(f"{one.kind} {one.subject}".strip() for one in findings(seen)) == found
+    assert bool(awaited(seen)) == waits
+    assert all(one.subject in one.text and one.advice for one in findings(seen))
+
+
+def test_every_kind_has_a_rule_and_a_case() -> None:
+    assert set(Kind) == set(RULES) == {one.kind for case in CASES for one in findings(case[0])}
+
+
+def test_a_failing_tier_is_found_without_a_quorum_to_decide_it() -> None:
+    found = findings(view(says={"tiers": TRIPPED}, all_say=LOST))
+    assert [one.kind for one in found[:2]] == [Kind.NO_QUORUM, Kind.TIER_FAILING]
+
+
+@pytest.mark.parametrize(("silent", "is_advised"), [(("n2",), False), (("n2", "n3"), True)])
+def test_a_dead_node_that_too_few_are_left_to_vote_out_is_removed_by_hand(
+    silent: tuple[str, ...], is_advised: bool
+) -> None:
+    found = findings(view({"unreachable_by": ("n1",)}, silent=silent, raft=ON_ETCD))
+    assert ("node remove n2 --force" in found[0].advice) is is_advised
+
+
+def test_members_that_only_tell_each_other_of_a_quorum_have_none() -> None:
+    seen = view(all_say=TOLD, raft=ON_ETCD)
+    assert (seen.has_quorum, seen.leader) == (False, None)
+
+
+def test_a_follower_is_believed_in_place_of_voters_that_were_not_heard() -> None:
+    seen = view({"raft": ""}, TOLD, silent=("n1", "n3"))
+    assert (seen.has_quorum, seen.leader) == (True, "n1")
+
+
+@pytest.mark.parametrize(
+    ("record", "cause"),
+    [
+        ({"reason": "refused by the guard", "evidence": (("kind", "gone"),)}, "is not there"),
+        ({"evidence": (("probe", "no_space: the deadline is no matter"),)}, "its disk is full"),
+        ({"reason": "slow: p95 of reads 100.0 ms"}, "much slower than its peers"),
+        ({"reason": "a deadline was missed"}, "a deadline was missed"),
+    ],
+)
+def test_the_cause_is_the_kind_of_failure_and_no_word_of_its_text(
+    record: dict[str, Any], cause: str
+) -> None:
+    assert cause in findings(view(cold(health=Health.DOWN, **record)))[0].text

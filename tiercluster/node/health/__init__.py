@@ -1,0 +1,1 @@
+"""The one judgement of health: from what the nodes say about themselves to findings."""

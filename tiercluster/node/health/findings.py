@@ -1,0 +1,455 @@
+"""What is wrong with the cluster: one function from a view to findings.
+
+Nothing else judges health. `status`, `doctor`, `check`, `--wait`, `/readyz`, the page and the
+alerts choose among these findings by their kind or level (decision 0028).
+
+The map says what was decided, and a node's status what is so. They differ while a decision is under
+way, when the guard refuses it, and for as long as there is no quorum. So both are read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from enum import IntEnum, StrEnum, auto
+from typing import NamedTuple
+
+from tiercluster.cluster.node_status import NodeStatus, TierReport
+from tiercluster.cluster.routing.ring import SLOTS
+from tiercluster.node.refill_status import RefillStatus
+from tiercluster.tiermap import (
+    ON_ETCD,
+    AdminState,
+    Member,
+    NodeState,
+    Tier,
+    TierRecord,
+    TierRef,
+    TierState,
+)
+from tiercluster.units import short_size, short_time
+
+from .view import View
+
+
+class Level(IntEnum):
+    NOTE = 0  # as an operator wants it, or past
+    WARNING = 1  # it passes by itself, or it can wait
+    FAILURE = 2  # something does not work
+    CRITICAL = 3  # the cluster cannot look after itself
+
+
+class Kind(StrEnum):
+    """Alert rules and the page use these names."""
+
+    NO_QUORUM = auto()
+    DISAGREE = auto()
+    NODE_DOWN = auto()
+    SILENT = auto()
+    NO_VOTE = auto()
+    TIER_DOWN = auto()
+    TIER_FAILING = auto()
+    CUT_OFF = auto()
+    NOT_JOINED = auto()
+    NOT_SERVING = auto()
+    NO_TIER = auto()
+    SYNCING = auto()
+    OTHER_VERSION = auto()
+    TIER_RECOVERING = auto()
+    TIER_LIMITED = auto()
+    LACKS_COPIES = auto()
+    NO_ROOM = auto()
+    APART = auto()
+    MOVING = auto()
+    INDEX_TOO_LARGE = auto()
+    DRAINING = auto()
+    NODE_DRAINED = auto()
+    TIER_DRAINED = auto()
+    DROPPED = auto()
+    WEAK_WRITES = auto()
+
+
+class Runbook(StrEnum):
+    """Where docs/operations.md says more. These headings never change."""
+
+    TIER_DOWN = "a-tier-is-down"
+    DRAIN = "a-drain-does-not-end"
+    NODE_SILENT = "a-node-does-not-answer"
+    NOT_SERVING = "a-node-serves-no-keys"
+    COPIES = "slots-lack-copies"
+    VOTER = "a-dead-voter"
+    NO_QUORUM = "no-quorum"
+    DISK_FULL = "disk-full"
+    SLOW_DISK = "a-slow-disk"
+    SIZES = "how-many-nodes-what-sizes"
+    CLOCK = "a-clock-is-wrong"
+    DIGESTS = "members-disagree"
+
+
+class Rule(NamedTuple):
+    """``topic``: what was examined, with a place for the subject. ``is_awaited``: no other node may
+    be stopped meanwhile, so `status --wait` waits for it."""
+
+    level: Level
+    topic: str
+    see: Runbook | None
+    is_awaited: bool = True
+
+
+RULES: Mapping[Kind, Rule] = {
+    Kind.NO_QUORUM: Rule(Level.CRITICAL, "quorum", Runbook.NO_QUORUM),
+    # It is counted until the node restarts, so waiting would forbid the restart that ends it.
+    Kind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
+    Kind.NODE_DOWN: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
+    Kind.SILENT: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
+    Kind.NO_VOTE: Rule(Level.FAILURE, "vote of {}", Runbook.VOTER),
+    Kind.TIER_DOWN: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
+    Kind.TIER_FAILING: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
+    Kind.CUT_OFF: Rule(Level.WARNING, "quorum at {}", Runbook.NO_QUORUM),
+    Kind.NOT_JOINED: Rule(Level.WARNING, "node {}", None),
+    Kind.NOT_SERVING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
+    Kind.NO_TIER: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
+    Kind.SYNCING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
+    Kind.OTHER_VERSION: Rule(Level.WARNING, "map version", None),
+    Kind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN),
+    Kind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
+    Kind.LACKS_COPIES: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
+    Kind.NO_ROOM: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
+    Kind.APART: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
+    Kind.MOVING: Rule(Level.WARNING, "owners", None),
+    Kind.INDEX_TOO_LARGE: Rule(Level.WARNING, "memory of {}", Runbook.SIZES, is_awaited=False),
+    Kind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
+    Kind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
+    Kind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", Runbook.DRAIN, is_awaited=False),
+    Kind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
+    Kind.WEAK_WRITES: Rule(Level.NOTE, "write_ack", None, is_awaited=False),
+}
+# The node answers for no keys.
+IDLE = frozenset({Kind.NOT_SERVING, Kind.NO_TIER, Kind.SYNCING, Kind.NODE_DRAINED})
+# The tier holds nothing that can be read, and no operator wants it so.
+TIER_OUT = frozenset({Kind.TIER_DOWN, Kind.TIER_FAILING, Kind.TIER_RECOVERING})
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """``subject``: a node or a tier's ref; empty for the whole cluster. ``text`` is a sentence that
+    names it. ``runbook``: in place of that of its kind."""
+
+    kind: Kind
+    subject: str
+    text: str
+    advice: str
+    runbook: Runbook | None = None
+
+    @property
+    def level(self) -> Level:
+        return RULES[self.kind].level
+
+    @property
+    def node(self) -> str:
+        return self.subject.partition("/")[0]
+
+    @property
+    def see(self) -> Runbook | None:
+        return self.runbook or RULES[self.kind].see
+
+
+def findings(view: View) -> list[Finding]:
+    """All that keeps the cluster from being entirely well, the worst first."""
+    found = [*_of_cluster(view), *_of_votes(view), *_of_digests(view)]
+    for member in view.map.present:
+        found += _of_member(view, member)
+    for node, status in view.statuses.items():
+        found += _of_status(view, node, status)
+    return sorted(found, key=lambda one: -one.level)
+
+
+def awaited(view: View) -> list[Finding]:
+    """The reasons why the next node cannot be stopped yet."""
+    return [one for one in findings(view) if RULES[one.kind].is_awaited]
+
+
+def new_voter_for(node: str) -> str:
+    """Advice for a voter that will not come back."""
+    return f"`tiercluster voter replace {node} NODE`, or `voter remove {node}`"
+
+
+# --- the cluster --------------------------------------------------------------------------------
+
+_NEVER = "must never happen: save the data directories and report it"
+_HOLD_ON = "wait before you stop or drain anything else"
+
+
+def _of_cluster(view: View) -> Iterator[Finding]:
+    if not view.has_quorum:
+        yield Finding(Kind.NO_QUORUM, "", "there is no quorum", _way_to_a_quorum(view))
+    for node in view.absent:
+        yield Finding(Kind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
+    if view.map.old_ring:
+        yield Finding(Kind.MOVING, "", "keys are moving to other owners", _HOLD_ON)
+    weak = [node for node, status in view.statuses.items() if status.write_ack == "owner"]
+    if weak and view.map.copies > 1:
+        text = (
+            f"write_ack is owner at {', '.join(weak)}: recent writes may be lost, and older values "
+            "read, when another node takes over"
+        )
+        yield Finding(Kind.WEAK_WRITES, "", text, "set write_ack to all if that matters")
+
+
+def _way_to_a_quorum(view: View) -> str:
+    if view.map.is_on_etcd:
+        return "bring etcd back, or fix the network to it"
+    if silent := [m.id for m in view.map.present if m.votes and m.id not in view.statuses]:
+        return f"start {', '.join(silent)}, or fix the network to them"
+    return "all voters are running: fix the network between them, or did most lose their --data?"
+
+
+def _of_votes(view: View) -> Iterator[Finding]:
+    for member in view.map.members:
+        node, status = member.id, view.statuses.get(member.id)
+        if member.votes and member.state is NodeState.LEFT:
+            text = f"{node} was removed and is still counted: the cluster is one vote short"
+            yield Finding(Kind.NO_VOTE, node, text, new_voter_for(node))
+        elif status is None or status.voting:
+            continue
+        elif member.raft == ON_ETCD:
+            advice = "fix that: until then it learns decisions only from other members"
+            yield Finding(Kind.NO_VOTE, node, f"{node}: {status.note}", advice, Runbook.NO_QUORUM)
+        elif member.votes:
+            advice = "fix that: until then the cluster is one vote short"
+            yield Finding(Kind.NO_VOTE, node, f"{node} does not vote: {status.note}", advice)
+
+
+def _of_digests(view: View) -> Iterator[Finding]:
+    seen: dict[int, dict[str, list[str]]] = {}
+    for node, status in sorted(view.statuses.items()):
+        seen.setdefault(status.version, {}).setdefault(status.digest, []).append(node)
+    for version, digests in seen.items():
+        if len(digests) > 1:
+            parties = " against ".join(", ".join(nodes) for nodes in digests.values())
+            text = f"the map digest differs at version {version}: {parties}"
+            yield Finding(Kind.DISAGREE, "", text, _NEVER)
+
+
+# --- a member, by the map -----------------------------------------------------------------------
+
+
+def _of_member(view: View, member: Member) -> Iterator[Finding]:
+    node = member.id
+    if member.state is NodeState.DOWN:
+        advice = "check its log, and start it again with the same --id"
+        if member.votes:
+            advice += f"; if it will not come back: {new_voter_for(node)}"
+        yield Finding(Kind.NODE_DOWN, node, f"{node} is DOWN{_because(member.reason)}", advice)
+        return
+    if node not in view.statuses:
+        text = f"{node} does not answer at {member.address}, although it is UP in the map"
+        yield Finding(Kind.SILENT, node, text, _advice_on_silence(view, member))
+    yield from _of_role(view, member)
+    yield from _of_drains(member)
+    for record in member.tiers:
+        yield from _of_tier(str(TierRef(node, record.tier)), record, view.tier(node, record.tier))
+    if member.has_tier:
+        yield from _of_copies(view, member)
+
+
+def _advice_on_silence(view: View, member: Member) -> str:
+    advice = "check its process, its log and the network between here and there"
+    up = sum(m.state is NodeState.UP for m in view.map.members)
+    if member.unreachable_by and 2 * len(view.statuses) <= up and view.has_quorum:
+        way_out = f"`tiercluster node remove {member.id} --force`"
+        return f"{advice}; too few are left to mark it DOWN, so if it is dead: {way_out}"
+    return advice
+
+
+def _of_role(view: View, member: Member) -> Iterator[Finding]:
+    """Why the map gives this member no keys."""
+    node = member.id
+    if member.fills:
+        text = f"{node} is syncing{_progress(view, node)} and serves no keys yet"
+        yield Finding(Kind.SYNCING, node, text, _HOLD_ON)
+    elif not member.has_tier and _is_put_aside(member):
+        text = f"{node} is drained and serves no keys"
+        advice = f"`tiercluster node restore {node}` puts it back"
+        yield Finding(Kind.NODE_DRAINED, node, text, advice)
+    elif not member.has_tier:
+        why = "it has handed them over" if member.handed_over else "none of its tiers is in service"
+        advice = "wait a moment; if it persists, see what is said of its tiers"
+        yield Finding(Kind.NO_TIER, node, f"{node} serves no keys: {why}", advice)
+
+
+def _is_put_aside(member: Member) -> bool:
+    return all(record.admin is not AdminState.IN for record in member.tiers)
+
+
+def _of_drains(member: Member) -> Iterator[Finding]:
+    """A node that is drained as a whole is one finding, not three."""
+    patience = "wait until the other nodes are complete"
+    if _is_put_aside(member):
+        if any(record.admin is AdminState.DRAINING for record in member.tiers):
+            yield Finding(Kind.DRAINING, member.id, f"{member.id} is DRAINING", patience)
+        return
+    for record in member.tiers:
+        ref = str(TierRef(member.id, record.tier))
+        if record.admin is AdminState.DRAINING:
+            yield Finding(Kind.DRAINING, ref, f"{ref} is DRAINING", patience)
+        elif record.admin is AdminState.OUT:
+            advice = f"`tiercluster tier restore {ref}` puts it back; `tier why` says who did it"
+            yield Finding(Kind.TIER_DRAINED, ref, f"{ref} is DRAINED", advice)
+
+
+def _of_copies(view: View, member: Member) -> Iterator[Finding]:
+    node, refill = member.id, view.refill(member.id)
+    if refill.waits_for == "room" and not _has_disk(view, member):
+        advice = "bring its disk back before you stop or drain anything else"
+        yield Finding(Kind.NO_ROOM, node, f"{node} {refill.text}", advice)
+    elif refill.slots:
+        progress = "" if refill.waits_for or member.filling else _progress(view, node)
+        yield Finding(Kind.LACKS_COPIES, node, f"{node} {refill.text}{progress}", _HOLD_ON)
+    if member.apart:
+        text = f"{node} is not replicating the keys of {', '.join(member.apart)} yet"
+        yield Finding(Kind.APART, node, text, "it retries by itself within a minute")
+
+
+def _has_disk(view: View, member: Member) -> bool:
+    return member.tier(Tier.COLD).is_usable and not view.tier(member.id, Tier.COLD).is_tripped
+
+
+def _progress(view: View, node: str) -> str:
+    status = view.statuses.get(node)
+    if status is None:
+        return ""
+    to_come = RefillStatus.of(status.counters).slots
+    kept = max(status.counters.get("slots_kept", SLOTS), to_come, 1)
+    return f" ({100 * (kept - to_come) // kept}% done)"
+
+
+def _because(reason: str) -> str:
+    return f": {reason}" if reason else ""
+
+
+# --- a tier -------------------------------------------------------------------------------------
+
+
+class _Cause(NamedTuple):
+    text: str
+    advice: str
+    see: Runbook = Runbook.TIER_DOWN
+
+
+_BUSY_DISK = "see what else uses the disk (`iostat -x 1`)"
+# The meaning of each kind of failure that a node reports.
+_CAUSES = {
+    "io_error": _Cause("I/O errors", "look at `dmesg` and replace the disk if it is broken"),
+    "no_space": _Cause(
+        "its disk is full",
+        "free space below DATA/cold, or give it a smaller size",
+        Runbook.DISK_FULL,
+    ),
+    "read_only": _Cause("its disk is read-only", "check `dmesg` and the owner of DATA/cold"),
+    "gone": _Cause("DATA/cold is not there", "mount its disk again, or make the directory"),
+    "corrupt": _Cause("it returns wrong data", "replace the disk or memory: it cannot be trusted"),
+    "timeout": _Cause("it answers too late", _BUSY_DISK, Runbook.SLOW_DISK),
+    "dead": _Cause("its process died", "see why in the node's log: cold_process_died"),
+    "slow": _Cause("it is much slower than its peers", _BUSY_DISK, Runbook.SLOW_DISK),
+}
+
+
+def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Finding]:
+    cause, advice, see = _cause(record)
+    match record.state:
+        case TierState.DRAINED:
+            pass
+        case TierState.DOWN if report.latched:
+            text = f"{ref} is DOWN: {cause}; it relapsed so often that it is no longer probed"
+            advice = f"{advice}, then `tiercluster tier restore {ref}`"
+            yield Finding(Kind.TIER_DOWN, ref, text, advice, see)
+        case TierState.DOWN:
+            text = f"{ref} is DOWN: {cause}; it comes back by itself once it works"
+            yield Finding(Kind.TIER_DOWN, ref, text, advice, see)
+        case TierState.RECOVERING:
+            text = f"{ref} is RECOVERING: it is being probed"
+            yield Finding(Kind.TIER_RECOVERING, ref, text, "wait a few seconds")
+        case _ if record.suspect:
+            text = f"{ref} is suspect: it fails ({cause}), but too many are out to mark it DOWN"
+            yield Finding(Kind.TIER_FAILING, ref, text, f"{advice}; bring the others back", see)
+        case _ if report.is_tripped:
+            text = f"{ref} fails: its node does not use it, although the map says {record.state}"
+            advice = f"`tiercluster tier probe {ref}` shows the error"
+            yield Finding(Kind.TIER_FAILING, ref, text, advice)
+        case _ if report.note == "shrunk":
+            size = short_size(report.capacity_bytes)
+            text = f"{ref} is UP, but shrunk to {size}: there is no space for more"
+            yield Finding(Kind.TIER_LIMITED, ref, text, *_CAUSES["no_space"][1:])
+        case _ if report.note == "read-only":
+            text = f"{ref} is UP, but its disk is read-only"
+            yield Finding(Kind.TIER_LIMITED, ref, text, *_CAUSES["read_only"][1:])
+
+
+def _cause(record: TierRecord) -> _Cause:
+    """A breaker's evidence has the kind of failure; a failed probe and slowness begin with it."""
+    evidence = dict(record.evidence)
+    kind = str(evidence.get("kind") or evidence.get("probe") or record.reason).partition(":")[0]
+    cause = _CAUSES.get(kind, _Cause(record.reason or "no reason given", "look at its log"))
+    detail = evidence.get("detail")
+    return cause._replace(text=f"{cause.text}, {detail}") if detail else cause
+
+
+# --- a node, by its own word --------------------------------------------------------------------
+
+WHEN_ALONE = {
+    "serve": "it still answers, but reads may be stale (on_quorum_loss is serve)",
+    "read_only": "it refuses writes, and reads may be stale (read_only)",
+    "fence": "it answers nothing until the quorum is back (fence)",
+}
+
+
+def _of_status(view: View, node: str, status: NodeStatus) -> Iterator[Finding]:
+    yield from _of_serving(view.map.member(node), node, status)
+    if not status.hears_quorum or status.is_alone:
+        advice = "fix the network between it and the other members"
+        yield Finding(Kind.CUT_OFF, node, _cut_off(node, status), advice)
+    if status.version != view.map.version:
+        text = f"{node} has version {status.version} of the map, not {view.map.version}"
+        advice = "normal for a moment after a change; if it persists, a member is cut off"
+        yield Finding(Kind.OTHER_VERSION, node, text, advice)
+    yield from _of_counts(node, status)
+
+
+def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterator[Finding]:
+    if member is not None and member.state is NodeState.UP and not member.serves:
+        return  # `_of_role` says why
+    is_fenced = status.is_alone and status.on_quorum_loss == "fence"
+    if is_fenced or not status.serving:
+        why = "it is in a minority (fence)" if is_fenced else status.serving_reason
+        advice = "wait a moment; if it persists, look at its log"
+        yield Finding(Kind.NOT_SERVING, node, f"{node} serves no keys{_because(why)}", advice)
+
+
+def _cut_off(node: str, status: NodeStatus) -> str:
+    parts = [f"{node} {'reaches too few members' if status.hears_quorum else 'sees no quorum'}"]
+    if status.map_age_s:
+        parts.append(f"its map is {short_time(status.map_age_s)} old")
+    if status.is_alone:
+        parts.append(WHEN_ALONE.get(status.on_quorum_loss, "it is in a minority"))
+    elif status.serving:
+        parts.append("it answers as before, because it still holds its serving lease")
+    return "; ".join(parts)
+
+
+def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
+    if times := status.digest_mismatches:
+        text = f"{node} has found {times} times that another member's state differs"
+        yield Finding(Kind.DISAGREE, node, text, _NEVER)
+    if frames := status.failed_frames:
+        yield Finding(Kind.DISAGREE, node, f"{node} could not apply {frames} decisions", _NEVER)
+    if stale := status.count("copies_stale"):
+        text = f"{node} has found {stale} copies older than the owner's entry; this is a bug"
+        yield Finding(Kind.DISAGREE, node, text, _NEVER)
+    if excess := status.count("index_excess_bytes"):
+        text = f"{node} needs {short_size(excess)} more than hot and warm for the index of its disk"
+        yield Finding(Kind.INDEX_TOO_LARGE, node, text, "raise --warm, or lower --cold")
+    if dropped := status.count("dropped_disk_too_slow"):
+        text = f"the disk of {node} was too slow for {dropped:,} entries since {node} started"
+        advice = "if the number grows: `df` and `iostat -x 1` there"
+        yield Finding(Kind.DROPPED, node, text, advice)
