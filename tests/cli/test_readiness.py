@@ -108,7 +108,7 @@ def test_a_drain_waits_for_the_replicas_of_those_that_stay(run: Run, cluster: Fa
     assert run("node", "drain", "n2", "--wait").code == 0
     cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
     ran = run("node", "drain", "n2", *NOW)
-    assert (ran.code, ran.err) == (5, f"error: not ready after 0 s: n3 {COPYING}\n")
+    assert (ran.code, ran.err) == (5, f"error: not done after 0 s: n3 {COPYING}\n")
 
 
 @pytest.mark.parametrize("drain", ["tier drain n2/cold", "node drain n2"])
@@ -123,7 +123,9 @@ def test_a_drain_that_does_not_end_says_what_it_waits_for(
     tiers = ("cold",) if "cold" in drain else ("hot", "warm", "cold")
     cluster.later = [drained(f"n2/{tier}") for tier in tiers]
     ran = run(*drain.split(), "--wait")
-    assert (ran.code, ran.err) == (0, f"waiting: n3 {COPYING}\n")
+    assert ran.code == 0
+    assert ran.err.startswith("waiting: n2/")
+    assert ran.err.splitlines()[0].endswith(f"n2/cold is DRAINING; n3 {COPYING}")
 
 
 def test_a_drain_names_the_one_that_began_before_it(run: Run) -> None:

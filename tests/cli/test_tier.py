@@ -35,7 +35,7 @@ def test_wait_returns_when_it_is_drained(run: Run, cluster: FakeCluster) -> None
 def test_wait_that_times_out_is_5_and_says_the_state(run: Run) -> None:
     ran = run("tier", "drain", "n2/cold", "--wait", "--timeout", "0")
     assert ran.code == 5
-    assert ran.err == "error: not DRAINED after 0 s: n2/cold is DRAINING\n"
+    assert ran.err == "error: not done after 0 s: n2/cold is DRAINING\n"
 
 
 def test_draining_what_is_drained_is_0_with_wait_too(run: Run, cluster: FakeCluster) -> None:

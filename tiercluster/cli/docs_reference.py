@@ -21,7 +21,7 @@ per line. An error is one line on stderr.
 | exit code | meaning |
 | --- | --- |
 | 0 | done, or found; also when draining an already drained tier |
-| 1 | failed, or `get` found nothing |
+| 1 | failed, also if a command finds that it has not had its effect; or `get` found nothing |
 | 2 | wrong usage, or invalid settings |
 | 3 | no member reachable, or no quorum |
 | 4 | key, node or tier not found |

@@ -12,8 +12,8 @@ from . import proposals, voter
 from .admin_connection import look, look_through, open_admin
 from .cluster_view import node_list_document
 from .exit_codes import Code, Stop
+from .goals import Wish, lacks_of_others
 from .options import json_flag, reach_cluster, wait_flags
-from .readiness import awaited_of_others
 from .rendering import print_json, print_table
 from .session import session_of
 
@@ -122,8 +122,10 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
         if member.state is NodeState.DOWN and not force:
             _check_loses_nothing(look_through(admin), id_)
         command = RemoveNode(node=id_, force=force, **proposals.envelope())  # type: ignore[arg-type]
-        decided = proposals.propose(admin, command, id_)
-        member = proposals.find_member(proposals.map_at(admin, decided.version), id_)
+        decided, tier_map = proposals.achieve(
+            admin, command, proposals.whole_node(id_), Wish.REMOVE
+        )
+    member = proposals.find_member(tier_map, id_)
     already = decided.code == "noop"
     if as_json:
         version = {"version": decided.version, "already": already}
@@ -138,7 +140,7 @@ def _check_loses_nothing(view: View, node: str) -> None:
     are copied. But a removal that ends replication drops the replicas, and with them whatever their
     owners lack."""
     ends_replication = view.map.copies > 1 and len(view.map.present) == LEAST_FOR_COPIES
-    if ends_replication and (lacks := awaited_of_others(view, node)):
+    if ends_replication and (lacks := lacks_of_others(view, node)):
         text = f"values may be lost, as two nodes keep no replicas: {'; '.join(lacks)}"
         raise Stop(Code.REFUSED, f"{text}; try again later, or overrule it with --force")
 

@@ -6,8 +6,9 @@ import getpass
 import socket
 import time
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import click
 
@@ -18,7 +19,6 @@ from tiercluster.tiermap import (
     Command,
     Drain,
     Member,
-    NodeState,
     OutcomeCode,
     Restore,
     Tier,
@@ -27,15 +27,16 @@ from tiercluster.tiermap import (
     TierState,
 )
 
-from .admin_connection import ask_all, not_found, open_admin, up_members
+from .admin_connection import not_found, open_admin
 from .cluster_view import state_of
-from .exit_codes import Code, Stop, tell
+from .exit_codes import Code, Stop
 from .forecast.preview import facts, foreseen
-from .readiness import awaited_of_others, awaited_refills, wait_until_none
+from .goals import Goal, Step, Wish, judge
+from .readiness import wait_until_none
 from .rendering import print_json
 from .session import AdminLike, Invocation
 
-WATCH_S = 1.0  # longest wait for a newer map in one request
+CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and probes succeed
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,63 +115,35 @@ def propose(admin: AdminLike, command: Command, what: str) -> Decided:
             raise Stop(Code.FAILED, f"{what}: {decided.reason}")
 
 
-def wait_for(
-    admin: AdminLike,
-    target: Target,
-    wanted: TierState,
-    version: int,
-    timeout_s: float,
-    clock: Callable[[], float] = time.monotonic,
-) -> TierMap:
-    """Wait for a map in which all these tiers are ``wanted``; exit code 5 reports their states. A
-    map older than ``version`` is ignored: it comes from a member that lags behind the decision."""
-    deadline, told = clock() + timeout_s, ""
-    tier_map = admin.hello()
-    while tier_map.version < version or not _are_all(tier_map, target, wanted):
-        why = _holding_up(admin, tier_map, target) if wanted is TierState.DRAINED else ""
-        left = deadline - clock()
-        if left <= 0:
-            text = f"not {wanted} after {timeout_s:g} s: {described(tier_map, target)}"
-            raise Stop(Code.TIMED_OUT, f"{text}; {why}" if why else text)
-        if why and why != told:
-            tell(f"waiting: {why}")
-        told = why
-        tier_map = admin.watch(tier_map.version, min(left, WATCH_S))
-    return tier_map
+def achieve(
+    admin: AdminLike, command: Command, target: Target, wish: Wish, timeout_s: float = CONFIRM_S
+) -> tuple[Decided, TierMap]:
+    """Propose the command, and return once `goals` finds the wish fulfilled, with the map that
+    shows it; Stop if it is not."""
+    decided = propose(admin, command, target.node if wish is Wish.REMOVE else str(target))
+    goal = Goal(wish, target.node, target.tiers, decided.version, decided.code == OutcomeCode.DONE)
+
+    def missing(view: View) -> tuple[str, ...]:
+        verdict = judge(goal, view)
+        if verdict.step is Step.FAIL:
+            raise Stop(Code.FAILED, "; ".join(verdict.reasons))
+        errors = {ref: failure_of(admin.probe(ref.node, str(ref.tier))) for ref in verdict.probes}
+        failed = (f"{ref} fails its probe: {why}" for ref, why in errors.items() if why)
+        return (*verdict.reasons, *failed)
+
+    wanted = "done" if goal.waits else "confirmed"
+    return decided, wait_until_none(missing, admin, timeout_s, wanted, is_asked_for=goal.waits).map
 
 
-def _holding_up(admin: AdminLike, tier_map: TierMap, target: Target) -> str:
-    """What a drain waits for at the other members."""
-    view = View(tier_map, ask_all(admin, up_members(tier_map)))
-    return "; ".join([*awaited_of_others(view, target.node), *_earlier_drains(tier_map, target)])
-
-
-def _earlier_drains(tier_map: TierMap, target: Target) -> list[str]:
-    """Drains take turns, so that two members do not rely on each other's copies; those of whole
-    nodes come first."""
-    member = find_target(tier_map, target)
-    began = min(member.tier(tier).since_version for tier in target.tiers)
-    return [
-        f"{other.id}/{record.tier} is drained first"
-        for other in tier_map.serving
-        for record in other.tiers
-        if other is not member and not member.is_going and record.state is TierState.DRAINING
-        if other.is_going or record.since_version < began
-    ]
-
-
-def _are_all(tier_map: TierMap, target: Target, wanted: TierState) -> bool:
-    return all(state is wanted for state in states(tier_map, target))
+def failure_of(probed: Mapping[str, Any]) -> str:
+    """Why a probe failed, from its node's report; empty if it succeeded."""
+    why = ": ".join(str(probed[key]) for key in ("failure", "detail") if probed.get(key))
+    return "" if probed.get("ok") else why or "no reason given"
 
 
 def states(tier_map: TierMap, target: Target) -> list[TierState]:
     member = find_target(tier_map, target)
     return [state_of(member, member.tier(tier)) for tier in target.tiers]
-
-
-def described(tier_map: TierMap, target: Target) -> str:
-    pairs = zip(target.refs, states(tier_map, target), strict=True)
-    return ", ".join(f"{ref} is {state}" for ref, state in pairs)
 
 
 def _print_result(tier_map: TierMap, target: Target, decided: Decided, as_json: bool) -> None:
@@ -197,7 +170,8 @@ def drain(
     def make(admin: AdminLike) -> Drain:
         return drain_of(admin, target, force=force)
 
-    _carry_out(session, target, make, TierState.DRAINED, wait_s, as_json)
+    wish = Wish.DRAIN if wait_s is None else Wish.DRAIN_AND_WAIT
+    _carry_out(session, target, make, wish, wait_s, as_json)
 
 
 def drain_of(admin: AdminLike, target: Target, *, force: bool = False) -> Drain:
@@ -212,40 +186,21 @@ def drain_of(admin: AdminLike, target: Target, *, force: bool = False) -> Drain:
 def restore(session: Invocation, target: Target, *, wait_s: float | None, as_json: bool) -> None:
     """`tier restore` and `node restore`."""
     command = Restore(node=target.node, tiers=target.tiers, **envelope())  # type: ignore[arg-type]
-    _carry_out(session, target, lambda _: command, TierState.UP, wait_s, as_json)
+    wish = Wish.RESTORE if wait_s is None else Wish.RESTORE_AND_WAIT
+    _carry_out(session, target, lambda _: command, wish, wait_s, as_json)
 
 
 def _carry_out(
     session: Invocation,
     target: Target,
     make: Callable[[AdminLike], Command],
-    wanted: TierState,
+    wish: Wish,
     wait_s: float | None,
     as_json: bool,
 ) -> None:
-    """Propose, wait for up to ``wait_s`` if given, and print the states."""
+    """Propose, check the result for up to ``wait_s`` if given, and print the states."""
     with open_admin(session) as admin:
         find_target(admin.hello(), target)
-        decided = propose(admin, make(admin), str(target))
-        if wanted is TierState.UP and decided.code == OutcomeCode.NOOP:
-            _check_runs(find_target(admin.hello(), target))
-        if wait_s is None:
-            tier_map = map_at(admin, decided.version)
-        else:
-            until = time.monotonic() + wait_s
-            wait_for(admin, target, wanted, decided.version, wait_s)
-            left_s = max(0.0, until - time.monotonic())
-            tier_map = wait_until_none(awaited_refills, admin, left_s).map
-        _print_result(tier_map, target, decided, as_json)
-
-
-def _check_runs(member: Member) -> None:
-    if member.state is NodeState.DOWN:
-        text = f"{member.id} is DOWN: start it, and its tiers come back with it"
-        raise Stop(Code.FAILED, text)
-
-
-def map_at(admin: AdminLike, version: int) -> TierMap:
-    """The map at ``version`` or newer, or the newest one available after WATCH_S."""
-    tier_map = admin.hello()
-    return tier_map if tier_map.version >= version else admin.watch(tier_map.version, WATCH_S)
+        timeout_s = CONFIRM_S if wait_s is None else wait_s
+        decided, tier_map = achieve(admin, make(admin), target, wish, timeout_s)
+    _print_result(tier_map, target, decided, as_json)

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.node.health.findings import Kind, findings
 from tiercluster.node.health.view import View
 
 from .admin_connection import look_through
@@ -15,26 +14,6 @@ from .exit_codes import Code, Stop, tell
 from .session import AdminLike
 
 AGAIN_S = 0.5  # between two checks, unless the map changes
-UNSETTLED = {
-    Kind.SILENT,
-    Kind.OTHER_VERSION,
-    Kind.NOT_SERVING,
-    Kind.SYNCING,
-    Kind.LACKS_COPIES,
-    Kind.APART,
-    Kind.MOVING,
-}
-
-
-def awaited_refills(view: View) -> list[str]:
-    """The reasons why copies are missing that waiting can bring."""
-    return [one.text for one in findings(view) if one.kind in UNSETTLED]
-
-
-def awaited_of_others(view: View, node: str) -> list[str]:
-    """The reasons why the other members cannot do without the entries of this one."""
-    kinds = UNSETTLED | {Kind.NO_ROOM}
-    return [one.text for one in findings(view) if one.kind in kinds and one.node not in ("", node)]
 
 
 def wait_until_none(

@@ -131,6 +131,8 @@ def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: b
     """Put tiers back: RECOVERING, and UP once probes through the real path succeeded.
 
     Ends a drain, and restarts probing of a tier that is DOWN or latched after too many relapses.
+    A tier that is UP is probed first, and is not called restored if it fails: exit 1, or with
+    --wait exit 5 unless it recovers in time.
 
     \b
     Example:
@@ -173,9 +175,8 @@ def _probed(said: dict[str, Any], ref: TierRef) -> dict[str, Any]:
 
 def _probe_row(probed: dict[str, Any]) -> tuple[object, ...]:
     took_ms = probed.get("took_ms")
-    failure = ": ".join(str(probed[key]) for key in ("failure", "detail") if probed.get(key))
     took = f"{took_ms:.2f}" if isinstance(took_ms, int | float) else "-"
-    return probed["ref"], "ok" if probed["ok"] else "fail", took, failure
+    return probed["ref"], "ok" if probed["ok"] else "fail", took, proposals.failure_of(probed)
 
 
 @tier.command()

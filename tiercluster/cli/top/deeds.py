@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from tiercluster.cli import proposals
 from tiercluster.cli.events import lines_about
 from tiercluster.cli.exit_codes import Stop, advice_on, one_line
+from tiercluster.cli.goals import Wish
 from tiercluster.cli.session import AdminLike
 from tiercluster.cli.tier import explained, summary
 from tiercluster.cluster.errors import TierclusterError
@@ -28,16 +29,17 @@ Deed = Callable[[AdminLike, TierRef], Done]
 
 
 def drain(admin: AdminLike, ref: TierRef) -> Done:
-    command = proposals.drain_of(admin, proposals.Target(ref.node, (ref.tier,)))
-    decided = proposals.propose(admin, command, str(ref))
+    target = proposals.Target(ref.node, (ref.tier,))
+    decided, _ = proposals.achieve(admin, proposals.drain_of(admin, target), target, Wish.DRAIN)
     if decided.code == OutcomeCode.NOOP:
         return Done(f"{ref} is drained already")
     return Done(f"{ref} is being drained (map version {decided.version})")
 
 
 def restore(admin: AdminLike, ref: TierRef) -> Done:
+    target = proposals.Target(ref.node, (ref.tier,))
     command = Restore(node=ref.node, tiers=(ref.tier,), **proposals.envelope())  # type: ignore[arg-type]
-    decided = proposals.propose(admin, command, str(ref))
+    decided, _ = proposals.achieve(admin, command, target, Wish.RESTORE)
     if decided.code == OutcomeCode.NOOP:
         return Done(f"{ref} is in service already")
     return Done(f"{ref} comes back once probes succeed (map version {decided.version})")
@@ -45,10 +47,9 @@ def restore(admin: AdminLike, ref: TierRef) -> Done:
 
 def probe(admin: AdminLike, ref: TierRef) -> Done:
     found = admin.probe(ref.node, str(ref.tier))
-    if found.get("ok"):
-        return Done(f"{ref} works: probed in {found.get('took_ms', 0):.1f} ms")
-    why = ": ".join(str(found[key]) for key in ("failure", "detail") if found.get(key))
-    return Done(f"{ref} does not work: {why}")
+    if why := proposals.failure_of(found):
+        return Done(f"{ref} does not work: {why}")
+    return Done(f"{ref} works: probed in {found.get('took_ms', 0):.1f} ms")
 
 
 def why(admin: AdminLike, ref: TierRef) -> Done:
