@@ -1,0 +1,1 @@
+"""Worlds in which the real commands run, and what they say is compared with what is so."""

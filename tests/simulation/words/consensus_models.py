@@ -1,0 +1,67 @@
+"""What the usual models of the consensus leave out, and a node's status shows."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.simulation.consensus_model import Etcd, Seat
+from tests.simulation.voters_model import ConsensusOfGroups
+from tiercluster.cluster.node_status import decode_status
+from tiercluster.tiermap.raft import Healed, LeaderStatus, Sick
+
+RENEW_S = 0.3
+EARLIER_S = 0.7  # each node notices so much sooner than the one before it
+
+
+class VotersThatReturn(ConsensusOfGroups):
+    """The replica of a voter that follows another member still reports when it hears the leader."""
+
+    def _term_of(self, seat: Seat) -> int:
+        name, leader = seat.voter.name, self.leader
+        is_back = self._may_vote(name) and leader is not None and self._hears(leader, name)
+        return self.term if is_back else super()._term_of(seat)
+
+
+class EtcdWithFollowers(Etcd):
+    """While it is away the nodes follow each other, as `node/workers/map_follower.py` does. They
+    lose it all at once, so there is no newer map to pass on: only what each says of a quorum."""
+
+    def __init__(self, *parts: Any) -> None:
+        super().__init__(*parts)
+        self._asks_at: dict[str, float] = {}  # of the nodes that miss it
+
+    def restarted(self, name: str) -> None:
+        super().restarted(name)
+        self._asks_at.pop(name, None)
+
+    def _stand(self, seat: Seat) -> None:
+        voter, now = seat.voter, self._loop.now
+        if not self._is_running(voter.name):
+            return
+        patience_s = self.fallback_s - EARLIER_S * list(self.seats).index(voter.name)
+        if self._hears_leader(seat):
+            super()._stand(seat)
+            if self._asks_at.pop(voter.name, None) is not None:
+                voter.replica_says(Healed())
+        elif voter.name in self._asks_at:
+            self._ask_another(seat)
+        elif now - seat.heard_at > patience_s:
+            self._asks_at[voter.name] = now
+            seat.told = LeaderStatus(None, False, False, self.term)
+            voter.replica_says(seat.told)
+            voter.replica_says(Sick("etcd cannot be used"))
+
+    def _ask_another(self, seat: Seat) -> None:
+        name = seat.voter.name
+        if self._loop.now < self._asks_at[name]:
+            return
+        self._asks_at[name] = self._loop.now + RENEW_S
+        others = [other for other in self.seats if other != name and self._hears(name, other)]
+        leader, quorum = None, False
+        if others:
+            node: Any = self.seats[others[0]].voter
+            core, now = node.core, node.clock()
+            report = core.reports.report(core._engine.stats(), core._serving.report(now), now)
+            status = decode_status(report)
+            leader, quorum = status.leader, status.quorum
+        seat.voter.replica_says(LeaderStatus(leader, False, quorum, 0))

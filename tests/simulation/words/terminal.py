@@ -1,0 +1,161 @@
+"""An operator's terminal in a simulated world: the real commands and `Admin`, in virtual time.
+
+A command runs outside the loop. Wherever it would block, the world goes on instead.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from itertools import count
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from click.testing import CliRunner
+
+from tests.simulation.checkers import Call
+from tests.simulation.client_model import SimClient
+from tests.simulation.world import World
+from tiercluster.cli import admin_connection, proposals
+from tiercluster.cli.main import cli
+from tiercluster.cli.session import Invocation
+from tiercluster.cluster.client import admin as admin_module
+from tiercluster.cluster.client.admin import Admin
+from tiercluster.cluster.session.operation import Operation
+from tiercluster.cluster.wire import Decided
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import Command
+
+HOST = "terminal"
+STEP_S = 0.005  # between two checks whether a wait is over
+
+# They are loaded on demand, which must not happen while a world has changed the number of slots.
+for _name in ("check", "fault", "node", "status", "tier", "voter"):
+    importlib.import_module(f"tiercluster.cli.{_name}")
+
+
+class Ran(NamedTuple):
+    code: int
+    out: str
+    err: str
+
+
+class Terminal:
+    """``on_call`` is called before and after each request, ``on_pause`` whenever the command has
+    waited or proposed: what it saw until then is of no use to it any more."""
+
+    def __init__(self, world: World) -> None:
+        self._world, self._loop = world, world.loop
+        self._ids = count(1)
+        self._client: SimClient | None = None
+        self._raised: Exception | None = None
+        self.on_call: Callable[[], None] = lambda: None
+        self.on_pause: Callable[[], None] = lambda: None
+
+    def run(self, line: str, seeds: tuple[str, ...]) -> Ran:
+        """Run a command in a new process that knows these addresses."""
+        self._loop.note(HOST, f"$ {line}")
+        with self._process(seeds) as admin:
+            session = Invocation(make_admin=lambda _: nullcontext(admin))
+            result = CliRunner().invoke(cli, line.split(), obj=session)
+        ran = Ran(int(result.exit_code), result.stdout, result.stderr)
+        last = (ran.err or ran.out).splitlines()[-1:]
+        self._loop.note(HOST, f"exit {ran.code} {last}")
+        assert "unexpected" not in ran.err, ran.err
+        assert ran.code != 2 or line.startswith("check"), ran.err
+        return ran
+
+    def look(self, seeds: tuple[str, ...]) -> View:
+        with self._process(seeds) as admin:
+            return admin_connection.look_through(admin)
+
+    @contextmanager
+    def _process(self, seeds: tuple[str, ...]) -> Iterator[Admin]:
+        world = self._world
+        self._client = client = SimClient(self._loop, world.network, world.checkers, HOST, seeds)
+        client.session.client = b"t%7d" % next(self._ids)
+        self.on_pause()
+        try:
+            with self._in_virtual_time():
+                yield _SimAdmin(client, self)
+        finally:
+            client.pause()
+            for connection in [c for c in world.network.connections if c.host is client]:
+                connection.close()
+            if self._raised is not None:  # a command turns any exception into an exit code
+                raise self._raised
+
+    @contextmanager
+    def _in_virtual_time(self) -> Iterator[None]:
+        now = lambda: self._loop.now  # noqa: E731
+        clock = SimpleNamespace(monotonic=now, time=now, sleep=self._sleep)
+        changes: list[tuple[Any, str, object]] = [
+            (admin_module, "call", self._call),
+            (admin_module, "watch", self._watch),
+            (admin_module, "time", clock),
+            (admin_connection, "ThreadPoolExecutor", _one_after_the_other),
+            (proposals, "envelope", self._envelope),
+        ]
+        for name, module in sorted(sys.modules.items()):
+            if name.startswith("tiercluster.cli.") and getattr(module, "time", None) is time:
+                changes.append((module, "time", clock))
+        with ExitStack() as stack:
+            for change in changes:
+                stack.enter_context(patch.object(*change))
+            yield
+
+    def _envelope(self) -> dict[str, str | float]:
+        return {"id": f"cli-{next(self._ids)}", "by": "operator", "time": self._loop.now}
+
+    def _call(self, pool: object, operation: Operation, timeout_s: float) -> None:
+        assert self._client is not None
+        call, ended = Call(HOST, type(operation).__name__, b"-admin"), list[Call]()
+        self.on_call()
+        self._client.begin(operation, call, timeout_s, ended.append)
+        self._go_on(lambda: bool(ended))
+        self.on_call()
+        if call.error is not None:
+            raise call.error
+
+    def _watch(self, session: Any, version: int, until: float) -> None:
+        self._go_on(lambda: session.feed.version > version or self._loop.now >= until)
+
+    def _sleep(self, seconds: float) -> None:
+        until = self._loop.now + seconds
+        self._go_on(lambda: self._loop.now >= until)
+        self.on_pause()
+
+    def _go_on(self, is_over: Callable[[], bool]) -> None:
+        try:
+            while not is_over():
+                self._loop.run(self._loop.now + STEP_S)
+        except Exception as error:
+            self._raised = error
+            raise
+
+
+class _SimAdmin(Admin):
+    def __init__(self, client: SimClient, terminal: Terminal) -> None:
+        self._timeout, self._terminal = admin_connection.CALL_S, terminal
+        pool: Any = SimpleNamespace(take=lambda: client.session, give=lambda session: None)
+        self._pool = pool
+
+    def propose(self, command: Command) -> Decided:
+        try:
+            return super().propose(command)
+        finally:
+            self._terminal.on_pause()
+
+    def watch(self, version: int, timeout: float) -> Any:
+        try:
+            return super().watch(version, timeout)
+        finally:
+            self._terminal.on_pause()
+
+
+def _one_after_the_other(threads: int) -> Any:
+    return nullcontext(SimpleNamespace(map=map))

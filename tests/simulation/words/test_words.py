@@ -1,0 +1,70 @@
+"""Every command beside every fault says only what is so, and the worlds notice one that lies.
+
+TIERCLUSTER_SEEDS=10000 pytest -m slow tests/simulation/words      the long run
+"""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from tests import ROOT
+from tests.harness.seeds import seeds
+from tests.simulation.promises import Violation
+
+from .planted import BUGS, planted
+from .world import COMMANDS, DONE, FAULTS, NAMED, PAIRS, SAID, WELL, WordsWorld, scene_of
+
+MOST = int(os.environ.get("TIERCLUSTER_SEEDS", PAIRS))
+MORE = 10  # worlds with the same command and fault, if the one that found a bug no longer does
+QUICK = ("a restore does not probe", "breakers are not read", "a claim of a quorum is repeated")
+
+
+@pytest.mark.parametrize("seed", seeds(2, MOST))
+def test_what_the_commands_say_is_so(seed: int) -> None:
+    try:
+        WordsWorld(seed).run()
+    except Exception as found:
+        again = f"python -m tests.simulation.words.run {seed} --trace"
+        raise AssertionError(f"seed {seed}: {found}\n{again}") from found
+
+
+def test_the_first_seeds_pair_every_command_with_every_fault() -> None:
+    pairs = {(scene.command, scene.fault) for scene in map(scene_of, range(PAIRS))}
+    assert len(pairs) == len(COMMANDS) * len(FAULTS)
+
+
+def found_in(name: str, seed: int) -> str:
+    with planted(name):
+        try:
+            WordsWorld(seed).run()
+        except Violation as violation:
+            return violation.invariant
+    return ""
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in BUGS]
+)
+def test_a_planted_lie_is_found(name: str) -> None:
+    bug = BUGS[name]
+    tried = range(bug.seed, bug.seed + MORE * PAIRS, PAIRS)
+    seed = next((seed for seed in tried if found_in(name, seed) == bug.found), None)
+    assert seed is not None, f"no world of {list(tried)} finds it"
+    WordsWorld(seed).run()  # else it has found a real one
+
+
+def test_every_invariant_has_a_planted_lie_and_the_docs_name_them_all() -> None:
+    assert {bug.found for bug in BUGS.values()} == {DONE, WELL, NAMED, SAID}
+    text = (ROOT / "docs" / "simulation.md").read_text()
+    rows = [f"| {name} | {bug.found} | {bug.seed} |" for name, bug in BUGS.items()]
+    assert [row for row in rows if row not in text] == []
+
+
+@pytest.mark.slow
+def test_one_seed_is_one_history() -> None:
+    worlds = [WordsWorld(5), WordsWorld(5)]
+    for world in worlds:
+        world.run()
+    assert worlds[0].loop.trace.digest == worlds[1].loop.trace.digest
