@@ -11,7 +11,8 @@ A tier is unavailable when it or its node is not usable; LEFT members do not cou
    So the survivors get at most ``1 / (1 - max_unavailable)`` times their share of the load (1.5
    times by default), however unequal the nodes are.
 3. A drain, which can wait, leaves at least one usable tier of any class in the cluster.
-4. A slow tier is taken out only if no other tier of its class is out (`refusal_of_slow`).
+4. A slow tier is taken out only if no other tier of its class is out, suspect or still being filled
+   (`refusal_of_slow`).
 """
 
 from __future__ import annotations
@@ -79,13 +80,24 @@ class Guard:
 def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
     """The reason to keep a slow tier in service; empty if it may be taken out. A slow tier is
     better than none. So only one of a class is taken out at a time, only while no other of the
-    class is out for any reason, and only if at least two others are left."""
-    out = [node for node in unavailable(tier_map, ref.tier) if node != ref.node]
-    if out:
-        return f"{out[0]}/{ref.tier} is out already; a slow tier stays unless all others are in"
-    if sum(is_available(m, ref.tier) for m in tier_map.members if m.id != ref.node) < SLOW_LEAVES:
+    class is out for any reason, and only if at least two others are left. A member that is still
+    filling counts as out: the slow tier may have the only copies of what it lacks."""
+    others = [member for member in tier_map.present if member.id != ref.node]
+    for member in others:
+        if lack := _lack_of(member, ref.tier):
+            return f"{member.id}/{ref.tier} is {lack}; a slow tier stays unless all others are in"
+    if len(others) < SLOW_LEAVES:
         return f"fewer than {SLOW_LEAVES} other {ref.tier} tiers would be left"
     return ""
+
+
+def _lack_of(member: Member, tier: Tier) -> str:
+    """Why this tier cannot stand in for a slow one; empty if it can."""
+    if not is_available(member, tier):
+        return "out already"
+    if member.tier(tier).suspect:
+        return "failing"
+    return "still being filled" if member.filling else ""
 
 
 def is_available(member: Member, tier: Tier) -> bool:

@@ -28,6 +28,7 @@ from tiercluster.tiermap import (
     TierRef,
     apply,
     outcome_of,
+    refusal_of_slow,
 )
 
 RULES = SlownessSettings()
@@ -38,7 +39,12 @@ def cluster(*nodes: str) -> MapState:
     state = MapState()
     for node in nodes:
         state = apply(state, join(node))
-    return state
+    return filled(state)
+
+
+def filled(state: MapState) -> MapState:
+    members = tuple(replace(member, filling=False) for member in state.map.members)
+    return replace(state, map=replace(state.map, members=members))
 
 
 # --- the meter ----------------------------------------------------------------------------------
@@ -222,6 +228,16 @@ def test_a_slow_tier_stays_while_another_is_out_for_any_reason() -> None:
         state = apply(cluster("n1", "n2", "n3", "n4"), reason)
         command = slow_command(state, "n1")
         assert code(apply(state, command), command) is OutcomeCode.REFUSED
+
+
+@pytest.mark.parametrize("lack", ["still being filled", "failing"])
+def test_a_slow_tier_stays_while_another_is_up_but_cannot_stand_in(lack: str) -> None:
+    tier_map = cluster("n1", "n2", "n3", "n4").map
+    *others, last = tier_map.members
+    cold = replace(last.tier(Tier.COLD), suspect=lack == "failing")
+    last = replace(last, filling=lack != "failing", tiers=(*last.tiers[:2], cold))
+    refusal = refusal_of_slow(replace(tier_map, members=(*others, last)), TierRef("n1", Tier.COLD))
+    assert refusal.startswith(f"n4/cold is {lack}")
 
 
 def test_a_slow_tier_stays_where_fewer_than_two_would_be_left() -> None:
