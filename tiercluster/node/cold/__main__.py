@@ -1,4 +1,4 @@
-"""The cold process: ``python -m tiercluster.node.cold COMMANDS FAULTS MOUNTED DIR``.
+"""The cold process: ``python -m tiercluster.node.cold COMMANDS FAULTS DIR``.
 
 The first two arguments are socket descriptors. Only `node/workers/cold.py` starts it.
 """
@@ -22,9 +22,9 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     keep_free_pages(BUFFER_BYTES)
-    commands, faults, was_mounted, directory = sys.argv[1:]
+    commands, faults, directory = sys.argv[1:]
     ends = socket(fileno=int(commands)), socket(fileno=int(faults))
-    worker = ColdWorker(directory, *ends, was_mounted=was_mounted == "1")
+    worker = ColdWorker(directory, *ends)
     code = 1
     try:
         worker.run()

@@ -42,19 +42,11 @@ class ColdNote:
     fields: tuple[tuple[str, str | int | float], ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class ColdMounted:
-    """Whether the store's directory is a mount point. If it is, a later process must not open it
-    without its disk."""
-
-    is_mount: bool
-
-
-Message = ColdCommand | ColdAnswer | ColdNote | ColdMounted
+Message = ColdCommand | ColdAnswer | ColdNote
 
 _TYPES: tuple[type[Any], ...] = (
     ColdWrite, ColdRead, ColdProbe, ColdOpen, ColdClose, ColdFault, ColdStop,
-    ColdDone, ColdWritten, ColdBlocks, ColdOpened, ColdFailed, ColdDied, ColdNote, ColdMounted,
+    ColdDone, ColdWritten, ColdBlocks, ColdOpened, ColdFailed, ColdDied, ColdNote,
 )  # fmt: skip
 _INDEX = {kind: index for index, kind in enumerate(_TYPES)}
 

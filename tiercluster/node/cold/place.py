@@ -1,4 +1,8 @@
-"""A store's directory: its lock, its identity, its files, and whether it is still there."""
+"""A store's directory: its lock, its identity, its files, and whether it is still there.
+
+Once a disk has been mounted there, an empty file beside the directory says so. From then on no
+process opens the bare mount point, which is on the disk of the Raft journal.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ LOCK_PATIENCE_S = 2.0  # for a killed node's cold process to exit
 OURS = (".blocks", ".new", ".probe")
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
+MOUNTED = ".mounted"  # after the directory's own name
 
 Inode = tuple[int, int]  # device and inode
 
@@ -30,15 +35,15 @@ class ColdDirectory:
     """An open directory, locked for this process. All methods raise OSError."""
 
     def __init__(self, directory: str) -> None:
-        """Creates the directory if there is none."""
+        """Creates the directory if there is none, unless its disk is missing."""
         self._directory = directory
+        _check_mount(directory)
         os.makedirs(directory, exist_ok=True)
         path = os.path.join(directory, NAME)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             _lock(self._fd, path)
             self._inodes = self._look()
-            self.is_mounted = is_mounted(directory)
         except BaseException:
             self.close()
             raise
@@ -87,10 +92,24 @@ def _lock(fd: int, path: str) -> None:
         time.sleep(0.01)
 
 
+def _check_mount(directory: str) -> None:
+    """Remember a disk that is mounted there; FileNotFoundError if one was, and is not now."""
+    note = os.path.abspath(directory) + MOUNTED
+    was_mounted, is_now = os.path.exists(note), is_mounted(directory)
+    if was_mounted and not is_now:
+        raise gone(f"its disk is not mounted; to do without one, remove {note}")
+    if is_now and not was_mounted:
+        os.close(os.open(note, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
+        sync_directory(os.path.dirname(note))
+
+
 def is_mounted(directory: str) -> bool:
-    """Whether the directory is on another file system than its parent."""
+    """Whether the directory exists, and is on another file system than its parent."""
     parent = os.path.dirname(os.path.abspath(directory))
-    return os.stat(directory).st_dev != os.stat(parent).st_dev
+    try:
+        return os.stat(directory).st_dev != os.stat(parent).st_dev
+    except FileNotFoundError:
+        return False
 
 
 def gone(text: str) -> OSError:

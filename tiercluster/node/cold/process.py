@@ -33,7 +33,7 @@ from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
 
-from .frames import LENGTH, ColdFrameReader, ColdMounted, ColdNote, Message, decode, encode
+from .frames import LENGTH, ColdFrameReader, ColdNote, Message, decode, encode
 from .store import ColdStore
 
 CHECK_S = 0.5  # between two checks of the directory
@@ -43,16 +43,13 @@ NAP_S = 0.05  # how often an injected delay checks whether its fault has ended
 class ColdWorker:
     """Works for the node at the other end of the two sockets."""
 
-    def __init__(
-        self, directory: str, commands: socket, faults: socket, *, was_mounted: bool = False
-    ) -> None:
+    def __init__(self, directory: str, commands: socket, faults: socket) -> None:
         self._socket = commands
         self._commands = ColdFrameReader(commands)
         self._fault_socket = faults
         self._fault_orders = ColdFrameReader(faults)
         self._faults = Faults(self._hold_up)
         self._store = ColdStore(directory, self._faults)
-        self._store.was_mounted = was_mounted
         self._packer = Packer()
         self._gone: Failure | None = None
         self._next_check = 0.0
@@ -127,7 +124,6 @@ class ColdWorker:
             case ColdProbe(token):
                 self._finish(token, self._store.probe(), started)
                 self._next_check = 0.0
-                self._tell_mount()
             case ColdOpen():
                 self._open(command, started)
             case ColdClose(token, marker, index):
@@ -167,7 +163,6 @@ class ColdWorker:
             return
         if opened.note:
             self._tell(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
-        self._tell_mount()
         self._tell(ColdOpened(
             command.token, opened.marker, opened.index, self._store.oldest, self._store.size_bytes
         ))  # fmt: skip
@@ -186,9 +181,6 @@ class ColdWorker:
             raise EOFError from error
 
     # --- the directory --------------------------------------------------------------------------
-
-    def _tell_mount(self) -> None:
-        self._tell(ColdMounted(self._store.was_mounted))
 
     def _check_place(self) -> None:
         """Notice a directory that was unmounted or moved away: writes to it would be lost."""

@@ -48,7 +48,6 @@ class ColdStore:
         self._place: ColdDirectory | None = None
         self._identity = (0, 0)
         self._log: BlockLog | None = None  # kept after a close, for reopening
-        self.was_mounted = False
 
     @property
     def oldest(self) -> int:
@@ -72,7 +71,6 @@ class ColdStore:
 
     def _open(self, wipe: bool) -> Opened:
         self._place = there = ColdDirectory(self._directory)
-        self.was_mounted = there.is_mounted
         last, note = (None, "") if wipe else self._last_close(there)
         if last is None:
             self._start_empty(there)
@@ -187,9 +185,8 @@ class ColdStore:
     def _make_present(self) -> None:
         if self._place is not None and self.check() is None:
             return
-        is_there = os.path.isdir(self._directory)
-        if not is_there or (self.was_mounted and not place.is_mounted(self._directory)):
-            raise place.gone(f"{self._directory} is not there, or not mounted")
+        if not os.path.isdir(self._directory):
+            raise place.gone(f"{self._directory} is not there")
         self._open_again()
 
     def _open_again(self) -> None:
@@ -204,7 +201,6 @@ class ColdStore:
         except BaseException:
             self._release()
             raise
-        self.was_mounted = self.was_mounted or there.is_mounted
 
     def _is_same(self, there: ColdDirectory) -> bool:
         try:

@@ -19,14 +19,7 @@ from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, socket, socke
 import structlog
 import zmq
 
-from tiercluster.node.cold.frames import (
-    LENGTH,
-    ColdFrameReader,
-    ColdMounted,
-    ColdNote,
-    decode,
-    encode,
-)
+from tiercluster.node.cold.frames import LENGTH, ColdFrameReader, ColdNote, decode, encode
 from tiercluster.node.cold_messages import (
     UNASKED,
     ColdAnswer,
@@ -58,7 +51,6 @@ class ColdProcess:
         self._poller = poller
         self._link: _Child | None = None
         self._watched = (-1, 0)
-        self._was_mounted = False
         self._unreaped: list[subprocess.Popen[bytes]] = []
 
     def fileno(self) -> int:
@@ -99,8 +91,6 @@ class ColdProcess:
                 match decode(frame):
                     case ColdNote(level, event, fields):
                         getattr(log, level)(event, **dict(fields))
-                    case ColdMounted(is_mount):
-                        self._was_mounted = is_mount
                     case ColdDied(reason):
                         link.last_words = reason  # reported together with the exit code
                     case answer:
@@ -136,7 +126,7 @@ class ColdProcess:
         """Start the process. Blocks for a few milliseconds, until its exec."""
         self._unreaped = [process for process in self._unreaped if process.poll() is None]
         try:
-            return _Child(self._directory, self._was_mounted)
+            return _Child(self._directory)
         except OSError as error:
             log.error("cold_process_not_started", error=str(error))
             return None
@@ -169,7 +159,7 @@ class ColdProcess:
 class _Child:
     """One running process and the sockets to it. OSError if it cannot be started."""
 
-    def __init__(self, directory: Path, was_mounted: bool) -> None:
+    def __init__(self, directory: Path) -> None:
         self._socket, commands = socketpair()
         self._faults, faults = socketpair()
         with commands, faults:
@@ -177,7 +167,7 @@ class _Child:
                 end.setsockopt(SOL_SOCKET, SO_SNDBUF, SOCKET_BYTES)
                 end.setsockopt(SOL_SOCKET, SO_RCVBUF, SOCKET_BYTES)
             try:
-                self.process = _spawn(directory, was_mounted, commands, faults)
+                self.process = _spawn(directory, commands, faults)
             except OSError:
                 self.close()
                 raise
@@ -245,12 +235,10 @@ class _Child:
             self._waiting_bytes -= self._waiting.popleft()
 
 
-def _spawn(
-    directory: Path, was_mounted: bool, commands: socket, faults: socket
-) -> subprocess.Popen[bytes]:
+def _spawn(directory: Path, commands: socket, faults: socket) -> subprocess.Popen[bytes]:
     """Start the process with our own module path, skipping `site`."""
     ends = commands.fileno(), faults.fileno()
-    arguments = (*ends, int(was_mounted), directory.absolute())
+    arguments = (*ends, directory.absolute())
     paths = [path or os.getcwd() for path in sys.path]
     return subprocess.Popen(
         [sys.executable, "-S", "-P", "-m", "tiercluster.node.cold", *map(str, arguments)],

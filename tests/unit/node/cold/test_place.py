@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -68,11 +69,33 @@ def test_another_store_found_in_its_place_is_not_believed(
     assert get(store, 1) is None
 
 
-def test_a_disk_that_should_be_mounted_and_is_not_is_never_opened_below_its_mount_point(
-    store: ColdStore, tmp_path: Path
-) -> None:
-    store.was_mounted = True  # as if another device had been mounted there
+@pytest.fixture
+def unmounted(tmp_path: Path, faults: Faults) -> Path:
+    """The bare mount point of a disk on which an earlier process had its store."""
+    with patch("tiercluster.node.cold.place.is_mounted", return_value=True):
+        earlier = ColdStore(str(tmp_path / "cold"), faults)
+        assert earlier.open(wipe=False) == Opened()
+        earlier.close()
     (tmp_path / "cold").rename(tmp_path / "away")
     (tmp_path / "cold").mkdir()
-    assert kind_of(store.probe()) is FailureKind.GONE
-    assert not list((tmp_path / "cold").iterdir())
+    return tmp_path / "cold"
+
+
+def test_no_later_process_opens_the_mount_point_of_a_disk_that_is_missing(
+    unmounted: Path, faults: Faults
+) -> None:
+    store = ColdStore(str(unmounted), faults)
+    tries = store.open(wipe=False), store.open(wipe=True), store.probe()
+    assert [kind_of(result) for result in tries] == [FailureKind.GONE] * 3
+    assert not list(unmounted.iterdir())
+
+
+def test_the_failure_names_the_file_to_remove_if_there_is_no_disk_any_more(
+    unmounted: Path, faults: Faults
+) -> None:
+    store = ColdStore(str(unmounted), faults)
+    failure = store.probe()
+    assert failure is not None
+    Path(failure.detail.partition("remove ")[2]).unlink()
+    assert store.probe() is None
+    store.close()
