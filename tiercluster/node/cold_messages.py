@@ -38,7 +38,7 @@ class ColdRead:
 @dataclass(frozen=True, slots=True)
 class ColdProbe:
     """Write, read back, verify and delete a probe block through the real path; answered by ColdDone
-    or a failure. Opens a store that is closed."""
+    with the time for writing and reading alone, or a failure. Opens a store that is closed."""
 
     token: int
 

@@ -122,8 +122,7 @@ class ColdWorker:
             case ColdRead():
                 self._read(command, started)
             case ColdProbe(token):
-                self._finish(token, self._store.probe(), started)
-                self._next_check = 0.0
+                self._probe(token, started)
             case ColdOpen():
                 self._open(command, started)
             case ColdClose(token, marker, index):
@@ -154,6 +153,13 @@ class ColdWorker:
         wanted = map(by_number.get, command.numbers)
         parts = self._packer.cut(wanted, command.ordinals, command.heads)
         self._tell(ColdBlocks(command.token, parts, took_s, damaged))
+
+    def _probe(self, token: int, started: float) -> None:
+        failure, self._next_check = self._store.probe(), 0.0
+        if failure is not None:
+            self._finish(token, failure, started)
+        else:
+            self._tell(ColdDone(token, self._store.probed_s))
 
     def _open(self, command: ColdOpen, started: float) -> None:
         opened = self._store.open(wipe=command.wipe)

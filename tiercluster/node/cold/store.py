@@ -7,6 +7,7 @@ empty: data left by a crash is never trusted. A damaged marker is set aside as `
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
@@ -48,6 +49,7 @@ class ColdStore:
         self._place: ColdDirectory | None = None
         self._identity = (0, 0)
         self._log: BlockLog | None = None  # kept after a close, for reopening
+        self.probed_s = 0.0  # how long the last probe took to write and to read
 
     @property
     def oldest(self) -> int:
@@ -165,22 +167,34 @@ class ColdStore:
 
     def probe(self) -> Failure | None:
         """Write, sync, read back, verify and delete a block. A store that is closed, or whose
-        directory was replaced, is reopened first, but never on an empty mount point."""
-        return self._io(self._probe, writes=True)
+        directory was replaced, is reopened first, but never on an empty mount point.
+
+        `probed_s` leaves out the opening and the sync, which no read or write waits for: the figure
+        is compared with theirs, and with their deadline."""
+        self.probed_s = 0.0
+        return self._caught(self._probe)
 
     def _probe(self) -> None:
+        self._timed(lambda: self._faults.before_io(writes=True))
         self._make_present()
         path = os.path.join(self._directory, PROBE)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
-            write_all(fd, PROBE_BYTES, 0)
+            self._timed(lambda: write_all(fd, PROBE_BYTES, 0))
             os.fsync(fd)
             forget(fd)
-            if self._faults.after_read(os.pread(fd, len(PROBE_BYTES), 0)) != PROBE_BYTES:
+            found = self._timed(lambda: os.pread(fd, len(PROBE_BYTES), 0))
+            if self._faults.after_read(found) != PROBE_BYTES:
                 raise Damaged("the probe block is corrupt")
         finally:
             os.close(fd)
             os.unlink(path)
+
+    def _timed(self, work: Callable[[], T]) -> T:
+        started = time.monotonic()
+        result = work()
+        self.probed_s += time.monotonic() - started
+        return result
 
     def _make_present(self) -> None:
         if self._place is not None and self.check() is None:

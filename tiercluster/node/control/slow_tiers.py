@@ -2,7 +2,7 @@
 
     SLOW --two peers, none of the class out--> TierFailed proposed until the map shows it
          --otherwise--> logged once, and used as before
-    taken out --a probe within twice the threshold--> comes back as after any outage
+    taken out --a probe within the threshold--> comes back as after any outage
               --a slower probe--> that probe has failed
 
 Pure and level-triggered. The shard uses the tier until the map says DOWN.
@@ -32,8 +32,6 @@ from tiercluster.tiermap import (
 
 from .proposals import Desire
 from .slowness import Slow, Slowness
-
-PROBE_SHARE = 2.0  # times the threshold: a probe writes, syncs, reads and deletes
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,11 +66,8 @@ class SlowTiers:
         """The tier that our command has taken out, with the evidence; None if it took out none."""
         if not isinstance(command, TierFailed) or not command.is_slow:
             return None
-        slow = self._wanted.get(command.ref.tier)
-        if outcome.code is not OutcomeCode.DONE or slow is None:
-            return None
-        self._limits[slow.tier] = PROBE_SHARE * slow.bar_s
-        return slow.tier, command.evidence
+        is_done = outcome.code is OutcomeCode.DONE and command.ref.tier in self._wanted
+        return (command.ref.tier, command.evidence) if is_done else None
 
     # --- decisions ------------------------------------------------------------------------------
 
@@ -90,14 +85,21 @@ class SlowTiers:
         self._told |= refusals
         self.found += len(findings)
         self.refused += sum(bool(f.refusal) for f in findings)
-        me = tier_map.member(self._node)
-        for tier in list(self._limits):
-            if me is None or me.tier(tier).is_usable:
-                del self._limits[tier]
-            else:
-                bar_s = PROBE_SHARE * self._slowness.bar_s(tier_map, tier, now)
-                self._limits[tier] = max(self._limits[tier], bar_s)
+        self._update_limits(tier_map, now)
         return findings
+
+    def _update_limits(self, tier_map: TierMap, now: float) -> None:
+        """The evidence in the map has the threshold, so a restart does not forget it."""
+        me = tier_map.member(self._node)
+        for record in me.tiers if me is not None else ():
+            tier = record.tier
+            if record.is_usable:
+                self._limits.pop(tier, None)
+            elif tier in self._limits or record.reason.startswith(SLOW):
+                bar_ms = dict(record.evidence).get("bar_ms")
+                then_s = bar_ms / 1000 if isinstance(bar_ms, float) else 0.0
+                now_s = self._slowness.bar_s(tier_map, tier, now)
+                self._limits[tier] = max(self._limits.get(tier, 0.0), then_s, now_s)
 
     def _refusal(self, slow: Slow, tier_map: TierMap) -> str:
         if not self._settings.eject:

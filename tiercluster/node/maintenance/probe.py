@@ -24,7 +24,9 @@ from tiercluster.tiermap import TIERS, Tier
 
 PROBE_KEY = b"\xfeprobe"  # no wire key begins like this
 PROBE_VALUE = bytes(range(256)) * 4
+SYNC_S = 2.0  # for a probe to open the store and to sync, on top of the deadline of an operation
 
+_LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
 _BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
 _WRONG = Failure(FailureKind.CORRUPT, "the probe read back something else")
 
@@ -56,7 +58,7 @@ class Probes:
         if place == COLD:
             self._queue.serve(
                 ColdProbe, lambda outcome, at: self._cold_probed(token, outcome, at), now,
-                self._deadline_s,
+                self._deadline_s + SYNC_S,
             )  # fmt: skip
         elif place == HOT:
             self._end(place, token, _probe_hot(self._store.hot), 0.0, now)
@@ -66,6 +68,8 @@ class Probes:
 
     def _cold_probed(self, token: int | None, outcome: Answered, now: float) -> None:
         match outcome:
+            case ColdDone(_, took_s) if took_s > self._deadline_s:
+                self._end(COLD, token, _LATE, took_s, now)
             case ColdDone(_, took_s):
                 self._recovery.write_succeeded(COLD)
                 self._end(COLD, token, None, took_s, now)

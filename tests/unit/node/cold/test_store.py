@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -253,3 +255,20 @@ def restart(disk: Ext4Disk) -> None:
     disk.cut_power()
     disk.unplug()
     disk.plug_in()
+
+
+def test_a_probe_is_timed_like_a_write_and_a_read_which_wait_for_no_sync(
+    store: ColdStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+
+    def slow(call: Callable[..., object], seconds: float, *arguments: object) -> object:
+        clock.now += seconds
+        return call(*arguments)
+
+    monkeypatch.setattr("tiercluster.node.cold.store.time", clock)
+    for name, seconds in (("pwrite", 1.0), ("pread", 2.0), ("fsync", 80.0)):
+        monkeypatch.setattr(os, name, partial(slow, getattr(os, name), seconds))
+    store.close()
+    assert store.probe() is None
+    assert store.probed_s == 3.0

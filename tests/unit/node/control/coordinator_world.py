@@ -60,7 +60,7 @@ class World:
     that are heard unless they are silent."""
 
     def __init__(self, *others: str, state: MapState | None = None, cold: ColdReady = OPEN,
-                 leads: LeaderStatus = LEADS) -> None:  # fmt: skip
+                 leads: LeaderStatus = LEADS, token: str = "t") -> None:  # fmt: skip
         self.state = state or MapState()
         for node in others:
             self.state = apply(self.state, join(node))
@@ -74,7 +74,9 @@ class World:
         self.logs: list[Log] = []
         self.other_actions: list[Action] = []
         ids = count()
-        self.node = Coordinator(SETTINGS, "t", lambda: f"id-{next(ids)}", lambda: 0.5, self.now)
+        self.node = Coordinator(
+            SETTINGS, token, lambda: f"{token}-{next(ids)}", lambda: 0.5, self.now
+        )
         self.tell(Applied(self.state))
         self.tell(leads)
         self.tell(cold)

@@ -280,10 +280,14 @@ def test_a_slow_tier_is_taken_out_with_the_figures_and_keeps_its_data() -> None:
     assert world.of(TierRecovered)[-1].keep
 
 
-def test_a_probe_that_is_slow_does_not_bring_it_back() -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_probe_that_is_slow_does_not_bring_it_back(restarts: bool) -> None:
     world = World("n2", "n3")
     tell_paces(world, SICK, FAST, FAST)
-    for took_s, health in ((0.061, Health.DOWN), (0.059, Health.UP)):
+    if restarts:
+        world = World(state=world.state, token="later")
+        world.others = ["n2", "n3"]
+    for took_s, health in ((0.031, Health.DOWN), (0.029, Health.UP)):
         for _ in range(400):
             orders, world.orders = world.orders, []
             for order in orders:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import World, alone, inject, only
-from tiercluster.node.cold_messages import UNASKED, ColdFailed, ColdProbe
+from tiercluster.node.cold_messages import UNASKED, ColdDone, ColdFailed, ColdProbe
 from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.maintenance.probe import SYNC_S
 from tiercluster.node.messages import DrainDone, Probed, ProbeDenied, TierTripped
 from tiercluster.tiermap import TIERS, AdminState, Tier
 
@@ -103,10 +104,24 @@ def test_a_probe_of_cold_ends_also_when_nobody_answers() -> None:
     world.cold.silent = True
     world.shard.probe(Tier.COLD, world.now)
     world.run()
-    world.tick(0.3)
+    world.tick(0.3 + SYNC_S)
     first, second = world.reported(Probed)
     assert first.failure is None  # type: ignore[union-attr]
     assert second.failure.kind is FailureKind.TIMEOUT  # type: ignore[union-attr]
+
+
+@pytest.mark.parametrize(("took_s", "failure"), [(0.24, None), (0.26, FailureKind.TIMEOUT)])
+def test_a_probe_may_wait_for_its_sync_but_writes_and_reads_within_their_deadline(
+    took_s: float, failure: FailureKind | None
+) -> None:
+    world = World()
+    world.hold_cold = True
+    probe(world)
+    world.tick(SYNC_S)
+    world.shard.cold_answer(ColdDone(world.cold_waiting[0].token, took_s), world.now)
+    world.run()
+    (probed,) = world.reported(Probed)
+    assert (probed.failure and probed.failure.kind) == failure
 
 
 def test_a_disk_that_spoils_its_reads_is_left_though_it_takes_all_writes() -> None:
@@ -221,7 +236,7 @@ def test_a_probe_that_nobody_answers_wedges_nothing() -> None:
     world.tick(1.0)
     for _ in range(3):
         probe(world)
-        world.tick(0.3)  # the deadline of an operation
+        world.tick(0.3 + SYNC_S)
         world.tick(1.1)
     failures = [r.failure.kind for r in world.reported(Probed)]  # type: ignore[union-attr]
     assert failures == [FailureKind.TIMEOUT] * 3
