@@ -143,6 +143,8 @@ class ColdModel:
                 return self._write(command, took_s)
             case ColdRead():
                 return self._read(command, took_s)
+            case ColdProbe(token, is_routine=True):
+                return self._done(token, self._failure(writes=True, reads=True), took_s)
             case ColdProbe(token):
                 return self._probe(token, took_s)
             case ColdOpen(token, wipe):

@@ -21,7 +21,8 @@ SMALL_TIER_BYTES = 18_000  # a handful of entries: everything moves all the time
 # Times are shorter than by default where they only make a world last longer. The detector's are
 # those of the product.
 RECOVERY = RecoverySettings(probe_interval_s=0.1, successes=2, stable_s=0.3, hold_down_s=0.8,
-                            hold_down_max_s=2.0, attempt_timeout_s=1.0)  # fmt: skip
+                            hold_down_max_s=2.0, attempt_timeout_s=1.0,
+                            routine_probe_s=600.0)  # fmt: skip
 
 # In every eighth world members compare their disks, and call one slow soon.
 HASTY = SlownessSettings(factor=1.5, floor_s=0.0015, pace_window_s=0.5, sustain_s=0.6, samples=2)

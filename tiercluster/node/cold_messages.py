@@ -38,9 +38,12 @@ class ColdRead:
 @dataclass(frozen=True, slots=True)
 class ColdProbe:
     """Write, read back, verify and delete a probe block through the real path; answered by ColdDone
-    with the time for writing and reading alone, or a failure. Opens a store that is closed."""
+    with the time for writing and reading alone, or a failure. Opens a store that is closed.
+    ``is_routine``: for a store in use. It opens nothing and waits for no sync, as that would hold up
+    the commands behind it."""
 
     token: int
+    is_routine: bool = False
 
 
 @dataclass(frozen=True, slots=True)

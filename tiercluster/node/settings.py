@@ -33,8 +33,9 @@ class TierSettings:
 
 @dataclass(frozen=True, slots=True)
 class RecoverySettings:
-    """How a tier returns to service after a failure."""
+    """When tiers are probed, and how one returns to service after a failure."""
 
+    routine_probe_s: float = 10.0  # between probes of a tier that is in use
     probe_interval_s: float = 0.5
     successes: int = 3
     stable_s: float = 1.0
@@ -50,6 +51,8 @@ class RecoverySettings:
             raise ValueError("successes must be at least 1: nothing comes back without a probe")
         if self.hold_down_s <= 0 or self.latch_window_s <= 0:
             raise ValueError("hold_down_s and latch_window_s must be above 0")
+        if self.routine_probe_s <= 0:
+            raise ValueError("routine_probe_s must be above 0")
 
 
 @dataclass(frozen=True, slots=True)

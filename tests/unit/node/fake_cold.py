@@ -49,8 +49,8 @@ class FakeCold:
 
     def _failure(self, command: ColdCommand) -> Failure | None:
         is_read = isinstance(command, ColdRead)
-        is_closed = self.closed and not isinstance(command, ColdOpen | ColdProbe)
-        if is_closed:
+        opens = isinstance(command, ColdOpen | ColdProbe) and not is_routine(command)
+        if self.closed and not opens:
             return Failure(FailureKind.GONE)
         if self.failing in (FailureKind.NO_SPACE, FailureKind.READ_ONLY):
             return Failure(self.failing) if not is_read or self.unreadable else None
@@ -101,6 +101,10 @@ class FakeCold:
         """The state that the next process receives."""
         self.closed = False
         return ColdOpened(0, self.marker, self.index, self.oldest, self.size_bytes)
+
+
+def is_routine(command: ColdCommand) -> bool:
+    return isinstance(command, ColdProbe) and command.is_routine
 
 
 def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> bytes | None:

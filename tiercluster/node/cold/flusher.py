@@ -33,6 +33,10 @@ class Flusher:
         self._error: OSError | None = None
         self._is_running = False
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._is_running
+
     def check(self) -> None:
         """Raise the error of a lost write, once."""
         with self._changed:
@@ -52,9 +56,13 @@ class Flusher:
 
     def finish(self) -> None:
         """Wait until everything is on disk."""
+        self.wait()
+        self.check()
+
+    def wait(self) -> None:
+        """Wait until it has no file open, whatever has become of the data."""
         with self._changed:
             self._changed.wait_for(lambda: not self._is_running)
-        self.check()
 
     def _run(self) -> None:
         """Flush until the queue is empty."""

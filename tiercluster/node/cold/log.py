@@ -46,7 +46,12 @@ class BlockLog:
     """The blocks in ``directory``. All methods but `find` raise OSError if the disk is faulty."""
 
     def __init__(
-        self, directory: str, seed: int, faults: Faults, segments: Sequence[Segment] = ()
+        self,
+        directory: str,
+        seed: int,
+        faults: Faults,
+        segments: Sequence[Segment] = (),
+        flusher: Flusher | None = None,
     ) -> None:
         self._directory = directory
         self._seed = seed
@@ -58,7 +63,7 @@ class BlockLog:
         self._size = sum(segment.end for segment in segments)
         self._serial = segments[-1].serial + 1 if segments else 1
         self._open: dict[int, int] = {}  # descriptors by serial, oldest first
-        self._flusher = Flusher()
+        self._flusher = flusher or Flusher()
         self._unsynced = 0  # bytes at the end of the newest segment
 
     @property

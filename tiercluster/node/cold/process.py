@@ -121,6 +121,8 @@ class ColdWorker:
                 self._write(command, started)
             case ColdRead():
                 self._read(command, started)
+            case ColdProbe(token, is_routine=True):
+                self._finish(token, self._gone or self._store.probe_in_use(), started)
             case ColdProbe(token):
                 self._probe(token, started)
             case ColdOpen():

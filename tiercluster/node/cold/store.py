@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -21,6 +22,7 @@ from . import clean, place
 from .blocks import Block, Damaged, Segment, stored_bytes
 from .clean import CleanClose
 from .disk import forget
+from .flusher import Flusher
 from .log import BlockLog, check_files
 from .place import ColdDirectory
 
@@ -49,6 +51,7 @@ class ColdStore:
         self._place: ColdDirectory | None = None
         self._identity = (0, 0)
         self._log: BlockLog | None = None  # kept after a close, for reopening
+        self._flusher = Flusher()
         self.probed_s = 0.0  # how long the last probe took to write and to read
 
     @property
@@ -102,7 +105,9 @@ class ColdStore:
     def _start(self, there: ColdDirectory, store: int, segments: Sequence[Segment]) -> None:
         self._identity = store, _random()
         there.name(*self._identity)
-        self._log = BlockLog(self._directory, store, self._faults, segments)
+        with suppress(OSError):  # of a store that is no more
+            self._flusher.check()
+        self._log = BlockLog(self._directory, store, self._faults, segments, self._flusher)
 
     def close(self, marker: tuple[str, int] | None = None, index: bytes = b"") -> Failure | None:
         """Flush and close; with ``marker``, a restart may trust the stored data."""
@@ -177,12 +182,30 @@ class ColdStore:
     def _probe(self) -> None:
         self._timed(lambda: self._faults.before_io(writes=True))
         self._make_present()
+        self._write_and_read(_sync_now)
+
+    def probe_in_use(self) -> Failure | None:
+        """Read the store's identity from the disk, and probe without waiting for the sync. As with
+        any write, a sync that fails is the failure of the next one."""
+        return self._io(self._probe_in_use, writes=True)
+
+    def _probe_in_use(self) -> None:
+        self._look()
+        self._write_and_read(self._sync_later)
+
+    def _sync_later(self, fd: int) -> None:
+        try:
+            self._flusher.check()
+        finally:
+            if self._flusher.is_idle:
+                self._flusher.add(fd, 0, len(PROBE_BYTES), is_last=True)
+
+    def _write_and_read(self, sync: Callable[[int], None]) -> None:
         path = os.path.join(self._directory, PROBE)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             self._timed(lambda: write_all(fd, PROBE_BYTES, 0))
-            os.fsync(fd)
-            forget(fd)
+            sync(fd)
             found = self._timed(lambda: os.pread(fd, len(PROBE_BYTES), 0))
             if self._faults.after_read(found) != PROBE_BYTES:
                 raise Damaged("the probe block is corrupt")
@@ -243,6 +266,12 @@ class ColdStore:
             return Failure(FailureKind.CORRUPT, str(damage))
         except OSError as error:
             return from_oserror(error)
+
+
+def _sync_now(fd: int) -> None:
+    """Afterwards a read comes from the disk."""
+    os.fsync(fd)
+    forget(fd)
 
 
 def _random() -> int:

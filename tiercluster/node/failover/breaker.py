@@ -57,9 +57,9 @@ class _Bucket:
 
 class Breaker:
     """Opens on ``trip_failures`` failures if they are ``trip_rate`` of all calls in ``window_s``,
-    or if they come in a row: earlier successes say nothing about a tier that has just died. Reads
-    and writes are also judged separately: successful writes say nothing about a disk that corrupts
-    what is read from it, and successful reads say nothing about a full one.
+    or if they come in a row, however far apart: earlier successes say nothing about a tier that has
+    just died. Reads and writes are also judged separately: successful writes say nothing about a
+    disk that corrupts what is read from it, and successful reads say nothing about a full one.
 
     The window is counted in BUCKETS steps and may be up to one step shorter, never longer.
     """
@@ -133,7 +133,7 @@ class Breaker:
         failures, calls = self._tally()
         shares = [*zip(failures, calls, strict=True), (sum(failures), sum(calls))]
         by_rate = any(failed >= max(enough, rate * of) for failed, of in shares)
-        return by_rate or min(sum(failures), sum(self._in_a_row)) >= enough
+        return by_rate or sum(self._in_a_row) >= enough
 
     def trip(self, now: float, kind: FailureKind) -> bool:
         """Open at once, whatever the window says, because no operation can succeed any more (the

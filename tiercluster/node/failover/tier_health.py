@@ -37,6 +37,7 @@ class LocalTier:
     was_seen_out: bool = False  # some map since then showed it not UP
     closed_generation: int | None = None  # the generation whose drain has ended
     is_read_only: bool = False  # serves what it holds, takes nothing new
+    is_doubted: bool = False  # until `routine_probes` has taken note
 
     @property
     def is_barred(self) -> bool:
@@ -67,6 +68,8 @@ class LocalTier:
             if self._is_back(record, self.tripped_in):
                 self.tripped_in = None
                 self.breaker.reset(now)
+                # A join makes a tier usable without any probe, even if its store did not open.
+                self.is_doubted = not self.was_seen_out
 
     def _is_back(self, record: TierRecord, then: TierRecord) -> bool:
         if record.health is not Health.UP or record.suspect:
@@ -135,8 +138,10 @@ class TierHealth:
         self.tiers[place].breaker.record_success(now, breaker_epoch, is_write=is_write)
 
     def failed(self, place: int, failure: Failure, now: float, *, is_write: bool = False) -> None:
-        """Count a failure. If it opens the breaker, stop using the tier and tell control."""
+        """Count a failure, and have the tier probed. If it opens the breaker, stop using the tier
+        and tell control."""
         tier_health = self.tiers[place]
+        tier_health.is_doubted |= failure.counts
         if tier_health.breaker.record_failure(now, failure.kind, is_write=is_write):
             self._trip(tier_health, failure, now)
 

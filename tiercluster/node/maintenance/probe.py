@@ -60,11 +60,8 @@ class Probes:
                 ColdProbe, lambda outcome, at: self._cold_probed(token, outcome, at), now,
                 self._deadline_s + SYNC_S,
             )  # fmt: skip
-        elif place == HOT:
-            self._end(place, token, _probe_hot(self._store.hot), 0.0, now)
         else:
-            failure = _probe_warm(self._store.packed.warm, self._store.packed.packer)
-            self._end(place, token, failure, 0.0, now)
+            self._end(place, token, probe_memory(self._store, place), 0.0, now)
 
     def _cold_probed(self, token: int | None, outcome: Answered, now: float) -> None:
         match outcome:
@@ -82,12 +79,20 @@ class Probes:
         self, place: int, token: int | None, failure: Failure | None, took_s: float, now: float
     ) -> None:
         tier_health = self._store.tier_health.tiers[place]
+        tier_health.is_doubted |= failure is not None and failure.counts
         if token is not None:
             tier_health.breaker.probe_result(token, failure is None, now)
         if place == COLD and tier_health.closed_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
             self._queue.close_store(now)
         self._effects.control(Probed(TIERS[place], failure, took_s))
+
+
+def probe_memory(store: EntryStore, place: int) -> Failure | None:
+    """Probe hot or warm, which answer at once."""
+    if place == HOT:
+        return _probe_hot(store.hot)
+    return _probe_warm(store.packed.warm, store.packed.packer)
 
 
 def _probe_hot(tier: HotTier) -> Failure | None:

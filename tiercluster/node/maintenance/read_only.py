@@ -45,7 +45,7 @@ class ReadOnlyProber:
             self._ask(lambda token: ColdRead(token, ()), self._read, now)
         elif now >= self._probe_at:
             self._probe_at = now + self._interval_s
-            self._ask(ColdProbe, self._probed, now)
+            self._ask(lambda token: ColdProbe(token, is_routine=True), self._probed, now)
 
     def _ask(self, command: Callable[[int], ColdCommand], finish: Finish, now: float) -> None:
         self._is_asking = True

@@ -57,6 +57,7 @@ from tiercluster.node.maintenance.cold_adoption import ColdAdoption
 from tiercluster.node.maintenance.drain import Drains
 from tiercluster.node.maintenance.probe import Probes
 from tiercluster.node.maintenance.read_only import ReadOnlyProber
+from tiercluster.node.maintenance.routine_probes import RoutineProbes
 from tiercluster.node.maintenance.shutdown import Shutdown
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ShardStats
@@ -125,6 +126,7 @@ class ShardEngine:
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
         self.locks = LockRequests(settings.id, store.directory, self._peers)
         self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
+        self._routine = RoutineProbes(store, self._queue, self._recovery, settings)
         self._sweep = ExpirySweep(store)
         self._drains = Drains(
             self.view, store, self._tiering, self._writer, self._queue, self.sender,
@@ -258,7 +260,7 @@ class ShardEngine:
                 self._purge.is_ready or self._second_chance.is_needed or self._tiering.is_overfull
             )
             and (self._refill.is_idle and not self._receiver.is_asking)
-            and self._drains.is_idle
+            and (self._drains.is_idle and self._routine.is_idle)
         )
         return not is_idle or self._stopping.is_begun
 
@@ -293,6 +295,8 @@ class ShardEngine:
         self._recovery.tick(now)
         self._readonly.tick(now)
         self._queue.tick(now)
+        if not self._stopping.is_begun:
+            self._routine.tick(now)
         self._store.watch_tiers()
         self._reads.tick(now)
         self._purge.tick(now)
@@ -328,6 +332,7 @@ class ShardEngine:
         """Move hot and warm to cold, then close the store with a clean marker; see `StopServing`.
         No requests may follow."""
         self._second_chance.is_stopped = True
+        self._routine.stop()
         self._stopping.begin(now, grace_s, is_last)
 
     @property

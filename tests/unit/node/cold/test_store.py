@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -272,3 +273,26 @@ def test_a_probe_is_timed_like_a_write_and_a_read_which_wait_for_no_sync(
     store.close()
     assert store.probe() is None
     assert store.probed_s == 3.0
+
+
+def test_a_probe_of_a_store_in_use_waits_for_no_sync_and_tells_of_one_that_failed(
+    store: ColdStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_end, syncs = threading.Event(), list[int]()
+
+    def fsync(fd: int) -> None:
+        syncs.append(fd)
+        may_end.wait()
+        raise OSError(errno.EIO, "lost")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    assert [store.probe_in_use() for _ in range(3)] == [None] * 3
+    may_end.set()
+    store._flusher.wait()
+    assert len(syncs) == 1, "syncs pile up behind one that hangs"
+    assert kind_of(store.probe_in_use()) is FailureKind.IO_ERROR
+
+
+def test_a_probe_of_a_store_in_use_opens_nothing(store: ColdStore) -> None:
+    store.close()
+    assert kind_of(store.probe_in_use()) is FailureKind.GONE
