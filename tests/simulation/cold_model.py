@@ -16,9 +16,11 @@ from tiercluster.node.cold_messages import (
     ColdBlocks,
     ColdClose,
     ColdCommand,
+    ColdDied,
     ColdDone,
     ColdFailed,
     ColdFault,
+    ColdKill,
     ColdOpen,
     ColdOpened,
     ColdProbe,
@@ -73,11 +75,14 @@ class ColdModel:
         self._is_open = False
         self._is_known = False  # its contents belong to this process
         self._is_dead = False
-        self._count = 0
+        self._count = self._kills = 0
         self.longest = 0
 
     def command(self, command: ColdCommand) -> bool:
         """False if the inbox is full."""
+        if isinstance(command, ColdKill):
+            self._kill()
+            return True
         if len(self.waiting) >= INBOX_LIMIT or self._is_dead:
             return False
         if isinstance(command, ColdFault):
@@ -88,6 +93,17 @@ class ColdModel:
         self.longest = max(self.longest, len(self.waiting))
         self.resume()
         return True
+
+    def _kill(self) -> None:
+        """The next command starts another process."""
+        self.waiting.clear()
+        self._is_busy = self._is_open = self._is_known = False
+        self._kills += 1
+        self._loop.after(0.0, self._tell, ColdDied("killed"))
+
+    @property
+    def holds_files(self) -> bool:
+        return self._is_open
 
     def die(self) -> None:
         self._is_dead = True
@@ -103,7 +119,7 @@ class ColdModel:
         took_s = self._service_s() + self._moved_bytes(command) / self._disk.bytes_per_s
         if self._slow_close_s and isinstance(command, ColdClose):
             took_s += self._loop.uniform(0.0, self._slow_close_s)
-        self._loop.after(took_s, self._finish, command, began)
+        self._loop.after(took_s, self._finish, command, began, self._kills)
 
     def _service_s(self) -> float:
         took_s = self._loop.uniform(*SERVICE_S)
@@ -122,8 +138,8 @@ class ColdModel:
             case _:
                 return 0
 
-    def _finish(self, command: ColdCommand, began: float) -> None:
-        if self._is_dead:
+    def _finish(self, command: ColdCommand, began: float, kills: int) -> None:
+        if self._is_dead or kills != self._kills:
             return
         if not self._is_running():  # a stopped process does not go on; `resume` comes later
             self._is_busy = False
@@ -151,7 +167,7 @@ class ColdModel:
                 return self._open(token, wipe, took_s)
             case ColdClose():
                 return self._close(command, took_s)
-            case ColdFault() | ColdStop():
+            case ColdFault() | ColdStop() | ColdKill():
                 return None
 
     def _failure(self, *, writes: bool, reads: bool = False) -> Failure | None:

@@ -39,8 +39,8 @@ class ColdRead:
 class ColdProbe:
     """Write, read back, verify and delete a probe block through the real path; answered by ColdDone
     with the time for writing and reading alone, or a failure. Opens a store that is closed.
-    ``is_routine``: for a store in use. It opens nothing and waits for no sync, as that would hold up
-    the commands behind it."""
+    ``is_routine``: for a store in use. It opens nothing and waits for no sync, as that would hold
+    up the commands behind it."""
 
     token: int
     is_routine: bool = False
@@ -82,7 +82,16 @@ class ColdStop:
     """End the process."""
 
 
-ColdCommand = ColdWrite | ColdRead | ColdProbe | ColdOpen | ColdClose | ColdFault | ColdStop
+@dataclass(frozen=True, slots=True)
+class ColdKill:
+    """End the process at once, whatever it waits for; answered by ColdDied."""
+
+    token: int
+
+
+ColdCommand = (
+    ColdWrite | ColdRead | ColdProbe | ColdOpen | ColdClose | ColdFault | ColdStop | ColdKill
+)
 
 # --- cold -> shard ------------------------------------------------------------------------------
 

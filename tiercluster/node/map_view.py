@@ -35,6 +35,12 @@ class MapView:
         self._encoded = b""
 
     @property
+    def is_of_predecessor(self) -> bool:
+        """Whether the map still shows an earlier process of this node. It may be long outdated: a
+        starting node applies all maps in its log."""
+        return self.me is not None and self.me.process == self.predecessor != ""
+
+    @property
     def encoded(self) -> bytes:
         """The map in its wire format, encoded at most once."""
         self._encoded = self._encoded or encode_map(self.map)

@@ -115,12 +115,12 @@ class TierRecord:
         match self.admin, self.health:
             case AdminState.OUT, _:
                 return TierState.DRAINED
+            case AdminState.DRAINING, _:
+                return TierState.DRAINING
             case _, Health.DOWN:
                 return TierState.DOWN
             case _, Health.RECOVERING:
                 return TierState.RECOVERING
-            case AdminState.DRAINING, _:
-                return TierState.DRAINING
             case _:
                 return TierState.UP
 

@@ -10,9 +10,11 @@ from tiercluster.node.cold_messages import (
     ColdBlocks,
     ColdClose,
     ColdCommand,
+    ColdDied,
     ColdDone,
     ColdFailed,
     ColdFault,
+    ColdKill,
     ColdOpen,
     ColdOpened,
     ColdProbe,
@@ -44,6 +46,9 @@ class FakeCold:
 
     def do(self, command: ColdCommand) -> ColdAnswer | None:
         self.log.append(command)
+        if isinstance(command, ColdKill):
+            self.closed = True
+            return ColdDied("killed")
         answer = self._do(command)
         return None if self.silent else answer
 

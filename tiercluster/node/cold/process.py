@@ -21,6 +21,7 @@ from tiercluster.node.cold_messages import (
     ColdDone,
     ColdFailed,
     ColdFault,
+    ColdKill,
     ColdOpen,
     ColdOpened,
     ColdProbe,
@@ -129,7 +130,7 @@ class ColdWorker:
                 self._open(command, started)
             case ColdClose(token, marker, index):
                 self._finish(token, self._store.close(marker, index), started)
-            case ColdFault() | ColdStop():
+            case ColdFault() | ColdStop() | ColdKill():
                 raise ValueError(f"{type(command).__name__} is unexpected here")
             case _:
                 assert_never(command)

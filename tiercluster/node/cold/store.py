@@ -110,11 +110,11 @@ class ColdStore:
         self._log = BlockLog(self._directory, store, self._faults, segments, self._flusher)
 
     def close(self, marker: tuple[str, int] | None = None, index: bytes = b"") -> Failure | None:
-        """Flush and close; with ``marker``, a restart may trust the stored data."""
-        if self._place is None:
-            return None
-        failure = self._caught(lambda: self._flush(marker, index))
+        """Flush and close; with ``marker``, a restart may trust the stored data. No file is open
+        afterwards, even if it fails."""
+        failure = self._caught(lambda: self._flush(marker, index)) if self._place else None
         self._release()
+        self._flusher.wait()
         return failure
 
     def _flush(self, marker: tuple[str, int] | None, index: bytes) -> None:

@@ -10,22 +10,24 @@ and once it is its turn, this node no longer says that it is whole.
 
 A closed tier is neither read nor written until the map shows another generation, or shows the tier
 in service with the same one: then the drain was cancelled just as it ended. DrainDone is repeated
-until the map shows the tier out, so a lost proposal does no harm.
+until the map shows the tier out, so a lost proposal does no harm. A tier that the map has drained
+without this node, while it was DOWN, is closed in the same way.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.node.cold_messages import ColdClose, ColdOpen
+from tiercluster.node.cold_messages import ColdClose, ColdKill, ColdOpen
 from tiercluster.node.effects import Effects
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import Answered, ColdQueue
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
-from tiercluster.node.failures import Failure
+from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import DrainDone
 from tiercluster.node.replication.sender import ReplicationSender
@@ -38,6 +40,8 @@ DRAIN_BYTES_PER_S = 32 * 2**20
 DRAIN_STEP_BYTES = 2**20  # at most, per tick
 TELL_AGAIN_S = 2.0
 FORGET_A_TICK = 2000  # entries left behind
+
+_NOT_CARRIED_OUT = FailureKind.TIMEOUT, FailureKind.SHED
 
 
 @dataclass(slots=True)
@@ -87,7 +91,7 @@ class Drains:
         """Begin the drains that the map asks for, and drop those that it has ended. While the whole
         node is drained, its tiers keep everything until other nodes have it."""
         me = self._view.me
-        is_needed = me is not None and me.is_going
+        is_needed = self._view.is_of_predecessor or (me is not None and me.is_going)
         for place, tier_health in enumerate(self._tier_health.tiers):
             record = tier_health.record
             if record is None or record.admin is not AdminState.DRAINING or is_needed:
@@ -113,6 +117,8 @@ class Drains:
         self._is_forgetting = False
         for tier_health, place in zip(self._tier_health.tiers, range(len(TIERS)), strict=True):
             if tier_health.closed_generation is None:
+                if self._tier_health.is_drained(place) and not self._view.is_of_predecessor:
+                    self._let_go(place, lambda at: None, now)
                 continue
             if self._is_forgotten(place):
                 self._reopen_if_called_off(place, now)
@@ -184,20 +190,26 @@ class Drains:
     def _close(self, drain: _Drain, now: float) -> None:
         drain.is_closing = True
         drain.left_behind, drain.counts = self._store.count(drain.place), self._count()
-        self._store.abandon(drain.place)
-        self._tier_health.close(drain.place)
-        self._store.watch_tiers()
-        if drain.place == COLD:
-            self._close_store(drain, now)
-        else:
-            self._tell(drain, now)
+        self._let_go(drain.place, partial(self._tell, drain), now)
 
-    def _close_store(self, drain: _Drain, now: float) -> None:
+    def _let_go(self, place: int, then: Callable[[float], None], now: float) -> None:
+        self._store.abandon(place)
+        self._tier_health.close(place)
+        self._store.watch_tiers()
+        if place == COLD:
+            self._close_store(then, now)
+        else:
+            then(now)
+
+    def _close_store(self, then: Callable[[float], None], now: float) -> None:
         """Empty the store before closing it, so that its data stays invisible if the disk comes
-        back."""
+        back. A process that hangs at the disk lets go of its files only when it ends."""
 
         def closed(outcome: Answered, now: float) -> None:
-            self._tell(drain, now)
+            if isinstance(outcome, Failure) and outcome.kind in _NOT_CARRIED_OUT:
+                self._queue.serve(ColdKill, lambda outcome, at: then(at), now)
+            else:
+                then(now)
 
         self._queue.serve(lambda token: ColdOpen(token, wipe=True), _ignore, now)
         self._queue.serve(ColdClose, closed, now)

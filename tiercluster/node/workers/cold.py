@@ -27,6 +27,7 @@ from tiercluster.node.cold_messages import (
     ColdDied,
     ColdFailed,
     ColdFault,
+    ColdKill,
     ColdOpen,
     ColdProbe,
     ColdStop,
@@ -197,6 +198,10 @@ class _Child:
         """False if there is no room."""
         if isinstance(command, ColdFault):
             return self._tell_fault(command)
+        if isinstance(command, ColdKill):
+            self.last_words = "it did not close its store in time"
+            self.process.kill()
+            return True
         if self._is_full() and not isinstance(command, ColdStop):
             return False
         frame = encode(command)

@@ -64,8 +64,6 @@ def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
     return replace(
         record,
         health=Health.DOWN,
-        # Nothing can be read from it any more, so its drain is over.
-        admin=AdminState.OUT if record.admin is AdminState.DRAINING else record.admin,
         suspect=False,
         reason=command.reason,
         evidence=command.evidence,
@@ -156,7 +154,7 @@ def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
         return replace(record, reason=FORCED)
     if record.admin is not AdminState.IN:
         return record
-    if member.state is NodeState.UP and record.health is Health.UP:
+    if member.state is NodeState.UP:  # even a failed tier is DRAINED only once it is closed
         admin, reason = AdminState.DRAINING, FORCED if command.force else "drain requested"
     else:
         admin, reason = AdminState.OUT, "drain requested; nothing there could be read"
@@ -200,7 +198,8 @@ def _restore(record: TierRecord, member: Member) -> TierRecord:
     match record.admin, record.health:
         case AdminState.OUT, _:
             return _put_back(record, Health.RECOVERING, record.generation + 1)
-        case AdminState.DRAINING, _ if member.handed_over:  # it may be closed by now
+        case AdminState.DRAINING, health if member.handed_over or health is not Health.UP:
+            # It may be closed by now.
             return _put_back(record, Health.RECOVERING, record.generation + 1)
         case AdminState.DRAINING, health:
             return _put_back(record, health, record.generation)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -296,3 +297,13 @@ def test_a_probe_of_a_store_in_use_waits_for_no_sync_and_tells_of_one_that_faile
 def test_a_probe_of_a_store_in_use_opens_nothing(store: ColdStore) -> None:
     store.close()
     assert kind_of(store.probe_in_use()) is FailureKind.GONE
+
+
+def test_a_close_waits_for_the_files_that_an_earlier_store_is_still_syncing(
+    store: ColdStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits = Mock()
+    monkeypatch.setattr(store._flusher, "wait", waits)
+    store._release()  # as after an open that failed
+    assert store.close() is None
+    waits.assert_called_once()

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.unit.node.shard_world import World, fill, only
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
+from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.messages import DrainDone, Probed
 from tiercluster.tiermap import TIERS, AdminState, Tier
 
@@ -27,6 +30,42 @@ def test_a_drained_cold_store_is_emptied_and_closed_before_it_is_said(is_alone: 
     assert world.cold.closed
     assert world.cold.blocks == {}
     assert world.get("k") == (None if is_alone else b"v")
+
+
+@pytest.mark.parametrize("admin", [AdminState.DRAINING, AdminState.OUT])
+def test_so_is_one_that_has_failed_or_was_drained_while_its_node_was_down(
+    admin: AdminState,
+) -> None:
+    world = only(Tier.COLD)
+    world.store("k", b"v")
+    world.fail(Tier.COLD)
+    world.set_tier(Tier.COLD, admin=admin)
+    world.tick()
+    assert (world.cold.closed, world.cold.blocks) == (True, {})
+    assert len(world.reported(DrainDone)) == (admin is AdminState.DRAINING)
+
+
+def test_a_process_that_does_not_close_its_store_is_killed_before_the_drain_ends() -> None:
+    world = World()
+    world.hold_cold = True
+    world.set_tier(Tier.COLD, admin=AdminState.DRAINING)
+    world.tick()
+    world.tick(SERVICE_DEADLINE_S)
+    assert not world.reported(DrainDone)
+    world.cold_waiting.rotate()  # a kill does not wait for its turn
+    world.release_cold()
+    assert world.cold.closed
+    assert world.reported(DrainDone)
+
+
+@pytest.mark.parametrize("admin", [AdminState.DRAINING, AdminState.OUT])
+def test_a_drain_from_before_a_restart_does_not_empty_the_store(admin: AdminState) -> None:
+    world = World()
+    me, other = world.map.members
+    world.map = replace(world.map, members=(replace(me, incarnation="boot-0#1"), other))
+    world.set_tier(Tier.COLD, admin=admin)
+    world.tick(0.1, 3)
+    assert world.cold.log == []
 
 
 def test_a_probe_of_a_drained_cold_tier_leaves_its_store_closed() -> None:

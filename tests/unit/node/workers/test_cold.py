@@ -22,6 +22,7 @@ from tiercluster.node.cold_messages import (
     ColdDone,
     ColdFailed,
     ColdFault,
+    ColdKill,
     ColdOpen,
     ColdOpened,
     ColdProbe,
@@ -188,6 +189,15 @@ def test_a_killed_process_is_told_and_a_probe_starts_another(shard: Shard) -> No
     assert isinstance(read, ColdBlocks)
     assert read.blocks == (None,)
     assert isinstance(shard.ask(write(7, 4)), ColdWritten)
+
+
+def test_a_kill_does_not_wait_for_the_commands_before_it(shard: Shard) -> None:
+    assert shard.cold.pid is not None
+    os.kill(shard.cold.pid, signal.SIGSTOP)
+    shard.tell(write(2, 1), ColdKill(3))
+    died = shard.next()
+    assert isinstance(died, ColdDied)
+    assert died.reason.endswith("it did not close its store in time")
 
 
 def test_what_it_said_before_its_death_is_heard(shard: Shard) -> None:
