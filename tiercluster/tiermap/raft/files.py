@@ -15,6 +15,8 @@ from typing import Any
 from tiercluster.files import sync_directory, write_all
 from tiercluster.tiermap.encoding import cbor
 
+from .reserve import with_reserve
+
 _SEAL = struct.Struct("<4sI")
 
 
@@ -32,20 +34,24 @@ def wrote(path: Path, error: OSError) -> JournalError:
 
 def replace_durably(path: Path, data: bytes, fsync: bool = True) -> None:
     """Replace the file with ``data``, fully or not at all; JournalError if it cannot be written."""
-    beside = path.with_name(path.name + ".new")
     try:
-        fd = os.open(beside, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        try:
-            write_all(fd, data, 0)
-            if fsync:
-                os.fsync(fd)
-        finally:
-            os.close(fd)
-        os.rename(beside, path)
-        if fsync:
-            sync_directory(path.parent)
+        with_reserve(path.parent, lambda: _replace(path, data, fsync))
     except OSError as error:
         raise wrote(path, error) from error
+
+
+def _replace(path: Path, data: bytes, fsync: bool) -> None:
+    beside = path.with_name(path.name + ".new")
+    fd = os.open(beside, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    try:
+        write_all(fd, data, 0)
+        if fsync:
+            os.fsync(fd)
+    finally:
+        os.close(fd)
+    os.rename(beside, path)
+    if fsync:
+        sync_directory(path.parent)
 
 
 def seal(magic: bytes, body: bytes) -> bytes:

@@ -37,6 +37,7 @@ from .files import (
     replace_durably,
     wrote,
 )
+from .reserve import refill_reserve, with_reserve
 from .vote import Vote, read_vote, write_vote
 
 log = logging.getLogger(__name__)
@@ -191,6 +192,11 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return self._vote.commit
 
     def onOneSecondTimer(self) -> None:
+        self._keep_hint()
+        if self._fsync:
+            refill_reserve(self._path.parent)
+
+    def _keep_hint(self) -> None:
         if self._hint_is_dirty:
             self.sync()  # the hint must not be durable before the entries that it refers to
             self._keep(self._vote)
@@ -208,7 +214,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         """Flush, unless the disk has failed, and close."""
         try:
             if self._broken is None:
-                self.onOneSecondTimer()
+                self._keep_hint()
                 self.sync()
         finally:
             self._close()
@@ -218,7 +224,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
     def _write(self, data: bytes) -> None:
         self._check()
         try:
-            write_all(self._fd, data, self._end)
+            with_reserve(self._path.parent, lambda: write_all(self._fd, data, self._end))
         except OSError as error:
             raise self._failed(error) from error
 
@@ -231,7 +237,8 @@ class Journal(JournalInterface):  # type: ignore[misc]
             fd = os.open(beside, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             try:
                 # The whole file is durable before the rename, so each record may say so.
-                write_all(fd, b"".join(_record(entry, end) for entry in kept), 0)
+                data = b"".join(_record(entry, end) for entry in kept)
+                with_reserve(self._path.parent, lambda: write_all(fd, data, 0))
                 if self._fsync:
                     os.fsync(fd)
                     # A snapshot that was just renamed must not be lost along with the old entries.
