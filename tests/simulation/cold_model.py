@@ -26,6 +26,7 @@ from tiercluster.node.cold_messages import (
     ColdProbe,
     ColdRead,
     ColdStop,
+    ColdTrim,
     ColdWrite,
     ColdWritten,
 )
@@ -157,6 +158,8 @@ class ColdModel:
         match command:
             case ColdWrite():
                 return self._write(command, took_s)
+            case ColdTrim(token, capacity_bytes):
+                return self._write(ColdWrite(token, (), capacity_bytes), took_s)
             case ColdRead():
                 return self._read(command, took_s)
             case ColdProbe(token, is_routine=True):

@@ -24,6 +24,14 @@ class ColdWrite:
 
 
 @dataclass(frozen=True, slots=True)
+class ColdTrim:
+    """Evict the oldest blocks down to ``capacity_bytes``; answered by ColdWritten."""
+
+    token: int
+    capacity_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class ColdRead:
     """Read blocks or, with ``ordinals``, one entry from each (`Packer.cut`); answered by
     ColdBlocks. ``heads``: without their values. Without numbers it only tests that the disk can be
@@ -90,7 +98,15 @@ class ColdKill:
 
 
 ColdCommand = (
-    ColdWrite | ColdRead | ColdProbe | ColdOpen | ColdClose | ColdFault | ColdStop | ColdKill
+    ColdWrite
+    | ColdTrim
+    | ColdRead
+    | ColdProbe
+    | ColdOpen
+    | ColdClose
+    | ColdFault
+    | ColdStop
+    | ColdKill
 )
 
 # --- cold -> shard ------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from tiercluster.cluster.routing.ring import slot_of
@@ -20,6 +21,7 @@ from tiercluster.node.cold_messages import (
     ColdProbe,
     ColdRead,
     ColdStop,
+    ColdTrim,
     ColdWrite,
     ColdWritten,
 )
@@ -37,6 +39,7 @@ class FakeCold:
 
     blocks: dict[int, bytes] = field(default_factory=dict)
     failing: FailureKind | None = None
+    room_bytes: float = math.inf  # that other files leave
     silent: bool = False
     unreadable: bool = False
     closed: bool = False
@@ -57,6 +60,9 @@ class FakeCold:
         opens = isinstance(command, ColdOpen | ColdProbe) and not is_routine(command)
         if self.closed and not opens:
             return Failure(FailureKind.GONE)
+        takes_room = isinstance(command, ColdProbe) or getattr(command, "blocks", ())
+        if takes_room and self.size_bytes >= self.room_bytes:
+            return Failure(FailureKind.NO_SPACE)
         if self.failing in (FailureKind.NO_SPACE, FailureKind.READ_ONLY):
             return Failure(self.failing) if not is_read or self.unreadable else None
         if self.failing is FailureKind.CORRUPT:
@@ -75,6 +81,8 @@ class FakeCold:
                 while self.size_bytes > capacity:
                     del self.blocks[min(self.blocks)]
                 return ColdWritten(token, self.oldest, self.size_bytes, 0.001)
+            case ColdTrim(token, capacity):
+                return self._do(ColdWrite(token, (), capacity))
             case ColdRead(token, numbers, ordinals, heads):
                 if self.failing is FailureKind.CORRUPT and numbers:
                     damaged = Failure(FailureKind.CORRUPT)

@@ -25,6 +25,7 @@ from tiercluster.node.cold_messages import (
     ColdProbe,
     ColdRead,
     ColdStop,
+    ColdTrim,
     ColdWrite,
     ColdWritten,
 )
@@ -45,7 +46,7 @@ class ColdNote:
 Message = ColdCommand | ColdAnswer | ColdNote
 
 _TYPES: tuple[type[Any], ...] = (
-    ColdWrite, ColdRead, ColdProbe, ColdOpen, ColdClose, ColdFault, ColdStop,
+    ColdWrite, ColdTrim, ColdRead, ColdProbe, ColdOpen, ColdClose, ColdFault, ColdStop,
     ColdDone, ColdWritten, ColdBlocks, ColdOpened, ColdFailed, ColdDied, ColdNote,
 )  # fmt: skip
 _INDEX = {kind: index for index, kind in enumerate(_TYPES)}

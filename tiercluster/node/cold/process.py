@@ -27,6 +27,7 @@ from tiercluster.node.cold_messages import (
     ColdProbe,
     ColdRead,
     ColdStop,
+    ColdTrim,
     ColdWrite,
     ColdWritten,
 )
@@ -120,6 +121,8 @@ class ColdWorker:
         match command:
             case ColdWrite():
                 self._write(command, started)
+            case ColdTrim(token, capacity_bytes):
+                self._write(ColdWrite(token, (), capacity_bytes), started)
             case ColdRead():
                 self._read(command, started)
             case ColdProbe(token, is_routine=True):

@@ -4,15 +4,20 @@ asked --its breaker is closed--> under way --> Probed
       --half-open, none is under way--> under way, counted by the breaker --> Probed
       --half-open, one is under way--> the result of that one is the answer
       --open--> ProbeDenied: not now
+
+A cold tier that is out and finds its disk full keeps its blocks for GIVE_BACK_AFTER_S: they may be
+the only copies, and the space may come back. Then each probe that fails costs it a tenth of them.
 """
 
 from __future__ import annotations
 
 from tiercluster.node.cold_messages import ColdDone, ColdProbe
 from tiercluster.node.effects import Effects
+from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import Answered, ColdQueue
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.failover.recovery import Recovery
+from tiercluster.node.failover.recovery_table import shrunk_capacity
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import Probed, ProbeDenied
 from tiercluster.node.settings import NodeSettings
@@ -25,6 +30,7 @@ from tiercluster.tiermap import TIERS, Tier
 PROBE_KEY = b"\xfeprobe"  # no wire key begins like this
 PROBE_VALUE = bytes(range(256)) * 4
 SYNC_S = 2.0  # for a probe to open the store and to sync, on top of the deadline of an operation
+GIVE_BACK_AFTER_S = 30.0  # as long as a refill waits for a tier that is out
 
 _LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
 _BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
@@ -33,10 +39,17 @@ _WRONG = Failure(FailureKind.CORRUPT, "the probe read back something else")
 
 class Probes:
     def __init__(
-        self, store: EntryStore, queue: ColdQueue, recovery: Recovery, settings: NodeSettings,
+        self,
+        store: EntryStore,
+        queue: ColdQueue,
+        writer: BlockWriter,
+        recovery: Recovery,
+        settings: NodeSettings,
         effects: Effects,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._queue = queue
+        self._writer = writer
+        self._full_since: float | None = None  # of the probes in a row that found no space
         self._recovery = recovery
         self._store = store
         self._deadline_s = settings.cold.deadline_s
@@ -64,6 +77,7 @@ class Probes:
             self._end(place, token, probe_memory(self._store, place), 0.0, now)
 
     def _cold_probed(self, token: int | None, outcome: Answered, now: float) -> None:
+        self._give_back(isinstance(outcome, Failure) and outcome.kind is FailureKind.NO_SPACE, now)
         match outcome:
             case ColdDone(_, took_s) if took_s > self._deadline_s:
                 self._end(COLD, token, _LATE, took_s, now)
@@ -74,6 +88,15 @@ class Probes:
                 self._end(COLD, token, outcome, self._deadline_s, now)
             case _:
                 self._end(COLD, token, _BUSY, 0.0, now)
+
+    def _give_back(self, is_full: bool, now: float) -> None:
+        size_bytes = self._store.packed.disk.size_bytes
+        if not is_full or self._store.tier_health.tiers[COLD].is_readable:
+            self._full_since = None
+        elif self._full_since is None:
+            self._full_since = now
+        elif size_bytes and now >= self._full_since + GIVE_BACK_AFTER_S:
+            self._writer.trim(shrunk_capacity(size_bytes), now)
 
     def _end(
         self, place: int, token: int | None, failure: Failure | None, took_s: float, now: float

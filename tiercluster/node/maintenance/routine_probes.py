@@ -15,10 +15,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from tiercluster.node.cold_messages import ColdProbe
+from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import Answered, ColdQueue
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.failover.recovery import Recovery, Trial
-from tiercluster.node.failover.recovery_table import TRIPS_AT_ONCE
+from tiercluster.node.failover.recovery_table import TRIPS_AT_ONCE, Strategy
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import COLD
@@ -43,11 +44,17 @@ class _Watch:
 
 class RoutineProbes:
     def __init__(
-        self, store: EntryStore, queue: ColdQueue, recovery: Recovery, settings: NodeSettings
+        self,
+        store: EntryStore,
+        queue: ColdQueue,
+        writer: BlockWriter,
+        recovery: Recovery,
+        settings: NodeSettings,
     ) -> None:
         self._store = store
         self._tier_health = store.tier_health
         self._queue = queue
+        self._writer = writer
         self._recovery = recovery
         self._limits = settings.hot, settings.warm, settings.cold
         self._interval_s = settings.recovery.routine_probe_s
@@ -102,6 +109,8 @@ class RoutineProbes:
     def _is_evidence(self, place: int, failure: Failure, now: float) -> bool:
         """Apply the remedy, if there is one; return whether the failure counts against the tier."""
         if failure.kind in _HAVE_STRATEGY:
-            self._recovery.failed(place, failure, now, Trial(is_write=True))
+            strategy = self._recovery.failed(place, failure, now, Trial(is_write=True))
+            if place == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
+                self._writer.trim(self._store.packed.disk.capacity, now)
         is_degraded = self._tier_health.tiers[place].is_read_only
         return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
