@@ -201,6 +201,8 @@ class ColdModel:
             if not self._is_known:
                 self._disk.blocks.clear()
             self._is_open, self._is_known, self._disk.marker = True, True, None
+        if failure is None:
+            return ColdDone(token, took_s, not self._disk.blocks)
         return self._done(token, failure, took_s)
 
     def _write(self, write: ColdWrite, took_s: float) -> ColdAnswer:

@@ -114,8 +114,11 @@ ColdCommand = (
 
 @dataclass(frozen=True, slots=True)
 class ColdDone:
+    """``is_empty``: a probe found no block in the store."""
+
     token: int
     took_s: float
+    is_empty: bool = False
 
 
 @dataclass(frozen=True, slots=True)

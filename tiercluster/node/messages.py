@@ -48,6 +48,7 @@ class Probed:
     tier: Tier
     failure: Failure | None  # None: it succeeded
     took_s: float
+    is_emptied: bool = False  # the entries that the tier had are gone
 
 
 @dataclass(frozen=True, slots=True)

@@ -91,7 +91,7 @@ class FakeCold:
                 return ColdBlocks(token, parts, 0.001)
             case ColdProbe(token):
                 self.closed = False
-                return ColdDone(token, 0.001)
+                return ColdDone(token, 0.001, not self.blocks)
             case ColdOpen(token, wipe):
                 if wipe:
                     self.blocks.clear()

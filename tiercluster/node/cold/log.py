@@ -124,6 +124,7 @@ class BlockLog:
             del self.segments[0]
             self._by_number.remove(oldest)
             self._firsts.remove(oldest.first)
+        self._unsynced = min(self._unsynced, self._size)
 
     def _segment_for(self, blocks: Sequence[Block], size: int, capacity_bytes: int) -> Segment:
         """The newest segment, or a new one if it is full, or has higher numbers."""

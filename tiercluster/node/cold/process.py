@@ -165,7 +165,7 @@ class ColdWorker:
         if failure is not None:
             self._finish(token, failure, started)
         else:
-            self._tell(ColdDone(token, self._store.probed_s))
+            self._tell(ColdDone(token, self._store.probed_s, not self._store.size_bytes))
 
     def _open(self, command: ColdOpen, started: float) -> None:
         opened = self._store.open(wipe=command.wipe)

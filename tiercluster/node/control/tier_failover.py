@@ -5,7 +5,7 @@ Level-triggered: every tick returns each difference again until the map shows it
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tiercluster.node.failover.recovery_table import (
     AttemptResult,
@@ -152,6 +152,8 @@ class TierFailover:
 
     def probed(self, report: Probed, now: float, jitter: float, too_slow: str = "") -> None:
         """``too_slow``: why a successful probe counts as failed, else empty."""
+        if report.is_emptied and (trip := self._trips.get(report.tier)):
+            trip.report = replace(trip.report, keeps_data=False)
         failure = report.failure
         text = too_slow if failure is None else brief(f"{failure.kind}: {failure.detail}", 200)
         self.prober.probed(report.tier, text, now, jitter)

@@ -79,11 +79,14 @@ class Probes:
     def _cold_probed(self, token: int | None, outcome: Answered, now: float) -> None:
         self._give_back(isinstance(outcome, Failure) and outcome.kind is FailureKind.NO_SPACE, now)
         match outcome:
-            case ColdDone(_, took_s) if took_s > self._deadline_s:
-                self._end(COLD, token, _LATE, took_s, now)
-            case ColdDone(_, took_s):
-                self._recovery.write_succeeded(COLD)
-                self._end(COLD, token, None, took_s, now)
+            case ColdDone(_, took_s, is_empty):
+                is_emptied = is_empty and self._store.packed.disk.size_bytes > 0
+                if is_emptied:  # another disk, or another process: the slots need a refill
+                    self._store.abandon(COLD)
+                failure = _LATE if took_s > self._deadline_s else None
+                if failure is None:
+                    self._recovery.write_succeeded(COLD)
+                self._end(COLD, token, failure, took_s, now, is_emptied)
             case Failure():
                 self._end(COLD, token, outcome, self._deadline_s, now)
             case _:
@@ -99,7 +102,13 @@ class Probes:
             self._writer.trim(shrunk_capacity(size_bytes), now)
 
     def _end(
-        self, place: int, token: int | None, failure: Failure | None, took_s: float, now: float
+        self,
+        place: int,
+        token: int | None,
+        failure: Failure | None,
+        took_s: float,
+        now: float,
+        is_emptied: bool = False,
     ) -> None:
         tier_health = self._store.tier_health.tiers[place]
         tier_health.is_doubted |= failure is not None and failure.counts
@@ -108,7 +117,7 @@ class Probes:
         if place == COLD and tier_health.closed_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
             self._queue.close_store(now)
-        self._effects.control(Probed(TIERS[place], failure, took_s))
+        self._effects.control(Probed(TIERS[place], failure, took_s, is_emptied))
 
 
 def probe_memory(store: EntryStore, place: int) -> Failure | None:

@@ -195,3 +195,11 @@ def test_a_python_without_nonblocking_reads_finds_the_same_blocks(
     monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
     log.append([(1, b"one"), (2, b"two")], ROOM)
     assert log.read([2, 1]) == ([b"two", b"one"], "")
+
+
+def test_a_log_that_was_trimmed_to_nothing_goes_on(log: BlockLog) -> None:
+    log.append([(1, bytes(2**19))], 2**30)
+    log.append([], 0)
+    log.append([(2, bytes(2**20))], 2**30)
+    log.finish()
+    assert (log.oldest, log.find(1)) == (2, None)

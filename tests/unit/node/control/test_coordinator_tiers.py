@@ -102,6 +102,14 @@ def test_a_damaged_tier_comes_back_empty(kind: FailureKind) -> None:
     assert (world.tier().health, world.tier().generation) == (Health.UP, 2)
 
 
+def test_nor_does_the_map_say_that_data_is_kept_on_a_disk_that_came_back_empty() -> None:
+    world = World("n2", "n3")
+    world.trip()
+    world.tell(Probed(Tier.COLD, None, 0.001, is_emptied=True))
+    world.answer_probes(5)
+    assert (world.tier().health, world.tier().reason) == (Health.UP, "probes succeeded")
+
+
 def test_a_sick_tier_stays_down() -> None:
     world = World("n2", "n3")
     world.trip()

@@ -66,3 +66,14 @@ def test_or_everything_if_that_is_not_enough() -> None:
     world.cold.room_bytes = 0
     assert probe(world, int(GIVE_BACK_AFTER_S) + 60).failure
     assert (world.cold.blocks, counter(world, "tier_lost")) == ({}, ENTRIES)
+
+
+def test_a_disk_that_comes_back_empty_leaves_its_slots_incomplete() -> None:
+    world = with_entries_on_disk()
+    world.fail(Tier.COLD)
+    assert not probe(world).is_emptied
+    world.cold.blocks.clear()
+    assert probe(world).is_emptied
+    world.recover(Tier.COLD, keep=True)
+    assert world.shard._store.completeness.incomplete
+    assert counter(world, "tier_lost") == ENTRIES

@@ -27,6 +27,7 @@ from tiercluster.node.cold_messages import (
     ColdOpened,
     ColdProbe,
     ColdRead,
+    ColdTrim,
     ColdWrite,
     ColdWritten,
 )
@@ -189,6 +190,11 @@ def test_a_killed_process_is_told_and_a_probe_starts_another(shard: Shard) -> No
     assert isinstance(read, ColdBlocks)
     assert read.blocks == (None,)
     assert isinstance(shard.ask(write(7, 4)), ColdWritten)
+
+
+def test_a_probe_finds_the_store_empty_once_it_has_been_trimmed_to_nothing(shard: Shard) -> None:
+    answers = shard.ask(write(2, 1), ColdProbe(3)), shard.ask(ColdTrim(4, 0), ColdProbe(5))
+    assert [isinstance(done, ColdDone) and done.is_empty for done in answers] == [False, True]
 
 
 def test_a_kill_does_not_wait_for_the_commands_before_it(shard: Shard) -> None:
