@@ -1,0 +1,277 @@
+"""The runbooks of docs/operations.md about disks, each from its broken state, on real mounts."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from itertools import cycle, islice
+from pathlib import Path
+
+import pytest
+
+from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.lab.preload import Call, SickDisk
+from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
+from tests.harness.process import PATIENCE_S
+from tiercluster.node.maintenance.probe import GIVE_BACK_AFTER_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.root]
+
+SMALL = {"hot": "1MiB", "warm": "1MiB", "cold": "32MiB"}
+SOON = {"TIERCLUSTER_RECOVERY_ROUTINE_PROBE_S": "1"}
+WAIT = "--wait", "--timeout", str(PATIENCE_S)
+REF = "n2/cold"
+BATCH = 100
+
+
+class Site(ClusterUnderTest):
+    """Three nodes with values on their disks. Nobody uses them but the test."""
+
+    def __init__(self, directory: Path, **env: str) -> None:
+        super().__init__(directory, sizes=SMALL, env=SOON | env)
+        self.values = {f"k{number}": os.urandom(4000) for number in range(2000)}
+        self.cold = self.data("n2") / "cold"
+
+    def start_all(self) -> None:
+        super().start_all()
+        self.do("status", *WAIT)
+        with self.client() as client:
+            for keys in self._batches():
+                assert client.set_many({key: self.values[key] for key in keys}) == []
+
+    def _batches(self) -> Iterator[list[str]]:
+        keys = list(self.values)
+        return (keys[at : at + BATCH] for at in range(0, len(keys), BATCH))
+
+    def do(self, *arguments: str) -> str:
+        done = self.order(*arguments)
+        assert done.code == 0, f"{' '.join(arguments)}: {done.out}{done.err}"
+        return done.out
+
+    def shows(self, text: str, *arguments: str) -> bool:
+        done = self.cli(*arguments)
+        return text in done.out + done.err
+
+    def is_down(self, reason: str) -> None:
+        self.wait_state(REF, "DOWN")
+        assert reason in self.do("tier", "why", REF)
+        assert self.cli("doctor").code != 0
+
+    def found(self) -> int:
+        """How many values can be read; each must be right."""
+        with self.client() as client:
+            read = [item for keys in self._batches() for item in client.get_many(keys).items()]
+        assert all(self.values[key] == value for key, value in read)
+        return len(read)
+
+    def has_lost_nothing(self) -> None:
+        """Not even a copy: n2 can stand in for another node."""
+        self.wait_state(REF, "UP")
+        self.do("status", *WAIT)
+        self.kill("n1")
+        self.wait_state("n1", "DOWN", at="n2")
+        assert self.found() == len(self.values), self.do("events") + self.do("status")
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Site:
+    return Site(tmp_path)
+
+
+@pytest.fixture
+def disk(site: Site, tmp_path: Path) -> Iterator[Ext4Disk]:
+    """The disk of n2/cold."""
+    yield Ext4Disk(tmp_path / "disk", site.cold, "64M")
+    subprocess.run(["umount", "--lazy", site.cold], check=False, capture_output=True)
+
+
+def run(*command: str | Path) -> None:
+    subprocess.run(command, check=True, capture_output=True)
+
+
+def cold_process(site: Site) -> int:
+    tasks = Path(f"/proc/{site.processes['n2'].pid}/task").glob("*/children")
+    (pid,) = [pid for task in tasks for pid in task.read_text().split()]
+    return int(pid)
+
+
+# --- A tier is DOWN -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("reason", ["io_error", "timeout"])
+def test_a_failed_disk_is_replaced(site: Site, disk: Ext4Disk, tmp_path: Path, reason: str) -> None:
+    with site:
+        if reason == "io_error":
+            disk.cut_power()
+        else:
+            os.kill(cold_process(site), signal.SIGSTOP)  # as if it hung at its disk
+        site.is_down(reason)
+        site.do("tier", "drain", REF, *WAIT)
+        disk.unplug()
+        Ext4Disk(tmp_path / "new disk", site.cold, "64M")
+        site.do("tier", "restore", REF, *WAIT)
+        site.has_lost_nothing()
+
+
+@pytest.mark.parametrize("has_disk", [True, False])
+def test_a_disk_that_is_gone_is_mounted_again_or_done_without(
+    site: Site, disk: Ext4Disk, has_disk: bool
+) -> None:
+    with site:
+        site.kill("n2")
+        wait_until(
+            lambda: subprocess.run(["umount", site.cold], check=False).returncode == 0, "umount"
+        )
+        site.restart("n2")
+        site.is_down("gone")
+        assert site.cli("tier", "probe", REF).code != 0
+        assert not list(site.cold.iterdir())
+        if has_disk:
+            disk.plug_in()
+        else:
+            (site.data("n2") / "cold.mounted").unlink()
+        site.has_lost_nothing()
+
+
+def test_a_disk_that_takes_no_writes_is_made_writable(site: Site, disk: Ext4Disk) -> None:
+    with site:
+        run("chattr", "+i", site.cold)
+        wait_until(lambda: site.shows("read-only", "doctor"), "doctor sees it")
+        assert site.found() == len(site.values)
+        run("chattr", "-i", site.cold)
+        wait_until(lambda: not site.shows("read-only", "doctor"), "it is over")
+        site.has_lost_nothing()
+
+
+def test_a_cold_process_that_died_is_replaced_and_its_tier_refilled(
+    site: Site, disk: Ext4Disk
+) -> None:
+    with site:
+        os.kill(cold_process(site), signal.SIGKILL)
+        wait_until(lambda: site.shows("dead", "tier", "why", REF), "it is known")
+        assert "cold_process_died" in site.log("n2")
+        site.has_lost_nothing()
+
+
+def test_a_suspect_tier_goes_out_once_the_other_is_back(site: Site, disk: Ext4Disk) -> None:
+    with site:
+        site.do("tier", "drain", "n3/cold", *WAIT)
+        disk.cut_power()
+        wait_until(lambda: site.shows("suspect", "doctor"), "doctor sees it")
+        site.do("tier", "restore", "n3/cold", *WAIT)
+        site.is_down("io_error")
+
+
+def test_a_tier_that_is_no_longer_probed_is_restored(tmp_path: Path) -> None:
+    with Site(tmp_path, TIERCLUSTER_RECOVERY_LATCH_RELAPSES="0") as site:
+        for is_last in (False, True):
+            site.do("fault", "inject", REF, "--kind", "eio")
+            site.is_down("io_error")
+            site.do("fault", "clear", REF)
+            if not is_last:
+                site.wait_state(REF, "UP")
+        wait_until(lambda: site.shows("no longer probed", "doctor"), "doctor sees it")
+        site.do("tier", "restore", REF, *WAIT)
+        site.has_lost_nothing()
+
+
+# --- Disk full ----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def shared_disks(site: Site) -> Iterator[None]:
+    """The default layout: each node has one disk for its journal and its cold tier."""
+    for node in site.ids:
+        mount_tmpfs(site.data(node), "24m")
+    yield
+    for node in site.ids:
+        run("umount", "--lazy", site.data(node))
+
+
+@pytest.mark.usefixtures("shared_disks")
+def test_a_tier_shrinks_on_a_full_disk_and_grows_when_space_is_freed(site: Site) -> None:
+    with site:
+        filler = fill(site.data("n2"))
+        wait_until(lambda: site.shows("shrunk", "doctor"), "doctor sees it")
+        assert site.states()[REF] == "UP"
+        filler.unlink()
+        wait_until(lambda: not site.shows("shrunk", "doctor"), "it grows", 2 * PATIENCE_S)
+
+
+def take_all(site: Site) -> None:
+    """Another program takes each byte that is free."""
+    for node in site.ids:
+        fill(site.data(node)).rename(site.data(node) / f"taken-{os.urandom(8).hex()}")
+
+
+@pytest.mark.usefixtures("shared_disks")
+def test_with_all_disks_full_the_cluster_decides_and_the_tier_makes_room(site: Site) -> None:
+    def is_down() -> bool:
+        take_all(site)
+        return any(site.states()[f"{node}/cold"] == "DOWN" for node in site.ids)
+
+    with site:
+        wait_until(is_down, "a tier is DOWN")
+        for verb in ("drain", "restore") * 10:
+            take_all(site)
+            site.do("tier", verb, "n1/warm")
+        wait_until(
+            lambda: not site.shows("its disk is full", "doctor"),
+            "all have made room",
+            GIVE_BACK_AFTER_S + 2 * PATIENCE_S,
+        )
+        site.do("tier", "drain", REF, "--force", *WAIT)
+        assert not list(site.cold.glob("*.blocks"))
+
+
+# --- A slow disk --------------------------------------------------------------------------------
+
+
+class SlowSyncs(Site):
+    """Every disk takes 80 ms for a sync."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.disks: dict[str, SickDisk] = {}
+        for node in self.ids:
+            (self.data(node) / "cold").mkdir(parents=True)
+            self.disks[node] = SickDisk(directory / f"{node}.disk", self.data(node) / "cold")
+            self.disks[node].set(Call.SYNC, delay_s=0.08)
+
+    def environment(self, node: str) -> dict[str, str]:
+        return super().environment(node) | self.disks[node].env()
+
+
+@pytest.mark.skipif(not shutil.which("gcc"), reason="the shim is compiled")
+def test_a_slow_disk_returns_with_its_data_when_it_is_as_fast_as_the_others(tmp_path: Path) -> None:
+    with SlowSyncs(tmp_path) as site, site.client() as client:
+        keys = cycle(site.values)
+
+        def is_out() -> bool:
+            for key in islice(keys, 12):
+                client.get(key)
+            return site.states()[REF] == "DOWN"
+
+        site.disks["n2"].set(Call.READ, delay_s=0.05)
+        wait_until(is_out, "it is taken out", 2 * PATIENCE_S)
+        site.is_down("slow: p95 of reads")
+        site.disks["n2"].set(Call.READ)
+        site.has_lost_nothing()
+        assert "its data is kept" in site.do("tier", "why", REF)
+
+
+# --- A disk out of service on a Tuesday, and slots that lack copies meanwhile -------------------
+
+
+def test_a_disk_that_works_is_taken_out_and_put_back(site: Site, disk: Ext4Disk) -> None:
+    with site:
+        site.do("tier", "drain", REF, *WAIT)
+        disk.unplug()
+        assert site.found() == len(site.values)
+        wait_until(lambda: site.shows("no room until its disk is back", "doctor"), "doctor sees it")
+        disk.plug_in()
+        site.do("tier", "restore", REF, *WAIT)
+        site.has_lost_nothing()
