@@ -54,6 +54,9 @@ class Disk:
     plan: FaultPlan | None = None
     capacity_bytes: int = 0  # as the last write said
     bytes_per_s: float = math.inf  # written
+    sync_s: float = 0.0  # only the probe of a tier that is out waits for that
+    room_bytes: float = math.inf  # that other programs leave
+    is_mounted: bool = True
     evicted: Callable[[bytes], None] = lambda block: None
 
     @property
@@ -120,6 +123,8 @@ class ColdModel:
         took_s = self._service_s() + self._moved_bytes(command) / self._disk.bytes_per_s
         if self._slow_close_s and isinstance(command, ColdClose):
             took_s += self._loop.uniform(0.0, self._slow_close_s)
+        if isinstance(command, ColdProbe) and not command.is_routine:
+            took_s, began = took_s + self._disk.sync_s, began + self._disk.sync_s
         self._loop.after(took_s, self._finish, command, began, self._kills)
 
     def _service_s(self) -> float:
@@ -163,7 +168,7 @@ class ColdModel:
             case ColdRead():
                 return self._read(command, took_s)
             case ColdProbe(token, is_routine=True):
-                return self._done(token, self._failure(writes=True, reads=True), took_s)
+                return self._done(token, self._failure_of_probe(), took_s)
             case ColdProbe(token):
                 return self._probe(token, took_s)
             case ColdOpen(token, wipe):
@@ -175,6 +180,8 @@ class ColdModel:
 
     def _failure(self, *, writes: bool, reads: bool = False) -> Failure | None:
         """The disk's response to the next I/O."""
+        if not self._disk.is_mounted:
+            return Failure(FailureKind.GONE, "not mounted")
         plan = self._disk.plan
         if plan is None:
             return None
@@ -187,6 +194,14 @@ class ColdModel:
         kind = _KINDS.get(plan.kind)
         return Failure(kind, "injected") if kind and (writes or plan.kind == "eio") else None
 
+    def _failure_of_probe(self) -> Failure | None:
+        """One that opens the store of an earlier process empties it first."""
+        size_bytes = self._disk.size_bytes if self._is_known else 0
+        return self._failure(writes=True, reads=True) or self._no_room(size_bytes + 1)
+
+    def _no_room(self, size_bytes: int) -> Failure | None:
+        return Failure(FailureKind.NO_SPACE, "full") if size_bytes > self._disk.room_bytes else None
+
     def _closed(self) -> Failure | None:
         return None if self._is_open else Failure(FailureKind.GONE, "the store is closed")
 
@@ -196,7 +211,7 @@ class ColdModel:
 
     def _probe(self, token: int, took_s: float) -> ColdAnswer:
         """Open a closed store, discarding any earlier process's data."""
-        failure = self._failure(writes=True, reads=True)
+        failure = self._failure_of_probe()
         if failure is None and not self._is_open:
             if not self._is_known:
                 self._disk.blocks.clear()
@@ -207,6 +222,9 @@ class ColdModel:
 
     def _write(self, write: ColdWrite, took_s: float) -> ColdAnswer:
         failure = self._failure(writes=True) or self._closed()
+        if write.blocks and self._disk.room_bytes < math.inf:
+            size_bytes = self._disk.size_bytes + sum(len(block) for _, block in write.blocks)
+            failure = failure or self._no_room(min(size_bytes, write.capacity_bytes))
         if failure is not None:
             return ColdFailed(write.token, failure, took_s)
         blocks = self._disk.blocks

@@ -23,6 +23,7 @@ SMALL_TIER_BYTES = 18_000  # a handful of entries: everything moves all the time
 RECOVERY = RecoverySettings(probe_interval_s=0.1, successes=2, stable_s=0.3, hold_down_s=0.8,
                             hold_down_max_s=2.0, attempt_timeout_s=1.0,
                             routine_probe_s=600.0)  # fmt: skip
+IDLE_PROBE_S = 1.0  # in place of that, where the cluster is idle; other worlds end sooner
 
 # In every eighth world members compare their disks, and call one slow soon.
 HASTY = SlownessSettings(factor=1.5, floor_s=0.0015, pace_window_s=0.5, sustain_s=0.6, samples=2)
@@ -87,6 +88,7 @@ class Plan:
     has_users: bool = False  # all kinds of calls and sizes, Redis ports, and small caps
     has_near_cache: bool = False  # one of the users
     has_surges: bool = False  # now and then, users write and read all keys of one node at once
+    is_idle: bool = False  # at first tiers fail and heal while hardly anybody calls (`idle`)
     is_spacious: bool = False  # the values exceed memory, and fit the disks easily
     cold_bytes: int = SMALL_TIER_BYTES
     stock: int = 120  # the users' keys
@@ -276,6 +278,29 @@ def voters_plan(plan: Plan) -> Plan:
                    faults=(*plan.faults, ("voters", a_third)))  # fmt: skip
 
 
+def idle_plan(plan: Plan) -> Plan:
+    """A world without any other fault, in which tiers fail one at a time. In some the disks have
+    room for all, and then nothing may be lost."""
+    nodes, is_spacious = Random(f"idle plan {plan.seed}").choice(
+        ((1, False), (3, False), (3, True))
+    )
+    return replace(
+        rough_plan(plan.seed),
+        is_idle=True,
+        nodes=nodes,
+        replicas=2 if is_spacious else plan.replicas,
+        is_spacious=is_spacious,
+        cold_bytes=2**20 if is_spacious else SMALL_TIER_BYTES,
+        snapshots=0.0,
+        faults=(),
+        rough_s=0.2,
+        spikes=0.0,
+        late=0,
+        is_starved=False,
+        ends_apart=False,
+    )
+
+
 def rough_plan(seed: int, *faults: str, victims: tuple[str, ...] = ()) -> Plan:
     """A world in which much goes wrong (only ``faults``, if any are named) and everybody wants the
     same few keys."""
@@ -326,7 +351,7 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         hot=tiers[0],
         warm=tiers[1],
         cold=tiers[2],
-        recovery=RECOVERY,
+        recovery=replace(RECOVERY, routine_probe_s=IDLE_PROBE_S) if plan.is_idle else RECOVERY,
         detector=DetectorSettings(rejoin_max_s=1.0),
         slowness=HASTY if plan.compares else QUIET,
     )

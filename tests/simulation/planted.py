@@ -35,6 +35,7 @@ from .copies import OLDER
 from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
 from .planted_copies import COPY_BUGS
 from .planted_losses import LOSS_BUGS
+from .planted_probes import PROBE_BUGS
 from .planting import (
     CAS,
     COUNTED,
@@ -133,7 +134,7 @@ def _forgetful(original: Any) -> Any:
     return send
 
 
-BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | {
+BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | {
     "no settling": Bug(
         set_to(SlotOwnership, "_has_confirmed", lambda self, member: True), 1, only(OWNER),
         lags=0.3),

@@ -16,6 +16,7 @@ from .plan import (
     SMALL_TIER_BYTES,
     Plan,
     full_plan,
+    idle_plan,
     plan_of,
     roomy_plan,
     rough_plan,
@@ -99,8 +100,11 @@ class Bug(NamedTuple):
     clients: int = 3
     has_users: bool = False  # and operators who work by the book, in place of all of the above
     has_near_cache: bool = False  # one of those users
+    is_idle: bool = False  # also in place of all of the above
 
     def plan(self, seed: int) -> Plan:
+        if self.is_idle:
+            return idle_plan(plan_of(seed))
         if self.has_users:
             plan = users_plan(plan_of(seed))
             return replace(plan, has_near_cache=self.has_near_cache, has_surges=False)

@@ -17,6 +17,7 @@ from .plan import (
     direct_plan,
     etcd_plan,
     full_plan,
+    idle_plan,
     many_plan,
     mixed_plan,
     plan_of,
@@ -50,12 +51,13 @@ def main() -> int:
     parser.add_argument("--full", action="store_true", help="the disks of each are full")
     parser.add_argument("--users", action="store_true", help="all kinds of calls, work by the book")
     parser.add_argument("--mixed", action="store_true", help="all kinds of calls, and of faults")
+    parser.add_argument("--idle", action="store_true", help="tiers fail while nobody calls")
     arguments = parser.parse_args()
     kinds = {arguments.starved: starved_plan, arguments.planned: planned_plan,
              arguments.direct: direct_plan, arguments.etcd: etcd_plan, arguments.many: many_plan,
              arguments.voters: voters_plan, arguments.rough: _rough,
              arguments.full: full_plan, arguments.users: users_plan,
-             arguments.mixed: mixed_plan}  # fmt: skip
+             arguments.mixed: mixed_plan, arguments.idle: idle_plan}  # fmt: skip
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:
         return _run_many(arguments.seed, arguments.count, kind)

@@ -16,13 +16,19 @@ import pytest
 
 from tests.harness.seeds import seeds
 
-from .plan import etcd_plan, full_plan, many_plan, plan_of, voters_plan
+from .plan import etcd_plan, full_plan, idle_plan, many_plan, plan_of, voters_plan
 from .world import World
 
 QUICK = (0, 1, 2, 3, 4, 5, 6, 7, 8, 11, 12, 14)  # each kind of world that `plan.py` makes
 MOST = int(os.environ.get("TIERCLUSTER_SEEDS", "2000"))
 BATCH = 10
-KINDS = {"etcd": etcd_plan, "voters": voters_plan, "many": many_plan, "full": full_plan}
+KINDS = {
+    "etcd": etcd_plan,
+    "voters": voters_plan,
+    "many": many_plan,
+    "full": full_plan,
+    "idle": idle_plan,
+}
 
 
 @cache

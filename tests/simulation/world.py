@@ -26,6 +26,7 @@ from .caps import small_caps
 from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
+from .idle import IdleCluster
 from .loop import Loop
 from .near_reader import NearReader
 from .nemesis import Nemesis
@@ -134,6 +135,8 @@ class World:
             if self.plan.is_starved:
                 nemesis.starve()
             self._join()
+            if self.plan.is_idle:
+                IdleCluster(self, operators).run()
             workload = Workload(self.loop, self.plan, self.clients, self.checkers)
             users = self._users()
             rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
@@ -192,6 +195,9 @@ class World:
         lose nothing, so it also needs replicas, which a new cluster may lack."""
         is_copied = self.consensus.state.map.copies > 1
         return (self.plan.is_starved or self._is_well()) and (is_copied or not self.plan.is_roomy)
+
+    def wait_until_well(self, longest_s: float) -> None:
+        self._wait(self._is_well, longest_s, "between two faults")
 
     def _wait(self, is_so: Any, longest_s: float, what: str) -> None:
         until = self.loop.now + longest_s
