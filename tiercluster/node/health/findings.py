@@ -347,7 +347,10 @@ _CAUSES = {
         Runbook.DISK_FULL,
     ),
     "read_only": _Cause("its disk is read-only", "check `dmesg` and the owner of DATA/cold"),
-    "gone": _Cause("DATA/cold is not there", "mount its disk again, or make the directory"),
+    "gone": _Cause(
+        "DATA/cold is not there",
+        "mount its disk again, or make the directory and remove DATA/cold.mounted",
+    ),
     "corrupt": _Cause("it returns wrong data", "replace the disk or memory: it cannot be trusted"),
     "timeout": _Cause("it answers too late", _BUSY_DISK, Runbook.SLOW_DISK),
     "dead": _Cause("its process died", "see why in the node's log: cold_process_died"),
