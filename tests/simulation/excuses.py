@@ -125,13 +125,13 @@ class Excuses:
             is_single = slot.is_single or old.copies == 1 or new.copies == 1
             if is_single and before[number][:1] != self.holders[number][:1]:
                 slot.lost_at = self._loop.now
-            if self._are_all_apart(old, before[number], self.holders[number]):
+            if slot.has_fault and self._are_all_apart(old, before[number], self.holders[number]):
                 slot.lost_at = self._loop.now
         self.look(clears=False)
 
     def _are_all_apart(self, old: TierMap, was: tuple[str, ...], now: tuple[str, ...]) -> bool:
-        """Whether the owner has failed, and each of the next holders was apart from it."""
-        if not was or not now or now[0] == was[0] or was[0] not in self.faulty:
+        """Whether the slot has a new owner, and each next holder was apart from the old one."""
+        if not was or not now or now[0] == was[0]:
             return False
         members = [old.member(name) for name in now[: self.map.copies] if name != was[0]]
         return all(member is not None and was[0] in member.apart for member in members)
