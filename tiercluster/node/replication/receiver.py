@@ -195,7 +195,7 @@ class ReplicationReceiver:
         columns, clear = self._take_ops(asked, body, now), None
         if asked.cleared and asked.prefix:
             table = enumerate(self._replica_state.table)
-            its = {slot for slot, holders in table if holders[:1] == (asked.node,)}
+            its = {s for s, who in table if who[:1] == (asked.node,) and self._node in who}
             slots = sorted(its.intersection(asked.cleared))
             self._purge.clear(asked.prefix, slots, asked.cleared_version, now)
             clear = asked.prefix, tuple(slots), asked.cleared_version

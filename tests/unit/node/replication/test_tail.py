@@ -121,6 +121,23 @@ def test_a_new_owner_that_has_skipped_maps_takes_the_entries_of_a_replica() -> N
     assert cluster.get(name) == expected
 
 
+def test_a_prefix_delete_that_is_sent_again_leaves_no_doubt_in_slots_that_have_left() -> None:
+    cluster = Cluster(6, 3)
+    cluster.change("n2", apart=("n1",))
+    cluster.change("n4", apart=("n1",))
+    cluster.settle()
+    cluster.holds = lambda message: message.kind is Kind.REPLICATE
+    cluster.send("n1", DeletePrefix(key(""), 0))
+    cluster.change("n2", apart=())
+    cluster.change("n4", apart=())
+    cluster.held.clear()
+    cluster.holds = lambda message: message.node == "n3" and message.kind is Kind.REPLICATE
+    cluster.tick(0.5)
+    dies(cluster, "n1")
+    cluster.settle()
+    assert cluster.incomplete == {}
+
+
 def test_only_slots_with_unsettled_changes_are_copied_again() -> None:
     cluster = Cluster(replicas=3)
     cluster.fill(map(key, range(200)), 100)
