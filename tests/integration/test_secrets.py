@@ -157,6 +157,7 @@ def test_a_crash_in_a_worker_prints_no_local_variables(
 
     before = structlog.get_config()
     monkeypatch.setattr("sys.stderr.isatty", lambda: is_terminal)
+    monkeypatch.setattr("tiercluster.node.logs.PATIENCE_S", 60.0)
     try:
         log_to_stderr()
         try:

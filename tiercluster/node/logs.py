@@ -4,32 +4,69 @@ from __future__ import annotations
 
 import logging
 import sys
+import threading
+from collections import deque
 from contextlib import suppress
 from typing import TextIO, cast
 
 import structlog
 
+PATIENCE_S = 0.1  # for a line to be written; after that nobody waits until the stream has caught up
+MAX_WAITING = 10_000  # pieces of text; more are dropped, and the log says how many
+
 
 class Lenient:
-    """A stream that ignores write errors: a full disk or a closed pipe costs the line, not the
-    worker."""
+    """A stream that holds up no worker: a disk that is full or hangs, or a pipe that nobody reads,
+    costs lines. A thread of its own writes them. While it keeps up, `flush` waits for it, so that a
+    process that is killed has logged what it did."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
+        self._news = threading.Condition()
+        self._waiting: deque[str] = deque()
+        self._dropped = 0
+        self._is_writing = self._is_late = False
+        threading.Thread(target=self._run, name="log", daemon=True).start()
 
     def write(self, text: str) -> int:
-        with suppress(OSError):
-            self._stream.write(text)
+        with self._news:
+            if len(self._waiting) < MAX_WAITING:
+                self._waiting.append(text)
+            else:
+                self._dropped += text.count("\n")
         return len(text)
 
     def flush(self) -> None:
-        with suppress(OSError):
-            self._stream.flush()
+        with self._news:
+            self._news.notify_all()
+            if not self._is_late:
+                self._is_late = not self._news.wait_for(self._is_written, PATIENCE_S)
+
+    def _is_written(self) -> bool:
+        return not self._waiting and not self._is_writing
+
+    def _run(self) -> None:
+        while True:
+            text = self._take()
+            with suppress(OSError, ValueError):  # ValueError: the stream is closed
+                self._stream.write(text)
+                self._stream.flush()
+
+    def _take(self) -> str:
+        with self._news:
+            self._is_writing = False
+            self._is_late &= bool(self._waiting)
+            self._news.notify_all()
+            self._news.wait_for(lambda: self._waiting)
+            text, dropped = "".join(self._waiting), self._dropped
+            self._waiting.clear()
+            self._is_writing, self._dropped = True, 0
+        return text + (f'{{"event": "log_lines_dropped", "count": {dropped}}}\n' if dropped else "")
 
 
 def log_to_stderr() -> None:
     """Log to stderr, because stdout is for `ready`."""
-    is_terminal = sys.stderr.isatty()
+    is_terminal, stream = sys.stderr.isatty(), cast(TextIO, Lenient(sys.stderr))
     renderer = (
         structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer()
     )
@@ -40,6 +77,6 @@ def log_to_stderr() -> None:
             structlog.processors.format_exc_info,
             renderer,
         ],
-        logger_factory=structlog.PrintLoggerFactory(cast(TextIO, Lenient(sys.stderr))),
+        logger_factory=structlog.PrintLoggerFactory(stream),
     )
-    logging.basicConfig(stream=sys.stderr, level=logging.WARNING)
+    logging.basicConfig(stream=stream, level=logging.WARNING)

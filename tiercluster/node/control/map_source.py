@@ -48,10 +48,11 @@ def _no_replica(state: MapState, had_vote: bool) -> None:
 
 
 class Consensus:
-    """For use by one thread. ``replica`` is None on a follower. ``make_feed`` makes a feed from a
-    state and the first address to try; ``use_keys`` passes new keys to the replica and to later
-    feeds. ``next_replica`` makes the replica for a new set of voters, None if this node has no
-    vote. ``group``: the map version that set the current voters; ``node``: this node's id."""
+    """For use by one thread, which waits for nothing before `stop`. ``replica`` is None on a
+    follower. ``make_feed`` makes a feed from a state and the first address to try; ``use_keys``
+    passes new keys to the replica and to later feeds. ``next_replica`` makes the replica for a new
+    set of voters, None if this node has no vote. ``group``: the map version that set the current
+    voters; ``node``: this node's id."""
 
     def __init__(
         self,
@@ -127,7 +128,7 @@ class Consensus:
         self._group = state.map.voters_since
         last, had_vote = self._replica, self._replica is not None and self._replica.has_vote
         if last is not None:
-            last.stop()
+            last.stop(0.0)
         self._replica = replica = self._next_replica(state, had_vote)
         if replica is None:
             self.follow_feed(state)

@@ -83,6 +83,7 @@ class Replicas:
         self.keys = keys
         self.group = groups.newest_group(settings.data)
         self._replica: Replica[MapState] | None = None
+        self._earlier: list[Replica[MapState]] = []  # stopped, but perhaps hanging in their disk
         self._peers = settings.peers
 
     def first(self) -> Replica[MapState] | None:
@@ -97,32 +98,36 @@ class Replicas:
 
     def next(self, state: MapState, had_vote: bool) -> Replica[MapState] | None:
         """The replica for the map's new voters; None if this node has no vote. Stop the previous
-        replica first. ``had_vote``: this node voted in the previous group."""
+        replica first. ``had_vote``: this node voted in the previous group. The disk is left to the
+        new replica's thread."""
         tier_map, me = state.map, state.map.member(self._settings.id)
+        earlier = [one for one in (*self._earlier, self._replica) if one and one.is_alive()]
+        self._earlier = earlier
         self.group, self._replica = tier_map.voters_since, None
         if me is None or not me.raft:
             return None
         self._peers = tuple((m.id, m.raft) for m in tier_map.voters if m is not me)
         settings, was_there = self._raft_settings(), me.process == self._token
         has_vote = groups.may_begin(self.group, tier_map.version, had_vote, was_there)
-        # Drop the outcomes, which differ on followers; a waiting proposer will propose again.
-        frozen = encode_state(replace(state, outcomes=()))
-        try:
-            groups.enter(settings, frozen, has_vote)
-        except JournalError as error:
-            log.error("voters_not_joined", error=str(error))
-            has_vote = False
-        else:
-            groups.forget_earlier(self._settings.data, self.group)
-        return self._made(settings, has_vote)
 
-    def _made(self, settings: ReplicaSettings, has_vote: bool) -> Replica[MapState]:
+        def enter() -> None:
+            for one in earlier:
+                one.join()
+            # Drop the outcomes, which differ on followers; a waiting proposer will propose again.
+            groups.enter(settings, encode_state(replace(state, outcomes=())), has_vote)
+            groups.forget_earlier(self._settings.data, settings.group)
+
+        return self._made(settings, has_vote, enter)
+
+    def _made(
+        self, settings: ReplicaSettings, has_vote: bool, prepare: Callable[[], None] | None = None
+    ) -> Replica[MapState]:
         def deliver(event: ReplicaEvent[Any]) -> None:
             if self._replica is replica:
                 self._deliver(event)
 
         its_machine = machine().until_succeeded(settings.group)
-        replica = Replica(settings, its_machine, deliver, "" if has_vote else NO_VOTE_YET)
+        replica = Replica(settings, its_machine, deliver, "" if has_vote else NO_VOTE_YET, prepare)
         self._replica = replica
         return replica
 

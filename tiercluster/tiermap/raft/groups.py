@@ -61,10 +61,22 @@ def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
 
 
 def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
-    """Atomically create this member's directory for a group; JournalError on failure. With
-    ``has_vote`` its log starts from ``state``; otherwise ``state`` is saved for `known_before`."""
+    """Atomically create this member's directory for a group, unless it exists; JournalError on
+    failure. With ``has_vote`` its log starts from ``state``; otherwise ``state`` is saved for
+    `known_before`."""
     path = settings.directory
     beside = path.with_name(f"{path.name}.new")
+    try:
+        if not path.exists():
+            _fill(beside, settings, state, has_vote)
+            beside.rename(path)
+        if settings.fsync:
+            sync_directory(path.parent)
+    except OSError as error:
+        raise wrote(path, error) from error
+
+
+def _fill(beside: Path, settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
     shutil.rmtree(beside, ignore_errors=True)
     marker = Marker(settings.cluster, settings.node_id, settings.group, settings.peers)
     directory = DataDirectory(beside, marker, settings.fsync)
@@ -76,12 +88,6 @@ def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
             replace_durably(beside / "known", seal(KNOWN, state), settings.fsync)
     finally:
         directory.close()
-    try:
-        beside.rename(path)
-        if settings.fsync:
-            sync_directory(path.parent)
-    except OSError as error:
-        raise wrote(path, error) from error
 
 
 def known_before(directory: Path) -> bytes | None:

@@ -47,7 +47,8 @@ class _Barrier:
 
 class Replica(Generic[S]):
     """``deliver`` is called from the replica's thread and must only enqueue. ``no_vote_yet``: why
-    the node should follow others until this member has its vote; empty if it has one."""
+    the node should follow others until this member has its vote; empty if it has one. ``prepare``
+    runs in that thread before anything else, and again while it raises JournalError."""
 
     def __init__(
         self,
@@ -55,8 +56,10 @@ class Replica(Generic[S]):
         machine: Machine[S],
         deliver: Callable[[ReplicaEvent[Any]], None],
         no_vote_yet: str = "",
+        prepare: Callable[[], None] | None = None,
     ) -> None:
         self._settings, self._machine, self._deliver = settings, machine, deliver
+        self._prepare = prepare
         self._lock = threading.Lock()
         self._proposals: deque[tuple[float, bytes]] = deque()
         self._asked: deque[str] = deque()
@@ -118,8 +121,15 @@ class Replica(Generic[S]):
         """Leave the consensus and end the thread; waits for it for at most ``timeout_s``."""
         self._stopping.set()
         self._wake()
+        self.join(timeout_s)
+
+    def join(self, timeout_s: float | None = None) -> None:
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
+
+    def is_alive(self) -> bool:
+        """Whether its thread runs, and may hold the port and the directory."""
+        return self._thread.is_alive()
 
     @property
     def stalled_s(self) -> float:
@@ -162,6 +172,9 @@ class Replica(Generic[S]):
                 self._wire.use_keys(keys)
 
     def _take_part(self) -> None:
+        if self._prepare is not None:
+            self._prepare()
+            self._prepare = None
         self._take_keys()
         member: RaftMember[S] = RaftMember(
             self._settings,

@@ -112,3 +112,12 @@ def test_without_a_map_it_follows_only_whom_it_was_told() -> None:
     assert world.states == []
     world.consensus.follow_feed(MapState(), "cluster:7701")
     assert world.states == [MapState()]
+
+
+def test_nobody_waits_for_the_last_replica_when_the_voters_change() -> None:
+    waited: list[float] = []
+    last = Source("replica", [])
+    last.has_vote, last.stop = True, waited.append
+    consensus = Consensus(last, lambda *_: Source("feed", []), node="n1")
+    consensus.use_voters(MapState(TierMap("c", 7, 3, STATE.map.members, voters_since=7)))
+    assert waited == [0.0]

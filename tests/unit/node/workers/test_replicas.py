@@ -32,7 +32,9 @@ def test_a_node_that_has_to_wait_for_its_vote_knows_whom_to_follow_after_a_resta
     replica = Replicas(settings, "t-1", None, told.append).next(state, had_vote=True)
     assert replica is not None
     assert replica.has_vote is not is_late
-    assert told == []
+    assert (told, list(tmp_path.iterdir())) == ([], []), "the caller must not wait for the disk"
+    assert replica._prepare is not None
+    replica._prepare()
 
     settings = with_voters_on_disk(settings)
     assert [node for node, _ in settings.peers] == ["n1", "n2"]
