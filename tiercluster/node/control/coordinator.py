@@ -213,7 +213,7 @@ class Coordinator:
         self._lifecycle.heard(heard)
         if heard.map_version > self._state.map.version:
             self._rests_until = 0.0
-        if self._peers.heard(heard, self._state.map):
+        if self._peers.heard(heard, self._state.map, self._consensus.has_quorum):
             self.counters["digest_mismatches"] += 1
             self._decided("critical", "maps_differ_at_one_version", peer=heard.node,
                           version=heard.map_version, mine=self._state.map.digest,

@@ -8,6 +8,9 @@
 We wait for down_after_s, and longer on a busy host (`patience`). The order keeps leases safe: first
 we stop granting, then the granted lease ends, then we report. Grants resume only when the applied
 map shows no report of ours and none in flight could still be applied.
+
+A member whose map stays behind ours serves nothing: no grant under a newer map counts for it. After
+STUCK_S its pings no longer count here, so it goes the way of a silent one.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from .patience import Patience
 
 LOST = 4.0  # times the silence that a report requires
 LEAD_S = 0.05  # how long grants are withheld before the report
+STUCK_S = 5.0  # enough for a follower to give up two members and hear a third
 ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
 
 
@@ -72,6 +76,8 @@ class _Peer:
     alone_until: float = 0.0  # it may not know of this node, and then needs no grants
     is_leaving: bool = False
     is_silent: bool = False  # found silent, and not heard from since
+    version: int = 0  # of its map
+    behind_since: float = math.inf  # at that version
 
 
 class FailureDetector:
@@ -96,11 +102,25 @@ class FailureDetector:
         peer = self._peers.get(node)
         if peer is None or peer.incarnation != incarnation:
             return
+        peer.is_leaving |= leaving
+        if at - peer.behind_since > STUCK_S * self._patience.factor(at):
+            if leased_until > at:  # an answer without a grant must not put off the report
+                peer.leased_until = max(peer.leased_until, leased_until)
+            return
         self._patience.ended(at - peer.heard_at, at)
         peer.heard_at = max(peer.heard_at, at)
         peer.leased_until = max(peer.leased_until, leased_until)
-        peer.is_leaving |= leaving
         peer.is_silent, peer.alone_until = False, 0.0
+
+    def has_map(self, node: str, version: int, is_behind: bool, at: float) -> None:
+        """A ping shows this version of the map; call it before `heard`."""
+        peer = self._peers.get(node)
+        if peer is None:
+            return
+        if not is_behind or version != peer.version:
+            peer.version, peer.behind_since = version, math.inf
+        if is_behind:
+            peer.behind_since = min(peer.behind_since, at)
 
     def shard_turned(self, at: float, withheld: frozenset[str]) -> float:
         """The shard's loop has run, and grants nothing to ``withheld``. Returns how long it was
@@ -152,7 +172,7 @@ class FailureDetector:
             return 0.0
         self._patience.stalled(late_s, now)
         for peer in self._peers.values():
-            peer.heard_at = max(peer.heard_at, now)
+            peer.heard_at, peer.behind_since = max(peer.heard_at, now), math.inf
         return late_s
 
     def _may_be_reported(self, member: Member) -> bool:

@@ -54,8 +54,11 @@ class PeerHealth:
         """Whether no member is silent and the map needs no report or withdrawal."""
         return not (self._detection.withheld or self._detection.findings)
 
-    def heard(self, heard: PeerHeard, mine: TierMap) -> bool:
-        """True if the peer's map differs from ours at the same version, once for each version."""
+    def heard(self, heard: PeerHeard, mine: TierMap, has_quorum: bool) -> bool:
+        """True if the peer's map differs from ours at the same version, once for each version.
+        Without a quorum nobody is behind: it could not be voted out, and we may need its grants."""
+        is_behind = has_quorum and heard.map_version < mine.version
+        self._detector.has_map(heard.node, heard.map_version, is_behind, heard.at)
         self._detector.heard(
             heard.node, heard.incarnation, heard.at, heard.leaving, heard.leased_until
         )

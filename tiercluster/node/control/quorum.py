@@ -130,6 +130,10 @@ class QuorumStatus:
         elif self._quorum_lost_at is None:
             self._quorum_lost_at = now
 
+    @property
+    def has_quorum(self) -> bool:
+        return self._quorum_lost_at is None
+
     def quorum_lost_s(self, now: float) -> float:
         """How long there has been no quorum; 0 if there is one."""
         return 0.0 if self._quorum_lost_at is None else now - self._quorum_lost_at

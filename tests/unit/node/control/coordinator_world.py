@@ -35,6 +35,7 @@ from tiercluster.tiermap import (
     NodeJoined,
     ReportUnreachable,
     Tier,
+    TierMap,
     TierRecord,
     apply,
     decode_command,
@@ -65,6 +66,7 @@ class World:
         for node in others:
             self.state = apply(self.state, join(node))
         self.others, self.silent = list(others), set[str]()
+        self.stuck: dict[str, TierMap] = {}  # members that stay at an earlier map
         self.now, self.commits = 100.0, True
         self.lacking: dict[str, int] = {}  # slots, by member
         self.is_shard_silent = False
@@ -118,8 +120,10 @@ class World:
             for node in self.others:
                 member = self.state.map.member(node)
                 if node not in self.silent and member is not None:
-                    heard = PeerHeard(node, member.incarnation, self.now, 0, "", False)
-                    self.tell(replace(heard, lacking=self.lacking.get(node, 0)))
+                    its = self.stuck.get(node, self.state.map)
+                    heard = PeerHeard(node, member.incarnation, self.now, its.version, "", False)
+                    lacking = self.lacking.get(node, 0)
+                    self.tell(replace(heard, digest=its.digest, lacking=lacking))
             self._do(self.node.tick(self.now, 1e9))
 
     def of(self, kind: type[O]) -> list[O]:

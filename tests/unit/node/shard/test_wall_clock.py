@@ -58,7 +58,8 @@ class Jumping(World):
     def _hear(self, node: str) -> None:
         member = self.state.map.member(node)
         if member is not None and node not in self.silent:
-            heard = PeerHeard(node, member.incarnation, self.now, 0, "", False)
+            its = self.state.map
+            heard = PeerHeard(node, member.incarnation, self.now, its.version, its.digest, False)
             self._do(self.node.handle(heard, self.now, next(cycle(JUMPS))))
 
 
