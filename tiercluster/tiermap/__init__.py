@@ -68,6 +68,7 @@ from .types import (
     TierRecord,
     TierRef,
     TierState,
+    are_strangers,
     process_of,
 )
 
@@ -124,6 +125,7 @@ __all__ = [
     "TierRef",
     "TierState",
     "apply",
+    "are_strangers",
     "brief",
     "decode_command",
     "decode_delta",

@@ -130,6 +130,12 @@ def process_of(incarnation: str) -> str:
     return incarnation.partition("#")[0]
 
 
+def are_strangers(founded: str, other: str) -> bool:
+    """Whether two maps, given by `TierMap.founded`, are of different clusters. A map that nobody
+    has joined may become any."""
+    return bool(founded and other) and founded != other
+
+
 @dataclass(frozen=True, slots=True)
 class Member:
     """One node: its addresses, its state, and its three tiers in the order of TIERS."""

@@ -189,7 +189,7 @@ class EventList(Result):
 @message
 class Pong(Result):
     """``lease_ms``: how long the sender of the ping may serve, counted from when it sent the ping;
-    0: this answer grants no lease. ``long_ms`` is as in Ping."""
+    0: this answer grants no lease. ``long_ms`` is as in Ping, ``founded`` as in the map."""
 
     node: str
     incarnation: str
@@ -198,7 +198,8 @@ class Pong(Result):
     digest: str
     lease_ms: int
     long_ms: int = 0
-    shape: ClassVar[str] = "s s i i s u u"
+    founded: str = ""
+    shape: ClassVar[str] = "s s i i s u u s"
 
 
 @message

@@ -32,8 +32,8 @@ from tiercluster.node.messages import (
     Withhold,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, Tier, encode_command
-from tiercluster.tiermap.raft import Applied
+from tiercluster.tiermap import MapState, Tier, are_strangers, encode_command
+from tiercluster.tiermap.raft import Applied, Superseded
 
 from .actions import (
     Action,
@@ -149,6 +149,10 @@ class Coordinator:
         if isinstance(event, TierTripped | RecoveryAttempted | DrainDone | ServingChanged):
             self._actions.append(log_line(event))
         match event:
+            case Applied(state) if are_strangers(state.map.founded, self._state.map.founded):
+                self._actions += self._lifecycle.superseded("the voters", now)
+            case Superseded(voters):
+                self._actions += self._lifecycle.superseded(", ".join(voters), now)
             case Applied(state):
                 self._applied(state, now)
             case TierTripped():

@@ -28,6 +28,10 @@ REMOVED = (
     "{node} was {why} from this cluster for good: `tiercluster node restore {node}` lets it join "
     "again, or start it under another --id"
 )
+SUPERSEDED = (
+    "{voters} have begun another cluster of this name, without this node's history. If that was "
+    "meant: remove {data}/raft* and start this node again, and it joins them"
+)
 
 
 class Lifecycle:
@@ -50,7 +54,7 @@ class Lifecycle:
         self._stop_by: float | None = None
         self._leave_by: float | None = None
         self._is_finished = False
-        self._refusal = ""
+        self._refusal = self._superseded = ""
         self._stays = settings.has_vote  # keeps running after it was removed
 
     @property
@@ -113,6 +117,13 @@ class Lifecycle:
         self._refusal = REMOVED.format(node=self._settings.id, why=why or "removed")
         removed = decided("error", "removed", remedy=self._refusal)
         return [removed, *([] if self._stays else self.stop(now))]
+
+    def superseded(self, voters: str, now: float) -> list[Action]:
+        """Our cluster is no more. Only an operator can tell whether its history is still wanted."""
+        if self._superseded:
+            return []
+        self._superseded = SUPERSEDED.format(voters=voters, data=self._settings.data)
+        return [decided("critical", "superseded", remedy=self._superseded), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
         if self.is_ready or self._joined_at is None or not is_caught_up:
@@ -193,5 +204,5 @@ class Lifecycle:
         self._is_finished = True
         ok = not self._counters["shard_failures"]
         is_refused = self._membership.stage is JoinStage.REMOVED and not self._stays
-        finish = Finish(ok, self._refusal if is_refused else "")
+        finish = Finish(ok, self._refusal if is_refused else self._superseded)
         return [decided("info", "stopped", told_the_cluster=has_left), finish]

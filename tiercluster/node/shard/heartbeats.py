@@ -28,7 +28,7 @@ from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import NodeState
+from tiercluster.tiermap import NodeState, are_strangers
 
 from .grants import Grants
 from .pace_talk import heard, told
@@ -143,9 +143,11 @@ class Heartbeats:
             self._ownership.confirm(ping.node, ping.incarnation, ping.map_version, now)
         return Pong(self._settings.id, self._ownership.incarnation, ping.sent_ms,
                     self._view.version, self._view.map.digest, int(lease_s * 1000),
-                    long_ms)  # fmt: skip
+                    long_ms, self._view.map.founded)  # fmt: skip
 
     def ponged(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
+        if are_strangers(pong.founded, self._view.map.founded):
+            return
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
         self._grants.answered(node, sent_at)

@@ -20,6 +20,7 @@ from tiercluster.tiermap import (
     MapState,
     Outcome,
     TierMap,
+    are_strangers,
     decode_delta,
     decode_map,
     patch,
@@ -47,6 +48,11 @@ class FollowedMap:
     def newest_event(self) -> int:
         """The version of the newest event known, 0 without one."""
         return self._state.events[-1].version if self._state.events else 0
+
+    def is_foreign(self, update: MapUpdate) -> bool:
+        """Whether the update is of another cluster. ValueError if it cannot be read."""
+        told = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
+        return are_strangers(told.founded, self._state.map.founded)
 
     def updated(self, update: MapUpdate) -> TierMap:
         """The map after this update. ValueError if an earlier update is missing."""

@@ -58,6 +58,7 @@ from tiercluster.tiermap.raft import (
     BarrierDone,
     LeaderStatus,
     ReplicaEvent,
+    Superseded,
 )
 
 from .followed_map import FollowedMap
@@ -111,6 +112,7 @@ class MapFollower:
         self._cut_until = 0.0
         self._renewed = 0.0
         self._is_ours = False  # whether that member is of our own cluster
+        self._strangers: set[str] = set()  # addresses at which another cluster answers
         self._context = new_context()
         self._link: Link | None = None
         self._say_at = 0.0
@@ -278,6 +280,9 @@ class MapFollower:
 
     def _update(self, update: MapUpdate) -> None:
         known, was_ours = self._followed.map, self._is_ours
+        if self._meets_stranger(update):
+            self._is_ours = False
+            return
         try:
             new = self._followed.updated(update)
         except ValueError:
@@ -291,6 +296,21 @@ class MapFollower:
             for rid in list(self._waiting):
                 self._pass_on(self._waiting.pop(rid))
         self._followed.catch_up()
+
+    def _meets_stranger(self, update: MapUpdate) -> bool:
+        """Whether this member is of another cluster. If most of our voters are, tell the node."""
+        assert self._link is not None
+        if not self._followed.is_foreign(update):
+            self._strangers.discard(self._link.address)
+            return False
+        if self._link.address not in self._strangers:
+            log.error("%s belongs to another cluster than this node's --data", self._link.address)
+        self._strangers.add(self._link.address)
+        voters = self._followed.map.voters
+        gone = tuple(m.id for m in voters if m.address in self._strangers)
+        if 2 * len(gone) > len(voters):
+            self._deliver(Superseded(gone))
+        return True
 
     def _decided(self, rid: int, code: OutcomeCode, reason: str, version: int) -> None:
         _, command_id, barrier, _ = self._waiting.pop(rid, _Proposal(0.0, "", "", b""))

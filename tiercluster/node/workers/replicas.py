@@ -47,6 +47,7 @@ def machine() -> Machine[MapState]:
         digest=lambda state: state.map.digest,
         version=lambda state: state.map.version,
         voters_since=lambda state: state.map.voters_since,
+        founded=lambda state: state.map.founded,
     )
 
 

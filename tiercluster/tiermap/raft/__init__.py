@@ -9,7 +9,17 @@ from tiercluster.tiermap.sockets.dialer import Dialer, Open, Way
 from tiercluster.tiermap.sockets.listener import Listener
 
 from . import groups
-from .events import Applied, BarrierDone, Counted, Healed, LeaderStatus, ReplicaEvent, Sick, Stalled
+from .events import (
+    Applied,
+    BarrierDone,
+    Counted,
+    Healed,
+    LeaderStatus,
+    ReplicaEvent,
+    Sick,
+    Stalled,
+    Superseded,
+)
 from .files import DamagedError, JournalError
 from .lock import lock_directory
 from .machine import Machine
@@ -37,6 +47,7 @@ __all__ = [
     "ReplicaSettings",
     "Sick",
     "Stalled",
+    "Superseded",
     "Way",
     "groups",
     "hang_up",

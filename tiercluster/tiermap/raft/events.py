@@ -71,4 +71,13 @@ class Stalled:
     is_stalled: bool
 
 
-ReplicaEvent = Applied[S] | LeaderStatus | Counted | BarrierDone | Sick | Healed | Stalled
+@dataclass(frozen=True, slots=True)
+class Superseded:
+    """These voters, a majority, now belong to another cluster: ours will never decide again."""
+
+    voters: tuple[str, ...]
+
+
+ReplicaEvent = (
+    Applied[S] | LeaderStatus | Counted | BarrierDone | Sick | Healed | Stalled | Superseded
+)

@@ -3,7 +3,8 @@
 A link is up once both sides know each other's session. A message counts only between the two
 sessions it was sent for, so messages from or to an earlier incarnation of a process are dropped.
 
-A peer that speaks another version of the protocol gets no link.
+A peer that speaks another version of the protocol gets no link. Nor does one of another cluster of
+the same name: terms and indices of two logs say nothing about each other.
 
 Session numbers only grow; they start from the wall clock. If a peer remembers a later session of
 this member (its clock was set back), the member takes a still later one.
@@ -23,7 +24,7 @@ from typing import Protocol
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from tiercluster.tiermap import other_protocol
+from tiercluster.tiermap import are_strangers, other_protocol
 
 from .messages import Body, OtherRaftProtocol, PeerHello, Raft, decode, encode_hello, encode_raft
 
@@ -52,6 +53,7 @@ class OwnStatus:
     last_index: int
     applied: int
     digest: str
+    founded: str = ""
 
 
 @dataclass(slots=True)
@@ -61,7 +63,7 @@ class _Peer:
     is_up: bool = False
     heard_at: float = 0.0
     unheard_since: float = math.inf  # we hear it, but it does not echo our session
-    is_other_told: bool = False  # a version mismatch was logged since its last new session
+    is_other_told: bool = False  # a mismatch was logged since its last new session
 
 
 class Links(Transport):  # type: ignore[misc]
@@ -150,6 +152,9 @@ class Links(Transport):  # type: ignore[misc]
         if (hello.cluster, hello.sender) != (self._cluster, peer.node.id):
             self.refused += 1
             return
+        if are_strangers(hello.founded, self.status().founded):
+            self._refuse(peer, "it belongs to another cluster of this name")
+            return
         if hello.group != self._group:
             self._other_group(peer, hello.group)
             return
@@ -169,6 +174,15 @@ class Links(Transport):  # type: ignore[misc]
             self._unheard(peer)
         if is_new or hello.echo != self._session:
             self._greet(peer)
+
+    def _refuse(self, peer: _Peer, why: str) -> None:
+        """Forget the peer's session, so that none of its messages counts."""
+        self.refused += 1
+        self._down(peer)
+        peer.session = 0
+        if not peer.is_other_told:
+            peer.is_other_told = True
+            log.error("no link to %s: %s", peer.node.id, why)
 
     def _other_group(self, peer: _Peer, group: int) -> None:
         """A peer in another group of voters gets no link. If it is behind, tell it our group."""
@@ -227,6 +241,7 @@ class Links(Transport):  # type: ignore[misc]
             status.applied,
             status.digest,
             self._group,
+            status.founded,
         )
         self._wire.send(peer.node.id, encode_hello(hello))
 

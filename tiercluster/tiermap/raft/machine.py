@@ -13,10 +13,15 @@ def _never(state: object) -> int:
     return 0
 
 
+def _unnamed(state: object) -> str:
+    return ""
+
+
 @dataclass(frozen=True, slots=True)
 class Machine(Generic[S]):
     """``apply`` is deterministic and does not raise; ``decode`` raises ValueError for bad bytes.
-    ``voters_since``: the version that set the current voters, 0 for the configured ones."""
+    ``voters_since``: the version that set the current voters, 0 for the configured ones.
+    ``founded``: tells the cluster from others of its name; empty until it has begun."""
 
     initial: S
     apply: Callable[[S, bytes], S]
@@ -25,6 +30,7 @@ class Machine(Generic[S]):
     digest: Callable[[S], str]
     version: Callable[[S], int]
     voters_since: Callable[[S], int] = _never
+    founded: Callable[[S], str] = _unnamed
 
     def until_succeeded(self, since: int) -> Machine[S]:
         """The machine for the voters set in version ``since``. Once the voters change, further

@@ -18,6 +18,8 @@ from typing import Any, Generic, TypeVar
 
 from pysyncobj.monotonic import monotonic
 
+from tiercluster.tiermap import are_strangers
+
 from .consensus import HardenedSyncObj
 from .events import Applied, BarrierDone, Counted, Healed, LeaderStatus, ReplicaEvent, Sick
 from .files import JournalError
@@ -300,8 +302,10 @@ class Replica(Generic[S]):
     def _publish_state(self, state: S) -> None:
         """Deliver a state, however it was reached (H16). After a restart of the member it may be
         older than the last one delivered, and is skipped."""
-        version = self._machine.version
-        if state is not self._published and version(state) >= version(self._published):
+        version, founded, last = self._machine.version, self._machine.founded, self._published
+        if state is last:
+            return
+        if are_strangers(founded(state), founded(last)) or version(state) >= version(last):
             self._published = state
             self._deliver(Applied(state))
 

@@ -37,7 +37,7 @@ from tiercluster.tiermap import (
     encode_delta,
     encode_map,
 )
-from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus
+from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus, Superseded
 
 MEMBERS = (Member("n1", "127.0.0.1:1"), Member("n2", "127.0.0.1:2"), Member("n3", "127.0.0.1:3"))
 OURS = TierMap("c", 50, 9, MEMBERS, founded="n1#1")
@@ -246,3 +246,16 @@ def test_a_proposal_is_not_repeated_while_the_member_has_it(world: World) -> Non
     assert not world.proposes()
     world.follower._expire(float("inf"))
     assert world.proposes()
+
+
+@pytest.mark.parametrize("base", [0, OURS.version], ids=["map", "change"])
+def test_it_says_when_most_voters_belong_to_another_cluster(world: World, base: int) -> None:
+    voters = tuple(replace(member, raft="r:1") for member in MEMBERS)
+    world.follower._followed.use_map(replace(OURS, members=voters))
+    change = encode_delta(diff(replace(FOREIGN, version=base), FOREIGN))
+    update = MapUpdate(base, change if base else encode_map(FOREIGN))
+    for address, told in (("127.0.0.1:2", []), ("127.0.0.1:3", [Superseded(("n2", "n3"))])):
+        world.address = address
+        world.told.clear()
+        world.hear(Kind.SUBSCRIBE, update)
+        assert world.told == told

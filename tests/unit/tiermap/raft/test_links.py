@@ -235,3 +235,15 @@ def test_a_peer_that_missed_that_the_voters_changed_is_told_and_gets_no_link(
     talk(a, later)
     assert set(a.log) == {"b has moved on"}
     assert later.log == []
+
+
+def test_a_member_of_another_cluster_of_this_name_loses_its_link(a: End, b: End) -> None:
+    """It is linked while it cannot tell: a member without a state may be of any cluster."""
+    a.links.status = lambda: OwnStatus(3, 9, 8, "d", "n1#1")
+    met(a, b)
+    b.links.status = lambda: OwnStatus(9, 99, 99, "e", "n2#1")
+    b.now += 1.5
+    b.links.tick()
+    assert b.links.send(Node("a"), VOTE)
+    talk(a, b)
+    assert a.log == ["down"]

@@ -1,0 +1,31 @@
+"""The map of another cluster is neither newer nor older: the node ends, and says what to do."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tiercluster.node.control.actions import Finish
+from tiercluster.node.messages import ShardStopped
+from tiercluster.tiermap import MapState, TierMap
+from tiercluster.tiermap.raft import Applied, ReplicaEvent, Superseded
+
+from .coordinator_world import World
+
+OTHER = TierMap("default", 1, founded="z#1")
+
+
+@pytest.mark.parametrize(
+    "event",
+    [Applied(MapState(OTHER)), Applied(MapState(replace(OTHER, version=99))), Superseded(("n2",))],
+    ids=["lower version", "higher version", "the voters are gone"],
+)
+def test_a_node_whose_cluster_was_superseded_ends(event: ReplicaEvent[MapState]) -> None:
+    world = World("n2")
+    world.tell(event)
+    assert world.node.state is world.state
+    world.tell(ShardStopped(""))
+    world.run(2)
+    (finish,) = world.of(Finish)
+    assert "remove tiercluster-data/raft* and start this node again" in finish.refusal
