@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tiercluster.addresses import is_wildcard
-from tiercluster.tiermap import DEFAULT_REPLICAS, MAX_REPLICAS, ON_ETCD
+from tiercluster.tiermap import DEFAULT_REPLICAS, MAX_REPLICAS, ON_ETCD, Voters
+from tiercluster.tiermap.encoding.fields import NODE_ID
 
 MiB = 2**20
 
@@ -150,9 +151,16 @@ class NodeSettings:
         host, _, port = self.raft.rpartition(":")
         return f"{self.address.rpartition(':')[0]}:{port}" if is_wildcard(host) else self.raft
 
+    @property
+    def voters(self) -> Voters:
+        """This node and its peers; empty if it does not vote."""
+        return tuple(sorted([(self.id, self.raft_address), *self.peers])) if self.has_vote else ()
+
     def __post_init__(self) -> None:
         if not self.id or len(self.id.encode()) > 64 or not _is_name(self.id):
             raise ValueError(f"node id {self.id!r}: 1 to 64 letters, digits, '-', '_' or '.'")
+        for node, _ in self.peers:
+            NODE_ID.pack(node)  # they go into the map
         if self.on_quorum_loss not in ("serve", "read_only", "fence"):
             raise ValueError("on_quorum_loss must be serve, read_only or fence")
         if not 0 < self.max_unavailable <= 1:

@@ -68,6 +68,7 @@ from .types import (
     TierRecord,
     TierRef,
     TierState,
+    Voters,
     are_strangers,
     process_of,
 )
@@ -124,6 +125,7 @@ __all__ = [
     "TierRecovering",
     "TierRef",
     "TierState",
+    "Voters",
     "apply",
     "are_strangers",
     "brief",

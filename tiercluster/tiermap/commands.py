@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .types import DEFAULT_MAX_UNAVAILABLE, DEFAULT_REPLICAS, Evidence, Tier, TierRef
+from .types import DEFAULT_MAX_UNAVAILABLE, DEFAULT_REPLICAS, Evidence, Tier, TierRef, Voters
 
 SLOW = "slow: "  # prefix of the reason of a TierFailed for a slow tier
 
@@ -30,7 +30,10 @@ class NodeJoined(CommandHeader):
     Conditional: the map's incarnation of the node is ``expected`` ("" if it has none). Raises the
     generation of hot and warm. Cold keeps its generation only with ``keep_cold``, and only if no
     other node can have served its keys since that incarnation (so a cluster of one that stopped
-    cleanly keeps its cold tier)."""
+    cleanly keeps its cold tier).
+
+    ``voters``: as this node was configured, if it is one of them. The first such list becomes the
+    map's. From then on the map says who votes, and ``raft`` only says where."""
 
     node: str
     cluster: str  # becomes the cluster's id if it has none yet; otherwise must match
@@ -42,6 +45,7 @@ class NodeJoined(CommandHeader):
     keep_cold: bool = False
     max_unavailable: float = DEFAULT_MAX_UNAVAILABLE  # becomes the cluster's if it is the first
     replicas: int = DEFAULT_REPLICAS  # likewise
+    voters: Voters = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

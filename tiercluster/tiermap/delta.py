@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .types import Member, TierMap
+from .types import Member, TierMap, Voters
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +24,7 @@ class MapDelta:
     replicas: int = 0
     old_ring: tuple[tuple[str, float], ...] = ()
     voters_since: int = 0
+    first_voters: Voters = ()
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:
@@ -44,6 +45,7 @@ def diff(old: TierMap, new: TierMap) -> MapDelta:
         replicas=new.replicas,
         old_ring=new.old_ring,
         voters_since=new.voters_since,
+        first_voters=new.first_voters,
     )
 
 
@@ -69,4 +71,5 @@ def patch(old: TierMap, delta: MapDelta) -> TierMap:
         replicas=delta.replicas,
         old_ring=delta.old_ring,
         voters_since=delta.voters_since,
+        first_voters=delta.first_voters,
     )

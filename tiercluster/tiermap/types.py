@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 Evidence = tuple[tuple[str, str | int | float], ...]
+Voters = tuple[tuple[str, str], ...]  # ids and Raft addresses, sorted
 DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
 LEAST_FOR_COPIES = 3  # members
@@ -215,7 +216,7 @@ class TierMap:
     members.
 
     ``voters_since``: the version that set the current voters (the members with a Raft address); 0
-    while the configured voters are in force.
+    while the configured voters are in force. ``first_voters``: those, until they are changed.
 
     ``old_ring``: after members have joined or left for good, keys are still placed among these
     nodes (with their weights) until all members have received their entries; empty otherwise.
@@ -231,6 +232,7 @@ class TierMap:
     replicas: int = 0
     old_ring: tuple[tuple[str, float], ...] = ()  # sorted
     voters_since: int = 0
+    first_voters: Voters = ()
 
     @property
     def copies(self) -> int:
@@ -253,6 +255,15 @@ class TierMap:
     def voters(self) -> tuple[Member, ...]:
         """The voting members, UP or not. Excludes configured voters that never joined."""
         return tuple([m for m in self.members if m.votes])
+
+    @property
+    def raft_voters(self) -> Voters:
+        """All that Raft counts, joined or not. Empty until a voter has joined, and on etcd."""
+        if not self.voters_since and not self.first_voters:
+            return ()
+        return tuple(
+            sorted((dict(self.first_voters) | {m.id: m.raft for m in self.voters}).items())
+        )
 
     @property
     def serving(self) -> tuple[Member, ...]:

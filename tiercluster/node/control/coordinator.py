@@ -32,7 +32,7 @@ from tiercluster.node.messages import (
     Withhold,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, Tier, are_strangers, encode_command
+from tiercluster.tiermap import MapState, Tier, TierMap, are_strangers, encode_command
 from tiercluster.tiermap.raft import Applied, Superseded
 
 from .actions import (
@@ -202,13 +202,20 @@ class Coordinator:
         self._actions.append(TellShard(UseMap(state)))
         if state.map.version == before.version:
             return
-        if state.map.voters_since != before.voters_since:
-            me = state.map.member(self._settings.id)
-            self._consensus.use_role(me is not None and bool(me.raft))
-            self._actions.append(UseVoters(state))
+        self._use_voters(before, state)
         self._membership.use_map(state.map, now)
         if self._membership.stage is not stage:
             self._actions += self._lifecycle.stage_changed(state.map, now)
+
+    def _use_voters(self, before: TierMap, state: MapState) -> None:
+        """The map says who votes and where, whatever this node's flags or its disk say."""
+        new = state.map
+        has_vote = self._settings.id in dict(new.raft_voters)
+        is_next = new.voters_since != before.voters_since
+        if is_next or (new.raft_voters and has_vote != self._consensus.is_voter):
+            self._consensus.use_role(has_vote)
+        if is_next or new.raft_voters != before.raft_voters:
+            self._actions.append(UseVoters(state))
 
     def _peer_heard(self, heard: PeerHeard) -> None:
         self._consensus.heard_of(heard.map_version, heard.node)

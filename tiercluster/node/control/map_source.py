@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from tiercluster.node.security.keys import NodeKeys
-from tiercluster.tiermap import MapState
+from tiercluster.tiermap import MapState, TierMap
 
 
 class Source(Protocol):
@@ -39,34 +39,30 @@ class MemberFeed(Source, Protocol):
     def use_keys(self, keys: NodeKeys) -> None: ...
 
 
-def _no_keys(keys: NodeKeys) -> None:
-    pass
+class ReplicaMaker(Protocol):
+    """Makes this node's replica for the voters that a map names."""
 
-
-def _no_replica(state: MapState, had_vote: bool) -> None:
-    pass
+    def fits(self, tier_map: TierMap) -> bool: ...
+    def next(self, state: MapState, had_vote: bool) -> Voter | None: ...
+    def use_map(self, tier_map: TierMap) -> None: ...
+    def use_keys(self, keys: NodeKeys) -> None: ...
 
 
 class Consensus:
     """For use by one thread, which waits for nothing before `stop`. ``replica`` is None on a
-    follower. ``make_feed`` makes a feed from a state and the first address to try; ``use_keys``
-    passes new keys to the replica and to later feeds. ``next_replica`` makes the replica for a new
-    set of voters, None if this node has no vote. ``group``: the map version that set the current
-    voters; ``node``: this node's id."""
+    follower. ``make_feed`` makes a feed from a state and the first address to try. ``node``: this
+    node's id."""
 
     def __init__(
         self,
         replica: Voter | None,
         make_feed: Callable[[MapState, str], MemberFeed],
-        use_keys: Callable[[NodeKeys], None] = _no_keys,
-        next_replica: Callable[[MapState, bool], Voter | None] = _no_replica,
-        group: int = 0,
-        node: str = "",
+        replicas: ReplicaMaker,
+        node: str,
     ) -> None:
         self._node = node
         self._replica = replica
-        self._next_replica, self._group = next_replica, group
-        self._use_keys = use_keys
+        self._replicas = replicas
         self._make_feed = make_feed
         self._cut_until = 0.0
         self._feed = make_feed(MapState(), "") if replica is None else None
@@ -104,7 +100,7 @@ class Consensus:
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Use these newly read keys."""
-        self._use_keys(keys)
+        self._replicas.use_keys(keys)
         if self._feed is not None:
             self._feed.use_keys(keys)
 
@@ -122,14 +118,16 @@ class Consensus:
             self._feed = None
 
     def use_voters(self, state: MapState) -> None:
-        """If the map has new voters, vote with them from now on, or follow them."""
-        if state.map.voters_since <= self._group:
-            return
-        self._group = state.map.voters_since
+        """Vote with the map's voters from now on, or follow them."""
+        if not self._replicas.fits(state.map):
+            self._change_replica(state)
+        self._replicas.use_map(state.map)
+
+    def _change_replica(self, state: MapState) -> None:
         last, had_vote = self._replica, self._replica is not None and self._replica.has_vote
         if last is not None:
             last.stop(0.0)
-        self._replica = replica = self._next_replica(state, had_vote)
+        self._replica = replica = self._replicas.next(state, had_vote)
         if replica is None:
             self.follow_feed(state)
             return

@@ -110,13 +110,14 @@ class Membership:
             node=settings.id,
             cluster=settings.cluster,
             address=settings.address,
-            raft="" if settings.follows else settings.raft_address,
+            raft="" if settings.follows and not tier_map.raft_voters else settings.raft_address,
             weight=settings.weight,
             expected=expected,
             incarnation=self.incarnation,
             keep_cold=self._keeps_cold(me, cold),
             max_unavailable=settings.max_unavailable,
             replicas=settings.replicas,
+            voters=() if tier_map.raft_voters else settings.voters,
         )
         return Desire(SUBJECT, ("join", self.incarnation, expected), command)
 

@@ -49,7 +49,8 @@ class QuorumStatus:
                                     after_s=round(now - self._started_at, 3))]  # fmt: skip
             case Sick(reason):
                 self.sick = reason
-                return [decided("error", "out_of_voting", reason=reason), FollowFeed(state)]
+                feed = FollowFeed(state, "" if state.map.members else self._seed)
+                return [decided("error", "out_of_voting", reason=reason), feed]
             case Healed():
                 self.healed(now)
                 return [decided("warning", "voting_again"), FollowReplica()]
@@ -63,6 +64,10 @@ class QuorumStatus:
         elif not self._join and not self.sick and not self.is_left_behind:
             return
         self._use(leader_status, now)
+
+    @property
+    def is_voter(self) -> bool:
+        return not self._join
 
     def use_role(self, has_vote: bool) -> None:
         """The voters have changed. A voter starts a new replica, and uses no feed unless that

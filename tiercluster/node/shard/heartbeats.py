@@ -58,15 +58,15 @@ class Heartbeats:
 
     def update_members(self, now: float) -> None:
         """Forget the grants of members that have left or restarted with the newest map."""
-        new, me, others = self._view.map, self._view.me, self._view.others_up
+        new, others = self._view.map, self._view.others_up
         before = {m.id: m.incarnation for m in self._view.previous.members}
         joined = [m for m in new.members if before.get(m.id) != m.incarnation]
         self._grants.use_members(others, [m.id for m in joined])
         self._renewals.keep(set(others).difference(m.id for m in joined))
         for member in joined:
             self._lease.joined(member.id, member.since_version)
-        if new.voters_since:
-            self._lease.is_voter = me is not None and bool(me.raft)
+        if voters := new.raft_voters:
+            self._lease.is_voter = self._settings.id in dict(voters)
         self._lease.use_map(new.version, others, now, self._other_voters(), new.is_on_etcd)
 
     def be_patient(self, factor: float) -> None:
@@ -82,10 +82,10 @@ class Heartbeats:
     def _other_voters(self) -> list[str]:
         if self._view.map.is_on_etcd:
             return [m.id for m in self._view.map.present if m.id != self._settings.id]
-        if not self._settings.follows and not self._view.map.voters_since:
-            return [node for node, _ in self._settings.peers]
         # Members that LEFT are still voters: Raft counts them.
-        return [m.id for m in self._view.map.voters if m.id != self._settings.id]
+        voters = self._view.map.raft_voters or self._settings.voters
+        ids = [node for node, _ in voters] or [m.id for m in self._view.map.voters]
+        return [node for node in ids if node != self._settings.id]
 
     # --- outgoing -------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ from tiercluster.node.messages import UseKeys, UseRedisSecrets
 from tiercluster.node.security.keys import NodeKeys, load_node_keys
 from tiercluster.node.security.redis_secrets import Stamp, load_redis_secrets, stamp
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState
+from tiercluster.tiermap import MapState, Voters
 from tiercluster.tiermap.etcd import EtcdPlace, Gateway, load_secrets
 from tiercluster.tiermap.raft import JournalError, ReplicaEvent, lock_directory
 
@@ -78,6 +78,7 @@ def _lock(data: Path) -> int:
 
 def _make_consensus(
     settings: NodeSettings,
+    flags: Voters,
     token: str,
     keys: NodeKeys | None,
     tell: Callable[[ReplicaEvent[Any]], object],
@@ -85,19 +86,13 @@ def _make_consensus(
     def deliver(event: ReplicaEvent[Any]) -> None:
         tell(event)
 
-    replicas = Replicas(settings, token, keys, deliver)
+    replicas = Replicas(settings, token, keys, deliver, flags)
 
     def make_feed(state: MapState, first: str) -> MapFollower:
         return MapFollower(settings.id, settings.join or first, deliver, replicas.keys, state)
 
-    if settings.map:
-        return Consensus(
-            _map_on_etcd(settings, deliver), make_feed, replicas.use_keys, node=settings.id
-        )
-    first = replicas.first()
-    return Consensus(
-        first, make_feed, replicas.use_keys, replicas.next, replicas.group, settings.id
-    )
+    first = _map_on_etcd(settings, deliver) if settings.map else replicas.first()
+    return Consensus(first, make_feed, replicas, settings.id)
 
 
 def _map_on_etcd(settings: NodeSettings, deliver: Callable[[ReplicaEvent[Any]], None]) -> MapOnEtcd:
@@ -114,6 +109,7 @@ class Node:
 
     def __init__(self, settings: NodeSettings, on_ready: Callable[[], None]) -> None:
         self._lock = _lock(settings.data)
+        flags = settings.peers
         self._settings = settings = _as_disk_says(settings)
         keys = _load_keys(settings)
         check_keys(settings, keys)
@@ -124,7 +120,7 @@ class Node:
             settings,
             token,
             tell_shard=lambda order: self._shard.orders.tell(order),
-            make_consensus=lambda tell: _make_consensus(settings, token, keys, tell),
+            make_consensus=lambda tell: _make_consensus(settings, flags, token, keys, tell),
             on_ready=on_ready,
             on_end=lambda: self.words.tell(Word.ENDED),
         )
@@ -206,7 +202,7 @@ class Node:
 
 
 def _as_disk_says(settings: NodeSettings) -> NodeSettings:
-    """The settings, with the voters from the disk if they were changed at runtime."""
+    """The settings, with the voters from the disk."""
     try:
         return with_voters_on_disk(settings)
     except JournalError as error:

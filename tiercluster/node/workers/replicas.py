@@ -10,7 +10,15 @@ import structlog
 
 from tiercluster.node.security.keys import NodeKeys
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, apply, decode_command, decode_state, encode_state
+from tiercluster.tiermap import (
+    MapState,
+    TierMap,
+    Voters,
+    apply,
+    decode_command,
+    decode_state,
+    encode_state,
+)
 from tiercluster.tiermap.raft import (
     Applied,
     JournalError,
@@ -52,13 +60,15 @@ def machine() -> Machine[MapState]:
 
 
 def with_voters_on_disk(settings: NodeSettings) -> NodeSettings:
-    """The settings, with the voters from the disk if they were changed at runtime. JournalError if
-    the disk cannot be read."""
+    """The settings, with the voters from the disk if they were changed at runtime, or if no --peer
+    names any. JournalError if the disk cannot be read."""
     if settings.map:
         return settings
     group = groups.newest_group(settings.data)
-    peers = groups.peers_of(settings.data, group) if group else None
-    return settings if peers is None else replace(settings, join="", peers=peers)
+    peers = groups.peers_of(settings.data, group) if group or not settings.peers else None
+    if peers:
+        return replace(settings, peers=peers)
+    return replace(settings, join="", peers=()) if group and peers is not None else settings
 
 
 def _known_before(settings: ReplicaSettings) -> MapState | None:
@@ -71,7 +81,8 @@ def _known_before(settings: ReplicaSettings) -> MapState | None:
 
 
 class Replicas:
-    """``token`` is unique to this process. Late events from an earlier replica are dropped."""
+    """``token`` is unique to this process. Late events from an earlier replica are dropped.
+    ``flags``: the addresses of --peer, which are tried beside those of the disk and the map."""
 
     def __init__(
         self,
@@ -79,13 +90,14 @@ class Replicas:
         token: str,
         keys: NodeKeys | None,
         deliver: Callable[[ReplicaEvent[Any]], None],
+        flags: Voters = (),
     ) -> None:
         self._settings, self._token, self._deliver = settings, token, deliver
         self.keys = keys
         self.group = groups.newest_group(settings.data)
         self._replica: Replica[MapState] | None = None
         self._earlier: list[Replica[MapState]] = []  # stopped, but perhaps hanging in their disk
-        self._peers = settings.peers
+        self._peers, self._flags = settings.peers, flags
 
     def first(self) -> Replica[MapState] | None:
         """The replica at the start of the process; None if this node does not vote."""
@@ -97,6 +109,20 @@ class Replicas:
             self._deliver(Applied(known))
         return self._made(settings, has_vote=known is None)
 
+    def fits(self, tier_map: TierMap) -> bool:
+        """Whether this node takes the part that the map gives it, or the map is out of date."""
+        if not tier_map.raft_voters or tier_map.voters_since != self.group:
+            return not tier_map.raft_voters or tier_map.voters_since < self.group
+        voters, me = set(dict(tier_map.raft_voters)), self._settings.id
+        if self._replica is None:
+            return me not in voters
+        return voters == {me, *dict(self._peers)}
+
+    def use_map(self, tier_map: TierMap) -> None:
+        """Look for the other voters also where the map has them."""
+        if self._replica is not None and tier_map.voters_since == self.group:
+            self._replica.use_addresses((*self._flags, *tier_map.raft_voters))
+
     def next(self, state: MapState, had_vote: bool) -> Replica[MapState] | None:
         """The replica for the map's new voters; None if this node has no vote. Stop the previous
         replica first. ``had_vote``: this node voted in the previous group. The disk is left to the
@@ -104,12 +130,13 @@ class Replicas:
         tier_map, me = state.map, state.map.member(self._settings.id)
         earlier = [one for one in (*self._earlier, self._replica) if one and one.is_alive()]
         self._earlier = earlier
+        is_new = tier_map.voters_since > self.group
         self.group, self._replica = tier_map.voters_since, None
-        if me is None or not me.raft:
+        self._peers = tuple(one for one in tier_map.raft_voters if one[0] != self._settings.id)
+        if self._peers == tier_map.raft_voters:
             return None
-        self._peers = tuple((m.id, m.raft) for m in tier_map.voters if m is not me)
-        settings, was_there = self._raft_settings(), me.process == self._token
-        has_vote = groups.may_begin(self.group, tier_map.version, had_vote, was_there)
+        settings, was_there = self._raft_settings(), me is not None and me.process == self._token
+        has_vote = is_new and groups.may_begin(self.group, tier_map.version, had_vote, was_there)
 
         def enter() -> None:
             for one in earlier:
@@ -129,6 +156,7 @@ class Replicas:
 
         its_machine = machine().until_succeeded(settings.group)
         replica = Replica(settings, its_machine, deliver, "" if has_vote else NO_VOTE_YET, prepare)
+        replica.use_addresses(self._flags)
         self._replica = replica
         return replica
 
@@ -137,6 +165,7 @@ class Replicas:
         return ReplicaSettings(
             node_id=settings.id,
             raft_address=settings.raft,
+            advertised=settings.raft_address,
             peers=self._peers,
             directory=groups.directory_of(settings.data, self.group),
             cluster=settings.cluster,

@@ -70,12 +70,23 @@ _SHARE_OF_NODE: Form[tuple[str, float]] = Form(
     lambda s: [NODE_ID.pack(s[0]), WEIGHT.pack(s[1])], _unpack_share
 )
 
+
+def _unpack_voter(plain: Any) -> tuple[str, str]:
+    node, raft = plain if isinstance(plain, list) and len(plain) == 2 else (None, None)
+    return NODE_ID.unpack(node), _ADDRESS.unpack(raft)
+
+
+_VOTERS = many(
+    Form(lambda v: [NODE_ID.pack(v[0]), _ADDRESS.pack(v[1])], _unpack_voter), MAX_MEMBERS
+)
+
 _ENVELOPE: dict[str, Form[Any]] = {"id": _ID, "by": _NAME, "time": NUMBER}
 _COMMAND_FORMS: dict[str, Form[Any]] = _ENVELOPE | {
     "node": NODE_ID,
     "cluster": _NAME,
     "address": _ADDRESS,
     "raft": _ADDRESS,
+    "voters": _VOTERS,
     "weight": WEIGHT,
     "expected": _NAME,
     "incarnation": _ID,
@@ -157,6 +168,7 @@ _HEAD: dict[str, Form[Any]] = {
     "replicas": whole(0, MAX_REPLICAS),
     "old_ring": many(_SHARE_OF_NODE, MAX_MEMBERS),
     "voters_since": COUNT,
+    "first_voters": _VOTERS,
 }
 EVENT = record(
     Event,

@@ -133,17 +133,12 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     earlier = {member.id: member for member in before.members}
     members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in settled.members)
     is_new_ring = (before.ring, _serving(before.members)) != (settled.ring, _serving(members))
-    return TierMap(
-        cluster=settled.cluster,
+    return replace(
+        settled,
         version=version,
         ring_version=version if is_new_ring else before.ring_version,
         members=members,
         digest=_digest(before.digest, command, version),
-        max_unavailable=settled.max_unavailable,
-        founded=settled.founded,
-        replicas=settled.replicas,
-        old_ring=settled.old_ring,
-        voters_since=settled.voters_since,
     )
 
 

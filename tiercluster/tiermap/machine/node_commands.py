@@ -45,6 +45,8 @@ from .verdict import (
 def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
     if tier_map.cluster and command.cluster != tier_map.cluster:
         return refused(f"this is cluster {tier_map.cluster}, not {command.cluster or 'a new one'}")
+    if not tier_map.raft_voters:
+        tier_map = replace(tier_map, first_voters=command.voters)
     member = tier_map.member(command.node)
     if member is None:
         return _join_first(tier_map, command)
@@ -69,8 +71,15 @@ def _join_first(tier_map: TierMap, command: NodeJoined) -> Verdict:
     roomy = _make_room(tier_map)
     if len(roomy.members) >= MAX_MEMBERS:
         return refused(f"the cluster has {MAX_MEMBERS} members, which is the limit")
-    raft = "" if tier_map.voters_since else command.raft
-    return _join(roomy, _newcomer(replace(command, raft=raft)), command)
+    return _join(roomy, _newcomer(replace(command, raft=_raft_of(tier_map, command))), command)
+
+
+def _raft_of(tier_map: TierMap, command: NodeJoined) -> str:
+    """A voter may move when it joins. But whatever its flags are, no node gets or loses a vote."""
+    voters = dict(tier_map.raft_voters)
+    if not voters:
+        return command.raft
+    return (command.raft or voters[command.node]) if command.node in voters else ""
 
 
 def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
@@ -134,13 +143,10 @@ def _newcomer(command: NodeJoined) -> Member:
 
 def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
     keeps_cold = command.keep_cold and _cold_is_current(tier_map, member)
-    raft = command.raft
-    if tier_map.voters_since:  # a restart never changes the voters
-        raft = (command.raft or member.raft) if member.raft else ""
     return replace(
         member,
         address=command.address,
-        raft=raft,
+        raft=_raft_of(tier_map, command),
         weight=command.weight,
         state=NodeState.UP,
         incarnation=command.incarnation,

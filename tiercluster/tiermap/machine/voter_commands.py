@@ -26,7 +26,7 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     why = _refusal(changed, member, bool(command.raft))
     if why:
         return refused(why)
-    return done(replace(changed, voters_since=tier_map.version + 1), told(changed))
+    return done(replace(changed, voters_since=tier_map.version + 1, first_voters=()), told(changed))
 
 
 def _refusal(after: TierMap, member: Member, votes: bool) -> str:

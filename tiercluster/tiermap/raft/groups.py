@@ -20,7 +20,7 @@ from pathlib import Path
 
 from tiercluster.files import sync_directory
 
-from .admission import FIRST_TERM
+from .admission import EMPTY_INDEX, FIRST_TERM
 from .data_directory import DataDirectory, Marker, read_marker
 from .files import read_file, replace_durably, seal, unseal, wrote
 from .journal import Entry, Journal
@@ -52,6 +52,14 @@ def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool
     ``was_there``: its process has been running since the voters changed, so it would remember.
     """
     return version == group and (had_vote or was_there)
+
+
+def least_index(settings: ReplicaSettings) -> int:
+    """The index that some member's log must have reached, before this one is admitted. A member
+    that entered the first group with a known state must not help to begin it anew."""
+    if settings.group:
+        return FIRST[-1][1]
+    return EMPTY_INDEX + (settings.directory / "known").exists()
 
 
 def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
@@ -113,5 +121,5 @@ def forget_earlier(data: Path, group: int) -> None:
     """Remove the logs of earlier groups: this member takes part in a later one."""
     for path in (data / "raft", *data.glob("raft-*")):
         match = _NAME.fullmatch(path.name)
-        if path.name == "raft" or (match and int(match[1]) < group):
+        if (group and path.name == "raft") or (match and int(match[1]) < group):
             shutil.rmtree(path, ignore_errors=True)

@@ -4,7 +4,8 @@ A link is up once both sides know each other's session. A message counts only be
 sessions it was sent for, so messages from or to an earlier incarnation of a process are dropped.
 
 A peer that speaks another version of the protocol gets no link. Nor does one of another cluster of
-the same name: terms and indices of two logs say nothing about each other.
+the same name: terms and indices of two logs say nothing about each other. Nor does one that counts
+other voters: its majorities are not ours.
 
 Session numbers only grow; they start from the wall clock. If a peer remembers a later session of
 this member (its clock was set back), the member takes a still later one.
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import math
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
@@ -42,6 +44,10 @@ class Wire(Protocol):
 
     def reconnect(self, peer: str) -> None:
         """Messages for this peer reach another node: resolve its address again."""
+        ...
+
+    def found(self, peer: str, address: str) -> None:
+        """This peer says that it is reached at this address."""
         ...
 
 
@@ -85,9 +91,12 @@ class Links(Transport):  # type: ignore[misc]
         session: int,
         keep_warm_s: float,
         link_timeout_s: float,
+        address: str = "",
     ) -> None:
         super().__init__(None, None, ())
         self._id, self._cluster, self._group = node_id, cluster, group
+        self._voters = zlib.crc32(" ".join(sorted({node_id, *peers})).encode())
+        self._address = address
         self._wire, self._clock = wire, clock
         self._session = session
         self._keep_warm_s, self._link_timeout_s = keep_warm_s, link_timeout_s
@@ -155,8 +164,13 @@ class Links(Transport):  # type: ignore[misc]
         if are_strangers(hello.founded, self.status().founded):
             self._refuse(peer, "it belongs to another cluster of this name")
             return
+        if hello.address:
+            self._wire.found(peer.node.id, hello.address)
         if hello.group != self._group:
             self._other_group(peer, hello.group)
+            return
+        if hello.voters != self._voters:
+            self._refuse(peer, "it counts other voters; give all the same --peer, or add --join")
             return
         if hello.session < peer.session:
             self._greet(peer)  # so that a peer whose clock was set back learns of it
@@ -242,6 +256,8 @@ class Links(Transport):  # type: ignore[misc]
             status.digest,
             self._group,
             status.founded,
+            self._voters,
+            self._address,
         )
         self._wire.send(peer.node.id, encode_hello(hello))
 

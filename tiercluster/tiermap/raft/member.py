@@ -7,11 +7,11 @@ from typing import Generic, Protocol, TypeVar
 
 from pysyncobj import SyncObjConf
 
-from .admission import EMPTY_INDEX, VoterAdmission
+from .admission import VoterAdmission
 from .consensus import HardenedSyncObj
 from .data_directory import DataDirectory, Marker
 from .files import JournalError
-from .groups import FIRST
+from .groups import least_index
 from .journal import Journal
 from .links import Links, Wire
 from .machine import Machine
@@ -81,13 +81,14 @@ class RaftMember(Generic[S]):
             session,
             settings.keep_warm_s,
             settings.link_timeout_s,
+            settings.advertised,
         )
         self.admission = VoterAdmission(
             peers,
             directory.admitted,
             self._clock(),
             settings.bootstrap_patience_s,
-            least=FIRST[-1][1] if settings.group else EMPTY_INDEX,
+            least=least_index(settings),
         )
         self.consensus = HardenedSyncObj(
             settings.node_id,

@@ -1,7 +1,7 @@
 """The messages between members: one CBOR array for each, with every field checked.
 
     [version, "hello", cluster, sender, session, echo, term, last_index, applied, digest,
-     group, founded]
+     group, founded, voters, address]
     [version, "raft", sender's session, receiver's session, kind, field, ...]
 
 ``decode`` returns a message or raises ValueError. The fields of a Raft message have the types that
@@ -39,7 +39,8 @@ class PeerHello:
     """Sent to each peer after a change, and now and then. A session lasts as long as its process,
     or less. ``echo`` is the receiver's session as the sender knows it, 0 if unknown.
     ``applied`` and ``digest`` let members compare their states. ``group``: see groups.py;
-    ``founded``: see machine.py."""
+    ``founded``: see machine.py. ``voters``: a checksum of the ids that the sender counts;
+    ``address``: where it is reached, if it says."""
 
     cluster: str
     sender: str
@@ -51,6 +52,8 @@ class PeerHello:
     digest: str = ""
     group: int = 0
     founded: str = ""
+    voters: int = 0
+    address: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +159,7 @@ _KIND_OF = {
     (library_type, frozenset(fields)): kind for kind, (library_type, fields) in SHAPES.items()
 }
 
-_HELLO: tuple[Check, ...] = (_text, _text, *[_count] * 5, _text, _count, _text)
+_HELLO: tuple[Check, ...] = (_text, _text, *[_count] * 5, _text, _count, _text, _count, _text)
 
 
 def encode_hello(hello: PeerHello) -> bytes:

@@ -68,6 +68,7 @@ class Replica(Generic[S]):
         self._is_taking = not no_vote_yet
         self._stopping = threading.Event()
         self._new_keys: deque[RaftKeys] = deque(maxlen=1)  # the newest
+        self._addresses: tuple[tuple[str, str], ...] = ()
         self._wire: ZmqWire | None = None
         self._cut_until = 0.0
         self._barriers: dict[bytes, _Barrier] = {}
@@ -117,6 +118,11 @@ class Replica(Generic[S]):
     def use_keys(self, keys: RaftKeys) -> None:
         """Use these keys from now on, for this member and its peers."""
         self._new_keys.append(keys)
+        self._wake()
+
+    def use_addresses(self, addresses: tuple[tuple[str, str], ...]) -> None:
+        """Look for the peers also at these addresses, given by id."""
+        self._addresses = addresses
         self._wake()
 
     def stop(self, timeout_s: float = 2.0) -> None:
@@ -193,6 +199,7 @@ class Replica(Generic[S]):
                 self._submit(member)
                 if self._wire is not None:
                     self._wire.cut_until = self._cut_until
+                    self._wire.use_addresses(self._addresses)
                 member.tick(self._settings.tick_s if self._barriers else self._settings.keep_warm_s)
                 self._ticked_at = monotonic()
         finally:

@@ -38,6 +38,7 @@ class ReplicaSettings:
     directory: Path
     cluster: str = ""  # members of other clusters are ignored
     group: int = 0  # the group of voters; see groups.py
+    advertised: str = ""  # where the others reach this member; empty: they know
     keys: RaftKeys | None = None
     fsync: bool = True  # False only for benchmarks, and tests without power cuts
 

@@ -18,10 +18,12 @@ import math
 import os
 import time
 from collections.abc import Callable
+from ipaddress import ip_address
 
 import zmq
 from zmq.utils import z85
 
+from tiercluster.addresses import is_wildcard, split, versions
 from tiercluster.tiermap.sockets.connections import Connections, Places, hang_up
 from tiercluster.tiermap.sockets.dialer import Dialer, Open, Way
 from tiercluster.tiermap.sockets.listener import Listener
@@ -53,6 +55,8 @@ class ZmqWire:
         self.denied = 0
         self._node_id = settings.node_id
         self._peers = dict(settings.peers)
+        self._told: tuple[tuple[str, str], ...] = ()  # more addresses of peers
+        self._found: dict[str, str] = {}  # the address in each peer's last hello
         self._keys = settings.keys
         self._by_key = _by_key(settings.keys)
         self._woken, self._waker = os.pipe()
@@ -85,6 +89,25 @@ class ZmqWire:
     def reconnect(self, peer: str) -> None:
         """Messages for this peer reach another node: resolve its address again."""
         self._outlets[peer].reconnect()
+
+    def found(self, peer: str, address: str) -> None:
+        """This peer says that it is reached at this address."""
+        if self._found.get(peer) != address:
+            self._found[peer] = address
+            self._dial(peer)
+
+    def use_addresses(self, addresses: tuple[tuple[str, str], ...]) -> None:
+        """Where else to look for the peers, by id."""
+        if addresses != self._told:
+            self._told = addresses
+            for peer in self._peers:
+                self._dial(peer)
+
+    def _dial(self, peer: str) -> None:
+        """Settings, map and hellos may each be out of date, so all their addresses are tried."""
+        told = (address for node, address in self._told if node == peer)
+        others = filter(_is_address, (*told, self._found.get(peer, "")))
+        self._outlets[peer].use_addresses((self._peers[peer], *others))
 
     def use_keys(self, keys: RaftKeys) -> None:
         """Accept exactly the keys of these peers from now on, and present our new key."""
@@ -216,6 +239,17 @@ class ZmqWire:
         with contextlib.suppress(BlockingIOError):
             while os.read(self._woken, 4096):
                 pass
+
+
+def _is_address(text: str) -> bool:
+    """Whether it can be dialled: ZeroMQ raises for what only looks like an IP address."""
+    try:
+        host, _ = split(text)
+        if len(versions(text)) == 1:
+            ip_address(host)
+    except ValueError:
+        return False
+    return not is_wildcard(host) and "%" not in host
 
 
 def _by_key(keys: RaftKeys | None) -> dict[bytes, str]:

@@ -1,7 +1,7 @@
-"""A DEALER to one address, which it may reach in several ways.
+"""A DEALER to one peer, which it may reach in several ways.
 
-A `Way` is a server key and an IP address. A peer has several keys during a rotation, and a host
-name may resolve to several addresses, or to a new one.
+A `Way` is a server key and an IP address. A peer has several keys during a rotation. It may have
+moved, and a host name may resolve to several addresses, or to a new one.
 
 If several ways are possible, one socket tries each. The first to connect replaces the socket in
 use, which is closed a moment later. So keys and addresses change without a gap: the old connection
@@ -11,6 +11,7 @@ carries messages until a new one can.
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -52,7 +53,8 @@ class Dialer:
         opened: Callable[[Socket], None] = _nothing,
         closing: Callable[[Socket], None] = _nothing,
     ) -> None:
-        self._open, self._address, self._keys = open_, address, tuple(keys)
+        self._open, self._keys = open_, tuple(keys)
+        self._addresses = deque([address])
         self._opened, self._closing = opened, closing
         self._way: Way | None = None
         self._socket: Socket | None = None  # in use
@@ -74,11 +76,16 @@ class Dialer:
         self._give_up_trying()
         self._search()
 
+    def use_addresses(self, addresses: Sequence[str]) -> None:
+        """Try all of these whenever there is no connection."""
+        self._addresses = deque(dict.fromkeys(addresses))
+
     def reconnect(self) -> None:
         """Reconnect, because the wrong node answers: it may have taken our peer's old address."""
         now = time.monotonic()
         if self._socket is not None and now >= self._reconnect_at:
             self._reconnect_at = now + REDIAL_S
+            self._addresses.rotate()  # of those that connect at once, the first is used
             self.renew(self._open, self._keys)
 
     def send(self, frames: Sequence[bytes]) -> bool:
@@ -102,7 +109,7 @@ class Dialer:
 
     def _search(self) -> None:
         """Try every currently known `Way` except the one in use."""
-        endpoints = NAMES.endpoints(self._address)
+        endpoints = [one for address in self._addresses for one in NAMES.endpoints(address)]
         ways = [Way(key, endpoint) for endpoint in endpoints for key in self._keys]
         for way in [way for way in self._trying if way not in ways]:
             self._close(self._trying.pop(way))

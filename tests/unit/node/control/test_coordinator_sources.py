@@ -44,6 +44,7 @@ def test_the_shard_learns_of_every_map_and_of_the_standing() -> None:
 
 def test_while_its_replica_is_out_a_node_follows_the_others() -> None:
     world = World("n2")
+    world.other_actions.clear()
     world.tell(Sick("the disk of DATA/raft is full"))
     assert world.other_actions == [FollowFeed(world.state)]
     behind, known = world.state, world.state.map.version
@@ -180,7 +181,7 @@ def test_a_node_that_follows_a_member_when_the_voters_change_follows_it_again_if
     hear_of_newer(world)
     world.run(1)
     world.commit(ChangeVoters(id="c", by="operator", node="n3"))
-    assert world.of(UseVoters) == [UseVoters(world.state)]
+    assert world.of(UseVoters)[1:] == [UseVoters(world.state)]
     hear_of_newer(world)
     world.run(1)
     assert followed(world)[1:] == [FollowFeed(world.state, "n2:1")]

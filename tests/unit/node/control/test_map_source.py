@@ -36,12 +36,25 @@ class Source:
         self.log.append(f"{self.name} uses {keys}")
 
 
+class NoVote:
+    """Every map takes this node's vote."""
+
+    def fits(self, tier_map: TierMap) -> bool:
+        return False
+
+    def next(self, state: MapState, had_vote: bool) -> None: ...
+
+    def use_map(self, tier_map: TierMap) -> None: ...
+
+    def use_keys(self, keys: object) -> None: ...
+
+
 class World:
     def __init__(self, votes: bool = True) -> None:
         self.log: list[str] = []
         self.states: list[MapState] = []
         replica = Source("replica", self.log) if votes else None
-        self.consensus = Consensus(replica, self._feed, node="n1")
+        self.consensus = Consensus(replica, self._feed, NoVote(), "n1")
         self.consensus.start()
 
     def _feed(self, state: MapState, first: str) -> Source:
@@ -118,6 +131,6 @@ def test_nobody_waits_for_the_last_replica_when_the_voters_change() -> None:
     waited: list[float] = []
     last = Source("replica", [])
     last.has_vote, last.stop = True, waited.append
-    consensus = Consensus(last, lambda *_: Source("feed", []), node="n1")
+    consensus = Consensus(last, lambda *_: Source("feed", []), NoVote(), "n1")
     consensus.use_voters(MapState(TierMap("c", 7, 3, STATE.map.members, voters_since=7)))
     assert waited == [0.0]

@@ -6,7 +6,7 @@ import select
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -70,7 +70,9 @@ class Bench:
             NodeSettings(),
             "t",
             tell_shard=self._order,
-            make_consensus=lambda tell: Consensus(self.replica, lambda state, first: _AtOnce(self)),
+            make_consensus=lambda tell: Consensus(
+                self.replica, lambda state, first: _AtOnce(self), Mock(), "n1"
+            ),
             on_ready=self.ready.set,
             on_end=self.ended.set,
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +11,8 @@ import pytest
 from tests.unit.node.control.coordinator_world import join
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.replicas import Replicas, with_voters_on_disk
-from tiercluster.tiermap import ChangeVoters, MapState, apply
-from tiercluster.tiermap.raft import Applied
+from tiercluster.tiermap import ChangeVoters, MapState, Voters, apply
+from tiercluster.tiermap.raft import Applied, groups
 
 
 def the_voters_are_three(is_late: bool) -> MapState:
@@ -43,3 +44,34 @@ def test_a_node_that_has_to_wait_for_its_vote_knows_whom_to_follow_after_a_resta
     assert again.has_vote is not is_late
     assert [event.state.map for event in told] == [state.map] * is_late
     assert all(isinstance(event, Applied) for event in told)
+
+
+FIRST = (("n1", "n1:2"), ("n2", "n2:2"), ("n3", "n3:2"))
+
+
+@pytest.mark.parametrize(
+    ("node", "peers", "fits", "votes"),
+    [
+        ("n3", FIRST[:2], True, True),
+        ("n3", FIRST[:1], False, True),
+        ("n3", (), False, True),
+        ("n4", FIRST, False, False),
+        ("n4", (), True, False),
+    ],
+)
+def test_a_node_takes_the_part_that_the_map_gives_it_whatever_its_flags_say(
+    tmp_path: Path, node: str, peers: Voters, fits: bool, votes: bool
+) -> None:
+    state = apply(MapState(), replace(join("n1"), voters=FIRST))
+    settings = NodeSettings(node, data=tmp_path, peers=peers, join="n1:1")
+    replicas = Replicas(settings, "t", None, print)
+    replicas.first()
+    assert replicas.fits(state.map) is fits
+    replica = replicas.next(state, had_vote=True)
+    assert replicas.fits(state.map)
+    assert (replica is not None) is votes
+    if replica is not None and replica._prepare is not None:
+        assert not replica.has_vote, "it may have forgotten a promise"
+        replica._prepare()
+        assert groups.least_index(replica._settings) > 1, "it must not help to found a cluster"
+        assert with_voters_on_disk(replace(settings, peers=())).peers == FIRST[:2]

@@ -73,3 +73,18 @@ def test_nobody_gets_or_loses_a_vote_by_a_restart() -> None:
         changed = apply(changed, join)
         assert changed.outcomes[-1].code is OutcomeCode.DONE
     assert [m.id for m in changed.map.voters] == ["n1", "n2"]
+
+
+def test_the_first_voters_are_those_of_the_first_voter_that_joins_whatever_flags_follow() -> None:
+    first = (("n1", "n1:2"), ("n2", "n2:2"), ("n3", "n3:2"))
+    now = MapState()
+    for join in (
+        joined("n4"),
+        joined("n1", raft="n1:2", voters=first),
+        joined("n2"),  # with --join alone
+        joined("n5", raft="n5:2", voters=(*first, ("n5", "n5:2"))),
+        joined("n1", id="moved", raft="n1:3", expected="n1#1", incarnation="new#1"),
+    ):
+        now = apply(now, join)
+    assert [m.id for m in now.map.voters] == ["n1", "n2"]
+    assert now.map.raft_voters == (("n1", "n1:3"), *first[1:])

@@ -55,6 +55,8 @@ class End:
         self.sent.append(data)
         return True
 
+    def found(self, peer: str, address: str) -> None: ...
+
     def reconnect(self, peer: str) -> None:
         self.log.append(f"{peer} is elsewhere")
 
@@ -247,3 +249,11 @@ def test_a_member_of_another_cluster_of_this_name_loses_its_link(a: End, b: End)
     assert b.links.send(Node("a"), VOTE)
     talk(a, b)
     assert a.log == ["down"]
+
+
+def test_a_member_that_counts_other_voters_gets_no_link(a: End, b: End) -> None:
+    a.links._voters = End("a", "x").links._voters
+    a.links.tick()
+    b.links.tick()
+    talk(a, b)
+    assert (a.log, b.log) == ([], [])

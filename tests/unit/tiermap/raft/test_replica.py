@@ -16,6 +16,7 @@ import pytest
 import zmq
 
 from tests.harness.bomb import Bomb
+from tests.harness.ports import free_ports
 from tiercluster.tiermap.raft import MAX_FRAME_BYTES, Applied, BarrierDone, Counted, Healed, Sick
 from tiercluster.tiermap.raft.member import RaftMember
 
@@ -291,3 +292,20 @@ def test_every_version_of_a_burst_is_delivered(make: MakeLoopback) -> None:
 
     versions = {len(e.state) for e in alone.ears["n1"].events if isinstance(e, Applied)}
     assert versions >= set(range(1, 151))
+
+
+@pytest.mark.parametrize("by", ["its hello", "the map"])
+def test_a_member_that_has_moved_is_found(make: MakeLoopback, by: str) -> None:
+    """Of two voters, so that nothing can be decided without it."""
+    cluster = make(2, fsync=False)
+    cluster.start()
+    cluster.commit("n1", "before")
+    cluster.stop("n2")
+    (cluster.ports["n2"],) = free_ports(1)
+    address = f"127.0.0.1:{cluster.ports['n2']}"
+    if by == "the map":
+        cluster.replicas["n1"].use_addresses((("n2", ".1:5"), ("n2", address)))
+    else:
+        cluster.options["advertised"] = address
+    cluster.start("n2")
+    cluster.commit("n2", "after")
