@@ -255,7 +255,10 @@ def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
 def settle(tier_map: TierMap) -> TierMap:
     """Forget reports by members that are not UP. Then vote out each member that a majority of the
     other UP members reports, one at a time in the order of ids. If as many members are out as the
-    guard allows, only ``lost`` reports count: a busy host must not empty the cluster."""
+    guard allows, only ``lost`` reports count: a busy host must not empty the cluster.
+
+    A member is also out when a majority of the voters has lost it. It needs a grant from one of
+    them (decision 0004), and most other members may be dead, too."""
     while True:
         up = {m.id for m in tier_map.members if m.state is NodeState.UP}
         tier_map = _without_reports_of({m.id for m in tier_map.members} - up, tier_map)
@@ -268,9 +271,16 @@ def settle(tier_map: TierMap) -> TierMap:
 
 
 def _is_voted_out(member: Member, others: int, tier_map: TierMap) -> bool:
-    if member.state is not NodeState.UP or 2 * len(member.unreachable_by) <= others:
+    if member.state is not NodeState.UP or not member.unreachable_by:
         return False
-    return _is_room_for(member, tier_map) or 2 * len(member.lost_by) > others
+    if 2 * len(member.unreachable_by) > others and _is_room_for(member, tier_map):
+        return True
+    return 2 * len(member.lost_by) > others or _is_lost_by_voters(member, tier_map)
+
+
+def _is_lost_by_voters(member: Member, tier_map: TierMap) -> bool:
+    voters = dict(tier_map.raft_voters)
+    return 2 * sum(node in voters for node in member.lost_by) > len(voters)
 
 
 def _is_room_for(member: Member, tier_map: TierMap) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.harness.joins import joined
@@ -11,6 +13,7 @@ from tiercluster.tiermap import (
     Member,
     NodeState,
     OutcomeCode,
+    ReportUnreachable,
     TierMap,
     apply,
 )
@@ -88,3 +91,17 @@ def test_the_first_voters_are_those_of_the_first_voter_that_joins_whatever_flags
         now = apply(now, join)
     assert [m.id for m in now.map.voters] == ["n1", "n2"]
     assert now.map.raft_voters == (("n1", "n1:3"), *first[1:])
+
+
+@pytest.mark.parametrize(
+    ("reporters", "lost", "is_now"),
+    [(("n1", "n2"), True, DOWN), (("n1", "n2"), False, UP), (("n1", "n4"), True, UP)],
+)
+def test_a_majority_of_the_voters_votes_out_a_lost_member_although_most_members_are_dead(
+    reporters: tuple[str, ...], lost: bool, is_now: NodeState
+) -> None:
+    five = state(n1=(UP, True), n2=(UP, True), n3=(UP, True), n4=(UP, False), n5=(UP, False))
+    now = MapState(replace(five.map, voters_since=5))
+    for by in reporters:
+        now = apply(now, ReportUnreachable(id=by, by=by, node="n5", incarnation="n5#1", lost=lost))
+    assert now.map.members[-1].state is is_now
