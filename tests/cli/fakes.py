@@ -11,6 +11,7 @@ from typing import Any
 
 import cbor2
 
+from tests.harness.voters import with_voters_ready
 from tiercluster import Item, Placement
 from tiercluster.cli.admin_connection import look_through
 from tiercluster.cli.session import Invocation
@@ -108,7 +109,10 @@ class FakeCluster:
 
     def apply(self, command: Command) -> None:
         """Nodes hold no data, so they finish filling at once."""
-        self.state = apply(self.state, command)
+        cannot_vote = self.silent | {
+            n for n, said in self.said.items() if not said.get("voting", 1)
+        }
+        self.state = with_voters_ready(apply(self.state, command), but=cannot_vote)
         for member in self.map.members:
             if member.fills:
                 name, incarnation = (

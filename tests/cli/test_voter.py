@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.cluster.errors import NoQuorum
-from tiercluster.tiermap import Command
+from tiercluster.tiermap import ChangeVoters, Command, apply
 
 from .conftest import Run
 from .fakes import NODES, FakeCluster, stopped
@@ -94,3 +94,47 @@ def test_replacing_a_node_without_a_vote_makes_no_voter(run: Run, cluster: FakeC
     cluster.apply(stopped("n2"))
     assert "n2 has no vote" in run("node", "replace", "n2", "n3").err
     assert [m.id for m in cluster.map.voters] == ["n1"]
+
+
+@pytest.mark.parametrize("words", [("add", "n3"), ("replace", "n1", "n3")])
+def test_a_node_that_cannot_vote_is_not_made_a_voter(
+    run: Run, cluster: FakeCluster, words: tuple[str, ...]
+) -> None:
+    run("voter", "remove", "n3")
+    cluster.said["n3"] = {"voting": False, "note": "cannot listen on n3:7801"}
+    ran = run("voter", *words, "--timeout", "0")
+    assert (ran.code, ran.out) == (5, "")
+    assert "called off after 0 s: n3 does not vote: cannot listen on n3:7801" in ran.err
+    assert [m.id for m in cluster.map.next_voters] == ["n1", "n2"]
+
+
+def test_no_vote_is_taken_while_too_few_of_the_others_can_vote(
+    run: Run, cluster: FakeCluster
+) -> None:
+    cluster.said["n2"] = {"voting": False, "note": "its disk is full"}
+    ran = run("voter", "remove", "n3", "--timeout", "0")
+    assert ran.code == 5
+    assert "n2 does not vote: its disk is full" in ran.err
+    assert len(cluster.map.next_voters) == 3
+
+
+@pytest.mark.parametrize("said", [{"voting": False}, {"quorum": False}, {"version": 1}])
+def test_a_vote_in_the_map_is_not_enough(
+    run: Run, cluster: FakeCluster, said: dict[str, object]
+) -> None:
+    run("voter", "remove", "n2")
+    cluster.said["n3"] = said
+    assert run("voter", "add", "n3", "--timeout", "0").code == 5
+
+
+def test_a_change_that_another_one_has_replaced_fails(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def apply_both(command: Command) -> None:
+        for one in (command, ChangeVoters(id="other", by="somebody", node="n2")):
+            cluster.state = apply(cluster.state, one)
+
+    monkeypatch.setattr(cluster, "apply", apply_both)
+    ran = run("voter", "remove", "n3")
+    assert ran.code == 1
+    assert "another change" in ran.err

@@ -54,6 +54,7 @@ from tiercluster.tiermap import (
     TierRecovered,
     TierRecovering,
     TierRef,
+    VoterReady,
     apply,
     diff,
     encode_command,
@@ -146,6 +147,7 @@ def _commands() -> tuple[Command, ...]:
         NodeStopped(id="t", node="n3", incarnation="i3", **who),
         RemoveNode(id="m", node="n3", force=True, **who),
         ChangeVoters(id="v", node="n3", raft="n3:7801", **who),
+        VoterReady(id="w", node="n3", incarnation="n3#1", since=4, **who),
         Barrier(id="b", **who),
     )
 

@@ -34,6 +34,7 @@ from tiercluster.tiermap import (
     TierRecovered,
     TierRecovering,
     TierRef,
+    VoterReady,
     apply,
 )
 
@@ -80,6 +81,14 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
     st.builds(ReportReachable, **envelope, node=nodes, incarnation=incarnations.filter(bool)),
     st.builds(RemoveNode, **envelope, node=nodes, force=flags),
     st.builds(ChangeVoters, **envelope, node=nodes, raft=st.sampled_from(("", "h:1"))),
+    st.builds(
+        VoterReady,
+        **envelope,
+        node=nodes,
+        incarnation=incarnations.filter(bool),
+        since=st.integers(0, 40),
+        is_ready=flags,
+    ),
     st.builds(
         TierFailed,
         **envelope,
@@ -147,6 +156,9 @@ def aimed(tier_map: TierMap, command: Command) -> Command:
         return member.incarnation if member and member.incarnation else "i1"
 
     match command:
+        case VoterReady():
+            since = tier_map.voter_change.since
+            return replace(command, incarnation=incarnation(command.node), since=since)
         case NodeJoined():
             member = tier_map.member(command.node)
             fresh = f"i{tier_map.version}"

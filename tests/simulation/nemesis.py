@@ -338,4 +338,4 @@ class Nemesis:
         self._operators.act()
 
     def _voters(self) -> None:
-        self._operators.change_voters(self._consensus.state.map)
+        self._operators.change_voters(self._consensus)

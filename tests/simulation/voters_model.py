@@ -1,6 +1,6 @@
 """Consensus whose voters change: one log after the other, as `tiermap/raft/groups.py` has it.
 
-    log of the first voters --ChangeVoters is committed: it ends--> log of the next ones --> ...
+    log of the first voters --enough are ready for a change: it ends--> log of the next ones
 
 Nothing is decided until a majority of the new voters have learned of the end and elect a leader.
 Members that the last leader told know at once. The others elect one more leader in the old log, if
@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import Command, MapState
-from tiercluster.tiermap.raft import Applied, Healed, Sick, groups
+from tiercluster.tiermap.raft import Applied, Healed, Reached, Sick, groups
 
 from .consensus_model import ELECTION_S, TICK_S, Consensus, Seat, Voter
 from .loop import Loop
@@ -50,6 +50,8 @@ class Part:
     is_following: bool = False  # another member
     has_map: bool = False  # of that member
     answered: set[str] = field(default_factory=set)  # voters, when it asked for its vote
+    learns: int = 0  # the version that asked for it to get a vote, while that waits
+    reached: Reached | None = None  # what its learner has last said
 
     @property
     def has_replica(self) -> bool:
@@ -64,6 +66,7 @@ class ConsensusOfGroups(Consensus):
         super().__init__(loop, network, committed)
         self._parts: dict[str, Part] = {}
         self._logs = {0: Log(voters, 0)}
+        self.walled_in: set[str] = set()  # nodes whose Raft port nobody reaches
 
     def seat(self, voter: Voter) -> None:
         super().seat(voter)
@@ -80,6 +83,8 @@ class ConsensusOfGroups(Consensus):
 
     def why_not_whole(self) -> str:
         """The reason why not all voters vote yet; empty if they do."""
+        if self.state.map.voter_change.since:
+            return f"{self.state.map.voter_change} waits"
         missing = [name for name in self.voters if not self._may_vote(name)]
         return f"{missing} of {self.voters} have no vote yet" if missing else ""
 
@@ -92,7 +97,8 @@ class ConsensusOfGroups(Consensus):
 
     def _takes_part(self, name: str, group: int) -> bool:
         part = self._parts[name]
-        return name in self._logs[group].voters and part.has_replica and part.group == group
+        is_there = part.has_replica and part.group == group and name not in self.walled_in
+        return name in self._logs[group].voters and is_there
 
     def _may_vote(self, name: str) -> bool:
         return self._takes_part(name, self._group) and self._parts[name].has_vote
@@ -180,6 +186,22 @@ class ConsensusOfGroups(Consensus):
                 self._elect_once_more(name, part.group)
             if self._takes_part(name, self._group) and not part.has_vote:
                 self._ask_for_vote(name, part)
+            if part.learns:
+                self._learn(name, part)
+
+    def _learn(self, name: str, part: Part) -> None:
+        """As `raft/learner.py` does: voters that know of the learner answer its hellos."""
+        voters = () if name in self.walled_in else self._logs[part.group].voters
+        knowing = (
+            other
+            for other in self._reach(name, voters)
+            if self._takes_part(other, part.group)
+            and self.states[self.seats[other].applied].map.voter_change.learner == name
+        )
+        reached = Reached(part.learns, tuple(knowing))
+        if reached != part.reached:
+            part.reached = reached
+            self.seats[name].voter.replica_says(reached)
 
     def _elect_once_more(self, name: str, group: int) -> None:
         """A leader in a log that has ended learns that it has."""
@@ -216,6 +238,8 @@ class ConsensusOfGroups(Consensus):
 
     def use_voters(self, name: str, state: MapState, token: str) -> None:
         part, group, me = self._parts[name], state.map.voters_since, state.map.member(name)
+        change = state.map.voter_change
+        part.learns = change.since if change.learner == name else 0
         if group <= part.group:
             return
         had_vote = part.has_replica and part.has_vote
@@ -270,6 +294,7 @@ class ConsensusOfGroups(Consensus):
     def _on_disk(self, seat: Seat) -> int:
         part = self._parts[seat.voter.name]
         part.group, part.answered = part.on_disk or 0, set()
+        part.learns, part.reached = 0, None
         part.is_following, part.has_map = part.on_disk is None, False
         if part.on_disk is None or not part.has_vote:
             return part.known

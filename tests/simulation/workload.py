@@ -27,7 +27,6 @@ from tiercluster.tiermap import (
     RemoveNode,
     Restore,
     Tier,
-    TierMap,
     encode_command,
     outcome_of,
 )
@@ -226,9 +225,10 @@ class Operators:
                 for tier in TIERS:
                     self._ask(Kind.FAULT, node, Fault(tier, "", 0.0, 1.0))
 
-    def change_voters(self, tier_map: TierMap) -> None:
+    def change_voters(self, consensus: Consensus) -> None:
         """Alive or not, one after the other, and now and then two at once; once all have joined: a
         first voter that comes later has to be started with --join."""
+        tier_map = consensus.state.map
         random, voters = self._loop.random, [member.id for member in tier_map.voters]
         if not tier_map.voters_since and len(voters) < self._plan.voters:
             return
@@ -238,18 +238,20 @@ class Operators:
             removes = [(random.choice(voters), False)]
             grows = [(name, True) for name in others]
             changes = (adds, removes, removes + adds, grows) if len(voters) > 1 else (grows,)
-            self._vote(random.choice(changes))
+            self._vote(consensus, random.choice(changes))
 
-    def _vote(self, changes: list[tuple[str, bool]]) -> None:
-        """Give these nodes a vote or take theirs, each when the one before is decided."""
+    def _vote(self, consensus: Consensus, changes: list[tuple[str, bool]]) -> None:
+        """Give these nodes a vote or take theirs, each when the one before has taken effect."""
         if not changes:
             return
 
         def ended(call: Call) -> None:
-            if call.outcome == "ok":
-                self._vote(changes[1:])
+            if call.outcome == "ok" and not consensus.state.map.voter_change.since:
+                self._vote(consensus, changes[1:])
+            elif call.outcome == "ok" and self._loop.now < until:
+                self._loop.after(AGAIN_S, ended, call)
 
-        node, votes = changes[0]
+        (node, votes), until = changes[0], self._loop.now + ADMIN_S
         raft = f"raft:{node}" if votes else ""
         self.propose(ChangeVoters(**self._envelope(), node=node, raft=raft), ended)
 

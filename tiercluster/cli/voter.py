@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import click
 
 from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, Unavailable
-from tiercluster.tiermap import Barrier, ChangeVoters, NodeState, TierMap
+from tiercluster.cluster.wire import Decided
+from tiercluster.tiermap import MAX_VOTERS, Barrier, ChangeVoters, Member, NodeState, TierMap
 
 from . import proposals
 from .admin_connection import open_admin
@@ -49,6 +50,9 @@ def voter() -> None:
 def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
     """Give a node a vote. It must already be running, started with --join.
 
+    The vote counts only once the node has written to its disk and the voters have reached its Raft
+    port. If that takes longer than --timeout, nothing changes.
+
     \b
     Example:
       tiercluster voter add n4
@@ -68,12 +72,13 @@ def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
     """Remove a node's vote, whether or not it is running. It remains a cache node.
 
+    Nothing changes unless a majority of the remaining voters shows that it can vote.
+
     \b
     Example:
       tiercluster voter remove n5
     """
     with open_admin(session_of(ctx)) as admin:
-        proposals.find_member(admin.hello(), id_)
         _change(admin, id_, "", timeout)
         _tell(admin.hello(), as_json, old=id_)
 
@@ -86,7 +91,7 @@ def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 @json_flag
 @click.pass_context
 def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: bool) -> None:
-    """Give the vote of one node to another: first OLD loses it, then NEW gets one.
+    """Give the vote of one node to another. OLD keeps it until NEW votes, unless OLD is out.
 
     \b
     Example:
@@ -98,12 +103,15 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
 
 
 def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
-    """Move a vote. Changes nothing unless ``new`` answers; safe to repeat if interrupted."""
+    """Move a vote. Changes nothing unless ``new`` answers; safe to repeat if interrupted. A voter
+    that is out goes first: until then it would count against every majority."""
     tier_map = admin.hello()
-    proposals.find_member(tier_map, old)
-    raft = _raft_of(admin, tier_map, new, timeout)
-    _change(admin, old, "", timeout)
-    _change(admin, new, raft, timeout)
+    is_out = proposals.find_member(tier_map, old).state is not NodeState.UP
+    changes = [(new, _raft_of(admin, tier_map, new, timeout)), (old, "")]
+    if old == new or is_out or len(tier_map.voters) == MAX_VOTERS:
+        changes.reverse()
+    for node, raft in changes:
+        _change(admin, node, raft, timeout)
 
 
 def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> str:
@@ -122,27 +130,76 @@ def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> 
 
 
 def _change(admin: AdminLike, node: str, raft: str, timeout: float) -> None:
+    """Returns once the map shows the change, the new voters have decided something, and a new one
+    among them votes. A change that they are not ready for in time is called off."""
+    until = time.monotonic() + timeout
+    before = proposals.find_member(admin.hello(), node).raft
+    asked = _ask(admin, node, raft)
+    if why := _wait(lambda: _unready(admin, node, asked.version), until):
+        _ask(admin, node, before)
+        raise Stop(Code.TIMED_OUT, f"the change is called off after {timeout:g} s: {why}")
+    if proposals.find_member(admin.hello(), node).votes != bool(raft):
+        raise Stop(Code.FAILED, f"{node}: somebody has asked for another change meanwhile")
+    if why := _wait(lambda: _undecided(admin) or _not_voting(admin, node), until):
+        raise Stop(Code.TIMED_OUT, why)
+
+
+def _ask(admin: AdminLike, node: str, raft: str) -> Decided:
     command = ChangeVoters(node=node, raft=raft, **proposals.envelope())  # type: ignore[arg-type]
     try:
-        proposals.propose(admin, command, node)
+        return proposals.propose(admin, command, node)
     except NoQuorum as error:
         raise Stop(Code.UNREACHABLE, f"{error}: {_missing(admin)}") from error
-    _wait_for_agreement(admin, timeout)
 
 
-def _wait_for_agreement(admin: AdminLike, timeout: float) -> None:
-    """Wait until the new voters have committed a command."""
-    until = time.monotonic() + timeout
+def _wait(lack: Callable[[], str], until: float) -> str:
+    """Wait until nothing is lacking, or the time is up; returns what still is."""
     while True:
         try:
-            admin.propose(Barrier(**proposals.envelope()))  # type: ignore[arg-type]
-        except (NoQuorum, Unavailable, DeadlineExceeded) as error:
-            if time.monotonic() > until:
-                text = f"the voters were changed and have not agreed yet: {_missing(admin)}"
-                raise Stop(Code.TIMED_OUT, text) from error
-            time.sleep(AGAIN_S)
-        else:
-            return
+            why = lack()
+        except (Unavailable, DeadlineExceeded) as error:
+            why = str(error)
+        if not why or time.monotonic() >= until:
+            return why
+        time.sleep(AGAIN_S)
+
+
+def _unready(admin: AdminLike, node: str, version: int) -> str:
+    """What the change that was decided in this version waits for."""
+    tier_map = admin.hello()
+    if tier_map.version < version:
+        return f"no member that answers has map version {version}"
+    if tier_map.voter_change.node != node:
+        return ""
+    late = [m for m in tier_map.next_voters if not tier_map.is_ready_to_vote(m)]
+    late = [m for m in late if m.id == node] or late  # the others wait for a learner
+    return "; ".join(_why_not(admin, m, 0) or f"{m.id} is not ready" for m in late) or "undecided"
+
+
+def _undecided(admin: AdminLike) -> str:
+    try:
+        admin.propose(Barrier(**proposals.envelope()))  # type: ignore[arg-type]
+    except NoQuorum:
+        return f"the voters were changed and have not agreed yet: {_missing(admin)}"
+    return ""
+
+
+def _not_voting(admin: AdminLike, node: str) -> str:
+    tier_map = admin.hello()
+    member = proposals.find_member(tier_map, node)
+    return _why_not(admin, member, tier_map.voters_since) if member.votes else ""
+
+
+def _why_not(admin: AdminLike, member: Member, version: int) -> str:
+    """Why the member does not vote, with a map of at least this version; empty if it does."""
+    said = admin.status_of(member.address)
+    if said is None:
+        return f"{member.id} does not answer"
+    if not said.voting:
+        return f"{member.id} does not vote: {said.note}"
+    if not said.quorum or said.version < version:
+        return f"{member.id} does not hear the leader"
+    return ""
 
 
 def _missing(admin: AdminLike) -> str:

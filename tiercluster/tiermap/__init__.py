@@ -25,6 +25,7 @@ from .commands import (
     TierFailed,
     TierRecovered,
     TierRecovering,
+    VoterReady,
 )
 from .delta import MapDelta, diff, patch
 from .encoding.codec import (
@@ -42,7 +43,7 @@ from .encoding.codec import (
     encode_state,
     event_to_json,
 )
-from .limits import MAX_EVENTS, MAX_MEMBERS, MAX_OUTCOMES, MAX_REPLICAS, brief, evidence
+from .limits import MAX_EVENTS, MAX_MEMBERS, MAX_OUTCOMES, MAX_REPLICAS, MAX_VOTERS, brief, evidence
 from .machine.guard import Guard, refusal_of_slow
 from .machine.machine import apply, outcome_of
 from .protocol import PROTOCOL, other_protocol
@@ -68,6 +69,7 @@ from .types import (
     TierRecord,
     TierRef,
     TierState,
+    VoterChange,
     Voters,
     are_strangers,
     process_of,
@@ -84,6 +86,7 @@ __all__ = [
     "MAX_OUTCOMES",
     "MAX_REPLICAS",
     "MAX_STATE_BYTES",
+    "MAX_VOTERS",
     "ON_ETCD",
     "PROTOCOL",
     "SLOW",
@@ -125,6 +128,8 @@ __all__ = [
     "TierRecovering",
     "TierRef",
     "TierState",
+    "VoterChange",
+    "VoterReady",
     "Voters",
     "apply",
     "are_strangers",

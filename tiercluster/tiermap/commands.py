@@ -91,11 +91,23 @@ class RemoveNode(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeVoters(CommandHeader):
-    """An operator makes a node a voter, with its Raft port at ``raft``, or demotes it (""). Voters
-    change one at a time, so that any old majority overlaps any new one."""
+    """An operator asks that a node vote, with its Raft port at ``raft``, or that it not (""). This
+    replaces a change that still waits, and takes effect through VoterReady. Voters change one at a
+    time, so that any old majority overlaps any new one."""
 
     node: str
     raft: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VoterReady(CommandHeader):
+    """One of the voters that would result from the change asked for in version ``since`` can vote,
+    or no longer can. The voters change once a majority of them can, a new one among them."""
+
+    node: str
+    incarnation: str
+    since: int
+    is_ready: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,6 +244,7 @@ Command = (
     | ReportReachable
     | RemoveNode
     | ChangeVoters
+    | VoterReady
     | TierFailed
     | TierRecovering
     | TierRecovered

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .types import Member, TierMap, Voters
+from .types import NO_CHANGE, Member, TierMap, VoterChange, Voters
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +25,7 @@ class MapDelta:
     old_ring: tuple[tuple[str, float], ...] = ()
     voters_since: int = 0
     first_voters: Voters = ()
+    voter_change: VoterChange = NO_CHANGE
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:
@@ -46,6 +47,7 @@ def diff(old: TierMap, new: TierMap) -> MapDelta:
         old_ring=new.old_ring,
         voters_since=new.voters_since,
         first_voters=new.first_voters,
+        voter_change=new.voter_change,
     )
 
 
@@ -72,4 +74,5 @@ def patch(old: TierMap, delta: MapDelta) -> TierMap:
         old_ring=delta.old_ring,
         voters_since=delta.voters_since,
         first_voters=delta.first_voters,
+        voter_change=delta.voter_change,
     )

@@ -203,6 +203,26 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
+class VoterChange:
+    """A change that was asked for in version ``since`` and waits for the resulting voters: ``node``
+    is to vote at ``raft``, or to lose its vote (""). ``ready``: the incarnations that have shown
+    that they can vote, sorted. All fields are empty while no change waits."""
+
+    since: int = 0
+    node: str = ""
+    raft: str = ""
+    ready: tuple[str, ...] = ()
+
+    @property
+    def learner(self) -> str:
+        """The node that is to get a vote, if any."""
+        return self.node if self.raft else ""
+
+
+NO_CHANGE = VoterChange()
+
+
+@dataclass(frozen=True, slots=True)
 class TierMap:
     """The state that the cluster has agreed on, at one version.
 
@@ -233,6 +253,7 @@ class TierMap:
     old_ring: tuple[tuple[str, float], ...] = ()  # sorted
     voters_since: int = 0
     first_voters: Voters = ()
+    voter_change: VoterChange = NO_CHANGE
 
     @property
     def copies(self) -> int:
@@ -255,6 +276,16 @@ class TierMap:
     def voters(self) -> tuple[Member, ...]:
         """The voting members, UP or not. Excludes configured voters that never joined."""
         return tuple([m for m in self.members if m.votes])
+
+    @property
+    def next_voters(self) -> tuple[Member, ...]:
+        """The members that vote once `voter_change` has taken effect."""
+        node, raft = self.voter_change.node, self.voter_change.raft
+        return tuple([m for m in self.members if (raft if m.id == node else m.votes)])
+
+    def is_ready_to_vote(self, member: Member) -> bool:
+        """Whether the member has shown that it can vote after `voter_change`."""
+        return member.state is NodeState.UP and member.incarnation in self.voter_change.ready
 
     @property
     def raft_voters(self) -> Voters:

@@ -48,7 +48,7 @@ class FollowReplica:
 
 @dataclass(frozen=True, slots=True)
 class UseVoters:
-    """The map has new voters, or new addresses of them: vote with them, or follow them."""
+    """The map has news of the voters: vote with them, follow them, or learn to be one."""
 
     state: MapState
 

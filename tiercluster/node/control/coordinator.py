@@ -33,7 +33,7 @@ from tiercluster.node.messages import (
 )
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, Tier, TierMap, are_strangers, encode_command
-from tiercluster.tiermap.raft import Applied, Superseded
+from tiercluster.tiermap.raft import Applied, Reached, Superseded
 
 from .actions import (
     Action,
@@ -49,6 +49,7 @@ from .admin_requests import AdminRequests
 from .lifecycle import Lifecycle
 from .log_lines import log_line
 from .membership import JoinStage, Membership
+from .next_voters import NextVoters
 from .node_view import NodeView
 from .peer_health import PeerHealth
 from .proposals import Desire, Proposals, facts_of
@@ -87,6 +88,7 @@ class Coordinator:
         self._peers = PeerHealth(settings)
         self._copies = ReplicaHealth(settings.id)
         self._rebalance = Rebalancer(settings.id)
+        self._next_voters = NextVoters(settings.id)
         self._proposals = Proposals(new_id)
         self._admin = AdminRequests()
         self._serving = ServingChanged(False, "starting", 0)
@@ -125,7 +127,8 @@ class Coordinator:
 
     def _known(self) -> LeaderKnown:
         known = self._consensus.known(self.counters["digest_mismatches"])
-        return replace(known, latched=self._tiers.prober.latched)
+        note = self._next_voters.lack(self._state.map) or known.note
+        return replace(known, note=note, latched=self._tiers.prober.latched)
 
     # --- events ---------------------------------------------------------------------------------
 
@@ -155,6 +158,8 @@ class Coordinator:
                 self._actions += self._lifecycle.superseded(", ".join(voters), now)
             case Applied(state):
                 self._applied(state, now)
+            case Reached():
+                self._next_voters.reached = event
             case TierTripped():
                 self._tiers.tripped(event, now)
             case RecoveryAttempted():
@@ -214,7 +219,8 @@ class Coordinator:
         is_next = new.voters_since != before.voters_since
         if is_next or (new.raft_voters and has_vote != self._consensus.is_voter):
             self._consensus.use_role(has_vote)
-        if is_next or new.raft_voters != before.raft_voters:
+        is_asked = new.voter_change.since != before.voter_change.since
+        if is_next or is_asked or new.raft_voters != before.raft_voters:
             self._actions.append(UseVoters(state))
 
     def _peer_heard(self, heard: PeerHeard) -> None:
@@ -274,6 +280,7 @@ class Coordinator:
             desires += self._copies.desires(map_, incarnation, now, self._peers.patience, have_all)
             desires += self._rebalance.desires(map_)
             desires += self._rebalance.going_desires(map_, self.is_stopping)
+            desires += self._next_voters.desires(map_, self._consensus.is_voting)
         own_desires, actions = self._lifecycle.desires(self._state, is_caught_up, now, wall)
         desires += own_desires
         self._actions += actions

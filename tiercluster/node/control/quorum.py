@@ -69,6 +69,12 @@ class QuorumStatus:
     def is_voter(self) -> bool:
         return not self._join
 
+    @property
+    def is_voting(self) -> bool:
+        """Whether this node's own replica works, and has a quorum."""
+        is_out = bool(self.sick) or self._is_stalled or self.is_left_behind
+        return self.is_voter and not is_out and self._own.quorum
+
     def use_role(self, has_vote: bool) -> None:
         """The voters have changed. A voter starts a new replica, and uses no feed unless that
         replica is out or left behind."""

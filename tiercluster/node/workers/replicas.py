@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 import structlog
 
@@ -22,6 +22,7 @@ from tiercluster.tiermap import (
 from tiercluster.tiermap.raft import (
     Applied,
     JournalError,
+    Learner,
     Machine,
     RaftKeys,
     Replica,
@@ -80,6 +81,11 @@ def _known_before(settings: ReplicaSettings) -> MapState | None:
         return None
 
 
+class _Worker(Protocol):
+    def is_alive(self) -> bool: ...
+    def join(self) -> None: ...
+
+
 class Replicas:
     """``token`` is unique to this process. Late events from an earlier replica are dropped.
     ``flags``: the addresses of --peer, which are tried beside those of the disk and the map."""
@@ -96,7 +102,9 @@ class Replicas:
         self.keys = keys
         self.group = groups.newest_group(settings.data)
         self._replica: Replica[MapState] | None = None
-        self._earlier: list[Replica[MapState]] = []  # stopped, but perhaps hanging in their disk
+        self._learner: Learner | None = None  # while this node is to get a vote
+        self._learners: Voters = ()  # another node that is
+        self._earlier: list[_Worker] = []  # stopped, but perhaps hanging in their disk
         self._peers, self._flags = settings.peers, flags
 
     def first(self) -> Replica[MapState] | None:
@@ -119,19 +127,52 @@ class Replicas:
         return voters == {me, *dict(self._peers)}
 
     def use_map(self, tier_map: TierMap) -> None:
-        """Look for the other voters also where the map has them."""
-        if self._replica is not None and tier_map.voters_since == self.group:
-            self._replica.use_addresses((*self._flags, *tier_map.raft_voters))
+        """Look for the other voters also where the map has them, and help a change that waits."""
+        if tier_map.voters_since != self.group:
+            return
+        change = tier_map.voter_change
+        if self._replica is None:
+            self._learn(tier_map)
+            return
+        self._replica.use_addresses((*self._flags, *tier_map.raft_voters))
+        learners = ((change.node, change.raft),) if change.learner else ()
+        if learners != self._learners:
+            self._learners = learners
+            self._tell_keys()
+            self._replica.use_learner(change.learner, change.raft)
+
+    def _learn(self, tier_map: TierMap) -> None:
+        change = tier_map.voter_change
+        if self._learner is not None and self._learner.since == change.since:
+            return
+        wait = self._retire()
+        if change.learner == self._settings.id:
+            self._peers = tier_map.raft_voters
+            self._learner = Learner(self._raft_settings(), change.since, self._deliver, wait)
+            self._learner.start()
+
+    def _retire(self) -> Callable[[], None]:
+        """Give up the replica, which is stopped, or the learner. Returns a function that waits
+        until they and all earlier ones have ended."""
+        if self._learner is not None:
+            self._learner.stop()
+        workers = (*self._earlier, self._replica, self._learner)
+        self._earlier = earlier = [one for one in workers if one and one.is_alive()]
+        self._replica, self._learner, self._learners = None, None, ()
+
+        def wait() -> None:
+            for one in earlier:
+                one.join()
+
+        return wait
 
     def next(self, state: MapState, had_vote: bool) -> Replica[MapState] | None:
         """The replica for the map's new voters; None if this node has no vote. Stop the previous
         replica first. ``had_vote``: this node voted in the previous group. The disk is left to the
         new replica's thread."""
         tier_map, me = state.map, state.map.member(self._settings.id)
-        earlier = [one for one in (*self._earlier, self._replica) if one and one.is_alive()]
-        self._earlier = earlier
-        is_new = tier_map.voters_since > self.group
-        self.group, self._replica = tier_map.voters_since, None
+        wait, is_new = self._retire(), tier_map.voters_since > self.group
+        self.group = tier_map.voters_since
         self._peers = tuple(one for one in tier_map.raft_voters if one[0] != self._settings.id)
         if self._peers == tier_map.raft_voters:
             return None
@@ -139,8 +180,7 @@ class Replicas:
         has_vote = is_new and groups.may_begin(self.group, tier_map.version, had_vote, was_there)
 
         def enter() -> None:
-            for one in earlier:
-                one.join()
+            wait()
             # Drop the outcomes, which differ on followers; a waiting proposer will propose again.
             groups.enter(settings, encode_state(replace(state, outcomes=())), has_vote)
             groups.forget_earlier(self._settings.data, settings.group)
@@ -176,9 +216,12 @@ class Replicas:
     def use_keys(self, keys: NodeKeys) -> None:
         """Use these newly read keys, also for later replicas."""
         self.keys = keys
-        raft_keys = raft_keys_of(self.keys, self._peers)
-        if self._replica is not None and raft_keys is not None:
-            self._replica.use_keys(raft_keys)
+        self._tell_keys()
+
+    def _tell_keys(self) -> None:
+        worker = self._replica or self._learner
+        if worker and (keys := raft_keys_of(self.keys, (*self._peers, *self._learners))):
+            worker.use_keys(keys)
 
 
 def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> RaftKeys | None:

@@ -30,6 +30,7 @@ from tiercluster.tiermap.types import (
     TierMap,
     TierRecord,
     TierRef,
+    VoterChange,
 )
 
 from .fields import (
@@ -92,6 +93,8 @@ _COMMAND_FORMS: dict[str, Form[Any]] = _ENVELOPE | {
     "incarnation": _ID,
     "by_incarnation": _NAME,
     "known": COUNT,
+    "since": COUNT,
+    "is_ready": FLAG,
     "keep_cold": FLAG,
     "max_unavailable": SHARE,
     "replicas": whole(1, MAX_REPLICAS),
@@ -112,6 +115,7 @@ _KINDS: dict[str, type[Command]] = {
     "report_reachable": commands.ReportReachable,
     "remove_node": commands.RemoveNode,
     "change_voters": commands.ChangeVoters,
+    "voter_ready": commands.VoterReady,
     "tier_failed": commands.TierFailed,
     "tier_recovering": commands.TierRecovering,
     "tier_recovered": commands.TierRecovered,
@@ -169,6 +173,10 @@ _HEAD: dict[str, Form[Any]] = {
     "old_ring": many(_SHARE_OF_NODE, MAX_MEMBERS),
     "voters_since": COUNT,
     "first_voters": _VOTERS,
+    "voter_change": record(
+        VoterChange,
+        {"since": COUNT, "node": _NAME, "raft": _ADDRESS, "ready": many(_ID, MAX_MEMBERS)},
+    ),
 }
 EVENT = record(
     Event,

@@ -36,6 +36,7 @@ from tiercluster.tiermap.commands import (
     TierFailed,
     TierRecovered,
     TierRecovering,
+    VoterReady,
 )
 from tiercluster.tiermap.encoding.codec import encode_command
 from tiercluster.tiermap.limits import MAX_EVENTS, MAX_OUTCOMES, brief
@@ -96,6 +97,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return node_commands.remove_node(tier_map, command)
         case ChangeVoters():
             return voter_commands.change_voters(tier_map, command)
+        case VoterReady():
+            return voter_commands.voter_ready(tier_map, command)
         case TierFailed():
             return tier_commands.tier_failed(tier_map, command)
         case TierRecovering():

@@ -1,17 +1,20 @@
-"""The effect of ChangeVoters on the map.
+"""The effects of the commands that change the voters.
 
-The command ends the current Raft log, and the new voters start a new one (raft/groups.py).
+    none --ChangeVoters--> waiting --VoterReady of a majority of the resulting voters--> changed
+      ^--ChangeVoters back----+
+
+The last VoterReady ends the current Raft log, and the new voters start a new one (raft/groups.py).
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from tiercluster.tiermap.commands import ChangeVoters
+from tiercluster.tiermap.commands import ChangeVoters, VoterReady
 from tiercluster.tiermap.limits import MAX_VOTERS
-from tiercluster.tiermap.types import Member, NodeState, TierMap
+from tiercluster.tiermap.types import NO_CHANGE, NodeState, TierMap, VoterChange
 
-from .verdict import Verdict, done, noop, refused, unknown, with_member
+from .verdict import Verdict, current_member, done, noop, refused, stale, unknown, with_member
 
 
 def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
@@ -21,29 +24,63 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     if tier_map.is_on_etcd:
         return refused("the map is on etcd, and no member votes")
     if bool(member.raft) == bool(command.raft):
+        if tier_map.voter_change.node == member.id:
+            return done(replace(tier_map, voter_change=NO_CHANGE), "the change is called off")
         return noop(f"{member.id} {'votes' if member.raft else 'has no vote'} already")
-    changed = with_member(tier_map, replace(member, raft=command.raft))
-    why = _refusal(changed, member, bool(command.raft))
-    if why:
+    if command.raft and member.state is not NodeState.UP:
+        return refused(f"{member.id} is {member.state}: start it first")
+    if (tier_map.voter_change.node, tier_map.voter_change.raft) == (member.id, command.raft):
+        return noop("that change is waiting already")
+    change = VoterChange(tier_map.version + 1, member.id, command.raft)
+    waiting = replace(tier_map, voter_change=change)
+    if why := _refusal(waiting):
         return refused(why)
-    return done(replace(changed, voters_since=tier_map.version + 1, first_voters=()), told(changed))
+    return done(waiting, f"{member.id} is to {'get a' if command.raft else 'lose its'} vote")
 
 
-def _refusal(after: TierMap, member: Member, votes: bool) -> str:
-    voters = after.voters
+def _refusal(waiting: TierMap) -> str:
+    voters = waiting.next_voters
     down = [m.id for m in voters if m.state is not NodeState.UP]
-    if votes and member.state is not NodeState.UP:
-        return f"{member.id} is {member.state}: start it first"
     if len(voters) > MAX_VOTERS:
         return f"there are {MAX_VOTERS} voters, which is the limit"
     if not voters:
-        return f"{member.id} is the only voter: add another one first"
+        return f"{waiting.voter_change.node} is the only voter: add another one first"
     if 2 * len(down) >= len(voters):
         return (
             f"of the {len(voters)} resulting voters, {', '.join(down)} would be out, "
             "which leaves no majority: start them first, or remove them as voters"
         )
     return ""
+
+
+def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    change, voters = tier_map.voter_change, tier_map.next_voters
+    if not change.since or change.since != command.since or member not in voters:
+        return stale("that change of the voters no longer waits")
+    others = [m for m in voters if m is not member and tier_map.is_ready_to_vote(m)]
+    ready = tuple(sorted(m.incarnation for m in others + [member] * command.is_ready))
+    if ready == change.ready:
+        return noop(f"{member.id} has said so already")
+    waiting = replace(tier_map, voter_change=replace(change, ready=ready))
+    changing = tier_map.member(change.node)
+    if changing is None or not _are_enough_ready(waiting):
+        return done(waiting, f"{member.id} {'can' if command.is_ready else 'cannot'} vote")
+    changed = _with_new_voters(with_member(tier_map, replace(changing, raft=change.raft)))
+    return done(changed, told(changed))
+
+
+def _are_enough_ready(waiting: TierMap) -> bool:
+    voters, learner = waiting.next_voters, waiting.voter_change.learner
+    ready = [m.id for m in voters if waiting.is_ready_to_vote(m)]
+    return 2 * len(ready) > len(voters) and (not learner or learner in ready)
+
+
+def _with_new_voters(tier_map: TierMap) -> TierMap:
+    since = tier_map.version + 1
+    return replace(tier_map, voters_since=since, first_voters=(), voter_change=NO_CHANGE)
 
 
 def told(tier_map: TierMap) -> str:

@@ -15,12 +15,14 @@ from .events import (
     Counted,
     Healed,
     LeaderStatus,
+    Reached,
     ReplicaEvent,
     Sick,
     Stalled,
     Superseded,
 )
 from .files import DamagedError, JournalError
+from .learner import Learner
 from .lock import lock_directory
 from .machine import Machine
 from .replica import Replica
@@ -37,11 +39,13 @@ __all__ = [
     "Healed",
     "JournalError",
     "LeaderStatus",
+    "Learner",
     "Listener",
     "Machine",
     "Open",
     "Places",
     "RaftKeys",
+    "Reached",
     "Replica",
     "ReplicaEvent",
     "ReplicaSettings",

@@ -78,6 +78,24 @@ class Superseded:
     voters: tuple[str, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class Reached:
+    """From the learner for the change asked for in version ``since``: the voters that it has a link
+    with, or the ``problem`` with its own disk or port."""
+
+    since: int
+    voters: tuple[str, ...] = ()
+    problem: str = ""
+
+
 ReplicaEvent = (
-    Applied[S] | LeaderStatus | Counted | BarrierDone | Sick | Healed | Stalled | Superseded
+    Applied[S]
+    | LeaderStatus
+    | Counted
+    | BarrierDone
+    | Sick
+    | Healed
+    | Stalled
+    | Superseded
+    | Reached
 )

@@ -20,7 +20,7 @@ import logging
 import math
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from pysyncobj.node import Node
@@ -102,6 +102,7 @@ class Links(Transport):  # type: ignore[misc]
         self._keep_warm_s, self._link_timeout_s = keep_warm_s, link_timeout_s
         self._peers = {peer: _Peer(Node(peer)) for peer in sorted(peers)}
         self._next_hello = clock()
+        self.learner = ""  # gets answers to its hellos, and nothing else (learner.py)
         self.refused = 0  # messages that were invalid, or not for us
 
     # --- called by the wire's owner ---------------------------------------------------------------
@@ -110,6 +111,8 @@ class Links(Transport):  # type: ignore[misc]
         """Handle bytes from a sender that the wire has verified. No content makes this raise (a
         JournalError comes from our own disk)."""
         peer = self._peers.get(sender)
+        if peer is None and sender == self.learner and self._answer_learner(data):
+            return
         message = None
         if peer is not None:
             try:
@@ -124,6 +127,11 @@ class Links(Transport):  # type: ignore[misc]
             self._hello(peer, message)
         else:
             self._raft(peer, message)
+
+    @property
+    def linked(self) -> tuple[str, ...]:
+        """The peers whose link is up."""
+        return tuple(node for node, peer in self._peers.items() if peer.is_up)
 
     def tick(self) -> None:
         """Keep links warm, and take down those that have gone silent."""
@@ -188,6 +196,18 @@ class Links(Transport):  # type: ignore[misc]
             self._unheard(peer)
         if is_new or hello.echo != self._session:
             self._greet(peer)
+
+    def _answer_learner(self, data: bytes) -> bool:
+        try:
+            hello = decode(data)
+        except ValueError:
+            return False
+        if not isinstance(hello, PeerHello):
+            return False
+        answer = replace(hello, cluster=self._cluster, sender=self._id, group=self._group)
+        answer = replace(answer, session=self._session, echo=hello.session, address=self._address)
+        self._wire.send(self.learner, encode_hello(answer))
+        return True
 
     def _refuse(self, peer: _Peer, why: str) -> None:
         """Forget the peer's session, so that none of its messages counts."""

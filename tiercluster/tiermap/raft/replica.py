@@ -69,6 +69,7 @@ class Replica(Generic[S]):
         self._stopping = threading.Event()
         self._new_keys: deque[RaftKeys] = deque(maxlen=1)  # the newest
         self._addresses: tuple[tuple[str, str], ...] = ()
+        self._learner = ("", "")
         self._wire: ZmqWire | None = None
         self._cut_until = 0.0
         self._barriers: dict[bytes, _Barrier] = {}
@@ -123,6 +124,11 @@ class Replica(Generic[S]):
     def use_addresses(self, addresses: tuple[tuple[str, str], ...]) -> None:
         """Look for the peers also at these addresses, given by id."""
         self._addresses = addresses
+        self._wake()
+
+    def use_learner(self, node: str, address: str) -> None:
+        """Answer the hellos of this node (learner.py); of none if it is ""."""
+        self._learner = node, address
         self._wake()
 
     def stop(self, timeout_s: float = 2.0) -> None:
@@ -200,6 +206,8 @@ class Replica(Generic[S]):
                 if self._wire is not None:
                     self._wire.cut_until = self._cut_until
                     self._wire.use_addresses(self._addresses)
+                    member.links.learner, address = self._learner
+                    self._wire.use_learner(member.links.learner, address)
                 member.tick(self._settings.tick_s if self._barriers else self._settings.keep_warm_s)
                 self._ticked_at = monotonic()
         finally:

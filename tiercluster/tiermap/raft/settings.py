@@ -22,7 +22,9 @@ class RaftKeys:
 
     public: bytes
     secret: bytes
-    peers: tuple[tuple[str, bytes], ...]  # (node id, public key) of every other voter
+    peers: tuple[
+        tuple[str, bytes], ...
+    ]  # (node id, public key) of every other voter, and a learner
 
     def __repr__(self) -> str:
         return f"RaftKeys(public={self.public.decode()}, {len(self.peers)} peers)"
@@ -75,5 +77,5 @@ class ReplicaSettings:
             raise ValueError("compact_entries must be at least 2, inbox_limit at least 1")
         if not MAX_FRAME_BYTES < self.batch_bytes <= MAX_MESSAGE_BYTES // 2:
             raise ValueError("batch_bytes must hold a frame and fit a message twice")
-        if self.keys is not None and {n for n, _ in self.keys.peers} != set(ids[1:]):
-            raise ValueError("every peer needs a public key, and only peers have one")
+        if self.keys is not None and not set(ids[1:]) <= {n for n, _ in self.keys.peers}:
+            raise ValueError("every peer needs a public key")

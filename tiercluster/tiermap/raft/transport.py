@@ -57,6 +57,7 @@ class ZmqWire:
         self._peers = dict(settings.peers)
         self._told: tuple[tuple[str, str], ...] = ()  # more addresses of peers
         self._found: dict[str, str] = {}  # the address in each peer's last hello
+        self._learner = ("", "")
         self._keys = settings.keys
         self._by_key = _by_key(settings.keys)
         self._woken, self._waker = os.pipe()
@@ -102,6 +103,18 @@ class ZmqWire:
             self._told = addresses
             for peer in self._peers:
                 self._dial(peer)
+
+    def use_learner(self, node: str, address: str) -> None:
+        """Exchange messages with this node too, in place of the last one; with none if it is ""."""
+        if (node, address) == self._learner:
+            return
+        if last := self._learner[0]:
+            del self._peers[last]
+            self._outlets.pop(last).close()
+        self._learner = ("", "")
+        if node and node not in self._peers and _is_address(address):
+            self._learner, self._peers[node] = (node, address), address
+            self._outlets[node] = Dialer(self._opener(), address, self._keys_of(node))
 
     def _dial(self, peer: str) -> None:
         """Settings, map and hellos may each be out of date, so all their addresses are tried."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import LEADS, LOST, SETTINGS, World, join, vote_out
 from tiercluster.node.control.actions import (
     Action,
@@ -28,6 +29,7 @@ from tiercluster.tiermap import (
     NodeJoined,
     NodeStopped,
     ReportUnreachable,
+    apply,
 )
 from tiercluster.tiermap.raft import Applied, Healed, LeaderStatus, Sick, Stalled
 
@@ -174,14 +176,20 @@ def test_a_voter_that_never_had_a_map_asks_the_member_that_it_was_given() -> Non
     assert [unseeded.follow(MapState(), now) for now in (1.0, 5.1, 5.7, 60.0)] == [[]] * 4
 
 
+def take_vote_of_n3(world: World) -> None:
+    asked = apply(world.state, ChangeVoters(id="c", by="operator", node="n3"))
+    world.state = with_voters_ready(asked)
+    world.tell(Applied(world.state))
+
+
 def test_a_node_that_follows_a_member_when_the_voters_change_follows_it_again_if_need_be() -> None:
     """It stops following to take part with the next voters, and does not hear their leader."""
     world = World("n2", "n3")
     world.tell(LOST)
     hear_of_newer(world)
     world.run(1)
-    world.commit(ChangeVoters(id="c", by="operator", node="n3"))
-    assert world.of(UseVoters)[1:] == [UseVoters(world.state)]
+    take_vote_of_n3(world)
+    assert world.of(UseVoters)[-1] == UseVoters(world.state)
     hear_of_newer(world)
     world.run(1)
     assert followed(world)[1:] == [FollowFeed(world.state, "n2:1")]
@@ -190,7 +198,7 @@ def test_a_node_that_follows_a_member_when_the_voters_change_follows_it_again_if
 def test_a_replica_that_was_out_when_the_voters_changed_says_nothing_of_the_next_one() -> None:
     world = World("n2", "n3")
     world.tell(Sick("the voters have changed; this node votes once it has caught up"))
-    world.commit(ChangeVoters(id="c", by="operator", node="n3"))
+    take_vote_of_n3(world)
     assert world.of(LeaderKnown)[-1].voting
     world.tell(LOST)
     hear_of_newer(world)

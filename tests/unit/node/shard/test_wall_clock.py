@@ -26,7 +26,7 @@ PACKAGE = Path(tiercluster.__file__).parent
 # raft/test_links), times shown to people, and the windows of the limits library.
 WALL_CLOCK = {
     "node/workers/control.py", "node/workers/page.py", "node/workers/shard.py",
-    "tiermap/raft/replica.py",
+    "tiermap/raft/learner.py", "tiermap/raft/replica.py",
     "cli/demo/show.py", "cli/tier.py", "cli/doctor.py", "cli/proposals.py", "contrib/limits.py",
 }  # fmt: skip
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import join
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.replicas import Replicas, with_voters_on_disk
@@ -20,7 +21,7 @@ def the_voters_are_three(is_late: bool) -> MapState:
     state = MapState()
     for node in ("n1", "n2", "n3", "n4"):
         state = apply(state, join(node))
-    state = apply(state, ChangeVoters(id="c", by="operator", node="n4"))
+    state = with_voters_ready(apply(state, ChangeVoters(id="c", by="operator", node="n4")))
     return apply(state, join("n5")) if is_late else state
 
 

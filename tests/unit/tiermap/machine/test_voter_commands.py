@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import reduce
 
 import pytest
 
 from tests.harness.joins import joined
+from tests.harness.voters import with_voters_ready
 from tiercluster.tiermap import (
     ChangeVoters,
+    Command,
     MapState,
     Member,
     NodeState,
     OutcomeCode,
     ReportUnreachable,
     TierMap,
+    VoterChange,
+    VoterReady,
     apply,
 )
 
@@ -58,7 +63,7 @@ ON_ETCD = MapState(TierMap("c", 7, 7, (Member("n1", "n1:1", "etcd", incarnation=
 def test_a_vote_is_given_or_taken(
     before: MapState, node: str, raft: str, code: OutcomeCode, says: str
 ) -> None:
-    after = apply(before, ChangeVoters(id="v", by="op", node=node, raft=raft))
+    after = with_voters_ready(apply(before, ChangeVoters(id="v", by="op", node=node, raft=raft)))
     outcome = after.outcomes[-1]
     assert outcome.code is code
     assert says in outcome.reason
@@ -67,8 +72,48 @@ def test_a_vote_is_given_or_taken(
     assert [event.ref for event in after.events] == ([node] if is_done else [])
 
 
+ADD = ChangeVoters(id="v", by="op", node="n4", raft="n4:2")
+
+
+def ready(node: str, since: int = 8, is_ready: bool = True) -> VoterReady:
+    name, life = f"{node} {since} {is_ready}", f"{node}#1"
+    return VoterReady(id=name, by=node, node=node, incarnation=life, since=since, is_ready=is_ready)
+
+
+@pytest.mark.parametrize(
+    ("commands", "voters"),
+    [
+        ([ADD, ready("n4"), ready("n1"), ready("n2")], 4),
+        ([ADD, ready("n4"), ready("n1")], 3),
+        ([ADD, ready("n1"), ready("n2"), ready("n3")], 3),
+        ([ADD, ready("n4"), ready("n1"), ready("n2", since=7)], 3),
+        ([ADD, ready("n4"), ready("n1"), ready("n1", is_ready=False), ready("n2")], 3),
+        (
+            [
+                ADD,
+                ready("n4"),
+                joined("n4", expected="n4#1", incarnation="new#1"),
+                *map(ready, ("n1", "n2", "n3")),
+            ],
+            3,
+        ),
+        ([replace(ADD, node="n3", raft=""), ready("n1"), ready("n2")], 2),
+        ([replace(ADD, node="n3", raft=""), ready("n1"), ready("n3")], 3),
+    ],
+)
+def test_the_voters_change_when_a_majority_of_the_next_ones_can_vote_and_a_new_one(
+    commands: list[Command], voters: int
+) -> None:
+    assert len(reduce(apply, commands, THREE).map.voters) == voters
+
+
+def test_a_change_that_waits_is_called_off_by_its_opposite() -> None:
+    after = reduce(apply, [ADD, replace(ADD, id="back", raft=""), ready("n4")], THREE)
+    assert (after.map.voter_change, after.map.members) == (VoterChange(), THREE.map.members)
+
+
 def test_nobody_gets_or_loses_a_vote_by_a_restart() -> None:
-    changed = apply(THREE, ChangeVoters(id="v", by="op", node="n3"))
+    changed = with_voters_ready(apply(THREE, ChangeVoters(id="v", by="op", node="n3")))
     for node, raft in (("n1", ""), ("n3", "n3:2"), ("n6", "n6:2")):
         member = changed.map.member(node)
         expected = member.incarnation if member else ""

@@ -1,0 +1,58 @@
+"""A node says that it can vote only while that is so."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tiercluster.node.messages import LeaderKnown
+from tiercluster.tiermap import ChangeVoters, MapState, VoterReady, apply
+from tiercluster.tiermap.raft import Healed, Reached, ReplicaEvent, Sick, Stalled
+
+from .coordinator_world import LEADS, LOST, World, join
+
+
+def said(world: World) -> list[bool]:
+    return [command.is_ready for command in world.of(VoterReady)]
+
+
+@pytest.mark.parametrize(
+    ("out", "back"), [(Sick("full"), Healed()), (Stalled(True), Stalled(False)), (LOST, LEADS)]
+)
+def test_a_voter_is_ready_while_its_replica_works(
+    out: ReplicaEvent[MapState], back: ReplicaEvent[MapState]
+) -> None:
+    world = World("n2", "n3")
+    world.tell(out)
+    world.commit(ChangeVoters(id="c", by="operator", node="n3"))
+    assert said(world) == []
+    world.tell(back)
+    world.tell(out)
+    assert said(world) == [True, False]
+
+
+def test_a_voter_speaks_after_the_learner() -> None:
+    world = World()
+    world.commit(join("n2"))
+    world.commit(ChangeVoters(id="c", by="operator", node="n2", raft="n2:2"))
+    assert said(world) == []
+    since = world.state.map.version
+    world.commit(VoterReady(id="r", by="n2", node="n2", incarnation="n2-t#1", since=since))
+    assert [m.id for m in world.state.map.voters] == ["n1", "n2"]
+
+
+def test_a_learner_is_ready_once_its_links_would_give_it_a_majority() -> None:
+    voters = tuple((node, f"{node}:2") for node in ("n2", "n3", "n4"))
+    world = World("n3", "n4", state=apply(MapState(), replace(join("n2"), voters=voters)))
+    world.commit(ChangeVoters(id="c", by="operator", node="n1", raft="n1:2"))
+    since = world.state.map.version
+    for reached, note in (
+        (Reached(since - 1, ("n2", "n3")), "no Raft link between n1:2 and n2, n3, n4"),
+        (Reached(since, problem="cannot listen"), "cannot listen"),
+        (Reached(since, ("n2",)), "no Raft link between n1:2 and n3, n4"),
+    ):
+        world.tell(reached)
+        assert (said(world), world.of(LeaderKnown)[-1].note) == ([], f"cannot vote yet: {note}")
+    world.tell(Reached(since, ("n2", "n3")))
+    assert said(world) == [True]

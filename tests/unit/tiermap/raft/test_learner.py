@@ -1,0 +1,55 @@
+"""A learner finds out, on real sockets, whether it could vote."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+import pytest
+
+from tiercluster.tiermap.raft import Counted, Learner, Reached, Replica, ReplicaSettings
+
+from .loopback import MACHINE, Ear, Loopback
+from .test_transport_keys import with_keys
+
+MakeLoopback = Callable[..., Loopback]
+
+
+@contextmanager
+def learning(settings: ReplicaSettings) -> Iterator[Ear]:
+    ear = Ear()
+    learner = Learner(settings, 7, ear, lambda: None)
+    learner.start()
+    try:
+        yield ear
+    finally:
+        learner.stop()
+        learner.join()
+
+
+def test_it_is_answered_once_the_voter_knows_of_it_although_its_key_was_refused(
+    make: MakeLoopback,
+) -> None:
+    pair = with_keys(make(2, fsync=False))
+    keys, told = pair.keys["n1"], Ear()
+    alone = replace(pair.settings("n1"), peers=(), keys=replace(keys, peers=()))
+    voter = pair.replicas["n1"] = Replica(alone, MACHINE, told)
+    voter.start()
+    with learning(pair.settings("n2")) as ear:
+        told.wait(lambda: any(isinstance(e, Counted) and e.denied for e in told.events))
+        assert not ear.has(Reached, voters=("n1",))
+        voter.use_keys(keys)
+        voter.use_learner("n2", pair.settings("n2").raft_address)
+        ear.wait(lambda: ear.has(Reached, since=7, voters=("n1",)))
+
+
+@pytest.mark.parametrize("problem", ["cannot listen", "cannot write"])
+def test_it_names_a_port_or_a_disk_that_it_cannot_use(make: MakeLoopback, problem: str) -> None:
+    pair = make(2, fsync=False)
+    settings = pair.settings("n2")
+    if problem == "cannot write":
+        settings = replace(settings, directory=pair.path / "gone" / "raft")
+    with socket.create_server(("127.0.0.1", pair.ports["n2"])), learning(settings) as ear:
+        ear.wait(lambda: any(isinstance(e, Reached) and problem in e.problem for e in ear.events))
