@@ -138,3 +138,44 @@ def test_a_change_that_another_one_has_replaced_fails(
     ran = run("voter", "remove", "n3")
     assert ran.code == 1
     assert "another change" in ran.err
+
+
+@pytest.fixture
+def lost(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    """n2 and n3 are dead, and n1 has no quorum until a command is applied."""
+    cluster.silent, cluster.said = {"n2", "n3"}, {"n1": {"quorum": False}}
+    applies = cluster.apply
+    monkeypatch.setattr(cluster, "apply", lambda one: (applies(one), cluster.said.clear()))
+    return cluster
+
+
+def test_a_recovery_warns_and_happens_only_by_force(run: Run, lost: FakeCluster) -> None:
+    ran = run("voter", "recover", "n1")
+    assert (ran.code, len(lost.map.voters)) == (6, 3)
+    assert "n1 becomes the only voter, and n2, n3 will be given up" in ran.err
+    assert "add --forget" in ran.err
+    assert run("voter", "recover", "n1", "--force", "--json").json["voters"] == ["n1"]
+    assert [m.id for m in lost.map.serving] == ["n1"]
+
+
+def test_a_recovery_is_not_done_before_a_node_serves(run: Run, lost: FakeCluster) -> None:
+    ran = run("voter", "recover", "n1", "--force", "--forget", "--timeout", "0")
+    assert (ran.code, lost.map.serving) == (5, ())
+    assert "no member has joined again" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("node", "n2", "code", "says"),
+    [
+        ("n1", {}, 6, "n2 has a quorum"),
+        ("n1", {"quorum": False, "version": 99}, 6, "n2 has a newer map than n1"),
+        ("n3", {"quorum": False}, 1, "n3 is UP and does not answer: name one of n1, n2"),
+    ],
+)
+def test_no_recovery_against_what_the_members_say(
+    run: Run, lost: FakeCluster, node: str, n2: dict[str, object], code: int, says: str
+) -> None:
+    lost.silent, lost.said["n2"] = {"n3"}, n2
+    ran = run("voter", "recover", node, "--force")
+    assert (ran.code, len(lost.map.voters)) == (code, 3)
+    assert says in ran.err

@@ -45,6 +45,7 @@ from tiercluster.tiermap import (
     MapState,
     NodeJoined,
     NodeStopped,
+    RecoverVoters,
     RemoveNode,
     ReportReachable,
     ReportUnreachable,
@@ -147,6 +148,7 @@ def _commands() -> tuple[Command, ...]:
         NodeStopped(id="t", node="n3", incarnation="i3", **who),
         RemoveNode(id="m", node="n3", force=True, **who),
         ChangeVoters(id="v", node="n3", raft="n3:7801", **who),
+        RecoverVoters(id="x", node="n3", raft="n3:7801", known=4, survivors=("n3",), **who),
         VoterReady(id="w", node="n3", incarnation="n3#1", since=4, **who),
         Barrier(id="b", **who),
     )

@@ -9,10 +9,18 @@ import click
 
 from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, Unavailable
 from tiercluster.cluster.wire import Decided
-from tiercluster.tiermap import MAX_VOTERS, Barrier, ChangeVoters, Member, NodeState, TierMap
+from tiercluster.tiermap import (
+    MAX_VOTERS,
+    Barrier,
+    ChangeVoters,
+    Member,
+    NodeState,
+    RecoverVoters,
+    TierMap,
+)
 
 from . import proposals
-from .admin_connection import open_admin
+from .admin_connection import ask_all, open_admin, up_members
 from .exit_codes import Code, Stop
 from .options import DEFAULT_WAIT_S, json_flag, reach_cluster
 from .parameters import Seconds
@@ -21,6 +29,15 @@ from .session import AdminLike, session_of
 
 AGAIN_S = 0.2
 ANSWER_S = 5.0
+WARNING = (
+    "{node} becomes the only voter, and {lost} will be given up.\n"
+    "Make sure that they are dead, not merely cut off from here: two clusters would serve.\n"
+    "{cache}"
+)
+KEPT = (
+    "The cache of {kept} is kept. If the others went on serving after they had lost touch with\n"
+    "{kept}, it has old values: add --forget if you cannot rule that out."
+)
 timeout_flag = click.option(
     "--timeout", type=Seconds(min=0), default=DEFAULT_WAIT_S, show_default=True, metavar="S",
     help="Seconds to wait for the new voters to agree; then exit 5.",
@@ -100,6 +117,85 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
     with open_admin(session_of(ctx)) as admin:
         pass_vote(admin, old, new, timeout)
         _tell(admin.hello(), as_json, old=old)
+
+
+@voter.command()
+@click.argument("id_", metavar="ID")
+@click.option("--force", is_flag=True, help="Do it. Without this, only say what would happen.")
+@click.option("--forget", is_flag=True, help="Also empty the cache of the surviving nodes.")
+@timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def recover(
+    ctx: click.Context, id_: str, force: bool, forget: bool, timeout: float, as_json: bool
+) -> None:
+    """Make a running node the only voter, after most voters are lost for good.
+
+    The nodes that answer keep their cache, and all others are marked DOWN. You must be sure that
+    those are dead, and that they did not outlive their contact with the survivors; if they may
+    have, use --forget. Give votes to more nodes afterwards.
+
+    \b
+    Example:
+      tiercluster voter recover n1             # says what would happen; exit 6
+      tiercluster voter recover n1 --force
+    """
+    with open_admin(session_of(ctx)) as admin:
+        tier_map = admin.hello()
+        command = _recovery(admin, tier_map, id_, forget)
+        click.echo(_warning(tier_map, command), err=True)
+        if not force:
+            raise Stop(Code.REFUSED, "nothing was changed: add --force to do it")
+        version = proposals.propose(admin, command, id_).version
+        until = time.monotonic() + timeout
+
+        def lack() -> str:
+            return _not_voting(admin, id_) or _undecided(admin) or _not_serving(admin, version)
+
+        if why := _wait(lack, until):
+            raise Stop(Code.TIMED_OUT, why)
+        _tell(admin.hello(), as_json)
+
+
+def _recovery(admin: AdminLike, tier_map: TierMap, node: str, forget: bool) -> RecoverVoters:
+    """The command, if the members that answer show that it is needed."""
+    member = proposals.find_member(tier_map, node)
+    said = ask_all(admin, up_members(tier_map))
+    if node not in said:
+        running = f"name one of {', '.join(said)}" if said else "no member that is UP does"
+        raise Stop(Code.FAILED, f"{node} is {member.state} and does not answer: {running}")
+    if deciding := [other for other in said if said[other].hears_quorum]:
+        raise Stop(Code.REFUSED, f"{deciding[0]} has a quorum: use `tiercluster voter replace`")
+    known = said[node].version
+    if newer := [other for other in said if said[other].version > known]:
+        raise Stop(Code.REFUSED, f"{newer[0]} has a newer map than {node}: name that node")
+    raft, survivors = said[node].raft, () if forget else tuple(said)
+    envelope = proposals.envelope()
+    return RecoverVoters(node=node, raft=raft, known=known, survivors=survivors, **envelope)  # type: ignore[arg-type]
+
+
+def _warning(tier_map: TierMap, command: RecoverVoters) -> str:
+    kept = ", ".join(command.survivors)
+    lost = ", ".join(m.id for m in tier_map.present if m.id not in command.survivors)
+    return WARNING.format(
+        node=command.node,
+        lost=(lost or "no node") if kept else "all nodes that do not answer",
+        cache=KEPT.format(kept=kept) if kept else "The whole cache is emptied.",
+    )
+
+
+def _not_serving(admin: AdminLike, version: int) -> str:
+    """What is lacking until the members that are UP serve under the map of this version."""
+    members = up_members(admin.hello())
+    said = ask_all(admin, members)
+    for member in members:
+        told = said.get(member.id)
+        if told is None or told.version < version:
+            return f"{member.id} does not have the new map"
+        if member.serves and not (told.serving and told.hears_quorum):
+            return f"{member.id} does not serve with a quorum: {told.serving_reason}"
+    return "" if members else "no member has joined again"
 
 
 def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
@@ -225,6 +321,8 @@ def _tell(tier_map: TierMap, as_json: bool, old: str = "") -> None:
 
 
 def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
+    if tier_map.recovered_in and tier_map.voters_since == tier_map.recovered_in:
+        yield "start more nodes with --join, then give each a vote: `tiercluster voter add NODE`"
     if len(tier_map.voters) == 2:
         yield "with two voters, losing either one loses the quorum: `tiercluster voter add NODE`"
     member = tier_map.member(old)

@@ -76,6 +76,15 @@ class PeerHeard:
 
 
 @dataclass(frozen=True, slots=True)
+class Overruled:
+    """The voters were recovered in map ``version``, which we lack. The member at ``address`` has
+    it."""
+
+    address: str
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
 class PeerPaced:
     """The read and write latency of a peer's tier, as measured by the peer."""
 
@@ -177,6 +186,7 @@ ShardReport = (
     | Probed
     | ProbeDenied
     | PeerHeard
+    | Overruled
     | PeerPaced
     | ShardTurn
     | AdminAsked

@@ -111,6 +111,18 @@ class VoterReady(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RecoverVoters(CommandHeader):
+    """An operator declares a majority of the voters lost. No log can commit this: ``node`` applies
+    it to its map of version ``known``, and is the only voter, at ``raft``. ``survivors`` keep their
+    entries; all other members go DOWN."""
+
+    node: str
+    raft: str
+    known: int
+    survivors: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TierFailed(CommandHeader):
     """The tier's own node has stopped using it. Conditional on ``generation``; guarded.
 
@@ -245,6 +257,7 @@ Command = (
     | RemoveNode
     | ChangeVoters
     | VoterReady
+    | RecoverVoters
     | TierFailed
     | TierRecovering
     | TierRecovered

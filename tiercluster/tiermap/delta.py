@@ -26,6 +26,7 @@ class MapDelta:
     voters_since: int = 0
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE
+    recovered_in: int = 0
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:
@@ -48,6 +49,7 @@ def diff(old: TierMap, new: TierMap) -> MapDelta:
         voters_since=new.voters_since,
         first_voters=new.first_voters,
         voter_change=new.voter_change,
+        recovered_in=new.recovered_in,
     )
 
 
@@ -75,4 +77,5 @@ def patch(old: TierMap, delta: MapDelta) -> TierMap:
         voters_since=delta.voters_since,
         first_voters=delta.first_voters,
         voter_change=delta.voter_change,
+        recovered_in=delta.recovered_in,
     )

@@ -25,6 +25,7 @@ DEFAULT_REPLICAS = 2
 LEAST_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
 FORCED = "drain forced"  # reason of a DRAINING tier that waits for no other copies
+LEAP = 10_000  # versions, at a recovery: more than the lost voters can have decided unseen
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
 
 
@@ -237,6 +238,7 @@ class TierMap:
 
     ``voters_since``: the version that set the current voters (the members with a Raft address); 0
     while the configured voters are in force. ``first_voters``: those, until they are changed.
+    ``recovered_in``: the last version that RecoverVoters made; it follows the one LEAP below it.
 
     ``old_ring``: after members have joined or left for good, keys are still placed among these
     nodes (with their weights) until all members have received their entries; empty otherwise.
@@ -254,6 +256,7 @@ class TierMap:
     voters_since: int = 0
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE
+    recovered_in: int = 0
 
     @property
     def copies(self) -> int:
@@ -321,6 +324,11 @@ class TierMap:
     def is_on_etcd(self) -> bool:
         """Whether the map is kept in etcd: no majority of members is needed to change it."""
         return any(m.raft == ON_ETCD for m in self.members)
+
+    def follows(self, earlier: TierMap) -> bool:
+        """Whether there is no map between the two."""
+        step = self.version - earlier.version
+        return step <= 1 or (step == LEAP and self.version == self.recovered_in)
 
     def member(self, node: str) -> Member | None:
         for member in self.members:

@@ -35,6 +35,7 @@ from tiercluster.tiermap import (
     Event,
     NodeState,
     OutcomeCode,
+    RecoverVoters,
     TierMap,
     encode_command,
 )
@@ -83,6 +84,8 @@ class Admin:
         """Propose a command and return the decision. Raises NoQuorum, Refused (by the guard) or
         UnknownRef. If a member is unavailable the next one is asked: commands are idempotent."""
         asked = Propose(encode_command(command))
+        if isinstance(command, RecoverVoters):  # no other member can do it
+            return _decided(self._ask(command.node, Kind.PROPOSE, asked))
         until = time.monotonic() + self._timeout
         tier_map, first = self._look()
         others = [m.id for m in tier_map.members if m.state is NodeState.UP and m.id != first]

@@ -71,6 +71,7 @@ class Kind(IntEnum):
     PEER_PACE = 46
     LOCKS_ASK = 47
     LOCKS_TELL = 48
+    PEER_RECOVERED = 49
 
 
 class OpKind(IntEnum):

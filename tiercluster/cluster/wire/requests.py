@@ -225,6 +225,17 @@ class Paced(Fields):
 
 
 @message
+class Recovered(Fields):
+    """The voters of the cluster ``founded`` were recovered in map ``version``, which no earlier log
+    will ever have. The sender, at ``address``, has it. It needs no answer."""
+
+    address: str
+    founded: str
+    version: int
+    shape: ClassVar[str] = "s s i"
+
+
+@message
 class LocksAsked(Fields):
     """Ask the node that owned this slot until ``ring_version`` which locks it has granted
     there."""

@@ -35,10 +35,12 @@ class AskBarrier:
 @dataclass(frozen=True, slots=True)
 class FollowFeed:
     """Follow another member, starting from ``state``: our own replica is out, or the leader does
-    not reach it. ``first``: the address to try first, if any."""
+    not reach it. ``first``: the address to try first, if any; ``anew``: even if another
+    member is being followed."""
 
     state: MapState
     first: str = ""
+    anew: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +50,11 @@ class FollowReplica:
 
 @dataclass(frozen=True, slots=True)
 class UseVoters:
-    """The map has news of the voters: vote with them, follow them, or learn to be one."""
+    """The map has news of the voters: vote with them, follow them, or learn to be one.
+    ``is_ours``: this process has made the map, so it can have promised nothing under it."""
 
     state: MapState
+    is_ours: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,18 @@ import cbor2
 
 from tiercluster.cluster.wire import Decided, Probe, Propose, Refusal, Report, Result, Status
 from tiercluster.node.messages import AdminAnswer, AdminAsked, Probed, ProbeDenied
-from tiercluster.tiermap import TIERS, MapState, OutcomeCode, Tier, decode_command, outcome_of
+from tiercluster.tiermap import (
+    TIERS,
+    MapState,
+    OutcomeCode,
+    RecoverVoters,
+    Tier,
+    apply,
+    decode_command,
+    outcome_of,
+)
+
+from .quorum import ALONE_S
 
 DECIDE_S = 1.3  # for a command to be decided; operators get an answer within 2 s
 PROBE_S = 1.3
@@ -41,8 +52,11 @@ class AdminRequests:
         self._probes: dict[Tier, list[tuple[int, float]]] = {tier: [] for tier in TIERS}
         self._probe_at: dict[Tier, float] = {}  # when to order it again
 
-    def asked(self, asked: AdminAsked, state: MapState, now: float) -> AdminAnswer | Tier | None:
-        """The answer or the tier to probe; None if the answer follows later."""
+    def asked(
+        self, asked: AdminAsked, state: MapState, now: float
+    ) -> AdminAnswer | Tier | RecoverVoters | None:
+        """The answer, the tier to probe or the command for `recover`; None if the answer follows
+        later."""
         if self._count() >= REQUESTS_LIMIT:
             return _refused(
                 asked.token, Status.SHED, "too many requests are waiting for a decision"
@@ -68,13 +82,17 @@ class AdminRequests:
     def _count(self) -> int:
         return len(self._commands) + sum(map(len, self._probes.values()))
 
-    def _propose(self, token: int, frame: bytes, state: MapState, now: float) -> AdminAnswer | None:
+    def _propose(
+        self, token: int, frame: bytes, state: MapState, now: float
+    ) -> AdminAnswer | RecoverVoters | None:
         try:
             command = decode_command(frame)
         except ValueError as error:
             return _refused(token, Status.BAD_REQUEST, f"invalid command: {error}")
         waiting = _Waiting(token, command.id, frame, now + DECIDE_S, now)
         answer = _decided(waiting, state)
+        if answer is None and isinstance(command, RecoverVoters):
+            return command
         if answer is None:
             self._commands[token] = waiting
         return answer
@@ -145,6 +163,21 @@ class AdminRequests:
         waiting = self._probes[tier]
         self._probes[tier] = [(token, until) for token, until in waiting if by < until]
         return [AdminAnswer(token, Status.OK, report) for token, until in waiting if by >= until]
+
+
+def recover(
+    token: int, command: RecoverVoters, state: MapState, node: str, quorum_lost_s: float
+) -> tuple[AdminAnswer, MapState]:
+    """The answer, and the state after this node has applied the command by itself."""
+    if command.node != node:
+        return _refused(token, Status.REFUSED, f"only {command.node} can do that"), state
+    if quorum_lost_s <= ALONE_S:
+        text = f"{node} has had a quorum within the last {ALONE_S:g} s"
+        return _refused(token, Status.REFUSED, text), state
+    after = apply(state, command)
+    answer = _decided(_Waiting(token, command.id, b"", 0.0, 0.0), after)
+    assert answer is not None
+    return answer, state if after.map is state.map else after
 
 
 def _decided(waiting: _Waiting, state: MapState) -> AdminAnswer | None:

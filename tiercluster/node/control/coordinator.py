@@ -32,7 +32,14 @@ from tiercluster.node.messages import (
     Withhold,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, Tier, TierMap, are_strangers, encode_command
+from tiercluster.tiermap import (
+    MapState,
+    RecoverVoters,
+    Tier,
+    TierMap,
+    are_strangers,
+    encode_command,
+)
 from tiercluster.tiermap.raft import Applied, Reached, Superseded
 
 from .actions import (
@@ -45,7 +52,7 @@ from .actions import (
     UseVoters,
     decided,
 )
-from .admin_requests import AdminRequests
+from .admin_requests import AdminRequests, recover
 from .lifecycle import Lifecycle
 from .log_lines import log_line
 from .membership import JoinStage, Membership
@@ -191,7 +198,7 @@ class Coordinator:
                 self._actions += self._consensus.handle(event, self._state, now)
         return self.tick(now, wall)
 
-    def _applied(self, state: MapState, now: float) -> None:
+    def _applied(self, state: MapState, now: float, is_ours: bool = False) -> None:
         if state.map.version < self._state.map.version:
             return  # from a replica that is healing: the feed is ahead of it
         before, self._state = self._state.map, state
@@ -207,12 +214,12 @@ class Coordinator:
         self._actions.append(TellShard(UseMap(state)))
         if state.map.version == before.version:
             return
-        self._use_voters(before, state)
+        self._use_voters(before, state, is_ours)
         self._membership.use_map(state.map, now)
         if self._membership.stage is not stage:
             self._actions += self._lifecycle.stage_changed(state.map, now)
 
-    def _use_voters(self, before: TierMap, state: MapState) -> None:
+    def _use_voters(self, before: TierMap, state: MapState, is_ours: bool) -> None:
         """The map says who votes and where, whatever this node's flags or its disk say."""
         new = state.map
         has_vote = self._settings.id in dict(new.raft_voters)
@@ -221,7 +228,7 @@ class Coordinator:
             self._consensus.use_role(has_vote)
         is_asked = new.voter_change.since != before.voter_change.since
         if is_next or is_asked or new.raft_voters != before.raft_voters:
-            self._actions.append(UseVoters(state))
+            self._actions.append(UseVoters(state, is_ours))
 
     def _peer_heard(self, heard: PeerHeard) -> None:
         self._consensus.heard_of(heard.map_version, heard.node)
@@ -240,8 +247,18 @@ class Coordinator:
         answer = self._admin.asked(asked, self._state, now)
         if isinstance(answer, Tier):
             self._actions.append(TellShard(RunProbe(answer)))
+        elif isinstance(answer, RecoverVoters):
+            self._recover(asked.token, answer, now)
         elif answer is not None:
             self._answer([answer])
+
+    def _recover(self, token: int, command: RecoverVoters, now: float) -> None:
+        lost_s = self._consensus.quorum_lost_s(now)
+        answer, state = recover(token, command, self._state, self._settings.id, lost_s)
+        self._answer([answer])
+        if state is not self._state:
+            self._decided("critical", "voters_recovered", by=command.by, kept=command.survivors)
+            self._applied(state, now, is_ours=True)
 
     def _answer(self, answers: list[AdminAnswer]) -> None:
         self._actions += [TellShard(answer) for answer in answers]
@@ -329,6 +346,7 @@ class Coordinator:
     def _tell_shard(self) -> None:
         """Call this before proposing: a member must get no more grants once it is reported."""
         is_ready = self._consensus.is_caught_up and self._membership.stage is JoinStage.JOINED
+        is_ready &= not self._consensus.overruled_in
         withhold = Withhold(self._peers.withheld, is_ready, self._peers.patience)
         if withhold != self._told_withhold:
             self._told_withhold = withhold

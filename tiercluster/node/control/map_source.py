@@ -104,8 +104,11 @@ class Consensus:
         if self._feed is not None:
             self._feed.use_keys(keys)
 
-    def follow_feed(self, state: MapState, first: str = "") -> None:
+    def follow_feed(self, state: MapState, first: str = "", anew: bool = False) -> None:
         """The replica is out or left behind: follow another member, if any is known."""
+        if anew and self._feed is not None and first:
+            self._feed.stop(0.0)
+            self._feed = None
         if self._feed is None and (first or any(m.id != self._node for m in state.map.members)):
             self._feed = self._make_feed(state, first)
             self._feed.cut_off(self._cut_until)
@@ -117,17 +120,17 @@ class Consensus:
             self._feed.stop(0.0)
             self._feed = None
 
-    def use_voters(self, state: MapState) -> None:
+    def use_voters(self, state: MapState, is_ours: bool = False) -> None:
         """Vote with the map's voters from now on, or follow them."""
         if not self._replicas.fits(state.map):
-            self._change_replica(state)
+            self._change_replica(state, is_ours)
         self._replicas.use_map(state.map)
 
-    def _change_replica(self, state: MapState) -> None:
+    def _change_replica(self, state: MapState, is_ours: bool) -> None:
         last, had_vote = self._replica, self._replica is not None and self._replica.has_vote
         if last is not None:
             last.stop(0.0)
-        self._replica = replica = self._replicas.next(state, had_vote)
+        self._replica = replica = self._replicas.next(state, had_vote or is_ours)
         if replica is None:
             self.follow_feed(state)
             return

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from tiercluster.node.messages import LeaderKnown
+import math
+
+from tiercluster.node.messages import LeaderKnown, Overruled
 from tiercluster.tiermap import MapState
 from tiercluster.tiermap.raft import BarrierDone, Counted, Healed, LeaderStatus, Sick, Stalled
 
@@ -32,6 +34,8 @@ class QuorumStatus:
         self._behind_since: float | None = None
         self.is_left_behind = self._is_alone = False
         self._is_stalled = False  # the replica
+        self.overruled_in = 0  # the version of a recovery that we lack
+        self._obeyed_at = -math.inf
 
     def handle(self, event: ControlEvent, state: MapState, now: float) -> list[Action]:
         """The actions that follow from an event of the consensus."""
@@ -47,7 +51,9 @@ class QuorumStatus:
                 if self.barrier_done(token, ok, now):
                     return [decided("info", "caught_up", map_version=state.map.version,
                                     after_s=round(now - self._started_at, 3))]  # fmt: skip
-            case Sick(reason):
+            case Overruled(address, version) if version > state.map.version:
+                return self._overruled(address, version, state, now)
+            case Sick(reason) if reason != self.sick:
                 self.sick = reason
                 feed = FollowFeed(state, "" if state.map.members else self._seed)
                 return [decided("error", "out_of_voting", reason=reason), feed]
@@ -55,6 +61,14 @@ class QuorumStatus:
                 self.healed(now)
                 return [decided("warning", "voting_again"), FollowReplica()]
         return []
+
+    def _overruled(self, address: str, version: int, state: MapState, now: float) -> list[Action]:
+        """Follow that member, even if our replica has a quorum: its log was given up."""
+        if now - self._obeyed_at < ALONE_S:
+            return []
+        self.overruled_in, self._obeyed_at, self._barrier_due = version, now, now
+        told = decided("warning", "voters_were_recovered", map_version=version, at=address)
+        return [told, FollowFeed(state, address, anew=True)]
 
     def stands(self, leader_status: LeaderStatus, now: float) -> None:
         """A status from the replica has a term, one from the feed has none. The feed may still
@@ -102,6 +116,11 @@ class QuorumStatus:
     def follow(self, state: MapState, now: float) -> list[Action]:
         """Follow a member while the replica is left behind, and the replica again after that."""
         version = state.map.version
+        if self.overruled_in:
+            if version < self.overruled_in:
+                return []
+            self.overruled_in, self._obeyed_at = 0, -math.inf
+            return [] if self.sick or self.is_left_behind else [FollowReplica()]
         if not self.is_news(version, now) or self.sick:
             return []
         if not self.is_left_behind:

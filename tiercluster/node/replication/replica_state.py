@@ -95,7 +95,7 @@ class ReplicaState:
         me = new.member(self._node)
         if me is None or not (me.serves or me.fills) or me.process != self._token:
             return self._drop_all()
-        signature, has_gap = _signature(new), new.version > old.version + 1
+        signature, has_gap = _signature(new), not new.follows(old)
         if me.incarnation != self.incarnation:
             self._drop_all()
             self.incarnation = me.incarnation

@@ -15,6 +15,7 @@ from tiercluster.cluster.wire import (
     Paced,
     Ping,
     Pong,
+    Recovered,
     Replicate,
     Reply,
     Request,
@@ -253,6 +254,8 @@ class ShardCore:
                 self._replies.send(origin, Status.OK, self._heartbeats.pinged(ping, now), b"", now)
                 self._pulse.join(now)
                 self.due = min(self.due, self._pulse.due)
+            case Recovered() as told:
+                self._replies.send(origin, Status.OK, self._heartbeats.overruled(told), b"", now)
             case Paced() as paced:
                 self._replies.send(origin, *self._heartbeats.paced(paced), b"", now)
 

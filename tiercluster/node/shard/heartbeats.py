@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 
+from tiercluster.addresses import split
 from tiercluster.cluster.wire import (
     Ack,
     Fields,
@@ -11,6 +13,7 @@ from tiercluster.cluster.wire import (
     Paced,
     Ping,
     Pong,
+    Recovered,
     Refusal,
     Result,
     Status,
@@ -22,7 +25,7 @@ from tiercluster.node.effects import (
     ToPeer,
 )
 from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import PeerHeard, ShardStats
+from tiercluster.node.messages import Overruled, PeerHeard, ShardStats
 from tiercluster.node.ownership.serving_lease import ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.replication.replica_state import ReplicaState
@@ -100,6 +103,18 @@ class Heartbeats:
         """Ping the members whose grants are due for renewal."""
         due = self._renewals.due(self._view.others_up, self._lease.patience, next_beat)
         self._ping(due, now, is_whole)
+        if self._view.map.recovered_in:
+            for member in self._view.map.members:
+                if member.state is not NodeState.UP:
+                    self._tell_recovered(member.id)
+
+    def _tell_recovered(self, node: str) -> None:
+        """Voters that were given up may come back with their log, and elect a leader in it. They
+        would never ask us, so we tell them."""
+        tier_map, me = self._view.map, self._view.me
+        if me is not None and me.votes:
+            told = Recovered(me.address, tier_map.founded, tier_map.recovered_in)
+            self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, told, b"", 0))
 
     def _ping(self, nodes: list[str], now: float, is_whole: bool) -> None:
         me = self._ownership.incarnation
@@ -148,6 +163,8 @@ class Heartbeats:
     def ponged(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
         if are_strangers(pong.founded, self._view.map.founded):
             return
+        if pong.map_version < self._view.map.recovered_in:
+            self._tell_recovered(node)
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
         self._grants.answered(node, sent_at)
@@ -160,6 +177,15 @@ class Heartbeats:
         self._ownership.confirm(node, pong.incarnation, pong.map_version, now)
         self._sender.contact.heard(node, now, pong.map_version)
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
+
+    def overruled(self, told: Recovered) -> Ack:
+        """Tell control if our map is from before that recovery."""
+        mine = self._view.map
+        if told.version > mine.version and not are_strangers(told.founded, mine.founded):
+            with suppress(ValueError):
+                split(told.address)
+                self._outbox.append(ToControl(Overruled(told.address, told.version)))
+        return Ack()
 
     def paced(self, paced: Paced) -> tuple[Status, Result]:
         """Forward a peer's latency report to control, unless it is invalid."""

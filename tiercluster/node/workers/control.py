@@ -186,12 +186,12 @@ class ControlWorker:
                 self.consensus.propose(frame)
             case AskBarrier(token):
                 self.consensus.barrier(token)
-            case FollowFeed(state, first):
-                self.consensus.follow_feed(state, first)
+            case FollowFeed(state, first, anew):
+                self.consensus.follow_feed(state, first, anew)
             case FollowReplica():
                 self.consensus.follow_replica()
-            case UseVoters(state):
-                self.consensus.use_voters(state)
+            case UseVoters(state, is_ours):
+                self.consensus.use_voters(state, is_ours)
             case BecomeReady():
                 self._on_ready()
             case Finish(ok, refusal):

@@ -95,10 +95,12 @@ class MapFollower:
         deliver: Callable[[ReplicaEvent[Any]], object],
         keys: NodeKeys | None = None,
         state: MapState | None = None,
+        first: str = "",
     ) -> None:
-        """``seed``: a member's address, empty if ``state`` names members to follow."""
+        """``seed``: a member's address, empty if ``state`` names members to follow. ``first``: one
+        to try before it."""
         self._node = node
-        self._seed = seed
+        self._seed, self._first = seed, (first,) if first and first != seed else ()
         self._deliver = deliver
         self._keys = curve_keys(keys) if keys else None
         self._new_keys: deque[NodeKeys] = deque(maxlen=1)  # the newest
@@ -193,9 +195,9 @@ class MapFollower:
     def _seeds(self) -> tuple[str, ...]:
         """The seed's addresses: one name may resolve to all members, including this node."""
         if not self._seed:
-            return ()
+            return self._first
         found = NAMES.endpoints(self._seed)
-        return found if len(found) > 1 else (self._seed,)
+        return self._first + (found if len(found) > 1 else (self._seed,))
 
     def _connect(self, now: float) -> None:
         if self._link is not None:

@@ -89,7 +89,7 @@ def _make_consensus(
     replicas = Replicas(settings, token, keys, deliver, flags)
 
     def make_feed(state: MapState, first: str) -> MapFollower:
-        return MapFollower(settings.id, settings.join or first, deliver, replicas.keys, state)
+        return MapFollower(settings.id, settings.join, deliver, replicas.keys, state, first)
 
     first = _map_on_etcd(settings, deliver) if settings.map else replicas.first()
     return Consensus(first, make_feed, replicas, settings.id)

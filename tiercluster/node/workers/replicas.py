@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Protocol
@@ -79,6 +80,13 @@ def _known_before(settings: ReplicaSettings) -> MapState | None:
     except (JournalError, ValueError) as error:
         log.error("last_map_not_read", error=str(error))
         return None
+
+
+def _leave(enter: Callable[[], None]) -> None:
+    try:
+        enter()
+    except JournalError as error:
+        log.error("old_log_not_removed", error=str(error))
 
 
 class _Worker(Protocol):
@@ -171,13 +179,16 @@ class Replicas:
         replica first. ``had_vote``: this node voted in the previous group. The disk is left to the
         new replica's thread."""
         tier_map, me = state.map, state.map.member(self._settings.id)
+        is_overruled = self._replica is not None and tier_map.recovered_in > self.group
         wait, is_new = self._retire(), tier_map.voters_since > self.group
         self.group = tier_map.voters_since
         self._peers = tuple(one for one in tier_map.raft_voters if one[0] != self._settings.id)
-        if self._peers == tier_map.raft_voters:
+        votes = self._peers != tier_map.raft_voters
+        if not votes and not is_overruled:
             return None
         settings, was_there = self._raft_settings(), me is not None and me.process == self._token
-        has_vote = is_new and groups.may_begin(self.group, tier_map.version, had_vote, was_there)
+        may_begin = groups.may_begin(self.group, tier_map.version, had_vote, was_there)
+        has_vote = votes and is_new and may_begin
 
         def enter() -> None:
             wait()
@@ -185,7 +196,13 @@ class Replicas:
             groups.enter(settings, encode_state(replace(state, outcomes=())), has_vote)
             groups.forget_earlier(self._settings.data, settings.group)
 
-        return self._made(settings, has_vote, enter)
+        if votes:
+            return self._made(settings, has_vote, enter)
+        # Our log has no end. At each start it could elect a leader again, so the map replaces it.
+        leaving = threading.Thread(target=_leave, args=(enter,), name="leaving", daemon=True)
+        leaving.start()
+        self._earlier = [leaving]
+        return None
 
     def _made(
         self, settings: ReplicaSettings, has_vote: bool, prepare: Callable[[], None] | None = None

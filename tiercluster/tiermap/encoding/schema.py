@@ -93,6 +93,7 @@ _COMMAND_FORMS: dict[str, Form[Any]] = _ENVELOPE | {
     "incarnation": _ID,
     "by_incarnation": _NAME,
     "known": COUNT,
+    "survivors": _MEMBER_IDS,
     "since": COUNT,
     "is_ready": FLAG,
     "keep_cold": FLAG,
@@ -116,6 +117,7 @@ _KINDS: dict[str, type[Command]] = {
     "remove_node": commands.RemoveNode,
     "change_voters": commands.ChangeVoters,
     "voter_ready": commands.VoterReady,
+    "recover_voters": commands.RecoverVoters,
     "tier_failed": commands.TierFailed,
     "tier_recovering": commands.TierRecovering,
     "tier_recovered": commands.TierRecovered,
@@ -172,6 +174,7 @@ _HEAD: dict[str, Form[Any]] = {
     "replicas": whole(0, MAX_REPLICAS),
     "old_ring": many(_SHARE_OF_NODE, MAX_MEMBERS),
     "voters_since": COUNT,
+    "recovered_in": COUNT,
     "first_voters": _VOTERS,
     "voter_change": record(
         VoterChange,

@@ -29,6 +29,7 @@ from tiercluster.tiermap.commands import (
     NodeJoined,
     NodeStopped,
     Rebalanced,
+    RecoverVoters,
     RemoveNode,
     ReportReachable,
     ReportUnreachable,
@@ -99,6 +100,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return voter_commands.change_voters(tier_map, command)
         case VoterReady():
             return voter_commands.voter_ready(tier_map, command)
+        case RecoverVoters():
+            return voter_commands.recover_voters(tier_map, command)
         case TierFailed():
             return tier_commands.tier_failed(tier_map, command)
         case TierRecovering():
@@ -131,7 +134,7 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     """The next version of the map, or the same map if the verdict changes nothing."""
     if verdict.after is None or verdict.after == before:
         return before
-    version = before.version + 1
+    version = max(before.version + 1, verdict.after.recovered_in)
     settled = replica_commands.settle(before, node_commands.settle(verdict.after), version)
     earlier = {member.id: member for member in before.members}
     members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in settled.members)

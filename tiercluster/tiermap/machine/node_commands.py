@@ -200,7 +200,7 @@ def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
         return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is {member.state} already")
-    return done(with_member(tier_map, _out(member, NodeState.DOWN, STOPPED)))
+    return done(with_member(tier_map, gone(member, NodeState.DOWN, STOPPED)))
 
 
 def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
@@ -212,7 +212,7 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
     if member.state is NodeState.UP and not command.force:
         return refused(f"{member.id} is UP: stop it first, or force the removal")
     reason = brief(f"removed by {command.by}" if command.by else "removed")
-    return done(with_member(tier_map, _out(member, NodeState.LEFT, reason)))
+    return done(with_member(tier_map, gone(member, NodeState.LEFT, reason)))
 
 
 def take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
@@ -294,7 +294,7 @@ def _is_room_for(member: Member, tier_map: TierMap) -> bool:
 def _voted_out(member: Member, others: int) -> Member:
     named = ", ".join(member.unreachable_by[:5]) + (", …" if member.unreachable_by[5:] else "")
     reason = f"unreachable for {len(member.unreachable_by)} of {others} other members ({named})"
-    return _out(member, NodeState.DOWN, reason)
+    return gone(member, NodeState.DOWN, reason)
 
 
 def _without_reports_of(nodes: set[str], tier_map: TierMap) -> TierMap:
@@ -312,7 +312,7 @@ def _without_reports_by(nodes: set[str], member: Member) -> Member:
     )
 
 
-def _out(member: Member, state: NodeState, reason: str) -> Member:
+def gone(member: Member, state: NodeState, reason: str) -> Member:
     """The member once it is DOWN or LEFT. Its draining tiers count as drained: nothing can be moved
     off them any more."""
     drained = (
@@ -320,5 +320,5 @@ def _out(member: Member, state: NodeState, reason: str) -> Member:
         for r in member.tiers
         if r.admin is AdminState.DRAINING
     )
-    gone = replace(member, state=state, reason=reason, unreachable_by=(), lost_by=())
-    return with_records(gone, *drained)
+    out = replace(member, state=state, reason=reason, unreachable_by=(), lost_by=())
+    return with_records(out, *drained)

@@ -4,16 +4,18 @@
       ^--ChangeVoters back----+
 
 The last VoterReady ends the current Raft log, and the new voters start a new one (raft/groups.py).
+So does RecoverVoters, but by one node's word alone (decision 0027).
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from tiercluster.tiermap.commands import ChangeVoters, VoterReady
-from tiercluster.tiermap.limits import MAX_VOTERS
-from tiercluster.tiermap.types import NO_CHANGE, NodeState, TierMap, VoterChange
+from tiercluster.tiermap.commands import ChangeVoters, RecoverVoters, VoterReady
+from tiercluster.tiermap.limits import MAX_VOTERS, brief
+from tiercluster.tiermap.types import LEAP, NO_CHANGE, Member, NodeState, TierMap, VoterChange
 
+from .node_commands import gone
 from .verdict import Verdict, current_member, done, noop, refused, stale, unknown, with_member
 
 
@@ -68,7 +70,8 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
     changing = tier_map.member(change.node)
     if changing is None or not _are_enough_ready(waiting):
         return done(waiting, f"{member.id} {'can' if command.is_ready else 'cannot'} vote")
-    changed = _with_new_voters(with_member(tier_map, replace(changing, raft=change.raft)))
+    changed = with_member(tier_map, replace(changing, raft=change.raft))
+    changed = _with_new_voters(changed, tier_map.version + 1)
     return done(changed, told(changed))
 
 
@@ -78,8 +81,33 @@ def _are_enough_ready(waiting: TierMap) -> bool:
     return 2 * len(ready) > len(voters) and (not learner or learner in ready)
 
 
-def _with_new_voters(tier_map: TierMap) -> TierMap:
-    since = tier_map.version + 1
+def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
+    member = tier_map.member(command.node)
+    if member is None or member.state is NodeState.LEFT:
+        return unknown(command.node)
+    if tier_map.is_on_etcd:
+        return refused("the map is on etcd, and no member votes")
+    if not command.raft:
+        return refused(f"{member.id} needs a Raft address")
+    if tier_map.version != command.known:
+        return stale(f"its map has version {tier_map.version}, not {command.known}")
+    version = tier_map.version + LEAP
+    members = tuple(_recovered(m, command, version) for m in tier_map.members)
+    after = _with_new_voters(replace(tier_map, members=members, recovered_in=version), version)
+    return done(after, told(after))
+
+
+def _recovered(member: Member, command: RecoverVoters, version: int) -> Member:
+    member = replace(member, raft=command.raft if member.id == command.node else "")
+    if member.id in command.survivors:
+        return member
+    member = replace(member, apart_version=version)  # so that its cold tier is not kept
+    if member.state is not NodeState.UP:
+        return member
+    return gone(member, NodeState.DOWN, brief(f"given up when {command.by} recovered the voters"))
+
+
+def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:
     return replace(tier_map, voters_since=since, first_voters=(), voter_change=NO_CHANGE)
 
 

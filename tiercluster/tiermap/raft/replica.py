@@ -352,7 +352,7 @@ class Replica(Generic[S]):
         if reason != self._sick:
             log.error("out of voting: %s", reason)
             self._sick = reason
-            self._deliver(Sick(reason))
+        self._deliver(Sick(reason))  # each time: the node forgets it when it learns of the voters
         self._publish_leader_status(LeaderStatus(None, False, False, self._leader_status.term))
 
     def _recover(self) -> None:

@@ -12,7 +12,7 @@ from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import join
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.replicas import Replicas, with_voters_on_disk
-from tiercluster.tiermap import ChangeVoters, MapState, Voters, apply
+from tiercluster.tiermap import ChangeVoters, MapState, RecoverVoters, Voters, apply
 from tiercluster.tiermap.raft import Applied, groups
 
 
@@ -76,3 +76,23 @@ def test_a_node_takes_the_part_that_the_map_gives_it_whatever_its_flags_say(
         replica._prepare()
         assert groups.least_index(replica._settings) > 1, "it must not help to found a cluster"
         assert with_voters_on_disk(replace(settings, peers=())).peers == FIRST[:2]
+
+
+def test_a_voter_that_was_given_up_replaces_its_log_by_the_map(tmp_path: Path) -> None:
+    state = apply(MapState(), replace(join("n1"), voters=FIRST))
+    state = apply(state, RecoverVoters(id="r", by="op", node="n1", raft="n1:2", known=1))
+    settings = NodeSettings("n3", data=tmp_path, peers=FIRST[:2])
+    (tmp_path / "raft").mkdir()
+    replicas = Replicas(settings, "t", None, print)
+    replicas.first()
+    assert replicas.next(state, had_vote=True) is None
+    replicas._retire()()
+    assert [path.name for path in tmp_path.iterdir()] == [f"raft-{state.map.version}"]
+
+    told: list[Any] = []
+    again = Replicas(with_voters_on_disk(settings), "t-2", None, told.append)
+    replica = again.first()
+    assert replica is not None
+    assert not replica.has_vote
+    assert [event.state.map for event in told] == [state.map]
+    assert not again.fits(state.map)

@@ -234,11 +234,11 @@ def test_what_could_not_be_decoded_is_not_encoded(command: NodeJoined) -> None:
 def test_a_map_or_a_command_with_an_invalid_share_is_refused(share: object) -> None:
     map_fields = cbor2.loads(encode_map(TierMap()))
     join_fields = cbor2.loads(encode_command(join()))
-    *head, limit, founded, replicas, old_ring, voters_since, first, change = map_fields
+    head, (limit, *tail) = map_fields[:7], map_fields[7:]
     *join_head, join_limit, join_replicas, voters = join_fields
     assert limit == join_limit == 1 / 3
     with pytest.raises(ValueError, match=r"share|number"):
-        decode_map(frame(*head, share, founded, replicas, old_ring, voters_since, first, change))
+        decode_map(frame(*head, share, *tail))
     with pytest.raises(ValueError, match=r"share|number"):
         decode_command(frame(*join_head, share, join_replicas, voters))
 

@@ -16,12 +16,15 @@ from tiercluster.tiermap import (
     Member,
     NodeState,
     OutcomeCode,
+    RecoverVoters,
     ReportUnreachable,
+    Tier,
     TierMap,
     VoterChange,
     VoterReady,
     apply,
 )
+from tiercluster.tiermap.types import LEAP
 
 UP, DOWN = NodeState.UP, NodeState.DOWN
 
@@ -150,3 +153,33 @@ def test_a_majority_of_the_voters_votes_out_a_lost_member_although_most_members_
     for by in reporters:
         now = apply(now, ReportUnreachable(id=by, by=by, node="n5", incarnation="n5#1", lost=lost))
     assert now.map.members[-1].state is is_now
+
+
+RECOVER = RecoverVoters(id="r", by="op", node="n4", raft="n4:2", known=7, survivors=("n1", "n4"))
+
+
+def test_a_recovery_leaves_one_voter_and_the_survivors_and_leaps_past_unseen_maps() -> None:
+    after = apply(THREE, RECOVER).map
+    assert after.raft_voters == (("n4", "n4:2"),)
+    assert [m.id for m in after.members if m.state is UP] == ["n1", "n4"]
+    assert after.version == after.voters_since == after.ring_version == 7 + LEAP
+    assert [after.follows(replace(THREE.map, version=v)) for v in (6, 7, 8)] == [False, True, False]
+
+
+def test_after_a_recovery_without_survivors_no_cold_tier_is_kept() -> None:
+    after = apply(THREE, replace(RECOVER, survivors=()))
+    after = apply(after, joined("n1", expected="n1#1", incarnation="new#1", keep_cold=True))
+    assert after.map.members[0].tier(Tier.COLD).generation == 2
+
+
+@pytest.mark.parametrize(
+    ("before", "command"),
+    [
+        (THREE, replace(RECOVER, known=6)),
+        (THREE, replace(RECOVER, raft="")),
+        (THREE, replace(RECOVER, node="n9")),
+        (ON_ETCD, replace(RECOVER, node="n1")),
+    ],
+)
+def test_a_recovery_that_does_not_fit_changes_nothing(before: MapState, command: Command) -> None:
+    assert apply(before, command).map is before.map

@@ -1,0 +1,60 @@
+"""One node recovers the voters by its own word, and the others learn of it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tiercluster.cluster.wire import Status
+from tiercluster.node.control.actions import FollowFeed, FollowReplica, UseVoters
+from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.node.messages import AdminAnswer, Overruled, Withhold
+from tiercluster.tiermap import RecoverVoters, apply
+from tiercluster.tiermap.raft import Applied
+
+from .coordinator_world import LOST, World, ask
+
+
+def recovery(world: World, node: str) -> RecoverVoters:
+    command = RecoverVoters(id="r", by="op", node=node, raft="r:1", known=world.state.map.version)
+    return replace(command, survivors=("n1", "n2"))
+
+
+@pytest.mark.parametrize(
+    ("node", "lost_s", "status"),
+    [
+        ("n1", ALONE_S + 0.1, Status.OK),
+        ("n1", ALONE_S - 0.1, Status.REFUSED),
+        ("n2", ALONE_S + 0.1, Status.REFUSED),
+    ],
+)
+def test_a_node_makes_itself_the_only_voter_once_its_quorum_is_long_gone(
+    node: str, lost_s: float, status: Status
+) -> None:
+    world = World("n2", "n3")
+    world.commits = False
+    world.tell(LOST)
+    world.run(lost_s)
+    ask(world, recovery(world, node))
+    world.run(1)
+    assert [answer.status for answer in world.of(AdminAnswer)] == [status]
+    assert (UseVoters(world.node.state, is_ours=True) in world.other_actions) == (
+        status is Status.OK
+    )
+    assert not world.of(RecoverVoters), "no log may commit it later"
+
+
+def test_a_node_that_hears_of_a_recovery_serves_nothing_until_it_has_that_map() -> None:
+    """Even though its replica has a quorum: the lost voters have come back."""
+    world = World("n2", "n3")
+    world.other_actions.clear()
+    after = apply(world.state, recovery(world, "n2"))
+    for _ in range(2):
+        world.tell(Overruled("n2:1", after.map.version))
+    assert world.other_actions == [FollowFeed(world.state, "n2:1", anew=True)]
+    assert not world.of(Withhold)[-1].ready
+    world.state = after
+    world.tell(Applied(after))
+    assert world.other_actions[1:] == [UseVoters(after), FollowReplica()]
+    assert world.of(Withhold)[-1].ready
