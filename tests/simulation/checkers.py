@@ -27,6 +27,7 @@ from tiercluster.tiermap import (
     Member,
     NodeJoined,
     NodeState,
+    RecoverVoters,
     ReportUnreachable,
     Restore,
     Tier,
@@ -98,6 +99,8 @@ class Checkers:
                 self._out_since.pop(TierRef(command.node, tier), None)
         self._digests[new.version] = new.digest
         self._loop.note("map", f"{new.version}: {_brief(command)}")
+        if isinstance(command, RecoverVoters) and new.version > old.version:
+            return  # it may follow an earlier map than the newest
         if new.version != old.version + 1 or new.ring_version < old.ring_version:
             raise Violation("versions grow", f"map {old.version} then {new.version}")
         if isinstance(command, ReportUnreachable):
@@ -176,7 +179,7 @@ class Checkers:
     def _judge_map(self, node: SimNode, old: TierMap, new: TierMap) -> None:
         self._loop.note(node.name, f"uses map {new.version}")
         self.excuses.applied(node, old, new)
-        if 0 < old.version < new.version - 1:  # it cannot trust its replicas any more
+        if old.version and not new.follows(old):  # it cannot trust its replicas any more
             self.excuses.struck(node.name)
         if new.version < old.version:
             raise Violation("versions grow", f"{node.name} goes from {old.version} {new.version}")

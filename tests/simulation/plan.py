@@ -48,6 +48,7 @@ OF_A_BUSY_HOST = tuple(fault for fault in FAULTS if fault[0] in ("crash", "kill"
 ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10))
 RARE = (("alone", 10), ("doubt", 10))  # scenarios that take thousands of worlds to arise by chance
+TRIALS = ("stuck", "walled_in", "most_die", "recovery", "recovery_after_a_cut")  # `trials.py`
 SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in FAULTS)
 
 
@@ -84,6 +85,7 @@ class Plan:
     is_full: bool = False  # clients read fillers and then store them, many more than fit
     is_on_etcd: bool = False  # the map, and not among the nodes
     voters: int = 0  # nodes that vote at first; operators change that. None: all, for ever
+    trial: str = ""  # at the end of a world with voters: one of TRIALS
     snapshots: float = 0.05  # probability that a lagging node learns only the newest map
     has_users: bool = False  # all kinds of calls and sizes, Redis ports, and small caps
     has_near_cache: bool = False  # one of the users
@@ -272,9 +274,11 @@ def voters_plan(plan: Plan) -> Plan:
     random = Random(f"voters {plan.seed}")
     nodes, voters = random.choice(((3, 1), (3, 2), (4, 2), (4, 3), (5, 3), (5, 3), (5, 4)))
     nodes = max(plan.nodes, nodes)
+    trials = TRIALS[:2] if plan.is_roomy else TRIALS
+    trial = "" if plan.is_starved or plan.ends_apart else random.choice(("", *trials))
     a_third = sum(weight for _, weight in plan.faults) // 2
     return replace(plan, nodes=nodes, voters=min(voters, nodes - plan.late),
-                   rough_s=max(plan.rough_s, 6.0),
+                   rough_s=max(plan.rough_s, 6.0), trial=trial,
                    faults=(*plan.faults, ("voters", a_third)))  # fmt: skip
 
 

@@ -36,6 +36,7 @@ from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
 from .planted_copies import COPY_BUGS
 from .planted_losses import LOSS_BUGS
 from .planted_probes import PROBE_BUGS
+from .planted_voters import VOTER_BUGS
 from .planting import (
     CAS,
     COUNTED,
@@ -134,7 +135,7 @@ def _forgetful(original: Any) -> Any:
     return send
 
 
-BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | {
+BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | VOTER_BUGS | {
     "no settling": Bug(
         set_to(SlotOwnership, "_has_confirmed", lambda self, member: True), 1, only(OWNER),
         lags=0.3),
@@ -174,7 +175,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | {
              set_to(SlotOwnership, "_may_be_leased", lambda self, old, new: False)),
         2, only(OWNER), ("alone",), every_s=2.0),
     "a lease that counts the first voters": Bug(
-        wrapped(Heartbeats, "_other_voters", _first_voters), 4, only(OWNER), ("alone",), ("n1",),
+        wrapped(Heartbeats, "_other_voters", _first_voters), 21, only(OWNER), ("alone",), ("n1",),
         every_s=2.0, replicas=1, voters=1),
     "who was away when the voters changed asks nobody": Bug(
         set_to(quorum, "ALONE_S", math.inf), 34, only(WELL), ("isolate", "pause", "stop"),

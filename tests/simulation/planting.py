@@ -96,6 +96,7 @@ class Bug(NamedTuple):
     snapshots: float = 0.05
     mute: tuple[str, ...] = ()
     voters: int = 0  # at first, and operators change them
+    trial: str = ""  # of the voters, in a calm world of five
     is_full: bool = False
     clients: int = 3
     has_users: bool = False  # and operators who work by the book, in place of all of the above
@@ -119,5 +120,7 @@ class Bug(NamedTuple):
         if self.spikes is not None:
             plan = replace(plan, spikes=self.spikes)
         if self.voters:
-            plan = replace(voters_plan(plan), nodes=plan.nodes, voters=self.voters)
+            plan = replace(voters_plan(plan), nodes=plan.nodes, voters=self.voters, trial="")
+        if self.trial:
+            plan = replace(plan, nodes=5, faults=(), rough_s=0.5, trial=self.trial)
         return roomy_plan(plan, self.late) if self.is_roomy else plan

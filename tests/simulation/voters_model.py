@@ -6,6 +6,9 @@ Nothing is decided until a majority of the new voters have learned of the end an
 Members that the last leader told know at once. The others elect one more leader in the old log, if
 they are a majority of it, or follow another member, when their coordinator asks for it. As in the
 product, some vote at once and some must hear all others first.
+
+A recovery begins a log without ending the last one. What only the lost voters knew stays in the
+order of all commands, and the others pass it by. The lost voters decide nothing if they return.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import Command, MapState
+from tiercluster.tiermap import Command, MapState, RecoverVoters
 from tiercluster.tiermap.raft import Applied, Healed, Reached, Sick, groups
 
 from .consensus_model import ELECTION_S, TICK_S, Consensus, Seat, Voter
@@ -67,6 +70,7 @@ class ConsensusOfGroups(Consensus):
         self._parts: dict[str, Part] = {}
         self._logs = {0: Log(voters, 0)}
         self.walled_in: set[str] = set()  # nodes whose Raft port nobody reaches
+        self._lost = range(0)  # indices of states that a recovery has given up
 
     def seat(self, voter: Voter) -> None:
         super().seat(voter)
@@ -118,7 +122,8 @@ class ConsensusOfGroups(Consensus):
         for its vote takes no part until then."""
         part = self._parts[seat.voter.name]
         takes_part = part.group == self._group and (part.has_vote or self._has_asked_all(part))
-        is_told = part.has_map if part.is_following else takes_part
+        takes_part &= seat.voter.name not in self.walled_in
+        is_told = part.has_map if self._follows(seat) else takes_part
         return is_told and super()._hears_leader(seat)
 
     def _has_asked_all(self, part: Part) -> bool:
@@ -126,7 +131,11 @@ class ConsensusOfGroups(Consensus):
 
     def _term_of(self, seat: Seat) -> int:
         """A member that follows another hears of no term."""
-        return 0 if self._parts[seat.voter.name].is_following else self.term
+        return 0 if self._follows(seat) else self.term
+
+    def _follows(self, seat: Seat) -> bool:
+        """The leader's own replica always has a word for its node."""
+        return self._parts[seat.voter.name].is_following and seat.voter.name != self.leader
 
     # --- the end of a log -------------------------------------------------------------------------
 
@@ -170,8 +179,7 @@ class ConsensusOfGroups(Consensus):
 
     def _learn_end(self, name: str, group: int) -> None:
         seat, end = self.seats[name], self._logs[group].end
-        assert end is not None
-        if self._is_running(name) and self._takes_part(name, group):
+        if end is not None and self._is_running(name) and self._takes_part(name, group):
             while seat.applied < end:
                 self._catch_up(seat, end)
 
@@ -210,6 +218,27 @@ class ConsensusOfGroups(Consensus):
         if 2 * len(left) > len(voters) and self._loop.chance(TICK_S / ELECTION_S[1]):
             self._learn_end(name, group)
 
+    # --- a recovery -------------------------------------------------------------------------------
+
+    def _recover(self, name: str, state: MapState) -> None:
+        seat = self.seats[name]
+        self._lost = range(seat.applied + 1, len(self.states))
+        self.log.append(RecoverVoters(id="recovery", by="operator", node=name, raft="", known=0))
+        self.states.append(state)
+        self._committed(self.log[-1], state)
+        self._logs[self._group] = Log((name,), len(self.log), term=self.term)
+        seat.applied = len(self.log)
+        self.depose()
+
+    def _catch_up(self, seat: Seat, last: int) -> None:
+        lost = self._lost
+        if seat.applied < lost.stop <= last:
+            if seat.applied < lost.start - 1:
+                last = lost.start - 1
+            else:
+                seat.applied = lost.stop - 1
+        super()._catch_up(seat, last)
+
     # --- following another member -----------------------------------------------------------------
 
     def follow(self, name: str, is_following: bool) -> None:
@@ -238,6 +267,8 @@ class ConsensusOfGroups(Consensus):
 
     def use_voters(self, name: str, state: MapState, token: str) -> None:
         part, group, me = self._parts[name], state.map.voters_since, state.map.member(name)
+        if is_ours := state.map.recovered_in > self.state.map.version:
+            self._recover(name, state)
         change = state.map.voter_change
         part.learns = change.since if change.learner == name else 0
         if group <= part.group:
@@ -253,7 +284,7 @@ class ConsensusOfGroups(Consensus):
             return
         was_there = me.process == token
         part.on_disk, part.answered = group, set()
-        part.has_vote = groups.may_begin(group, state.map.version, had_vote, was_there)
+        part.has_vote = groups.may_begin(group, state.map.version, had_vote or is_ours, was_there)
         self._loop.note(name, f"is among the voters of {group}, has a vote: {part.has_vote}")
         if part.has_vote:
             self.follow(name, False)

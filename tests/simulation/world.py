@@ -34,6 +34,7 @@ from .network import Network
 from .node_model import SimNode
 from .plan import Plan, settings_of, usual_plan
 from .rota import Rota
+from .trials import Trials
 from .users import Users
 from .voters_model import ConsensusOfGroups
 from .workload import TIMEOUTS_S, Operators, Workload
@@ -153,6 +154,8 @@ class World:
             self._prove()
             if self.plan.ends_apart:
                 self._prove_apart()
+            if self.plan.trial:
+                getattr(Trials(self), self.plan.trial)()
 
     @contextmanager
     def _caps(self) -> Iterator[None]:
@@ -286,9 +289,10 @@ class World:
         self.checkers.promises.judge_counts()
         self.checkers.copies.compare(self.plan.is_roomy)
 
-    def _call_all(self) -> None:
+    def _call_all(self, rounds: tuple[int, ...] = (0, 1)) -> None:
+        """A round of 0 writes, one of 1 reads."""
         self._proofs: list[Call] = []
-        for round_ in range(2):
+        for round_ in rounds:
             for client in self.clients:
                 for index, key in enumerate(self.plan.keys):
                     self.loop.after(0.01 * index, self._prove_one, client, key, round_)

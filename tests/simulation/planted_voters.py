@@ -1,0 +1,40 @@
+"""Bugs of the voters, each found by one of `trials.py`. The product once had the first three."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from tiercluster.node.control.failure_detector import FailureDetector
+from tiercluster.node.control.next_voters import NextVoters
+from tiercluster.tiermap.machine import node_commands, voter_commands
+
+from .copies import OLDER
+from .planting import WELL, Bug, all_of, only, set_to, wrapped
+from .trials import CAN_VOTE
+
+
+def _all_survive(original: Any) -> Any:
+    return lambda tier_map, command: original(tier_map, replace(command, survivors=(command.node,)))
+
+
+STAYS_UP = set_to(FailureDetector, "has_map", lambda self, node, version, is_behind, at: None)
+COUNTS_AT_ONCE = all_of(
+    set_to(voter_commands, "_are_enough_ready", lambda waiting: True),
+    set_to(NextVoters, "lack", lambda self, tier_map: ""),
+)
+ONLY_MOST = set_to(node_commands, "_is_lost_by_voters", lambda member, tier_map: False)
+REMEMBERS = wrapped(voter_commands, "recover_voters", _all_survive)
+
+VOTER_BUGS: dict[str, Bug] = {
+    "who answers pings stays UP": Bug(STAYS_UP, 0, only(WELL), voters=3, trial="stuck"),
+    "a vote counts before it is tried": Bug(
+        COUNTS_AT_ONCE, 3, only(CAN_VOTE), voters=3, trial="walled_in"
+    ),
+    "only most members vote a member out": Bug(
+        ONLY_MOST, 2, only(WELL), voters=3, trial="most_die"
+    ),
+    "a recovery that forgets nothing": Bug(
+        REMEMBERS, 0, only(OLDER), voters=3, trial="recovery_after_a_cut"
+    ),
+}

@@ -1,0 +1,137 @@
+"""Trials of the voters that last longer than a world's faults, staged once it is well again.
+
+Each ends with every client reading, writing and reading every key, under all checkers.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from tiercluster.cluster.wire import Kind, Propose, Request
+from tiercluster.node.control.failure_detector import LOST, STUCK_S
+from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.node.messages import AdminAsked
+from tiercluster.tiermap import ChangeVoters, Command, Drain, RecoverVoters, Tier, encode_command
+
+from .node_model import SimNode
+from .partitions import around
+from .promises import Violation
+from .voters_model import ConsensusOfGroups
+
+if TYPE_CHECKING:
+    from .world import World
+
+CAN_VOTE = "new voters can vote"
+DECIDED_S = 2.5  # for a few decisions in a row, some of them lost or late
+BACK_S = 20.0  # until nodes that were away are whole again
+
+
+class Trials:
+    """A method for each of `plan.TRIALS`."""
+
+    def __init__(self, world: World) -> None:
+        assert isinstance(world.consensus, ConsensusOfGroups)
+        self._world, self._loop, self._consensus = world, world.loop, world.consensus
+        self._nodes = {node.name: node for node in world.nodes}
+        self._voters = list(self._consensus.voters)
+        self._followers = [name for name in self._nodes if name not in self._voters]
+
+    def stuck(self) -> None:
+        """A node answers pings, and applies no map any more."""
+        if not (names := self._consensus.may_be_apart()):
+            return
+        name = self._loop.random.choice(names)
+        self._consensus.hold_up(name, 1000.0)
+        drain = Drain(id="trial", by="operator", node=name, tiers=(Tier.WARM,))
+        self._ask(self._nodes[self._consensus.leader or self._voters[0]], drain)
+        self._pass(STUCK_S + LOST * 0.5)
+        self._prove()
+
+    def walled_in(self) -> None:
+        """Nobody reaches one node's Raft port, and an operator changes the voters."""
+        random = self._loop.random
+        if not (names := self._followers + self._voters * (len(self._voters) > 2)):
+            return
+        name = random.choice(names)
+        self._consensus.walled_in.add(name)
+        self._loop.run(self._loop.now + DECIDED_S)
+        node = name if name in self._followers else random.choice(list(self._nodes))
+        raft = "" if node in self._voters else f"raft:{node}"
+        change = ChangeVoters(id="trial", by="operator", node=node, raft=raft)
+        self._ask(self._nodes[self._consensus.leader or self._voters[0]], change)
+        self._pass(DECIDED_S)
+        voters = self._consensus.voters
+        if name in voters and (name in self._followers or len(voters) <= 2):
+            raise Violation(CAN_VOTE, f"the voters are {voters}, and nobody reaches {name}")
+        self._prove()
+
+    def most_die(self) -> None:
+        """All nodes die but a bare majority of the voters."""
+        dead = self._followers + self._loop.random.sample(
+            self._voters, (len(self._voters) - 1) // 2
+        )
+        for name in dead:
+            self._nodes[name].crash()
+        self._pass(LOST * 0.5)
+        self._prove()
+
+    def recovery(self) -> None:
+        """Half of the voters or more die. The survivors keep what they have."""
+        random, count = self._loop.random, len(self._voters)
+        dead = random.sample(self._voters, random.randint((count + 1) // 2, count))
+        dead = dead[: len(self._nodes) - 1]
+        self._recover(dead, keeps=True)
+
+    def recovery_after_a_cut(self) -> None:
+        """One node is cut off, the others go on without it, and then die. It has to forget."""
+        if not (names := self._consensus.may_be_apart()):
+            return
+        node, network = self._nodes[self._loop.random.choice(names)], self._world.network
+        for source, target in around(node, self._world.nodes):
+            network.cut(source, target)
+        self._pass(LOST * 0.5)
+        self._world._call_all()
+        self._recover([name for name in self._nodes if name != node.name], keeps=False)
+
+    def _recover(self, dead: list[str], keeps: bool) -> None:
+        for name in dead:
+            self._nodes[name].crash()
+        self._world.network.heal_all()
+        self._loop.run(self._loop.now + ALONE_S + DECIDED_S)
+        alive = [node for node in self._world.nodes if node.is_up]
+        node = max(self._loop.random.sample(alive, len(alive)), key=_version)
+        command = RecoverVoters(
+            id="trial",
+            by="operator",
+            node=node.name,
+            raft=f"raft:{node.name}",
+            known=_version(node),
+            survivors=tuple(one.name for one in alive if keeps),
+        )
+        self._ask(node, command)
+        self._pass(1.0)
+        self._prove()
+        for name in dead:
+            self._nodes[name].start()
+        self._world._wait(self._world._is_well, BACK_S, "after the lost nodes were started")
+        self._prove()
+
+    def _ask(self, node: SimNode, command: Command) -> None:
+        """At this node, twice, as a proposal may be lost in an election."""
+        request = Request(Kind.PROPOSE, 1, 0, 0, bytes(8), False, Propose(encode_command(command)))
+        node.shard_says(AdminAsked(-1, request))
+        self._loop.after(1.5, node.shard_says, AdminAsked(-2, request))
+
+    def _pass(self, seconds: float) -> None:
+        """So long by the most patient node's measure, and the time to decide."""
+        cores: list[Any] = [node.core for node in self._world.nodes if node.is_up]
+        patience = max(core._lease.patience for core in cores)
+        self._loop.run(self._loop.now + seconds * patience + DECIDED_S)
+
+    def _prove(self) -> None:
+        self._world._call_all((1, 0, 1))
+
+
+def _version(node: SimNode) -> int:
+    assert node.control is not None
+    return node.control.coordinator.state.map.version
