@@ -164,6 +164,11 @@ class ClusterUnderTest:
         self._followers.add(node)
         self.restart(node)
 
+    def move(self, node: str) -> None:
+        """A node that is not running gets other ports, and --join in place of --peer."""
+        self.ports |= self._choose_ports([node])
+        self._followers.add(node)
+
     # --- faults ---------------------------------------------------------------------------------
 
     def kill(self, *nodes: str) -> None:
