@@ -78,4 +78,5 @@ nav:
       - decisions/0024-events-and-effects.md
       - decisions/0025-complete-slots.md
       - decisions/0026-probes.md
+      - decisions/0027-the-quorum-is-kept.md
       - decisions/0028-one-judgement-of-health.md
