@@ -20,6 +20,7 @@ from pathlib import Path
 
 from tiercluster.files import sync_directory
 
+from . import reserve
 from .admission import EMPTY_INDEX, FIRST_TERM
 from .data_directory import DataDirectory, Marker, read_marker
 from .files import read_file, replace_durably, seal, unseal, wrote
@@ -76,6 +77,9 @@ def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
     beside = path.with_name(f"{path.name}.new")
     try:
         if not path.exists():
+            # On a full disk, the room that the earlier logs kept is all that the next one has.
+            for kept in path.parent.glob(f"raft*/{reserve.NAME}"):
+                kept.unlink()
             _fill(beside, settings, state, has_vote)
             beside.rename(path)
         if settings.fsync:

@@ -96,3 +96,23 @@ def test_a_voter_that_was_given_up_replaces_its_log_by_the_map(tmp_path: Path) -
     assert not replica.has_vote
     assert [event.state.map for event in told] == [state.map]
     assert not again.fits(state.map)
+
+
+def test_the_next_log_gets_the_room_that_the_last_one_has_reserved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else voters whose disks are full would agree to a change, and could not take part in it."""
+    kept, fill = tmp_path / "raft" / "reserve", groups._fill
+    kept.parent.mkdir()
+    kept.touch()
+
+    def fill_if_room(*arguments: Any) -> None:
+        assert not kept.exists()
+        fill(*arguments)
+
+    monkeypatch.setattr(groups, "_fill", fill_if_room)
+    replicas = Replicas(NodeSettings("n3", data=tmp_path), "t", None, print)
+    replica = replicas.next(the_voters_are_three(is_late=False), had_vote=True)
+    assert replica is not None
+    assert replica._prepare is not None
+    replica._prepare()
