@@ -61,6 +61,7 @@ class Kind(StrEnum):
     NO_ROOM = auto()
     APART = auto()
     MOVING = auto()
+    VOTERS_CHANGING = auto()
     INDEX_TOO_LARGE = auto()
     DRAINING = auto()
     NODE_DRAINED = auto()
@@ -117,6 +118,7 @@ RULES: Mapping[Kind, Rule] = {
     Kind.NO_ROOM: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
     Kind.APART: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
     Kind.MOVING: Rule(Level.WARNING, "owners", None),
+    Kind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}", Runbook.VOTER),
     Kind.INDEX_TOO_LARGE: Rule(Level.WARNING, "memory of {}", Runbook.SIZES, is_awaited=False),
     Kind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
     Kind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
@@ -200,11 +202,18 @@ def _way_to_a_quorum(view: View) -> str:
     if view.map.is_on_etcd:
         return "bring etcd back, or fix the network to it"
     if silent := [m.id for m in view.map.present if m.votes and m.id not in view.statuses]:
-        return f"start {', '.join(silent)}, or fix the network to them"
-    return "all voters are running: fix the network between them, or did most lose their --data?"
+        advice = f"start {', '.join(silent)}, or fix the network to them"
+    else:
+        advice = "all voters are running: fix the network between them"
+    return f"{advice}; if most are lost for good, or their --data: `tiercluster voter recover NODE`"
 
 
 def _of_votes(view: View) -> Iterator[Finding]:
+    if (change := view.map.voter_change).since:
+        verb, undo = ("get", "remove") if change.raft else ("lose", "add")
+        text = f"{change.node} is to {verb} its vote, once the resulting voters are ready"
+        advice = f"if it persists, `tiercluster voter {undo} {change.node}` calls it off"
+        yield Finding(Kind.VOTERS_CHANGING, change.node, text, advice)
     for member in view.map.members:
         node, status = member.id, view.statuses.get(member.id)
         if member.votes and member.state is NodeState.LEFT:
