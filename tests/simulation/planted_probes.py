@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.maintenance import probe
 from tiercluster.node.maintenance.routine_probes import RoutineProbes
@@ -30,7 +29,7 @@ PROBE_BUGS = {
     ),
     "a probe has no time to sync": Bug(set_to(probe, "SYNC_S", 0.0), 1, only(BACK), is_idle=True),
     "a full disk keeps its blocks": Bug(
-        set_to(BlockWriter, "trim", lambda self, capacity_bytes, now: None),
+        set_to(probe, "trim", lambda *arguments: None),
         8,
         only(BACK),
         is_idle=True,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from tiercluster.node.cold_messages import ColdTrim, ColdWritten
+from tiercluster.node.cold_messages import ColdWritten
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.node.tiers.warm import Blocks
@@ -59,21 +59,6 @@ class BlockWriter:
             self.blocks_under_way, first = len(chosen), disk.reserve(len(chosen))
             blocks = tuple(enumerate([data for _, data, _ in chosen], first))
             self._queue.write(blocks, disk.capacity, partial(self._finish, chosen, first), now)
-
-    def trim(self, capacity_bytes: int, now: float) -> None:
-        """Have the store evict down to this size, as a write would, in service or not."""
-        finish = partial(self._trimmed, self._packed.disk.end)
-        self._queue.serve(lambda token: ColdTrim(token, capacity_bytes), finish, now)
-
-    def _trimmed(self, end: int, answer: Answered, now: float) -> None:
-        store, disk = self._store, self._packed.disk
-        if not isinstance(answer, ColdWritten) or end <= disk.oldest:
-            return
-        gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
-        if store.tier_health.tiers[COLD].is_readable:
-            store.left["evicted"] += gone
-        else:  # its slots must not become complete by its return
-            store.lose(None, "tier_lost", gone)
 
     def _candidates(self, excess_bytes: int) -> Iterator[tuple[int, bytes, Blocks]]:
         leaving, warm = self._packed.leaving, self._packed.warm.blocks

@@ -11,9 +11,8 @@ the only copies, and the space may come back. Then each probe that fails costs i
 
 from __future__ import annotations
 
-from tiercluster.node.cold_messages import ColdDone, ColdProbe
+from tiercluster.node.cold_messages import ColdDone, ColdProbe, ColdTrim, ColdWritten
 from tiercluster.node.effects import Effects
-from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import Answered, ColdQueue
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.failover.recovery import Recovery
@@ -42,13 +41,11 @@ class Probes:
         self,
         store: EntryStore,
         queue: ColdQueue,
-        writer: BlockWriter,
         recovery: Recovery,
         settings: NodeSettings,
         effects: Effects,
     ) -> None:
         self._queue = queue
-        self._writer = writer
         self._full_since: float | None = None  # of the probes in a row that found no space
         self._recovery = recovery
         self._store = store
@@ -99,7 +96,7 @@ class Probes:
         elif self._full_since is None:
             self._full_since = now
         elif size_bytes and now >= self._full_since + GIVE_BACK_AFTER_S:
-            self._writer.trim(shrunk_capacity(size_bytes), now)
+            trim(self._store, self._queue, shrunk_capacity(size_bytes), now)
 
     def _end(
         self,
@@ -118,6 +115,22 @@ class Probes:
             # The probe has opened the store of a drained tier, whose disk may be removed.
             self._queue.close_store(now)
         self._effects.control(Probed(TIERS[place], failure, took_s, is_emptied))
+
+
+def trim(store: EntryStore, queue: ColdQueue, capacity_bytes: int, now: float) -> None:
+    """Have the cold store evict down to this size, as a write would, in service or not."""
+    disk, end = store.packed.disk, store.packed.disk.end
+
+    def trimmed(answer: Answered, now: float) -> None:
+        if not isinstance(answer, ColdWritten) or end <= disk.oldest:
+            return
+        gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
+        if store.tier_health.tiers[COLD].is_readable:
+            store.left["evicted"] += gone
+        else:  # its slots must not become complete by its return
+            store.lose(None, "tier_lost", gone)
+
+    queue.serve(lambda token: ColdTrim(token, capacity_bytes), trimmed, now)
 
 
 def probe_memory(store: EntryStore, place: int) -> Failure | None:

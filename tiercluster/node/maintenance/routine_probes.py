@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from tiercluster.node.cold_messages import ColdProbe
-from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import Answered, ColdQueue
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.failover.recovery import Recovery, Trial
@@ -24,7 +23,7 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import COLD
 
-from .probe import probe_memory
+from .probe import probe_memory, trim
 
 PAUSE_S = 0.1  # between the probes of a tier in doubt
 
@@ -47,14 +46,12 @@ class RoutineProbes:
         self,
         store: EntryStore,
         queue: ColdQueue,
-        writer: BlockWriter,
         recovery: Recovery,
         settings: NodeSettings,
     ) -> None:
         self._store = store
         self._tier_health = store.tier_health
         self._queue = queue
-        self._writer = writer
         self._recovery = recovery
         self._limits = settings.hot, settings.warm, settings.cold
         self._interval_s = settings.recovery.routine_probe_s
@@ -111,6 +108,6 @@ class RoutineProbes:
         if failure.kind in _HAVE_STRATEGY:
             strategy = self._recovery.failed(place, failure, now, Trial(is_write=True))
             if place == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
-                self._writer.trim(self._store.packed.disk.capacity, now)
+                trim(self._store, self._queue, self._store.packed.disk.capacity, now)
         is_degraded = self._tier_health.tiers[place].is_read_only
         return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)

@@ -125,10 +125,8 @@ class ShardEngine:
         )
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
         self.locks = LockRequests(settings.id, store.directory, self._peers)
-        self._probes = Probes(
-            store, self._queue, self._writer, self._recovery, settings, self._effects
-        )
-        self._routine = RoutineProbes(store, self._queue, self._writer, self._recovery, settings)
+        self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
+        self._routine = RoutineProbes(store, self._queue, self._recovery, settings)
         self._sweep = ExpirySweep(store)
         self._drains = Drains(
             self.view, store, self._tiering, self._writer, self._queue, self.sender,
