@@ -144,6 +144,9 @@ def check_generations(before: TierMap, after: TierMap) -> None:
         now = after.record(ref)
         assert now is not None
         assert now.generation >= record.generation
+        if record.admin is AdminState.DRAINING and record.health is not Health.UP:
+            # A failed tier is DRAINING until its node has closed it, which may have happened.
+            assert now.admin is not AdminState.IN or now.generation > record.generation
         if not record.is_readable and now.is_usable and ref.tier is not TIERS[2]:
             # A restored memory tier has a new generation, unless its node proved that it forgot
             # nothing.
@@ -179,7 +182,6 @@ def check_state(state: MapState) -> None:
         for record in member.tiers:
             if record.admin is AdminState.DRAINING:
                 assert member.id in up
-                assert record.health is Health.UP
             if record.suspect:
                 assert record.health is Health.UP
             assert record.since_version <= state.map.version
