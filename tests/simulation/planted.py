@@ -151,9 +151,9 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | VOTER_B
     "writes applied twice": Bug(
         set_to(RequestDedup, "knows", lambda self, client, rid: False), 6, only(COUNTED)),
     "a client that forgets its ids": Bug(
-        wrapped(session.Session, "_send", _forgetful), 1, only(COUNTED)),
+        wrapped(session.Session, "_send", _forgetful), 3, only(COUNTED)),
     "cas without a look": Bug(
-        set_to(writes, "_is_allowed", lambda asked, index, found: True), 0, only(CAS)),
+        set_to(writes, "_is_allowed", lambda asked, index, found: True), 1, only(CAS)),
     "versions start anew": Bug(SAME_VERSIONS, 0, only(OLDER)),
     "times to live ignored": Bug(
         set_to(writes, "expires_at", lambda ttl, now: NEVER), 9, only(EXPIRED),
@@ -167,7 +167,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | VOTER_B
         wrapped(SecondChance, "_arrived", _takes_the_dead), 8, only(OLDER), ("disk",),
         is_full=True),
     "reports about an earlier incarnation count": Bug(
-        wrapped(node_commands, "report_unreachable", _any_incarnation), 4,
+        wrapped(node_commands, "report_unreachable", _any_incarnation), 5,
         only("votes of this incarnation"), lags=0.3),
     "no floors": Bug(NO_FLOORS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
     "a lease without voters": Bug(
@@ -181,7 +181,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | VOTER_B
         set_to(quorum, "ALONE_S", math.inf), 34, only(WELL), ("isolate", "pause", "stop"),
         every_s=0.6, voters=3),
     "a stop taken for silence": Bug(
-        set_to(ServingLease, "stalled", lambda self, now: None), 2,
+        set_to(ServingLease, "stalled", lambda self, now: None), 12,
         only("alone is who hears nobody"), ("pause",), on_quorum_loss="serve"),
     "generation kept": Bug(
         wrapped(tier_commands, "tier_recovered", _keeps_generation), 2, only("generations grow")),

@@ -127,7 +127,7 @@ CHECK_BUGS: dict[str, Bug] = {
     "a value cut short": Bug(
         wrapped(ReadVerbs, "get", _cut_short), 1, only("a value nobody wrote")),
     "no gate for requests of one key": Bug(
-        set_to(Gate, "is_clear", lambda self, slot, request, now: True), 0, only(GROW),
+        set_to(Gate, "is_clear", lambda self, slot, request, now: True), 2, only(GROW),
         ("cut", "one_way", "kill", "flap"), every_s=0.5, spikes=0.1),
     "the shortest read waits for no replica": Bug(
         wrapped(HotReads, "answer", _hasty), 38, only(STALE), ("isolate",), every_s=1.0,
@@ -140,7 +140,7 @@ CHECK_BUGS: dict[str, Bug] = {
     "answers that do not wait, by what is kept": Bug(
         NO_WAIT, 0, only(KEPT), OWNERS_GO, mute=(OLDER,)),
     "answers that do not wait, by what is read": Bug(
-        NO_WAIT, 0, only(STALE), ("cut", "one_way", "kill", "flap"), every_s=0.5, spikes=0.1,
+        NO_WAIT, 23, only(STALE), ("cut", "one_way", "kill", "flap"), every_s=0.5, spikes=0.1,
         mute=COPIES),
     "no floors, by what is read": Bug(
         NO_FLOORS, 2, only(STALE), ("pause",), ("n2",), 1.0, replicas=1, mute=COPIES),

@@ -125,7 +125,7 @@ COPY_BUGS: dict[str, Bug] = {
         ("kill",),
         every_s=3.0, counts=0.6),
     "what another copy may lack is shown": Bug(
-        set_to(ReplicationSender, "send_tail", lambda self: None), 25, only(OLDER),
+        set_to(ReplicationSender, "send_tail", lambda self: None), 40, only(OLDER),
         ("kill",), every_s=1.0, replicas=3, spikes=0.1),
     "maps passed over are no gap": Bug(
         wrapped(ReplicaState, "_compare", _knows_of_no_gap), 0, only(OLDER),
@@ -141,7 +141,7 @@ COPY_BUGS: dict[str, Bug] = {
         set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True,
         mute=(COMPLETE,)),
     "whole from the start": Bug(
-        set_to(ReplicaState, "is_whole", property(lambda self: True)), 0, only(LOST),
+        set_to(ReplicaState, "is_whole", property(lambda self: True)), 7, only(LOST),
         is_roomy=True),
     "keys move before their new owners have them": Bug(
         set_to(replica_commands, "_old_ring", lambda before, after, members: ()), 2, only(LOST),
