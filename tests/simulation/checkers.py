@@ -249,7 +249,7 @@ class Checkers:
         if is_alone:
             self._judge_minority(node)
         # A request that waited may be answered just after it.
-        if is_alone or core._sender.is_suspended:
+        if (is_alone or core._sender.is_suspended) and not self._must_last(node, reply):
             self._weak.add((client, reply.rid))
         is_weak = (client, reply.rid) in self._weak  # or a retry of one
         self._loop.note(
@@ -258,6 +258,14 @@ class Checkers:
         self.copies.answered(node, client, reply, is_weak)
         if reply.kind in WRITES and reply.status is Status.OK:
             self._is_moment("answered", node.name)
+
+    def _must_last(self, node: SimNode, reply: Reply) -> bool:
+        """Whether a write in a minority falls under the promise: nobody has gone on without this
+        node, and those that it does not hear are dead."""
+        core: Any = node.core
+        alone_since = self._loop.now - (node.clock() - core._lease.held_until)
+        was_cut_off = self.excuses.may_be_cut_off(alone_since)
+        return reply.kind in WRITES and core.view.map == self._newest and not was_cut_off
 
     def _judge_minority(self, node: SimNode) -> None:
         """A node that was stopped must give the others time to answer."""

@@ -48,7 +48,8 @@ OF_A_BUSY_HOST = tuple(fault for fault in FAULTS if fault[0] in ("crash", "kill"
 ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10))
 RARE = (("alone", 10), ("doubt", 10))  # scenarios that take thousands of worlds to arise by chance
-TRIALS = ("stuck", "walled_in", "most_die", "recovery", "recovery_after_a_cut")  # `trials.py`
+# the methods of `trials.Trials`
+TRIALS = ("stuck", "walled_in", "most_die", "minority", "recovery", "recovery_after_a_cut")
 SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in FAULTS)
 
 

@@ -1,4 +1,4 @@
-"""Bugs of the voters, each found by one of `trials.py`. The product once had the first three."""
+"""Bugs of the voters, each found by one of `trials.py`. The product once had the first four."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from tiercluster.node.control.failure_detector import FailureDetector
 from tiercluster.node.control.next_voters import NextVoters
+from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.tiermap.machine import node_commands, voter_commands
 
 from .copies import OLDER
@@ -16,6 +17,10 @@ from .trials import CAN_VOTE
 
 def _all_survive(original: Any) -> Any:
     return lambda tier_map, command: original(tier_map, replace(command, survivors=(command.node,)))
+
+
+def _gives_up_all(original: Any) -> Any:
+    return lambda self, nodes: original(self, list(self._streams))
 
 
 STAYS_UP = set_to(FailureDetector, "has_map", lambda self, node, version, is_behind, at: None)
@@ -33,6 +38,14 @@ VOTER_BUGS: dict[str, Bug] = {
     ),
     "only most members vote a member out": Bug(
         ONLY_MOST, 2, only(WELL), voters=3, trial="most_die"
+    ),
+    "a minority replicates to nobody": Bug(
+        wrapped(ReplicationSender, "suspend", _gives_up_all),
+        1,
+        only(OLDER),
+        voters=3,
+        trial="minority",
+        on_quorum_loss="serve",
     ),
     "a recovery that forgets nothing": Bug(
         REMEMBERS, 0, only(OLDER), voters=3, trial="recovery_after_a_cut"

@@ -75,6 +75,26 @@ class Trials:
         self._pass(LOST * 0.5)
         self._prove()
 
+    def minority(self) -> None:
+        """Most voters die. The others go on alone, and one of them dies before the voters return."""
+        random = self._loop.random
+        dead = random.sample(self._voters, (len(self._voters) + 1) // 2)
+        for name in dead:
+            self._nodes[name].crash()
+        self._pass(1.0)
+        self._world._try_all((0,))
+        last = random.choice([None, *(node for node in self._world.nodes if node.is_up)])
+        if last is not None:
+            last.crash()
+        for name in dead:
+            self._nodes[name].start()
+        self._pass(LOST * 0.5)
+        self._world._try_all((1,))
+        if last is not None:
+            last.start()
+        self._world._wait(self._world._is_well, BACK_S, "after the voters were started")
+        self._prove()
+
     def recovery(self) -> None:
         """Half of the voters or more die. The survivors keep what they have."""
         random, count = self._loop.random, len(self._voters)

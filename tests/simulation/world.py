@@ -290,7 +290,11 @@ class World:
         self.checkers.copies.compare(self.plan.is_roomy)
 
     def _call_all(self, rounds: tuple[int, ...] = (0, 1)) -> None:
-        """A round of 0 writes, one of 1 reads."""
+        if failed := self._try_all(rounds):
+            raise Violation("gets well", f"but calls fail: {failed}")
+
+    def _try_all(self, rounds: tuple[int, ...]) -> list[str]:
+        """A round of 0 writes, one of 1 reads. Returns the calls that failed."""
         self._proofs: list[Call] = []
         for round_ in rounds:
             for client in self.clients:
@@ -300,9 +304,7 @@ class World:
             until = self.loop.now + 1.1
             while any(client.busy for client in self.clients) and self.loop.now < until:
                 self.loop.run(self.loop.now + 0.05)
-        failed = [str(call) for call in self._proofs if call.outcome != "ok"]
-        if failed:
-            raise Violation("gets well", f"but calls fail: {failed}")
+        return [str(call) for call in self._proofs if call.outcome != "ok"]
 
     def _prove_apart(self) -> None:
         """Two nodes do not reach each other, and all others do: after a while nobody waits."""

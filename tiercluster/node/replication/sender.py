@@ -10,8 +10,9 @@ An answer about a key waits (`pending_acks`) until every stream has confirmed wh
 that key. That includes reads: a value that was read must not be lost with this node.
 
 A peer that confirms nothing does not block answers forever: the map will show it DOWN, or apart
-from this node. In a minority the map cannot change, so this node stops replicating (`suspend`).
-When it resumes, the peer discards its copies of our entries (`ReplicaState.missed_writes`).
+from this node. In a minority the map cannot change, so this node stops replicating to that peer
+(`suspend`). When it resumes, the peer discards its copies of our entries
+(`ReplicaState.missed_writes`).
 
 A pure core. Times are monotonic seconds.
 """
@@ -19,7 +20,7 @@ A pure core. Times are monotonic seconds.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import repeat
 
@@ -39,7 +40,7 @@ from .stream import OP_BYTES, Message, Op, Stream, cost_of, key_of, packed
 from .tail import Tail
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
-MOST_UNSETTLED_BYTES = 64 * 2**20  # that a replica may have and another lack; then writes wait
+MOST_UNSETTLED_BYTES = 64 * 2**20  # that a replica may have and another lack; then writes are shed
 
 _PUT, _DROP, _TOUCH = map(int, (OpKind.PUT, OpKind.DROP, OpKind.TOUCH))
 _OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS))  # about slots that are not ours
@@ -48,7 +49,7 @@ _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constru
 
 class ReplicationSender:
     """All streams of this node, whose id is ``node``. ``waits`` False acknowledges writes without
-    waiting. ``is_suspended``: this node, in a minority, answers without its replicas.
+    waiting. ``is_suspended``: this node, in a minority, answers without some replica.
     ``tail``: the unsettled changes of slots that it replicates."""
 
     def __init__(self, node: str, effects: Effects, waits: bool = True) -> None:
@@ -59,6 +60,7 @@ class ReplicationSender:
         self._ring_version = 0
         self.owned = OwnedSlots(node)
         self._streams: dict[str, Stream] = {}
+        self._suspended: dict[str, str] = {}  # replicas without a stream, and their incarnations
         self._epoch = 0
         self.tail = Tail()
         self._position = 0  # bytes queued in slots with more than one replica
@@ -83,10 +85,11 @@ class ReplicationSender:
             self._answers.fail_all()
             self._spoil(b"")
             self._streams.clear()
+            self._suspended.clear()
             self._settled = self._position
             self._lost.clear()
             self.contact.clear()
-            self._incarnation, self.is_suspended = incarnation, False
+            self._incarnation = incarnation
         before, self.owned = self.owned, OwnedSlots(self._node, table)
         if before.replicas != self.owned.replicas:
             self._spoil(b"")
@@ -97,16 +100,17 @@ class ReplicationSender:
         self._give_up_moved(is_same_ring)
         up = {m.id: m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node}
         self.contact.use_members({node: up[node].incarnation for node in up}, tier_map.version, now)
-        for node, stream in list(self._streams.items()):
-            member = up.get(node)
-            if member is None or member.incarnation != stream.to:
-                self._end(stream)
+        peers = {node: stream.to for node, stream in self._streams.items()} | self._suspended
+        for node, to in peers.items():
+            if node not in up or up[node].incarnation != to:
+                self._end(node)
                 self._lost.discard(node)  # its copies are gone, or invisible to its new incarnation
-        for node in [node for node in self._streams if node not in self.owned.peers]:
-            self._end(self._streams[node])
+            elif node not in self.owned.peers:
+                self._end(node)
         for node in self.owned.peers:
-            if node not in self._streams:
+            if node not in self._streams and node not in self._suspended:
                 self._begin(node, up[node].incarnation, now)
+        self.is_suspended = bool(self._suspended)
         self._forget_moved()
         for node in self._pressure.keys() - self._streams.keys():
             self._press(node, 0)
@@ -133,15 +137,16 @@ class ReplicationSender:
         self._epoch += 1
         self._streams[node] = Stream(node, to, self._epoch, now, node in self._lost)
         self._streams[node].position = self._position
-        if node in self._lost and not self.is_suspended:
+        if node in self._lost:
             # An empty message: the peer must know of its gap before it takes over.
             self._streams[node].message(now)
 
-    def _end(self, stream: Stream) -> None:
-        """End a stream whose peer is gone, is another incarnation, or no longer replicates our
-        slots: it can serve no value older than our writes."""
-        del self._streams[stream.node]
-        self._settle(stream.take_all())
+    def _end(self, node: str) -> None:
+        """Stop replicating to the node. What it has not confirmed counts as confirmed: it is gone,
+        is another incarnation, no longer replicates our slots, or will be told of the gap."""
+        self._suspended.pop(node, None)
+        if stream := self._streams.pop(node, None):
+            self._settle(stream.take_all())
 
     def _give_up_moved(self, is_same_ring: bool) -> None:
         """Give up answers about keys that this node no longer owns. Call this before a stream ends,
@@ -164,11 +169,11 @@ class ReplicationSender:
     @property
     def is_on(self) -> bool:
         """Whether changes are replicated to any node now."""
-        return bool(self._streams) and not self.is_suspended
+        return bool(self._streams)
 
     def replicas_of(self, slot: int) -> Sequence[str]:
         """The replicas of an owned slot that are not known to have missed writes."""
-        others = () if self.is_suspended else self.owned.replicas.get(slot, ())
+        others = self.owned.replicas.get(slot, ())
         return [node for node in others if node not in self._lost] if self._lost else others
 
     def can_keep(self, slot: int, needs_disk: bool) -> bool:
@@ -230,8 +235,6 @@ class ReplicationSender:
 
     def put_all(self, batch: Batch, name: bytes) -> None:
         """Replicate the new values of a bulk write: one part of it to each replica."""
-        if self.is_suspended:
-            return
         replicas, parts = self.owned.replicas, defaultdict[tuple[str, ...], list[Op]](list)
         for op in map(_op, zip(repeat(_PUT), *batch, repeat(name))):
             parts[replicas.get(op.slot, ())].append(op)
@@ -239,8 +242,9 @@ class ReplicationSender:
             if len(nodes) > 1:
                 self._position += cost_of(ops)
             for node in nodes:
-                self._streams[node].put_all(ops, self.now)
-                self._answers.queued(map(key_of, ops))
+                if stream := self._streams.get(node):
+                    stream.put_all(ops, self.now)
+                    self._answers.queued(map(key_of, ops))
 
     def drop(self, slot: int, key: bytes, was_there: bool = False, name: bytes = NO_NAME) -> None:
         """Replicate the removal of the key."""
@@ -252,18 +256,16 @@ class ReplicationSender:
 
     def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
         """Queue a change for these nodes; by default for all replicas of its slot."""
-        if not self.is_suspended:
-            replicas = self.owned.replicas.get(op.slot, ())
-            if len(replicas) > 1:
-                self._position += cost_of((op,))
-            for node in nodes or replicas:
-                self._streams[node].put(op, self.now)
+        replicas = self.owned.replicas.get(op.slot, ())
+        if len(replicas) > 1:
+            self._position += cost_of((op,))
+        for node in nodes or replicas:
+            if stream := self._streams.get(node):
+                stream.put(op, self.now)
                 self._answers.queued((op.key,))
 
     def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
         """Replicate the removal of the entries with this prefix, up to this version."""
-        if self.is_suspended:
-            return
         self._spoil(prefix)
         self._position += OP_BYTES * self._has_several(slots)
         for node, stream in self._streams.items():
@@ -280,7 +282,7 @@ class ReplicationSender:
         """Tell the node that it has been sent all entries of these slots."""
         stream = self._streams.get(node)
         good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
-        if stream is not None and good and not self.is_suspended:
+        if stream is not None and good:
             message = stream.message(self.now)
             message.ticket = min(message.ticket, ticket) if message.filled else ticket
             message.filled += good  # after the ops of the message
@@ -288,14 +290,14 @@ class ReplicationSender:
     def backlog(self, node: str) -> int:
         """Unconfirmed or unsettled bytes; -1 if there is no stream to the node."""
         stream = self._streams.get(node)
-        if stream is None or self.is_suspended:
+        if stream is None:
             return -1
         return max(stream.size, self._position - self._settled)
 
     def epoch(self, node: str) -> int:
         """The epoch of the current stream to the node; 0 if there is none."""
         stream = self._streams.get(node)
-        return stream.epoch if stream is not None and not self.is_suspended else 0
+        return stream.epoch if stream is not None else 0
 
     # --- answers --------------------------------------------------------------------------------
 
@@ -313,7 +315,7 @@ class ReplicationSender:
     @property
     def _is_forgotten(self) -> bool:
         """Whether a peer still has stale values from before replication was suspended."""
-        return not self.is_suspended and not self._lost.isdisjoint(self._streams)
+        return not self._lost.isdisjoint(self._streams)
 
     @property
     def is_busy(self) -> bool:
@@ -361,7 +363,7 @@ class ReplicationSender:
             return
         messages = stream.take_confirmed(answer.applied, bool(answer.why), now)
         self.refused += bool(answer.why)
-        if (answer.pressure or node in self._pressure) and not self.is_suspended:
+        if answer.pressure or node in self._pressure:
             self._press(node, answer.pressure)
         if messages:
             self._lost.discard(node)
@@ -378,8 +380,6 @@ class ReplicationSender:
 
     def tick(self, now: float) -> None:
         """Send unconfirmed messages again. Ask a peer under pressure whether it still is."""
-        if self.is_suspended:
-            return
         for stream in self._streams.values():
             is_awaited = self.pressure_of(stream.node) > Pressure.NO_ROOM
             if is_awaited and not stream.unconfirmed and now >= stream.first_at + POLL_S:
@@ -406,26 +406,24 @@ class ReplicationSender:
         }
         return frozenset(self.contact.silent(now, after_s) | behind)
 
-    def suspend(self) -> None:
-        """In a minority: answer without replicas. Their copies are invalid from now on."""
-        if self.is_suspended or not self._streams:
-            return
-        self.is_suspended = True
-        self._lost.update(self._streams)
-        self._spoil(b"")
-        self._pressure, self.is_pressed = {}, False
-        # A replica must not be told that it has a value which it lacks.
-        self._answers.give_up(lambda held: held.origin.kind is Kind.PEEK)
-        for stream in self._streams.values():
-            self._settle(stream.take_all())
+    def suspend(self, nodes: Iterable[str]) -> None:
+        """In a minority: answer without these replicas, whose copies are invalid from now on. The
+        others go on, as any of them may be the next owner."""
+        for node in sorted(self._streams.keys() & nodes):
+            to = self._streams[node].to
+            self._spoil(b"")
+            self._press(node, 0)
+            # A replica must not be told that it has a value which it lacks.
+            self._answers.give_up(lambda held: held.origin.kind is Kind.PEEK)
+            self._end(node)
+            self._lost.add(node)
+            self._suspended[node], self.is_suspended = to, True
 
     def resume(self, now: float) -> None:
-        """Start new streams to all peers, if this node had stopped replicating."""
-        if not self.is_suspended:
-            return
-        self.is_suspended = False
-        for node, stream in list(self._streams.items()):
-            self._begin(node, stream.to, now)
+        """Start new streams to the replicas that were suspended."""
+        for node, to in self._suspended.items():
+            self._begin(node, to, now)
+        self._suspended, self.is_suspended = {}, False
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (

@@ -117,7 +117,7 @@ class RequestPipeline:
             return
         self.resume(now)
         if self._sender.is_suspended and request.kind is Kind.PEEK and request.client == _NOBODY:
-            # A replica audits its entries, but in a minority this node does not replicate.
+            # A replica audits its entries, but it may be one that this node has given up.
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
         if request.prior and self._is_answered(origin, request, slots, deadline, now):

@@ -75,14 +75,18 @@ class Serving:
             self._told = serving
             self._outbox.append(ToControl(self.report(now)))
 
+    def unreachable(self, now: float) -> frozenset[str]:
+        """The members that this node has waited for long enough."""
+        after_s = self._settings.detector.down_after_s * self._lease.patience
+        return self._engine.sender.unreachable(now, after_s)
+
     def tell_turn(self, now: float) -> None:
         """Tell the control worker that the shard runs, and the state of its replication."""
-        after_s = self._settings.detector.down_after_s * self._lease.patience
         facts = (
             self._heartbeats.withheld,
             self._view.version,
             self._engine.is_whole,
-            self._engine.sender.unreachable(now, after_s),
+            self.unreachable(now),
         )
         is_full = self._engine.waits_for_room
         is_news, self._told_turn = (facts, is_full) != self._told_turn, (facts, is_full)

@@ -106,7 +106,7 @@ def test_let_go_answers_at_once_and_taken_up_again_the_peers_must_forget_first()
     name, other = world.key_to("n2"), world.key_to("n3")
     world.put(name)
     world.hold(name)
-    world.streams.suspend()
+    world.streams.suspend(("n2", "n3"))
     assert world.released() == [(1, True)]
     world.put(name)
     assert not world.concerns(name)
@@ -127,12 +127,24 @@ def test_let_go_answers_at_once_and_taken_up_again_the_peers_must_forget_first()
     assert [m.seq for _, m in world.flush()] == [2]
 
 
+def test_in_a_minority_a_replica_that_answers_still_gets_every_write() -> None:
+    world = World()
+    near, far = world.key_to("n2"), world.key_to("n3")
+    world.streams.suspend({"n3"})
+    world.put(near)
+    world.put(far)
+    assert (world.concerns(near), world.concerns(far)) == (True, False)
+    assert [(node, m.resync, m.keys) for node, m in world.flush()] == [("n2", False, (near,))]
+    world.streams.resume(world.now)
+    assert [(node, m.resync) for node, m in world.flush()] == [("n3", True)]
+
+
 @pytest.mark.parametrize("is_gone_meanwhile", [True, False])
 def test_a_peer_that_lacks_writes_is_told_even_if_nothing_is_written(
     is_gone_meanwhile: bool,
 ) -> None:
     world = World()
-    world.streams.suspend()
+    world.streams.suspend(("n2", "n3"))
     if is_gone_meanwhile:
         # n3 takes no part for a while; it is the same incarnation.
         world.use(map_of(2, N1, N2, replace(N3, apart=("n1",))))
@@ -145,8 +157,8 @@ def test_a_write_that_is_not_let_go_of_twice_is_lost_to_nobody() -> None:
     world = World()
     world.streams.resume(world.now)
     assert world.flush() == []
-    world.streams.suspend()
-    world.streams.suspend()
+    world.streams.suspend(("n2", "n3"))
+    world.streams.suspend(("n2", "n3"))
     world.streams.resume(world.now)
     world.streams.resume(world.now)
     assert [m.seq for _, m in world.flush()] == [1, 1]

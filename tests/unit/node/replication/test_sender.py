@@ -205,7 +205,7 @@ def test_a_peer_that_answers_no_ping_is_unreachable_and_a_stall_of_our_own_prove
 def test_a_replica_that_has_missed_writes_is_not_asked_until_it_knows() -> None:
     world = World()
     slot = slot_of(world.key_to("n2"))
-    world.streams.suspend()
+    world.streams.suspend(("n2", "n3"))
     assert not world.streams.replicas_of(slot)
     world.streams.resume(world.now)
     assert not world.streams.replicas_of(slot)
