@@ -22,6 +22,7 @@ from .rebalance import is_new
 from .replica_damper import ReplicaDamper
 
 FILL_PATIENCE_S = 900.0  # then a member serves, and asks its replicas for what it lacks
+SPARED_S = 3.0  # a silent replica, while it may have entries that this node lacks
 TOGETHER_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
 LONGEST_AFTER_S = 60.0
 CALM_S = 300.0  # contact after which a peer's relapses are forgotten
@@ -33,6 +34,7 @@ class ReplicaHealth:
     def __init__(self, node: str) -> None:
         self._node = node
         self._unreachable: frozenset[str] = frozenset()
+        self._silent_since: dict[str, float] = {}
         self._seen_at: dict[str, float] = {}  # when a peer was last unreachable
         self._together_after_s: dict[str, float] = {}  # of peers that were apart
         self._apart: frozenset[str] = frozenset()  # from this node, in the last map seen
@@ -46,6 +48,7 @@ class ReplicaHealth:
         self._told_version = turn.version
         self._unreachable, self._is_whole = turn.unreachable, turn.whole
         self._is_full = turn.is_full
+        self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
         self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
     def desires(
@@ -84,7 +87,7 @@ class ReplicaHealth:
             if member.state is not NodeState.UP or member.id == self._node:
                 continue
             is_apart, is_out = self._node in member.apart, self._is_out(member)
-            wanted = is_out and not is_apart and not is_cut_off
+            wanted = is_out and not (is_apart or is_cut_off or self._is_spared(member.id, now))
             if wanted:
                 command: CopiesApart | CopiesTogether = CopiesApart(
                     id="", by=self._node, node=member.id, incarnation=member.incarnation,
@@ -122,6 +125,10 @@ class ReplicaHealth:
     def _is_out(self, member: Member) -> bool:
         """Whether the shard reports the member's current incarnation unreachable."""
         return member.id in self._unreachable and self._told_version >= member.since_version
+
+    def _is_spared(self, node: str, now: float) -> bool:
+        """A replica that is replaced discards its entries, which may be the only ones."""
+        return not self._is_whole and now < self._silent_since[node] + SPARED_S
 
     def _is_back(self, node: str, now: float) -> bool:
         return now - self._seen_at.get(node, 0.0) > self._together_after_s[node]

@@ -67,6 +67,7 @@ class Kind(StrEnum):
     NODE_DRAINED = auto()
     TIER_DRAINED = auto()
     DROPPED = auto()
+    LOST = auto()
     WEAK_WRITES = auto()
 
 
@@ -124,6 +125,7 @@ RULES: Mapping[Kind, Rule] = {
     Kind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
     Kind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", Runbook.DRAIN, is_awaited=False),
     Kind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
+    Kind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
     Kind.WEAK_WRITES: Rule(Level.NOTE, "write_ack", None, is_awaited=False),
 }
 # The node answers for no keys.
@@ -465,3 +467,6 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
         text = f"the disk of {node} was too slow for {dropped:,} entries since {node} started"
         advice = "if the number grows: `df` and `iostat -x 1` there"
         yield Finding(Kind.DROPPED, node, text, advice)
+    if lost := status.count("slots_lost"):
+        text = f"{lost:,} slots have lost their last complete copy since {node} started"
+        yield Finding(Kind.LOST, node, text, "their keys may miss; `tiercluster events` says why")

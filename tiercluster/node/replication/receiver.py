@@ -309,6 +309,7 @@ class ReplicationReceiver:
             ("copies_taken", self.taken),
             ("copies_not_taken", self.refused),
             ("slots_kept", self._replica_state.kept),
+            ("slots_lost", self._replica_state.slots_lost),
             ("slots_to_fill", self._replica_state.missing),
             ("refill_waits_for_room", int(self.waits_for_room)),
             ("refill_waits_for_restart", int(self.is_put_off)),

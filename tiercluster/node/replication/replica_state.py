@@ -36,7 +36,8 @@ NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
 class ReplicaState:
     """The slots that one process of ``node`` keeps. ``table`` has the owner and the replicas of
     each slot, ``floors`` are eras, and ``era`` is the current one. ``since``: by slot, the era
-    since which this node holds exactly what the writes that it saw have left."""
+    since which this node holds exactly what the writes that it saw have left. ``slots_lost``:
+    how often the last node that may have had all entries of a slot has gone."""
 
     def __init__(self, node: str, token: str, completeness: Completeness | None = None) -> None:
         self._node = node
@@ -56,6 +57,7 @@ class ReplicaState:
         self._began: dict[int, float] = {}  # when the newest eras began
         self._noted = 0
         self.witness = Witness(node)
+        self.slots_lost = 0
 
     @property
     def is_whole(self) -> bool:
@@ -103,8 +105,22 @@ class ReplicaState:
             return False
         self._signature, self.since_version = signature, new.version
         before, self.table = self.table, holders(new)
+        self._count_losses(before, {m.incarnation for m in old.members})
         self._compare(before, has_gap)
         return True
+
+    def _count_losses(self, before: Choices, incarnations: set[str]) -> None:
+        """Count the slots that this node lacks entries of, and whose other holders have all gone
+        with theirs. Only the owner counts a slot that it did not hold."""
+        stayed = {m.id for m in self._map.members if m.incarnation in incarnations}
+        for slot, was in enumerate(before):
+            kept_by = self.table[slot]
+            if self._node in was:
+                lacks = slot in self._completeness.incomplete and self._node in kept_by
+            else:
+                lacks = kept_by[:1] == (self._node,)
+            if lacks and len(was) > 1:
+                self.slots_lost += not stayed.intersection(was, kept_by) - {self._node}
 
     def _drop_all(self) -> bool:
         had_any = self.incarnation != ""

@@ -10,6 +10,7 @@ from tiercluster.node.control.replica_health import (
     CALM_S,
     FILL_PATIENCE_S,
     LONGEST_AFTER_S,
+    SPARED_S,
     TOGETHER_AFTER_S,
     ReplicaHealth,
 )
@@ -33,7 +34,8 @@ def map_of(*members: Member, replicas: int = 2) -> TierMap:
     return TierMap("c", 1, 1, members, replicas=replicas)
 
 
-def turn(at: float, *unreachable: str, whole: bool = False) -> ShardTurn:
+def turn(at: float, *unreachable: str, whole: bool | None = None) -> ShardTurn:
+    whole = bool(unreachable) if whole is None else whole
     return ShardTurn(at, frozenset(), 1, whole, frozenset(unreachable))
 
 
@@ -69,6 +71,13 @@ def test_the_patience_restarts_with_each_incarnation() -> None:
     wanted(watch, map_of(FILLING, N2, N3), 10.0)
     restarted = map_of(replace(FILLING, incarnation="i1b"), N2, N3)
     assert wanted(watch, restarted, 11.0 + FILL_PATIENCE_S, "i1b") == []
+
+
+def test_a_node_that_lacks_entries_waits_before_it_gives_up_a_replica() -> None:
+    watch, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
+    for now, count in (1.0, 0), (0.9 + SPARED_S, 0), (1.0 + SPARED_S, 1):
+        watch.shard_turned(turn(now, "n2", whole=False))
+        assert len(wanted(watch, tier_map, now)) == count
 
 
 def test_a_silent_replica_is_put_apart_and_taken_back_after_a_while_without_silence() -> None:

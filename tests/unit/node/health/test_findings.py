@@ -102,6 +102,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view(voter_change=VoterChange(8, "n2")), "voters_changing n2", True),
     (view(says={"counters": {"index_excess_bytes": 1}}), "index_too_large n2", False),
     (view(says={"counters": {"dropped_disk_too_slow": 1}}), "dropped n2", False),
+    (view(says={"counters": {"slots_lost": 1}}), "lost n2", False),
     (view(says={"write_ack": "owner"}), "weak_writes", False),
 ]
 

@@ -222,3 +222,25 @@ def test_what_restarted_when_the_thread_was_lost_is_new(is_noted_at_once: bool) 
         replica_state.use_map(map_of(2, N1, down(N2, 2), N3, N4))
         replica_state.note_time(201.0)
     assert replica_state.is_new([slot], 202.0)
+
+
+# --- losses ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+@pytest.mark.parametrize("n1", [down(N1, 2), joined(N1, 2)], ids=["down", "restarted"])
+def test_a_slot_is_lost_with_its_only_complete_holder(n1: Member, is_complete: bool) -> None:
+    replica_state = state_after(map_of(1, *ALL))
+    shared = slots_where(replica_state, "n1", "n3")
+    replica_state.filled("n1", tuple(shared if is_complete else shared[7:]))
+    replica_state.use_map(map_of(2, n1, N2, N3, N4))
+    assert replica_state.slots_lost == (0 if is_complete else 7)
+
+
+def test_the_new_owner_counts_the_slots_that_lost_both_holders_at_once() -> None:
+    replica_state = state_after(map_of(1, N1, N2, N3))
+    both = slots_where(replica_state, "n1", "n2") + slots_where(replica_state, "n2", "n1")
+    for owner in ("n1", "n2"):
+        replica_state.filled(owner, tuple(range(SLOTS)))
+    replica_state.use_map(map_of(2, down(N1, 2), down(N2, 2), N3))
+    assert replica_state.slots_lost == len(both)
