@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 import threading
 from collections import deque
@@ -66,7 +67,9 @@ class Lenient:
 
 def log_to_stderr() -> None:
     """Log to stderr, because stdout is for `ready`."""
-    is_terminal, stream = sys.stderr.isatty(), cast(TextIO, Lenient(sys.stderr))
+    # Not sys.stderr itself: a write that hangs would hold its lock, for which the exit waits.
+    own = os.fdopen(sys.stderr.fileno(), "w", errors="backslashreplace", closefd=False)
+    is_terminal, stream = sys.stderr.isatty(), cast(TextIO, Lenient(own))
     renderer = (
         structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer()
     )

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import io
+import os
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -48,3 +51,15 @@ def test_lines_wait_for_a_disk_that_hangs_and_too_many_are_counted(
     disk.works.set()
     assert all(disk.flushes.acquire(timeout=FOREVER_S) for _ in range(2))
     assert disk.getvalue() == 'a\nb\nc\n{"event": "log_lines_dropped", "count": 2}\n'
+
+
+def test_a_process_ends_although_nobody_reads_its_log() -> None:
+    program = (
+        "import logging; from tiercluster.node.logs import log_to_stderr; "
+        "log_to_stderr(); logging.error('x' * 2**21)"
+    )
+    buffered = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
+    with subprocess.Popen(
+        [sys.executable, "-c", program], stderr=subprocess.PIPE, env=buffered
+    ) as process:
+        assert process.wait(FOREVER_S) == 0
