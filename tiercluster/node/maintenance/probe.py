@@ -118,17 +118,15 @@ class Probes:
 
 
 def trim(store: EntryStore, queue: ColdQueue, capacity_bytes: int, now: float) -> None:
-    """Have the cold store evict down to this size, as a write would, in service or not."""
+    """Have the cold store evict down to this size, in service or not. No write has asked for the
+    room, and it may take far more than a write would, so what goes is lost and refilled."""
     disk, end = store.packed.disk, store.packed.disk.end
 
     def trimmed(answer: Answered, now: float) -> None:
         if not isinstance(answer, ColdWritten) or end <= disk.oldest:
             return
         gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
-        if store.tier_health.tiers[COLD].is_readable:
-            store.left["evicted"] += gone
-        else:  # its slots must not become complete by its return
-            store.lose(None, "tier_lost", gone)
+        store.lose(None, "tier_lost", gone)
 
     queue.serve(lambda token: ColdTrim(token, capacity_bytes), trimmed, now)
 

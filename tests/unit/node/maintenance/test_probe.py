@@ -35,7 +35,7 @@ def test_a_tier_in_use_makes_room_on_a_full_disk_without_waiting_for_a_write() -
     world.cold.room_bytes = world.cold.size_bytes
     world.tick(0.25, 4 * int(RecoverySettings().routine_probe_s) + 8)
     assert not world.reported(TierTripped)
-    assert 85 <= kept(world) == ENTRIES - counter(world, "evicted") <= 90
+    assert 85 <= kept(world) == ENTRIES - counter(world, "tier_lost") <= 90
 
 
 def test_a_tier_that_is_out_keeps_everything_if_space_comes_back_soon() -> None:
