@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 
 from tiercluster.files import sync_directory
@@ -77,9 +78,7 @@ def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
     beside = path.with_name(f"{path.name}.new")
     try:
         if not path.exists():
-            # On a full disk, the room that the earlier logs kept is all that the next one has.
-            for kept in path.parent.glob(f"raft*/{reserve.NAME}"):
-                kept.unlink()
+            _prepare(beside)
             _fill(beside, settings, state, has_vote)
             beside.rename(path)
         if settings.fsync:
@@ -88,8 +87,20 @@ def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
         raise wrote(path, error) from error
 
 
+def _prepare(beside: Path) -> None:
+    """Make a directory that holds nothing but the largest reserve of the earlier logs. On a full
+    disk that is all the room there is, and another program would take it if it were freed."""
+    kept = sorted(beside.parent.glob(f"raft*/{reserve.NAME}"), key=lambda one: one.stat().st_size)
+    make = partial(beside.mkdir, parents=True, exist_ok=True)
+    reserve.with_reserve(kept[-1].parent if kept else beside, make)
+    if kept:
+        kept[-1].replace(beside / reserve.NAME)
+    for left in beside.iterdir():
+        if left.name != reserve.NAME:
+            left.unlink()
+
+
 def _fill(beside: Path, settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
-    shutil.rmtree(beside, ignore_errors=True)
     marker = Marker(settings.cluster, settings.node_id, settings.group, settings.peers)
     directory = DataDirectory(beside, marker, settings.fsync)
     try:

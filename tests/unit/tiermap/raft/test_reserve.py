@@ -10,9 +10,11 @@ from typing import Any
 
 import pytest
 
+from tiercluster.tiermap.raft import groups
 from tiercluster.tiermap.raft.files import JournalError, replace_durably
 from tiercluster.tiermap.raft.journal import Journal
 from tiercluster.tiermap.raft.reserve import BLOCK_BYTES, NAME, RESERVE_BYTES
+from tiercluster.tiermap.raft.settings import ReplicaSettings
 
 
 def reserved(directory: Path) -> int:
@@ -62,3 +64,13 @@ def test_the_whole_reserve_can_be_used_and_then_the_disk_is_full(
     replace_durably(tmp_path / "snapshot", bytes(RESERVE_BYTES))
     with pytest.raises(JournalError, match="No space left"):
         journal.add(b"x", 1, 1)
+
+
+@pytest.mark.parametrize("holder", ["raft", "raft-7.new"], ids=["at once", "at the second try"])
+def test_the_next_log_inherits_the_reserve_without_freeing_it(tmp_path: Path, holder: str) -> None:
+    (tmp_path / holder).mkdir()
+    (tmp_path / holder / "journal").write_bytes(b"earlier")
+    (tmp_path / holder / NAME).write_bytes(b"this very file")
+    directory = groups.directory_of(tmp_path, 7)
+    groups.enter(ReplicaSettings("n1", "127.0.0.1:1", (), directory, group=7), b"state", True)
+    assert (directory / NAME).read_bytes() == b"this very file"
