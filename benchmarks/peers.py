@@ -9,6 +9,9 @@ With `--servers 3` a cluster of three nodes stands beside three memcached behind
 HashClient, which is how that peer spreads keys over servers (Redis is left out: redis-py gets many
 keys from a Redis Cluster only if they share a slot).
 
+With `--before DIR` another checkout takes part too, with its own nodes and its own client. That
+client runs in a second process, on this one's CPU, and only when it is its turn.
+
 Needs redis-server and memcached on the PATH, and `pip install 'tiercluster[bench]'`.
 """
 
@@ -21,12 +24,14 @@ import os
 import random
 import shutil
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +48,7 @@ MODULES = {REDIS: "redis", MEMCACHED: "pymemcache", PORT: "redis"}
 INSTALL = "apt-get install redis-server memcached && pip install 'redis[hiredis]' pymemcache"
 
 Call = Callable[[list[str]], Any]
+Timer = Callable[[str], tuple[float, float]]  # one turn of a verb: p50 and p99 in microseconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,9 +134,7 @@ def memcached_subject(stack: ExitStack, directory: Path, cpu: int | None, count:
     )
 
 
-def our_subject(
-    stack: ExitStack, directory: Path, cpu: int | None, count: int, checkout: Path | None = None
-) -> Subject:
+def our_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
     from tiercluster import Client
 
     nodes = {f"n{i + 1}": (free_port(), free_port()) for i in range(count)}
@@ -140,8 +144,7 @@ def our_subject(
         command += ["--listen", f"127.0.0.1:{port}", "--raft", f"127.0.0.1:{raft}"]
         for other, (_, other_raft) in nodes.items():
             command += ["--peer", f"{other}=127.0.0.1:{other_raft}"] if other != node else []
-        prefix = ["env", "-C", str(checkout), "PYTHONPATH=."] if checkout else []
-        stack.enter_context(server([*prefix, *command], port, cpu))
+        stack.enter_context(server(command, port, cpu))
     ports = [port for port, _ in nodes.values()]
     seeds = [f"127.0.0.1:{port}" for port in ports]
     client = Client(seeds, serializer="bytes", timeout=READY_S)
@@ -149,7 +152,7 @@ def our_subject(
     _wait_for_members(client, count)
     value = os.urandom(VALUE_BYTES)
     return Subject(
-        "before" if checkout else OURS,
+        OURS,
         ports[0],
         {
             "get": lambda keys: client.get(keys[0]),
@@ -222,17 +225,54 @@ def percentile(values: list[float], share: float) -> float:
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
 
-def measure(subjects: list[Subject], rounds: int, seconds: float) -> list[Figure]:
+def turn(subject: Subject, seconds: float, rng: random.Random, verb: str) -> tuple[float, float]:
+    took = timed(subject.calls[verb], BULK if verb.endswith("100") else 1, seconds, rng)
+    return percentile(took, 0.5) * 1e6, percentile(took, 0.99) * 1e6
+
+
+def timer_of(subject: Subject, seconds: float) -> Timer:
+    fill(subject)
+    return partial(turn, subject, seconds, random.Random(1))
+
+
+def timer_in(stack: ExitStack, checkout: Path, cpu: int | None, asked: argparse.Namespace) -> Timer:
+    """Starts this program again with the checkout's package, to `take_turns`."""
+    command = [sys.executable, str(Path(__file__).resolve()), f"--take-turns={json.dumps(cpu)}"]
+    command += ["--servers", str(asked.servers), "--seconds", str(asked.seconds)]
+    env, pipe = os.environ | {"PYTHONPATH": str(checkout.resolve())}, subprocess.PIPE
+    other = stack.enter_context(
+        subprocess.Popen(command, cwd=checkout, env=env, stdin=pipe, stdout=pipe, text=True)
+    )
+
+    def answer() -> Any:
+        assert other.stdout is not None
+        return json.loads(other.stdout.readline() or sys.exit(f"{checkout} has stopped answering"))
+
+    def timer(verb: str) -> tuple[float, float]:
+        print(verb, file=other.stdin, flush=True)
+        p50_us, p99_us = answer()
+        return p50_us, p99_us
+
+    if not Path(package := answer()).is_relative_to(checkout.resolve()):
+        raise SystemExit(f"{checkout} is no checkout: its turns would be taken by {package}")
+    return timer
+
+
+def take_turns(timer: Timer) -> None:
+    """Says which package this is, then answers each verb on stdin with the figures of one turn."""
+    print(json.dumps(sys.modules["tiercluster"].__file__), flush=True)
+    for line in sys.stdin:
+        print(json.dumps(timer(line.strip())), flush=True)
+
+
+def measure(timers: dict[str, Timer], rounds: int) -> list[Figure]:
     """Rounds in which all take turns, in random order, so that none always follows the same."""
     seen: dict[tuple[str, str], list[tuple[float, float]]] = {}
     rng = random.Random(1)
     for _ in range(rounds):
         for verb in VERBS:
-            for subject in rng.sample(subjects, len(subjects)):
-                size = BULK if verb.endswith("100") else 1
-                took = timed(subject.calls[verb], size, seconds, rng)
-                pair = (percentile(took, 0.5) * 1e6, percentile(took, 0.99) * 1e6)
-                seen.setdefault((verb, subject.name), []).append(pair)
+            for name in rng.sample(list(timers), len(timers)):
+                seen.setdefault((verb, name), []).append(timers[name](verb))
     return [
         Figure(verb, name, *(statistics.median(column) for column in zip(*pairs, strict=True)))
         for (verb, name), pairs in seen.items()
@@ -287,24 +327,26 @@ def arguments() -> argparse.Namespace:
         help="servers on a CPU of their own (default), on the client's, or where they like",
     )  # fmt: skip
     parser.add_argument("--servers", type=int, choices=(1, 3), default=1, help="of each kind")
-    parser.add_argument("--before", type=Path, help="another checkout, whose nodes take part too")
+    parser.add_argument("--before", type=Path, help="another checkout, which takes part too")
+    parser.add_argument("--take-turns", help=argparse.SUPPRESS)  # the servers' CPU, as JSON
     parser.add_argument("--json", action="store_true", help="one JSON document")
     return parser.parse_args()
 
 
 def main() -> None:
     asked = arguments()
-    cpu = placed(asked.placement)
+    cpu = json.loads(asked.take_turns) if asked.take_turns else placed(asked.placement)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        names = available(asked.servers)
+        names = [OURS] if asked.take_turns else available(asked.servers)
         subjects = [MAKERS[name](stack, directory, cpu, asked.servers) for name in names]
+        timers = {subject.name: timer_of(subject, asked.seconds) for subject in subjects}
+        if asked.take_turns:
+            take_turns(timers[OURS])
+            return
         if asked.before:
-            data = directory / "before"
-            subjects.append(our_subject(stack, data, cpu, asked.servers, asked.before))
-        for subject in subjects:
-            fill(subject)
-        figures = measure(subjects, asked.rounds, asked.seconds)
+            timers["before"] = timer_in(stack, asked.before, cpu, asked)
+        figures = measure(timers, asked.rounds)
     found = ratios(figures)
     if asked.json:
         rows = [{"verb": f.verb, "client": f.subject, "p50_us": round(f.p50_us, 1), "p99_us": round(f.p99_us, 1)} for f in figures]  # fmt: skip # noqa: E501

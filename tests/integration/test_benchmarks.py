@@ -96,3 +96,9 @@ def test_one_command_measures_us_and_the_peers_that_are_here() -> None:
     ours = [f for f in document["figures"] if f["client"] == "tiercluster"]
     assert [f["verb"] for f in ours] == ["get", "set", "get 100", "set 100"]
     assert all(0 < f["p50_us"] <= f["p99_us"] for f in ours)
+
+
+@pytest.mark.slow
+def test_another_checkout_takes_turns_with_us() -> None:
+    output = python_output(BENCHMARKS / "peers.py", *SHORT["peers"], "--json", f"--before={ROOT}")
+    assert [verb["before"] > 0 for verb in json.loads(output)["ratios"].values()] == [True] * 4
