@@ -109,9 +109,9 @@ def _header(frames: Sequence[bytes], length: int) -> tuple[Any, ...]:
     """The header of a request or a reply, with its common fields checked."""
     if not 0 < len(frames) <= 2:
         raise WireError(f"{len(frames)} frames instead of 1 or 2")
-    if len(frames[0]) > MAX_HEADER_BYTES or len(frames[-1]) > MAX_BODY_BYTES:
-        raise WireError("a frame exceeds the size limit")
-    if len(frames[0]) > _SMALL_HEADER_BYTES:
+    if len(frames[0]) > _SMALL_HEADER_BYTES or len(frames[-1]) > MAX_BODY_BYTES:
+        if len(frames[0]) > MAX_HEADER_BYTES or len(frames[-1]) > MAX_BODY_BYTES:
+            raise WireError("a frame exceeds the size limit")
         _count_items(frames[0])
     try:
         header = cbor2.loads(

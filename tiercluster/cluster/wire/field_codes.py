@@ -94,7 +94,7 @@ def _key(value: Any, least_bytes: int = 1) -> bytes:
 _BETWEEN_KEYS = b"\xff"
 _BETWEEN = _BETWEEN_KEYS[0]
 _BYTES = frozenset((bytes,))
-_FIRST = itemgetter(0)
+_HEAD = itemgetter(slice(1))
 
 
 def _pack_keys(keys: tuple[bytes, ...]) -> bytes | tuple[bytes, ...]:
@@ -108,16 +108,17 @@ def _unpack_keys(value: Any) -> tuple[bytes, ...]:
     if type(value) is bytes and _BETWEEN not in value:
         return (_key(value),)
     if type(value) is bytes:
-        if value.count(_BETWEEN_KEYS) >= MAX_KEYS:
+        keys = tuple(value.split(_BETWEEN_KEYS, MAX_KEYS))
+        if len(keys) > MAX_KEYS:
             raise WireError("too many keys")
-        keys = tuple(value.split(_BETWEEN_KEYS))
+        is_alike = value.count(_BETWEEN_KEYS + value[:1]) == len(keys) - 1
     elif type(value) is tuple and len(value) <= MAX_KEYS and _BYTES.issuperset(map(type, value)):
         keys = value
+        is_alike = len(set(map(_HEAD, keys))) == 1
     else:
         raise WireError("invalid field of keys")
     # Among keys whose namespaces are equally long, the shortest and the longest stand for all.
     by_size = sorted(keys, key=len)
-    is_alike = keys and by_size[0] and len(set(map(_FIRST, keys))) == 1
     for key in (by_size[0], by_size[-1]) if is_alike else keys:
         _key(key)
     return keys

@@ -6,6 +6,7 @@ import math
 import time
 from dataclasses import fields as fields_of
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import cbor2
@@ -289,6 +290,21 @@ def test_keys_travel_in_one_piece_unless_one_holds_the_byte_between_them() -> No
 
     assert sent(b"\0a", b"\0b") == b"\0a\xff\0b"
     assert sent(b"\0a", b"\0\xff") == [b"\0a", b"\0\xff"]
+
+
+@pytest.mark.parametrize("packed", [b"\xff".join, list])
+def test_keys_are_refused_together_if_one_is_refused_alone(packed: Any) -> None:
+    def is_taken(*keys: bytes) -> bool:
+        header = [PROTOCOL, int(Kind.PEEK), 1, 1, 0, b"12345678", False, [packed(keys)]]
+        try:
+            return decode_request([cbor2.dumps(header)]).fields == Peek(keys)
+        except WireError:
+            return False
+
+    good, bad = [b"\0a", b"\0abcde", b"\1ab"], [b"", b"\0", b"\2ab", b"\0" * 2**16]
+    assert [is_taken(key) for key in good + bad] == [True] * len(good) + [False] * len(bad)
+    for keys in product(good + bad, repeat=3):
+        assert is_taken(*keys) == set(keys).issubset(good)
 
 
 def test_an_invalid_status_or_kind_is_refused() -> None:
