@@ -21,6 +21,8 @@ def look_after(
     by_slot: list[dict[bytes, int]], word_of: Callable[[bytes], int], now: float
 ) -> None:
     """Make slots ready as they become crowded, while that is a small copy; free unused parts."""
+    if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedRows not in map(type, by_slot):
+        return  # as on most nodes; the loop takes much longer to find that out
     for slot, rows in enumerate(by_slot):
         if type(rows) is CrowdedRows:
             rows.tidy(now)
