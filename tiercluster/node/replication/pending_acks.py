@@ -40,11 +40,11 @@ class PendingAcks:
 
     def queued(self, keys: Iterable[bytes]) -> None:
         """Count one more unconfirmed change for each of these keys."""
-        dirty = self._dirty
+        dirty, watches = self._dirty, self.watches
         for key in keys:
-            dirty[key] = dirty.get(key, 0) + 1
-            if self.watches:
-                for told in self.watches.values():
+            dirty[key] = dirty[key] + 1 if key in dirty else 1
+            if watches:
+                for told in watches.values():
                     told.pop(key, None)
 
     def arrived(self, keys: Iterable[bytes]) -> None:

@@ -213,7 +213,9 @@ class ReplicationReceiver:
     def _take_ops(self, asked: Replicate, body: bytes, now: float) -> Batch:
         placer, slots, values = self._placer, slots_of(asked.keys), values_of(body, asked.sizes)
         sent_at = min(asked.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
-        expiries = [NEVER if ttl is None else sent_at + ttl for ttl in asked.ttls]
+        expiries = [NEVER] * len(slots)
+        if asked.ttls.count(None) < len(slots):
+            expiries = [NEVER if ttl is None else sent_at + ttl for ttl in asked.ttls]
         columns = Batch(slots, asked.keys, asked.versions, asked.flags, expiries, values)
         self.taken += len(slots)
         if len(slots) > 1 and not any(asked.kinds) and placer.takes_in_hot(values):  # only PUTs
@@ -232,7 +234,7 @@ class ReplicationReceiver:
         marks = asked.names[CLIENT_ID_BYTES::NAME_BYTES]
         if BY_KEY in marks:
             self._effects.waiting += sets_in(asked)
-        for at, mark in enumerate(marks):
+        for at, mark in enumerate(marks) if marks.count(BY_KEY) < len(marks) else ():
             if mark == BY_KEY:
                 continue
             name = asked.names[at * NAME_BYTES : (at + 1) * NAME_BYTES]

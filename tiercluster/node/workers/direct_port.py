@@ -90,9 +90,11 @@ class _DirectSpeaker:
             self.is_known = True
             if waiting and not self.client.home.has_time():
                 break
-        self.is_heard, self.is_cut = False, bool(waiting)
-        self.is_idle = not (waiting or self.is_over)
-        if not waiting:
+        self.is_heard = False
+        if waiting:
+            self.is_cut, self.is_idle = True, False
+        else:
+            self.is_cut, self.is_idle = False, not self.is_over
             self.held_bytes = self._reader.held_bytes
 
     def hear_end(self) -> None:

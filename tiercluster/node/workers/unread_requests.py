@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -48,7 +48,7 @@ class UnreadRequests:
         self._counters = counters
         self._queues: dict[int, _Queue] = {}
         self._round: list[int] = []  # yet to be looked at
-        self._read = Counter[int]()  # bytes since the last look
+        self._read = defaultdict[int, int](int)  # bytes since the last look
         self.dropped: set[bytes] = set()
 
     def read(self, descriptor: int, frames: list[bytes]) -> None:
