@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tiercluster.tiermap import TierRecovered, TierRef
@@ -30,6 +32,13 @@ def test_wait_returns_when_it_is_drained(run: Run, cluster: FakeCluster) -> None
     ran = run("tier", "drain", "n2/cold", "--wait", "--json")
     assert ran.code == 0
     assert ran.json["tiers"] == [{"ref": "n2/cold", "state": "DRAINED"}]
+
+
+@pytest.mark.parametrize("left", [0, 65])
+def test_wait_warns_of_entries_left_behind(run: Run, cluster: FakeCluster, left: int) -> None:
+    cluster.later = [replace(drained("n2/cold"), evidence=(("left_behind", left),))]
+    ran = run("tier", "drain", "n2/cold", "--wait")
+    assert (ran.code, f"n2/cold left {left} entries behind" in ran.err) == (0, left > 0)
 
 
 def test_wait_that_times_out_is_5_and_says_the_state(run: Run) -> None:

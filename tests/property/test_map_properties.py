@@ -145,8 +145,9 @@ def check_generations(before: TierMap, after: TierMap) -> None:
         assert now is not None
         assert now.generation >= record.generation
         if record.admin is AdminState.DRAINING and record.health is not Health.UP:
-            # A failed tier is DRAINING until its node has closed it, which may have happened.
-            assert now.admin is not AdminState.IN or now.generation > record.generation
+            # It may have the only copies, or be closed by now: its node's probes decide.
+            is_kept = now.admin is AdminState.IN and now.generation == record.generation
+            assert not is_kept or now.health is Health.RECOVERING
         if not record.is_readable and now.is_usable and ref.tier is not TIERS[2]:
             # A restored memory tier has a new generation, unless its node proved that it forgot
             # nothing.

@@ -204,3 +204,8 @@ def _carry_out(
         timeout_s = CONFIRM_S if wait_s is None else wait_s
         decided, tier_map = achieve(admin, make(admin), target, wish, timeout_s)
     _print_result(tier_map, target, decided, as_json)
+    for ref in target.refs:
+        record = tier_map.record(ref)
+        if record and (left := dict(record.evidence).get("left_behind")):
+            said = f"{ref} left {left} entries behind; those that no other node has are lost"
+            click.echo(f"warning: {said}", err=True)

@@ -89,10 +89,10 @@ def drain(
     """Take tiers out of service by hand: DRAINING, then DRAINED.
 
     The tier takes no new entries, and stays readable while its entries are moved. If entries would
-    stay behind, as those of cold always do, it stays DRAINING until the other nodes are complete.
-    The cluster refuses (exit 6) if too little would be left. --force overrides both. Draining a
-    drained tier does nothing (exit 0). With --wait it says what it waits for, and returns once
-    DRAINED; a disk may then be pulled.
+    stay behind, as those of cold always do, it stays DRAINING until the other nodes are complete;
+    a tier that has failed, for at most 30 s. The cluster refuses (exit 6) if too little would be
+    left. --force overrides both. Draining a drained tier does nothing (exit 0). With --wait it says
+    what it waits for and what was left behind, and returns once DRAINED; a disk may then be pulled.
 
     With --dry-run it shows what would move where, and predicts the hit ratio and the load on the
     other tiers from a sample of the node's reads. `tier why` compares that with the outcome.

@@ -27,7 +27,7 @@ def log_line(report: TierTripped | RecoveryAttempted | DrainDone | ServingChange
                 "evidence": dict(report.evidence),
             }
         case DrainDone():
-            level, event = "info", "drain_done"
+            level, event = "warning" if report.left_behind else "info", "drain_done"
             facts = {
                 "tiers": ", ".join(report.tiers),
                 "moved": report.moved,

@@ -10,7 +10,8 @@
 
 An operator's restore is a TierRecovering without evidence; our own always has some. A tier whose
 DOWN the guard refused is never LATCHED: no operator could restore it. The hold-down shrinks only
-while reads succeed in the tier, never by time alone. Drained tiers are not probed.
+while reads succeed in the tier, never by time alone. A drained tier is not probed; one that is
+still draining is, as it may have the only copies.
 """
 
 from __future__ import annotations
@@ -116,7 +117,7 @@ class Prober:
         probing = self._probings[record.tier]
         was, is_new = probing.health, record.since_version != probing.since_version
         probing.health, probing.since_version = record.health, record.since_version
-        if record.admin is not AdminState.IN:
+        if record.admin is AdminState.OUT:
             probing.phase = Phase.IN_USE
             self._forget_probes(probing)
         elif record.health is Health.UP and not record.suspect and not is_tripped:

@@ -57,6 +57,12 @@ class LocalTier:
         """Whether the tier is being drained: readable, but closed to new entries."""
         return self.is_readable and self.record is not None and not self.record.is_usable
 
+    @property
+    def is_closing(self) -> bool:
+        """Whether its drain has ended here, but not yet in the map."""
+        is_asked = self.record is not None and self.record.admin is AdminState.DRAINING
+        return is_asked and self.closed_generation is not None
+
     def use(self, record: TierRecord | None, now: float) -> None:
         self.record = record
         if record is None:

@@ -1,12 +1,14 @@
 """The node's part of a drain: move the entries of a tier away, then stop using it.
 
     DRAINING in the map --> moving --> waiting for other copies --> closing --> closed, DrainDone
-                              (a failed tier is closed at once)
 
 Entries that stay behind, as all of cold do, live on in their other copies. So the drain waits until
 all other members say that they lack nothing, unless it is forced. Two members must not rely on each
 other for that. So a drain also waits for those that began earlier and for members that are leaving,
 and once it is its turn, this node no longer says that it is whole.
+
+A tier that fails may have the only copies, too, and may come back. So it waits in the same way, but
+for at most OUTAGE_S, or a dead disk could not be replaced. What is given up is told as left behind.
 
 A closed tier is neither read nor written until the map shows another generation, or shows the tier
 in service with the same one: then the drain was cancelled just as it ended. DrainDone is repeated
@@ -30,6 +32,7 @@ from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import DrainDone
+from tiercluster.node.replication.refill import OUTAGE_S
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.tiermap import FORCED, TIERS, AdminState
@@ -50,10 +53,10 @@ class _Drain:
     generation: int
     work: Evacuation | None
     last: float
-    is_closing: bool = False
+    readable_at: float  # the last time, or when the drain began
+    lost_before: int  # `Drains._lost` when it began
+    done: DrainDone | None = None  # from when the tier is being closed
     told_at: float | None = None
-    left_behind: int = 0
-    counts: tuple[int, int] = (0, 0)
 
 
 class Drains:
@@ -80,6 +83,7 @@ class Drains:
         self._effects = effects
         self._count = count
         self._drains: dict[int, _Drain] = {}
+        self._closed_with = 0  # entries, in all tiers that were let go
         self._is_opening = False
         self._is_forgetting = False  # entries left behind in a closed tier
 
@@ -99,11 +103,13 @@ class Drains:
                 continue
             known = self._drains.get(place)
             if known is None or known.generation != record.generation:
-                self._drains[place] = self._begin(place, record.generation, now)
+                work, lost = self._evacuation(place), known.lost_before if known else self._lost
+                self._drains[place] = _Drain(place, record.generation, work, now, now, lost)
 
-    def _begin(self, place: int, generation: int, now: float) -> _Drain:
-        work = self._evacuation(place) if self._tier_health.tiers[place].is_draining else None
-        return _Drain(place, generation, work, now)
+    @property
+    def _lost(self) -> int:
+        """The entries that failed tiers have cost this node so far."""
+        return self._store.left["unreadable"] + self._store.left["tier_lost"] - self._closed_with
 
     def _evacuation(self, place: int) -> Evacuation | None:
         """The evacuation of a tier; None for cold, whose entries are read from replicas instead."""
@@ -126,22 +132,26 @@ class Drains:
                 self._is_forgetting = True
 
     def _advance(self, drain: _Drain, now: float) -> None:
+        if self._tier_health.tiers[drain.place].is_readable:
+            drain.readable_at = now
         if drain.told_at is not None:
             if now >= drain.told_at + TELL_AGAIN_S:
                 self._tell(drain, now)
-        elif not drain.is_closing and self._is_moved(drain, now) and self._may_close(drain):
-            self._close(drain, now)
+        elif drain.done is None:
+            self._move(drain, now)
+            if self._is_moved(drain):
+                self._close_if_due(drain, now)
 
-    def _is_moved(self, drain: _Drain, now: float) -> bool:
-        """Move a slice; True if the move is over: complete or impossible."""
-        if drain.work is None:
-            return True
-        if not self._tier_health.tiers[drain.place].is_draining:
-            return True
-        allowance = min((now - drain.last) * DRAIN_BYTES_PER_S, DRAIN_STEP_BYTES)
-        drain.last = now
-        drain.work.step(int(allowance), now)
-        return drain.work.is_done
+    def _move(self, drain: _Drain, now: float) -> None:
+        if drain.work and self._tier_health.tiers[drain.place].is_draining:
+            allowance = min((now - drain.last) * DRAIN_BYTES_PER_S, DRAIN_STEP_BYTES)
+            drain.last = now
+            drain.work.step(int(allowance), now)
+
+    def _is_moved(self, drain: _Drain) -> bool:
+        """Whether the move is complete, or impossible for now."""
+        is_readable = self._tier_health.tiers[drain.place].is_draining
+        return drain.work is None or drain.work.is_done or not is_readable
 
     # --- letting go -----------------------------------------------------------------------------
 
@@ -149,17 +159,15 @@ class Drains:
     def is_letting_go(self) -> bool:
         """Whether entries may be left behind at any moment, so others must not rely on them."""
         return any(
-            not drain.is_closing and self._needs_copies(drain) and self._has_turn(drain)
+            drain.done is None and self._needs_copies(drain) and self._has_turn(drain)
             for drain in self._drains.values()
         )
 
     def _needs_copies(self, drain: _Drain) -> bool:
-        tier, me = self._tier_health.tiers[drain.place], self._view.me
-        is_forced = tier.record is not None and tier.record.reason == FORCED
-        if me is None or not me.serves or self._view.map.copies == 1 or is_forced:
+        me = self._view.me
+        if me is None or not me.serves or self._view.map.copies == 1:
             return False
-        is_moved = drain.work is None or drain.work.is_done
-        return tier.is_draining and is_moved and self._store.count(drain.place) > 0
+        return self._is_moved(drain) and self._store.count(drain.place) > 0
 
     def _has_turn(self, drain: _Drain) -> bool:
         me, leaving = self._view.me, self._replicas.contact.handing_over
@@ -176,9 +184,7 @@ class Drains:
             if member is not me
         )
 
-    def _may_close(self, drain: _Drain) -> bool:
-        if not self._needs_copies(drain):
-            return True
+    def _others_have_all(self, drain: _Drain) -> bool:
         me, whole_in = self._view.me, self._replicas.contact.whole_in
         others = [member for member in self._view.map.serving if member is not me]
         are_whole = all(
@@ -187,12 +193,21 @@ class Drains:
         )
         return self._replicas.is_on and bool(others) and are_whole and self._has_turn(drain)
 
-    def _close(self, drain: _Drain, now: float) -> None:
-        drain.is_closing = True
-        drain.left_behind, drain.counts = self._store.count(drain.place), self._count()
+    def _close_if_due(self, drain: _Drain, now: float) -> None:
+        record = self._tier_health.tiers[drain.place].record
+        is_forced = record is not None and record.reason == FORCED
+        is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
+        if not (is_safe or is_forced or now > drain.readable_at + OUTAGE_S):
+            return
+        moved, left = drain.work.moved if drain.work else 0, self._store.count(drain.place)
+        if drain.place == COLD and self._replicas.is_on and is_safe:
+            moved, left = left, 0
+        left += self._lost - drain.lost_before  # the others may be whole without these
+        drain.done = DrainDone((TIERS[drain.place],), moved, left, *self._count())
         self._let_go(drain.place, partial(self._tell, drain), now)
 
     def _let_go(self, place: int, then: Callable[[float], None], now: float) -> None:
+        self._closed_with += self._store.count(place)
         self._store.abandon(place)
         self._tier_health.close(place)
         self._store.watch_tiers()
@@ -216,10 +231,8 @@ class Drains:
 
     def _tell(self, drain: _Drain, now: float) -> None:
         drain.told_at = now
-        moved, left = drain.work.moved if drain.work else 0, drain.left_behind
-        if drain.place == COLD and self._replicas.is_on:
-            moved, left = left, 0
-        self._effects.control(DrainDone((TIERS[drain.place],), moved, left, *drain.counts))
+        assert drain.done is not None
+        self._effects.control(drain.done)
 
     def _reopen_if_called_off(self, place: int, now: float) -> None:
         if not self._tier_health.is_called_off(place):

@@ -3,7 +3,7 @@
 asked --its breaker is closed--> under way --> Probed
       --half-open, none is under way--> under way, counted by the breaker --> Probed
       --half-open, one is under way--> the result of that one is the answer
-      --open--> ProbeDenied: not now
+      --open, or a drain is closing the tier--> ProbeDenied: not now
 
 A cold tier that is out and finds its disk full keeps its blocks for GIVE_BACK_AFTER_S: they may be
 the only copies, and the space may come back. Then each probe that fails costs it a tenth of them.
@@ -29,6 +29,7 @@ from tiercluster.tiermap import TIERS, Tier
 PROBE_KEY = b"\xfeprobe"  # no wire key begins like this
 PROBE_VALUE = bytes(range(256)) * 4
 SYNC_S = 2.0  # for a probe to open the store and to sync, on top of the deadline of an operation
+CLOSING_S = 1.0  # until a probe is tried again, of a tier that a drain is closing
 GIVE_BACK_AFTER_S = 30.0  # as long as a refill waits for a tier that is out
 
 _LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
@@ -54,7 +55,11 @@ class Probes:
 
     def probe(self, tier: Tier, now: float) -> None:
         place = TIERS.index(tier)
-        breaker = self._store.tier_health.tiers[place].breaker
+        tier_health = self._store.tier_health.tiers[place]
+        breaker = tier_health.breaker
+        if tier_health.is_closing:  # a probe would open its files again, and might hang there
+            self._effects.control(ProbeDenied(tier, CLOSING_S))
+            return
         if breaker.is_probing(now):
             return
         token = breaker.try_probe(now)

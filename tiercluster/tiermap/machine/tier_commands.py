@@ -198,12 +198,12 @@ def _restore(record: TierRecord, member: Member) -> TierRecord:
     match record.admin, record.health:
         case AdminState.OUT, _:
             return _put_back(record, Health.RECOVERING, record.generation + 1)
-        case AdminState.DRAINING, health if member.handed_over or health is not Health.UP:
+        case AdminState.DRAINING, _ if member.handed_over:
             # It may be closed by now.
             return _put_back(record, Health.RECOVERING, record.generation + 1)
-        case AdminState.DRAINING, health:
-            return _put_back(record, health, record.generation)
-        case _, Health.DOWN:
+        case AdminState.DRAINING, Health.UP:
+            return _put_back(record, Health.UP, record.generation)
+        case (AdminState.DRAINING, _) | (_, Health.DOWN):
             return _put_back(record, Health.RECOVERING, record.generation)
         case _:
             return record

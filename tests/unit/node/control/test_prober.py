@@ -228,6 +228,14 @@ def test_what_an_operator_drained_is_not_probed() -> None:
     assert len(world.recovered) == 1
 
 
+def test_a_tier_that_fails_during_its_drain_comes_back() -> None:
+    world = World()
+    world.change(admin=AdminState.DRAINING)
+    world.fail()
+    world.run(5)
+    assert len(world.recovered) == 1
+
+
 def test_a_probe_without_an_answer_has_failed_and_the_next_one_goes() -> None:
     world = World()
     world.answers = False

@@ -9,8 +9,8 @@ import pytest
 from tests.unit.node.shard_world import World, fill, only
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
-from tiercluster.node.messages import DrainDone, Probed
-from tiercluster.tiermap import TIERS, AdminState, Tier
+from tiercluster.node.messages import DrainDone, Probed, ProbeDenied
+from tiercluster.tiermap import TIERS, AdminState, Health, Tier
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
@@ -84,6 +84,17 @@ def test_a_probe_of_a_drained_cold_tier_leaves_its_store_closed() -> None:
     assert not world.cold.closed
 
 
+def test_a_tier_is_not_probed_while_its_drain_closes_it() -> None:
+    world = World()
+    world.hold_cold = True
+    world.set_tier(Tier.COLD, admin=AdminState.DRAINING)
+    world.tick()
+    world.shard.probe(Tier.COLD, world.now)
+    world.run()
+    assert [type(c) for c in world.cold_waiting] == [ColdOpen, ColdClose]
+    assert world.reported(ProbeDenied)
+
+
 def test_a_node_that_starts_while_its_cold_tier_is_drained_closes_the_store() -> None:
     world = World()
     world.set_tier(Tier.COLD, admin=AdminState.OUT)
@@ -143,17 +154,21 @@ def test_a_tier_whose_drain_has_ended_is_not_used_even_as_the_last_resort() -> N
     assert world.place("after") == "remote"
 
 
+@pytest.mark.parametrize("health", [Health.UP, Health.DOWN])
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM, Tier.COLD])
-def test_a_drain_that_is_called_off_after_its_end_here_gives_the_tier_back(tier: Tier) -> None:
+def test_a_drain_that_is_called_off_after_its_end_here_gives_the_tier_back(
+    tier: Tier, health: Health
+) -> None:
     """DrainDone is reported, but Restore is committed before Drained: the map shows the tier in
     service with the generation that the drain had closed."""
     world = World()
     world.store("before", b"v")
-    world.set_tier(tier, admin=AdminState.DRAINING)
+    world.set_tier(tier, admin=AdminState.DRAINING, health=health)
     world.tick(0.1, 400)
     assert world.reported(DrainDone)
     world.set_tier(tier, admin=AdminState.IN)
     world.tick(0.1, 5)
+    world.set_tier(tier, health=Health.UP)
     assert world.shard._store.tier_health.tiers[TIERS.index(tier)].is_usable
     assert world.store("after", b"w")
     assert world.get("after") == b"w"

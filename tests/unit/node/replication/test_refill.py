@@ -13,7 +13,7 @@ from tiercluster.node.messages import DrainDone
 from tiercluster.node.replication.refill import MOST_AHEAD_BYTES, OUTAGE_S
 from tiercluster.node.replication.stand_ins import FILLED_S, RESTART_S
 from tiercluster.node.settings import MiB
-from tiercluster.tiermap import FORCED, STOPPED, TIERS, AdminState, NodeState, Tier
+from tiercluster.tiermap import FORCED, STOPPED, TIERS, AdminState, Health, NodeState, Tier
 
 MOST_SENT_BYTES = MOST_AHEAD_BYTES + PORTION_BYTES + MiB
 
@@ -169,12 +169,73 @@ def test_a_disk_is_drained_only_when_the_others_are_complete() -> None:
     assert {name: cluster.get(name) for name in values} == values
 
 
-def test_a_forced_drain_does_not_wait() -> None:
+def left_behind(cluster: Cluster, node: str) -> set[int]:
+    return {r.left_behind for r in cluster[node].reports if isinstance(r, DrainDone)}
+
+
+def test_a_forced_drain_does_not_wait_and_says_what_it_gave_up() -> None:
     cluster, _ = filled()
     cluster.fail("n2", Tier.COLD)
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, reason=FORCED)
     cluster.settle()
     assert drained(cluster) == ["n1"]
+    assert left_behind(cluster, "n1") == {cluster["n1"].counter("tier_lost")} != {0}
+
+
+def draining_the_only_copies_while_they_are_out() -> tuple[Cluster, dict[bytes, bytes]]:
+    """Ten values are only on the disk of n2, whose drain has waited long for that of n1."""
+    cluster = Cluster()
+    values = cluster.fill(cluster.keys_of("n1", "n2", count=10), 500_000)
+    cluster.settle()
+    cluster.set_tier("n1", Tier.COLD, health=Health.DOWN, generation=2)
+    cluster.set_tier("n2", Tier.COLD, admin=AdminState.DRAINING)
+    cluster.tick(OUTAGE_S / 2, 3)
+    cluster.fail("n2", Tier.COLD)
+    cluster.settle()
+    return cluster, values
+
+
+def test_a_disk_that_fails_for_a_moment_during_its_drain_loses_nothing() -> None:
+    cluster, values = draining_the_only_copies_while_they_are_out()
+    cluster.set_tier("n2", Tier.COLD, health=Health.UP)
+    cluster.tick(OUTAGE_S / 2, 3)
+    assert drained(cluster) == []
+    cluster.recover("n1", Tier.COLD)
+    cluster.settle()
+    assert left_behind(cluster, "n2") == {0}
+    assert {name: cluster.get(name) for name in values} == values
+
+
+@pytest.mark.parametrize("how", ["it stays out", "a refill gives it up", "it comes back empty"])
+def test_the_drain_of_a_dead_disk_ends_and_says_what_was_lost(how: str) -> None:
+    cluster, values = draining_the_only_copies_while_they_are_out()
+    if how == "it comes back empty":
+        cluster.set_tier("n2", Tier.COLD, health=Health.UP, generation=9)
+    elif how == "a refill gives it up":
+        cluster.recover("n1", Tier.COLD)
+    cluster.tick(OUTAGE_S / 10, 10)
+    assert left_behind(cluster, "n2") == {len(values)}
+
+
+def test_a_dead_disk_is_drained_at_once_if_the_others_are_complete() -> None:
+    cluster, _ = filled()
+    cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, health=Health.DOWN)
+    cluster.tick()
+    assert left_behind(cluster, "n1") == {0}
+
+
+@pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM])
+def test_memory_that_was_out_when_its_drain_began_is_moved_once_it_is_back(tier: Tier) -> None:
+    cluster, values = filled()
+    cluster.fail("n2", Tier.COLD)
+    cluster.set_tier("n1", tier, admin=AdminState.DRAINING, health=Health.DOWN)
+    cluster.holds = lambda message: True  # no refill takes the entries elsewhere
+    cluster.tick()
+    cluster.set_tier("n1", tier, health=Health.UP)
+    cluster.release()
+    cluster.settle()
+    assert left_behind(cluster, "n1") == {0}
+    assert "n1" not in {node for node, _ in cluster.lacking(values)}
 
 
 def test_two_drains_do_not_rely_on_each_other() -> None:

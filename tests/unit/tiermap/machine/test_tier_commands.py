@@ -46,10 +46,10 @@ UP/IN               DOWN/IN/7       stale                 noop          noop    
 UP/DRAINING         DOWN/DRAINING/7 stale                 noop          noop          noop                  UP/OUT/7         UP/IN/7
 UP/OUT              DOWN/OUT/7      stale                 noop          noop          noop                  noop             RECOVERING/IN/8
 DOWN/IN             noop            RECOVERING/IN/7       UP/IN/8       UP/IN/7       DOWN/DRAINING/7       stale            RECOVERING/IN/7
-DOWN/DRAINING       noop            RECOVERING/DRAINING/7 UP/DRAINING/8 UP/DRAINING/7 noop                  DOWN/OUT/7       RECOVERING/IN/8
+DOWN/DRAINING       noop            RECOVERING/DRAINING/7 UP/DRAINING/8 UP/DRAINING/7 noop                  DOWN/OUT/7       RECOVERING/IN/7
 DOWN/OUT            noop            RECOVERING/OUT/7      UP/OUT/8      UP/OUT/7      noop                  noop             RECOVERING/IN/8
 RECOVERING/IN       DOWN/IN/7       noop                  UP/IN/8       UP/IN/7       RECOVERING/DRAINING/7 stale            noop
-RECOVERING/DRAINING DOWN/DRAINING/7 noop                  UP/DRAINING/8 UP/DRAINING/7 noop                  RECOVERING/OUT/7 RECOVERING/IN/8
+RECOVERING/DRAINING DOWN/DRAINING/7 noop                  UP/DRAINING/8 UP/DRAINING/7 noop                  RECOVERING/OUT/7 RECOVERING/IN/7
 RECOVERING/OUT      DOWN/OUT/7      noop                  UP/OUT/8      UP/OUT/7      noop                  noop             RECOVERING/IN/8
 """  # noqa: E501
 # Draining goes only with a node that is UP.
