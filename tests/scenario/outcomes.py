@@ -85,7 +85,7 @@ all        5@hot             5@hot             5@remote          5@remote       
 demote     UP                DRAINING          DRAINED           DOWN              RECOVERING
 hot        5@warm            5@hot             5@cold            5@remote          5@remote
 warm       5@cold            5@warm            5@cold            5@hot             5@hot
-cold       miss              miss              5@hot             5@hot             5@hot
+cold       miss              miss              5@remote          5@remote          5@remote
 all        5@warm            5@warm            5@remote          5@remote          5@remote
 
 hand-off   UP                DRAINING          DRAINED           DOWN              RECOVERING

@@ -43,20 +43,13 @@ class Gathering:
             if total > most_bytes and self.sizes[index] > 0:
                 self.sizes[index], self.chunks[index] = LEFT_OUT, b""
         body = b"".join(self.chunks)
+        sizes, flags = tuple(self.sizes), bytes(self.flags)
         if not self.meta:
-            return OK, Values(tuple(self.sizes), bytes(self.flags)), body
-        found = [self.entries.get(i, _NOTHING) for i in range(len(self.sizes))]
-        return (
-            OK,
-            Values(
-                tuple(self.sizes),
-                bytes(self.flags),
-                tuple(one.version for one in found),
-                tuple(seconds_left(one.expires, now) for one in found),
-                bytes([one.place for one in found]),
-            ),
-            body,
-        )
+            return OK, Values(sizes, flags), body
+        found = [self.entries.get(i, _NOTHING) for i in range(len(sizes))]
+        versions, places = tuple(one.version for one in found), bytes(one.place for one in found)
+        ttls = tuple(seconds_left(one.expires, now) for one in found)
+        return OK, Values(sizes, flags, versions, ttls, places), body
 
 
 def seconds_left(expires: float, now: float) -> float | None:

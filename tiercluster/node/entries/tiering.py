@@ -225,10 +225,8 @@ class Tiering:
         flags = Pressure.MARKS * (self._store.clears.count >= 2 * MOST_MARKS)
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
         flags |= Pressure.BUSY * (waiting > 0)
-        if COLD not in writable:  # half of a tier is kept for what is on its way, and for writes
-            in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
-            in_warm = WARM in writable and self._above(2) < 0
-            flags |= Pressure.NO_ROOM * (not (in_hot or in_warm))
+        if COLD not in writable:
+            flags |= Pressure.NO_ROOM * (not self._has_room())
         elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
             is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
             flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
@@ -236,12 +234,19 @@ class Tiering:
         is_behind, is_full = waiting > MOST_LENT_BYTES // 8, waiting > MOST_LENT_BYTES // 2
         return flags | Pressure.BEHIND * is_behind | Pressure.FULL * is_full
 
+    def _has_room(self, size_bytes: int = 0) -> bool:
+        """Whether memory takes a copy. Half of a tier is kept for writes and what is on its way."""
+        writable, warm = self._tier_health.writable, self._packed.warm
+        in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
+        return in_hot or (WARM in writable and self._above(2) < 0 and size_bytes <= warm.largest)
+
     # --- up -------------------------------------------------------------------------------------
 
     def promote(self, key: bytes, slot: int, found: Found, now: float) -> None:
-        """Move an entry up to hot, if hot takes it."""
-        store = self._store
-        if HOT not in self._tier_health.writable or len(found.value) > store.hot.largest:
+        """Move an entry up to hot, if hot takes it and there is room for what it displaces."""
+        store, hot, writable = self._store, self._store.hot, self._tier_health.writable
+        has_room = not self.is_full and (COLD in writable or self._has_room(hot.largest))
+        if HOT not in writable or len(found.value) > hot.largest or not has_room:
             return
         if (entry := store.directory.get(key, slot)) and not store.clean(entry, slot, now):
             return

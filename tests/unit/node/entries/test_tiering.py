@@ -57,6 +57,20 @@ def test_a_second_read_promotes() -> None:
     assert [world.get("k"), world.place("k")] == [b"v", "hot"]
 
 
+@pytest.mark.parametrize("warm", [MiB, 2 * MiB], ids=["too large for warm", "fit for warm"])
+def test_without_a_disk_a_read_promotes_only_if_warm_takes_what_it_displaces(warm: int) -> None:
+    world = World(node_settings(hot=2 * MiB, warm=warm), is_alone=True)
+    world.fail(Tier.COLD)
+    world.fail(Tier.HOT)
+    world.store("k", noise(99))
+    world.recover(Tier.HOT)
+    for number in range(17):
+        world.store(number, noise(number, 122_000))
+    assert world.get("k") == world.get("k") == noise(99)
+    assert world.place("k") == ("warm" if warm == MiB else "hot")
+    assert counter(world, "dropped") == 0
+
+
 def test_a_failed_move_keeps_the_entry() -> None:
     world = only(Tier.WARM, Tier.COLD)
     world.cold.failing = FailureKind.IO_ERROR

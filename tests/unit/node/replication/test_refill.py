@@ -149,6 +149,23 @@ def test_a_disk_that_was_replaced_by_an_empty_one_is_noticed_by_the_next_write()
     assert cluster.lacking(values) == []
 
 
+@pytest.mark.parametrize("is_noticed", [True, False])
+def test_reads_push_nothing_out_of_memory_while_the_disk_fails(is_noticed: bool) -> None:
+    cluster, values = filled()
+    cluster.settle()
+    if is_noticed:
+        cluster.fail("n1", Tier.COLD)
+    else:  # its slots are incomplete, and its memory is not written to the disk
+        cluster.recover("n1", Tier.COLD)
+        cluster.holds = lambda message: message.kind in (Kind.FILL, Kind.REPLICA_KEYS)
+        cluster["n1"].holds_cold = True
+    assert all(cluster.get(name) == value for _ in range(2) for name, value in values.items())
+    cluster.fail("n1", Tier.COLD)
+    cluster.tick()
+    assert cluster["n1"].counter("remote_hits")
+    assert cluster["n1"].counter("dropped") == 0
+
+
 # --- planned work -------------------------------------------------------------------------------
 
 
