@@ -341,7 +341,9 @@ class Coordinator:
             others_lack = self._rebalance.has_to_hand_over(self._state.map)
             others_stay = self._rebalance.others_stay(self._state.map)
             lost_s = self._consensus.quorum_lost_s(now)
-            self._actions += self._lifecycle.hand_over(others_lack, others_stay, lost_s, now)
+            self._actions += self._lifecycle.hand_over(
+                self._state.map, others_lack, others_stay, lost_s, now
+            )
 
     def _tell_shard(self) -> None:
         """Call this before proposing: a member must get no more grants once it is reported."""

@@ -3,15 +3,19 @@
 starting --barrier applied--> caught up --joined--> ready to grant --serving--> ready
 any --Stop--> its keys are handed over, or no progress for HAND_OVER_S --> shard stops
     --> NodeStopped applied, or STOPPED_S over --> Finish
+
+A member whose disk is drained makes no progress until an operator restores it, and this node may
+have the only copies meanwhile. That time does not count: both steps are planned work.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Container
 
 from tiercluster.node.messages import ColdReady, HandOver, PeerHeard, StopServing
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, TierMap
+from tiercluster.tiermap import AdminState, MapState, Tier, TierMap, TierRef
 
 from .actions import Action, BecomeReady, Finish, TellShard, decided
 from .membership import JoinStage, Membership, hold_down_s
@@ -27,6 +31,10 @@ STOPPED_S = 1.0  # for NodeStopped to be committed
 REMOVED = (
     "{node} was {why} from this cluster for good: `tiercluster node restore {node}` lets it join "
     "again, or start it under another --id"
+)
+NO_DISK = (
+    "{disk} is drained, so this node may have the only copies: `tiercluster tier restore {disk}`, "
+    "or a second signal ends it now and loses them"
 )
 SUPERSEDED = (
     "{voters} have begun another cluster of this name, without this node's history. If that was "
@@ -155,7 +163,12 @@ class Lifecycle:
             self._hand_over_by = max(self._hand_over_by, heard.at + HAND_OVER_S)
 
     def hand_over(
-        self, others_lack: bool, others_stay: bool, quorum_lost_s: float, now: float
+        self,
+        tier_map: TierMap,
+        others_lack: bool,
+        others_stay: bool,
+        quorum_lost_s: float,
+        now: float,
     ) -> list[Action]:
         """Stop the shard once the other members have copies of all its entries."""
         if self._hand_over_by is None or self._stop_by is not None:
@@ -164,16 +177,32 @@ class Lifecycle:
         can_commit = quorum_lost_s <= ELECTION_S
         if others_lack and self._membership.stage is JoinStage.JOINED:
             slots = {node: fewest for node, (_, fewest) in self._lacking.items() if fewest}
+            if disks := self._drained_disks(tier_map, slots):
+                self._hand_over_by = now + HAND_OVER_S
             if can_commit and now < self._hand_over_by:
                 if now < self._tell_at:
                     return []
                 self._tell_at = now + TELL_EACH_S
+                if disks:
+                    remedy = NO_DISK.format(disk=disks[0])
+                    return [decided("warning", "waits_for_copies", slots=slots, remedy=remedy)]
                 return [decided("info", "waits_for_copies", slots=slots)]
             actions.append(decided("warning", "others_lack_copies", slots=slots, quorum=can_commit))
         grace_s = self._settings.stop_grace_s
         self._stop_by = now + SILENT_SHARD_S
         self.stop_order = StopServing(grace_s, is_last=not (others_stay and can_commit))
         return [*actions, TellShard(self.stop_order), decided("info", "stopping", grace_s=grace_s)]
+
+    def _drained_disks(self, tier_map: TierMap, lacking: Container[str]) -> list[TierRef]:
+        """Those of the members that lack copies, if this node has a disk in use."""
+        me = tier_map.member(self._settings.id)
+        if me is None or not me.tier(Tier.COLD).is_readable:
+            return []
+        return [
+            TierRef(member.id, Tier.COLD)
+            for member in tier_map.serving
+            if member.id in lacking and member.tier(Tier.COLD).admin is AdminState.OUT
+        ]
 
     def shard_turned(self, now: float) -> None:
         if self._stop_by is not None:

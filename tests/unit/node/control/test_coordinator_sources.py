@@ -25,10 +25,14 @@ from tiercluster.node.messages import (
 from tiercluster.tiermap import (
     Barrier,
     ChangeVoters,
+    Drain,
+    Drained,
     MapState,
     NodeJoined,
     NodeStopped,
     ReportUnreachable,
+    Restore,
+    Tier,
     apply,
 )
 from tiercluster.tiermap.raft import Applied, Healed, LeaderStatus, Sick, Stalled
@@ -295,6 +299,33 @@ def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:
 
 def test_slots_that_come_and_go_are_no_progress() -> None:
     assert stopping_while_n2_lacks(5, 6, 5).logged("others_lack_copies")
+
+
+def drain_disk(world: World, node: str) -> None:
+    member, cold = world.state.map.member(node), (Tier.COLD,)
+    assert member is not None
+    world.commit(Drain(id=f"drain {node}", by="op", node=node, tiers=cold, force=True))
+    world.commit(Drained(id=node, by=node, node=node, tiers=cold, incarnation=member.incarnation))
+
+
+def test_a_hand_over_waits_for_as_long_as_a_member_that_lacks_copies_has_its_disk_drained() -> None:
+    world = stopping_while_n2_lacks(700)
+    drain_disk(world, "n2")
+    world.run(1.5 * HAND_OVER_S)
+    assert "tier restore n2/cold" in str(world.logged("waits_for_copies")[-1])
+    world.commit(Restore(id="r", by="op", node="n2", tiers=(Tier.COLD,)))
+    world.run(0.9 * HAND_OVER_S)
+    assert not world.of(StopServing)
+    world.run(0.2 * HAND_OVER_S)
+    assert world.logged("others_lack_copies")
+
+
+def test_it_does_not_if_this_node_has_no_disk_either() -> None:
+    world = stopping_while_n2_lacks(700)
+    for node in ("n1", "n2"):
+        drain_disk(world, node)
+    world.run(HAND_OVER_S)
+    assert world.logged("others_lack_copies")
 
 
 def test_a_shard_that_ends_by_itself_ends_the_node_and_not_well() -> None:
