@@ -27,7 +27,7 @@ from tiercluster.cluster.wire import (
     Stored,
     Touch,
 )
-from tiercluster.node.entries.backpressure import MOST_LENT_BYTES
+from tiercluster.node.entries.backpressure import LENT_WHILE_OUT_BYTES, MOST_LENT_BYTES
 from tiercluster.node.entries.packed_index import ALL_WORDS
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.tiers.entry import COLD, WARM
@@ -250,6 +250,8 @@ class ShardAgainstHistories(KeyHistories):
         assert sum(entry.cost for entry in entries) == hot.size_bytes <= hot.capacity
         assert len(entries) == store.directory.count
         lent = MOST_LENT_BYTES if self.world.shard._tiering.was_full else 0
+        if COLD not in store.tier_health.writable and store.count(COLD):
+            lent = max(lent, LENT_WHILE_OUT_BYTES)
         assert packed.warm.size_bytes <= packed.warm.capacity + lent
         for entry in entries:
             assert packed.index.find(entry.key, slot_of(entry.key)) is None, entry

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 MOST_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
+LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
 LONGEST_WAIT_S = 1.0  # for a writer without a deadline
 
 

@@ -21,7 +21,7 @@ from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
 
-from .backpressure import MOST_LENT_BYTES, Backpressure
+from .backpressure import LENT_WHILE_OUT_BYTES, MOST_LENT_BYTES, Backpressure
 from .block_writer import BlockWriter
 from .clears import MOST_MARKS
 from .retention import Retention
@@ -119,7 +119,8 @@ class Tiering:
             self._writer.write(excess, now)
             self._drop_overflow(MOST_LENT_BYTES, "dropped_disk_too_slow")
         else:
-            self._drop_overflow(0, "dropped")
+            # A disk that has entries may return. Till then, new copies must not displace only ones.
+            self._drop_overflow(LENT_WHILE_OUT_BYTES if store.count(COLD) else 0, "dropped")
             store.lose(None, "dropped", self._packed.drop(leaving, leaving.by_number))
         self.was_full = self.is_full
         return self.was_full

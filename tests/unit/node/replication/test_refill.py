@@ -164,6 +164,20 @@ def test_reads_push_nothing_out_of_memory_while_the_disk_fails(is_noticed: bool)
     cluster.tick()
     assert cluster["n1"].counter("remote_hits")
     assert cluster["n1"].counter("dropped") == 0
+    assert cluster["n1"].shard._store.packed.warm.size_bytes <= MiB
+
+
+@pytest.mark.parametrize(("lent", "drops"), [(tiering.LENT_WHILE_OUT_BYTES, False), (MiB, True)])
+def test_what_was_on_its_way_to_a_disk_that_fails_waits_for_it_in_memory(
+    monkeypatch: pytest.MonkeyPatch, lent: int, drops: bool
+) -> None:
+    monkeypatch.setattr(tiering, "LENT_WHILE_OUT_BYTES", lent)
+    cluster, values = filled()
+    cluster.fail("n2", Tier.COLD)
+    values |= cluster.fill(map(key, range(1000, 1150)))
+    assert bool(cluster["n2"].counter("dropped")) is drops
+    cluster.recover("n2", Tier.COLD, keep=True)
+    assert bool(cluster.lacking(values)) is drops
 
 
 # --- planned work -------------------------------------------------------------------------------
