@@ -53,12 +53,12 @@ def survives_the_loss_of(cluster: ClusterUnderTest, node: str) -> None:
     write(cluster, "after the loss")
 
 
-def recover(cluster: ClusterUnderTest, line: str) -> None:
+def recover(cluster: ClusterUnderTest, line: str, at: str | None = None) -> None:
     """It is refused until the quorum has been gone for some seconds."""
     tries: list[CliResult] = []
 
     def is_taken() -> bool:
-        tries.append(cluster.cli("voter", "recover", *line.split(), "--force"))
+        tries.append(cluster.cli("voter", "recover", *line.split(), "--force", at=at))
         return tries[-1].code not in (3, 6)
 
     wait_until(is_taken, "the recovery is taken")
@@ -202,6 +202,31 @@ def test_a_survivor_that_the_others_went_on_without_forgets(cluster: ClusterUnde
             admin.node_fault("n1", "")
         recover(cluster, "n1 --forget")
         assert client.get_many(KEYS) == {}, "also for a client that knows their last map"
+
+
+def test_two_nodes_that_were_each_recovered_become_one_cluster(cluster: ClusterUnderTest) -> None:
+    cluster.settled()
+    cluster.kill("n2", "n3")
+    recover(cluster, "n1")
+    with cluster.client("n1") as first, cluster.admin("n1") as admin:
+        first.set("k", "old")
+        items = [first.gets("k")]
+        cluster.freeze("n1")
+        cluster.launch("n2")
+        wait_until(lambda: "n2" in cluster.states(at="n2"), "n2 has read its log")
+        recover(cluster, "n2", at="n2")
+        with cluster.client("n2") as second:
+            second.set("k", "new")
+            items.append(second.gets("k"))
+            cluster.thaw("n1")
+            cluster.launch("n3")
+            wait_until(lambda: len(admin.hello().serving) == 3, "all serve in one map")
+            assert (first.get("k"), second.get("k")) == (None, None)
+            first.set("k", "newest")
+            newest = second.gets("k")
+    assert newest is not None
+    assert all(item is not None and item.version < newest.version for item in items)
+    order(cluster, "status --wait")
 
 
 def test_most_voters_run_again_without_their_data(cluster: ClusterUnderTest) -> None:

@@ -45,6 +45,7 @@ from tiercluster.tiermap import (
     MapState,
     NodeJoined,
     NodeStopped,
+    Overrule,
     RecoverVoters,
     RemoveNode,
     ReportReachable,
@@ -149,6 +150,7 @@ def _commands() -> tuple[Command, ...]:
         RemoveNode(id="m", node="n3", force=True, **who),
         ChangeVoters(id="v", node="n3", raft="n3:7801", **who),
         RecoverVoters(id="x", node="n3", raft="n3:7801", known=4, survivors=("n3",), **who),
+        Overrule(id="o", since=4, known=5, **who),
         VoterReady(id="w", node="n3", incarnation="n3#1", since=4, **who),
         Barrier(id="b", **who),
     )

@@ -176,7 +176,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.NODE_FAULT: lambda: plain(wire.NodeFault(TEXT)),
     Kind.PEER_PING: lambda: plain(wire.Ping("n2", TEXT, 0, 0, "", False)),
     Kind.PEER_PACE: lambda: plain(wire.Paced("n2", TEXT, "hot", 1, 1, 1, 1)),
-    Kind.PEER_RECOVERED: lambda: plain(wire.Recovered(TEXT, TEXT, 1)),
+    Kind.PEER_RECOVERED: lambda: plain(wire.Recovered(TEXT, TEXT, 1, TEXT, 1)),
     Kind.REPLICATE: replicate,
     Kind.FILL: lambda: plain(wire.Fill("n2", "", "", SLOTS * 9)),
     Kind.LOCKS_ASK: lambda: plain(wire.LocksAsked(0, 1)),

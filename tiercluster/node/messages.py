@@ -76,6 +76,14 @@ class PeerHeard:
 
 
 @dataclass(frozen=True, slots=True)
+class RivalMet:
+    """Our history, recovered in map ``since``, must overrule one that has reached ``version``."""
+
+    since: int
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
 class Overruled:
     """The voters were recovered in map ``version``, which we lack. The member at ``address`` has
     it."""
@@ -187,6 +195,7 @@ ShardReport = (
     | ProbeDenied
     | PeerHeard
     | Overruled
+    | RivalMet
     | PeerPaced
     | ShardTurn
     | AdminAsked

@@ -123,6 +123,16 @@ class RecoverVoters(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Overrule(CommandHeader):
+    """The history that was recovered in version ``since`` has met a rival, whose map has version
+    ``known``. It leaps past both. Each has missed the other's writes, so all members go DOWN, and
+    join again empty."""
+
+    since: int
+    known: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TierFailed(CommandHeader):
     """The tier's own node has stopped using it. Conditional on ``generation``; guarded.
 
@@ -258,6 +268,7 @@ Command = (
     | ChangeVoters
     | VoterReady
     | RecoverVoters
+    | Overrule
     | TierFailed
     | TierRecovering
     | TierRecovered

@@ -27,6 +27,7 @@ class MapDelta:
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE
     recovered_in: int = 0
+    recovery: str = ""
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:
@@ -50,6 +51,7 @@ def diff(old: TierMap, new: TierMap) -> MapDelta:
         first_voters=new.first_voters,
         voter_change=new.voter_change,
         recovered_in=new.recovered_in,
+        recovery=new.recovery,
     )
 
 
@@ -78,4 +80,5 @@ def patch(old: TierMap, delta: MapDelta) -> TierMap:
         first_voters=delta.first_voters,
         voter_change=delta.voter_change,
         recovered_in=delta.recovered_in,
+        recovery=delta.recovery,
     )

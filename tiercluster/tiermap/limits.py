@@ -17,6 +17,7 @@ MAX_REASON_BYTES = 512
 MAX_EVIDENCE_ITEMS = 16
 MAX_EVIDENCE_BYTES = 1024  # all keys and values of one Evidence together
 MAX_COUNT = 2**62  # versions and generations; far below CBOR's bignums
+MAX_RIVAL_VERSION = 2**22  # half of what the version of an entry has room for
 MIN_WEIGHT = 1e-3
 MAX_WEIGHT = 1e6
 MAX_REPLICAS = 3

@@ -224,6 +224,26 @@ NO_CHANGE = VoterChange()
 
 
 @dataclass(frozen=True, slots=True)
+class History:
+    """Where a map comes from; the fields are those of TierMap. A recovery does not end the log that
+    it gives up, so one cluster may have several histories, whose versions overlap."""
+
+    recovered_in: int
+    recovery: str
+    version: int
+
+    def gives_way_to(self, other: History) -> bool:
+        """Whether the other has leapt past all of this one, so that every node and client takes its
+        maps for newer. That holds for all earlier maps of its own."""
+        return other.recovered_in > self.version and other.recovered_in >= self.recovered_in + LEAP
+
+    def must_overrule(self, other: History) -> bool:
+        """Whether the two are rivals, and this is the one that has to leap past the other."""
+        is_later = (self.recovered_in, self.recovery) > (other.recovered_in, other.recovery)
+        return is_later and not other.gives_way_to(self)
+
+
+@dataclass(frozen=True, slots=True)
 class TierMap:
     """The state that the cluster has agreed on, at one version.
 
@@ -238,7 +258,8 @@ class TierMap:
 
     ``voters_since``: the version that set the current voters (the members with a Raft address); 0
     while the configured voters are in force. ``first_voters``: those, until they are changed.
-    ``recovered_in``: the last version that RecoverVoters made; it follows the one LEAP below it.
+    ``recovered_in``: the last version that RecoverVoters or Overrule made, at least LEAP above the
+    one before it. ``recovery``: the id of that command.
 
     ``old_ring``: after members have joined or left for good, keys are still placed among these
     nodes (with their weights) until all members have received their entries; empty otherwise.
@@ -257,6 +278,7 @@ class TierMap:
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE
     recovered_in: int = 0
+    recovery: str = ""
 
     @property
     def copies(self) -> int:
@@ -319,6 +341,10 @@ class TierMap:
     def identity(self) -> tuple[str, str]:
         """Identifies the cluster; versions of different clusters cannot be compared."""
         return self.cluster, self.founded
+
+    @property
+    def history(self) -> History:
+        return History(self.recovered_in, self.recovery, self.version)
 
     @property
     def is_on_etcd(self) -> bool:

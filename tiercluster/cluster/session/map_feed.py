@@ -36,7 +36,10 @@ class MapFeed:
             delta = decode_delta(update.data)
             if self.router is None or (delta.cluster, delta.founded) != self.cluster:
                 return False
-            if delta.base_version != self.version:
+            if (delta.base_version, delta.base_digest) != (
+                self.version,
+                self.router.tier_map.digest,
+            ):
                 return False
             return self.use(patch(self.router.tier_map, delta))
         except ValueError as error:

@@ -66,7 +66,7 @@ KINDS = {
     Kind.NODE_FAULT: Spec(requests.NodeFault, replies.Ack, Role.ADMIN, Route.PROCESS),
     Kind.PEER_PING: Spec(requests.Ping, replies.Pong, Role.NODE, Route.HEARTBEATS),
     Kind.PEER_PACE: Spec(requests.Paced, replies.Ack, Role.NODE, Route.HEARTBEATS),
-    Kind.PEER_RECOVERED: Spec(requests.Recovered, replies.Ack, Role.NODE, Route.HEARTBEATS),
+    Kind.PEER_RECOVERED: Spec(requests.Recovered, requests.Recovered, Role.NODE, Route.HEARTBEATS),
     Kind.REPLICATE: Spec(requests.Replicate, replies.Confirmed, Role.NODE, Route.ENGINE),
     Kind.FILL: Spec(requests.Fill, replies.Ack, Role.NODE, Route.ENGINE),
     Kind.REPLICA_GET: Spec(requests.ReplicaGet, replies.Values, Role.NODE, Route.ENGINE),

@@ -225,14 +225,16 @@ class Paced(Fields):
 
 
 @message
-class Recovered(Fields):
-    """The voters of the cluster ``founded`` were recovered in map ``version``, which no earlier log
-    will ever have. The sender, at ``address``, has it. It needs no answer."""
+class Recovered(Fields, Result):
+    """The history of the map (`tiermap.History`) that the member at ``address`` has, in the cluster
+    ``founded``. The answer says the same of the receiver."""
 
     address: str
     founded: str
+    recovered_in: int
+    recovery: str
     version: int
-    shape: ClassVar[str] = "s s i"
+    shape: ClassVar[str] = "s s i s i"
 
 
 @message

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 
-from tiercluster.node.messages import LeaderKnown, Overruled
-from tiercluster.tiermap import MapState
+from tiercluster.node.messages import LeaderKnown, Overruled, RivalMet
+from tiercluster.tiermap import MapState, Overrule, TierMap
+from tiercluster.tiermap.limits import MAX_COUNT
 from tiercluster.tiermap.raft import BarrierDone, Counted, Healed, LeaderStatus, Sick, Stalled
 
 from .actions import Action, ControlEvent, FollowFeed, FollowReplica, decided
+from .proposals import Desire
 
 BARRIER_AGAIN_S = 5.0
 LEFT_BEHIND_S = 0.5  # an election is faster, and delivers the missing entries
@@ -36,6 +38,7 @@ class QuorumStatus:
         self._is_stalled = False  # the replica
         self.overruled_in = 0  # the version of a recovery that we lack
         self._obeyed_at = -math.inf
+        self._rival: RivalMet | None = None
 
     def handle(self, event: ControlEvent, state: MapState, now: float) -> list[Action]:
         """The actions that follow from an event of the consensus."""
@@ -53,6 +56,9 @@ class QuorumStatus:
                                     after_s=round(now - self._started_at, 3))]  # fmt: skip
             case Overruled(address, version) if version > state.map.version:
                 return self._overruled(address, version, state, now)
+            case RivalMet(since, version):
+                is_news, self._rival = self._rival is None or self._rival.since != since, event
+                return [decided("critical", "rival_recovery_met", its_version=version)] * is_news
             case Sick(reason) if reason != self.sick:
                 self.sick = reason
                 feed = FollowFeed(state, "" if state.map.members else self._seed)
@@ -69,6 +75,13 @@ class QuorumStatus:
         self.overruled_in, self._obeyed_at, self._barrier_due = version, now, now
         told = decided("warning", "voters_were_recovered", map_version=version, at=address)
         return [told, FollowFeed(state, address, anew=True)]
+
+    def desires(self, node: str, tier_map: TierMap) -> list[Desire]:
+        """Overrule, until the map has leapt past the rival that this node has met."""
+        if self._rival is None or self._rival.since != tier_map.recovered_in:
+            return []
+        since, known = self._rival.since, min(self._rival.version, MAX_COUNT)
+        return [Desire("rival", since, Overrule(id="", by=node, since=since, known=known))]
 
     def stands(self, leader_status: LeaderStatus, now: float) -> None:
         """A status from the replica has a term, one from the feed has none. The feed may still

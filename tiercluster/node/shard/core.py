@@ -255,7 +255,8 @@ class ShardCore:
                 self._pulse.join(now)
                 self.due = min(self.due, self._pulse.due)
             case Recovered() as told:
-                self._replies.send(origin, Status.OK, self._heartbeats.overruled(told), b"", now)
+                self._heartbeats.compare(told)
+                self._replies.send(origin, Status.OK, self._heartbeats.history(), b"", now)
             case Paced() as paced:
                 self._replies.send(origin, *self._heartbeats.paced(paced), b"", now)
 
@@ -296,6 +297,8 @@ class ShardCore:
             case Pong() as pong:
                 self._heartbeats.ponged(node, pong, reply.clock_ms, now)
                 return
+            case Recovered() as told:
+                self._heartbeats.compare(told)
             case Confirmed() as confirmed:
                 self._sender.confirmed(node, confirmed, now)
             case _:

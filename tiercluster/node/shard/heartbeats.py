@@ -25,13 +25,13 @@ from tiercluster.node.effects import (
     ToPeer,
 )
 from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import Overruled, PeerHeard, ShardStats
+from tiercluster.node.messages import Overruled, PeerHeard, RivalMet, ShardStats
 from tiercluster.node.ownership.serving_lease import ServingLease
 from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import NodeState, are_strangers
+from tiercluster.tiermap import History, NodeState, are_strangers
 
 from .grants import Grants
 from .pace_talk import heard, told
@@ -111,10 +111,12 @@ class Heartbeats:
     def _tell_recovered(self, node: str) -> None:
         """Voters that were given up may come back with their log, and elect a leader in it. They
         would never ask us, so we tell them."""
-        tier_map, me = self._view.map, self._view.me
-        if me is not None and me.votes:
-            told = Recovered(me.address, tier_map.founded, tier_map.recovered_in)
-            self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, told, b"", 0))
+        if self._view.me is not None and self._view.me.votes:
+            self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, self.history(), b"", 0))
+
+    def history(self) -> Recovered:
+        mine, address = self._view.map, self._settings.address
+        return Recovered(address, mine.founded, mine.recovered_in, mine.recovery, mine.version)
 
     def _ping(self, nodes: list[str], now: float, is_whole: bool) -> None:
         me = self._ownership.incarnation
@@ -163,7 +165,7 @@ class Heartbeats:
     def ponged(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
         if are_strangers(pong.founded, self._view.map.founded):
             return
-        if pong.map_version < self._view.map.recovered_in:
+        if self._view.map.recovered_in and pong.digest != self._view.map.digest:
             self._tell_recovered(node)
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
@@ -178,14 +180,20 @@ class Heartbeats:
         self._sender.contact.heard(node, now, pong.map_version)
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
-    def overruled(self, told: Recovered) -> Ack:
-        """Tell control if our map is from before that recovery."""
-        mine = self._view.map
-        if told.version > mine.version and not are_strangers(told.founded, mine.founded):
+    def compare(self, told: Recovered) -> None:
+        """Tell control if our history has to give way to that one, or to overrule it."""
+        mine, theirs = (
+            self._view.map.history,
+            History(told.recovered_in, told.recovery, told.version),
+        )
+        if are_strangers(told.founded, self._view.map.founded):
+            return
+        if mine.must_overrule(theirs):
+            self._outbox.append(ToControl(RivalMet(mine.recovered_in, theirs.version)))
+        elif mine.gives_way_to(theirs):
             with suppress(ValueError):
                 split(told.address)
-                self._outbox.append(ToControl(Overruled(told.address, told.version)))
-        return Ack()
+                self._outbox.append(ToControl(Overruled(told.address, theirs.recovered_in)))
 
     def paced(self, paced: Paced) -> tuple[Status, Result]:
         """Forward a peer's latency report to control, unless it is invalid."""

@@ -69,7 +69,11 @@ class Replies:
         """The map changes after ``version``; empty if the first one is no longer kept."""
         if not 0 < version < self._view.version:
             return []
-        return list(dropwhile(lambda change: change.base != version, self._changes))
+        missed = list(dropwhile(lambda change: change.base != version, self._changes))
+        # A map of a rival history has a version of ours, but no change fits it. Its node would ask
+        # again for ever, so it must get the whole map.
+        may_be_rival = version < self._view.map.recovered_in
+        return [] if may_be_rival and len(missed) > REPLAYED_CHANGES else missed
 
     def recall(self, identity: bytes, news: Invalidated, now: float) -> None:
         """Tell a client that entries in its near cache are out of date."""

@@ -118,6 +118,7 @@ _KINDS: dict[str, type[Command]] = {
     "change_voters": commands.ChangeVoters,
     "voter_ready": commands.VoterReady,
     "recover_voters": commands.RecoverVoters,
+    "overrule": commands.Overrule,
     "tier_failed": commands.TierFailed,
     "tier_recovering": commands.TierRecovering,
     "tier_recovered": commands.TierRecovered,
@@ -175,6 +176,7 @@ _HEAD: dict[str, Form[Any]] = {
     "old_ring": many(_SHARE_OF_NODE, MAX_MEMBERS),
     "voters_since": COUNT,
     "recovered_in": COUNT,
+    "recovery": _NAME,
     "first_voters": _VOTERS,
     "voter_change": record(
         VoterChange,

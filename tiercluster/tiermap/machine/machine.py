@@ -28,6 +28,7 @@ from tiercluster.tiermap.commands import (
     NodeFilled,
     NodeJoined,
     NodeStopped,
+    Overrule,
     Rebalanced,
     RecoverVoters,
     RemoveNode,
@@ -102,6 +103,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return voter_commands.voter_ready(tier_map, command)
         case RecoverVoters():
             return voter_commands.recover_voters(tier_map, command)
+        case Overrule():
+            return voter_commands.overrule(tier_map, command)
         case TierFailed():
             return tier_commands.tier_failed(tier_map, command)
         case TierRecovering():

@@ -4,15 +4,16 @@
       ^--ChangeVoters back----+
 
 The last VoterReady ends the current Raft log, and the new voters start a new one (raft/groups.py).
-So does RecoverVoters, but by one node's word alone (decision 0027).
+So does RecoverVoters, but by one node's word alone, and Overrule, when two such words have met
+(decision 0027).
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from tiercluster.tiermap.commands import ChangeVoters, RecoverVoters, VoterReady
-from tiercluster.tiermap.limits import MAX_VOTERS, brief
+from tiercluster.tiermap.commands import ChangeVoters, Overrule, RecoverVoters, VoterReady
+from tiercluster.tiermap.limits import MAX_RIVAL_VERSION, MAX_VOTERS, brief
 from tiercluster.tiermap.types import LEAP, NO_CHANGE, Member, NodeState, TierMap, VoterChange
 
 from .node_commands import gone
@@ -91,20 +92,36 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
         return refused(f"{member.id} needs a Raft address")
     if tier_map.version != command.known:
         return stale(f"its map has version {tier_map.version}, not {command.known}")
-    version = tier_map.version + LEAP
-    members = tuple(_recovered(m, command, version) for m in tier_map.members)
-    after = _with_new_voters(replace(tier_map, members=members, recovered_in=version), version)
-    return done(after, told(after))
+    members = (replace(m, raft=command.raft if m is member else "") for m in tier_map.members)
+    alone = replace(tier_map, members=tuple(members))
+    why = brief(f"given up when {command.by} recovered the voters")
+    return _leap(alone, tier_map.version, command.id, command.survivors, why)
 
 
-def _recovered(member: Member, command: RecoverVoters, version: int) -> Member:
-    member = replace(member, raft=command.raft if member.id == command.node else "")
-    if member.id in command.survivors:
-        return member
+def overrule(tier_map: TierMap, command: Overrule) -> Verdict:
+    if not command.since or command.since != tier_map.recovered_in:
+        return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
+    if command.known > MAX_RIVAL_VERSION:
+        return refused(f"no leap goes past version {MAX_RIVAL_VERSION}")
+    why = "emptied, as two parts of the cluster have served without each other"
+    return _leap(tier_map, max(tier_map.version, command.known), command.id, (), why)
+
+
+def _leap(
+    tier_map: TierMap, past: int, recovery: str, survivors: tuple[str, ...], why: str
+) -> Verdict:
+    """Begin a new log, far above version ``past``, and give up all members but the survivors."""
+    version = past + LEAP
+    members = tuple(
+        m if m.id in survivors else _given_up(m, version, why) for m in tier_map.members
+    )
+    after = replace(tier_map, members=members, recovered_in=version, recovery=recovery)
+    return done(_with_new_voters(after, version), told(after))
+
+
+def _given_up(member: Member, version: int, why: str) -> Member:
     member = replace(member, apart_version=version)  # so that its cold tier is not kept
-    if member.state is not NodeState.UP:
-        return member
-    return gone(member, NodeState.DOWN, brief(f"given up when {command.by} recovered the voters"))
+    return gone(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
 
 
 def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:

@@ -38,6 +38,8 @@ def test_a_delta_that_does_not_fit_asks_for_a_snapshot() -> None:
     assert not feed.take(delta, 12)
     assert feed.take(update(map_of(version=11)), 11)
     assert not feed.take(delta, 12)
+    of_a_rival = diff(replace(map_of(version=11), digest="other"), map_of(version=12))
+    assert not feed.take(MapUpdate(11, encode_delta(of_a_rival)), 12)
     assert feed.version == 11
 
 

@@ -9,8 +9,8 @@ import pytest
 from tiercluster.cluster.wire import Status
 from tiercluster.node.control.actions import FollowFeed, FollowReplica, UseVoters
 from tiercluster.node.control.quorum import ALONE_S
-from tiercluster.node.messages import AdminAnswer, Overruled, Withhold
-from tiercluster.tiermap import RecoverVoters, apply
+from tiercluster.node.messages import AdminAnswer, Overruled, RivalMet, Withhold
+from tiercluster.tiermap import Overrule, RecoverVoters, apply
 from tiercluster.tiermap.raft import Applied
 
 from .coordinator_world import LOST, World, ask
@@ -58,3 +58,15 @@ def test_a_node_that_hears_of_a_recovery_serves_nothing_until_it_has_that_map() 
     world.tell(Applied(after))
     assert world.other_actions[1:] == [UseVoters(after), FollowReplica()]
     assert world.of(Withhold)[-1].ready
+
+
+def test_a_node_that_meets_a_rival_history_leaps_past_it_once_and_joins_again() -> None:
+    world = World("n2", "n3")
+    world.commit(recovery(world, "n1"))
+    before = world.state.map
+    for _ in range(2):
+        world.tell(RivalMet(before.recovered_in, before.version + 50))
+        world.run(2)
+    assert len(world.of(Overrule)) == 1
+    assert world.state.map.recovered_in > before.version + 50
+    assert [m.incarnation for m in world.state.map.serving] == ["t#2"]

@@ -9,8 +9,9 @@ import pytest
 from tests.unit.node.core_world import WITH_N2, CoreWorld
 from tiercluster.cluster.wire import Fields, Kind, Pong, Recovered, Reply, Request, Status
 from tiercluster.node.events import PeerReplied, Requested
-from tiercluster.node.messages import Overruled
+from tiercluster.node.messages import Overruled, RivalMet
 from tiercluster.tiermap import Member, NodeState
+from tiercluster.tiermap.types import LEAP
 
 N1, N2 = WITH_N2.members
 OURS = replace(WITH_N2, founded="n1#1")
@@ -27,8 +28,8 @@ class World(CoreWorld):
         self.told += (node,) * (kind is Kind.PEER_RECOVERED)
         return True
 
-    def pong(self, version: int, founded: str) -> None:
-        pong = Pong("n2", "x", int(self.now * 1000), version, "", 400, 0, founded)
+    def pong(self, version: int, founded: str, digest: str = OURS.digest) -> None:
+        pong = Pong("n2", "x", int(self.now * 1000), version, digest, 400, 0, founded)
         self.step(PeerReplied("n2", Reply(Kind.PEER_PING, 0, version, 0, Status.OK, pong)))
 
 
@@ -40,23 +41,38 @@ def test_an_answer_of_another_cluster_counts_for_nothing(founded: str, counts: b
     assert (world.core._lease.held_until > world.now) is counts
 
 
-def test_a_voter_tells_of_a_recovery_those_that_are_out_or_behind() -> None:
+@pytest.mark.parametrize("ahead", [-1, 0, 1])
+def test_a_voter_tells_of_a_recovery_those_that_are_out_or_have_another_map(ahead: int) -> None:
     world = World(RECOVERED)
+    world.pong(RECOVERED.version, "n1#1")
     assert set(world.told) == {"n3"}
-    world.pong(RECOVERED.version - 1, "n1#1")
+    world.pong(RECOVERED.version + ahead, "n1#1", "another")
     assert set(world.told) == {"n2", "n3"}
 
 
+AT = LEAP + 4
+
+
+@pytest.mark.parametrize("is_answer", [False, True])
 @pytest.mark.parametrize(
-    ("told", "is_news"),
+    ("told", "news"),
     [
-        (Recovered("b:1", "n1#1", 99), True),
-        (Recovered("b:1", "n1#1", OURS.version), False),
-        (Recovered("b:1", "z#1", 99), False),
-        (Recovered("no address", "n1#1", 99), False),
+        (Recovered("b:1", "n1#1", AT + LEAP, "a", AT + LEAP), [Overruled("b:1", AT + LEAP)]),
+        (Recovered("b:1", "z#1", AT + LEAP, "a", AT + LEAP), []),
+        (Recovered("no address", "n1#1", AT + LEAP, "a", AT + LEAP), []),
+        (Recovered("b:1", "n1#1", AT, "m", AT + 99), []),
+        (Recovered("b:1", "n1#1", 0, "", 7), []),
+        (Recovered("b:1", "n1#1", AT, "a", AT + 99), [RivalMet(AT, AT + 99)]),
+        (Recovered("b:1", "n1#1", AT + 9, "a", AT + 9), []),  # it has to leap first
+        (Recovered("b:1", "n1#1", 0, "", AT), [RivalMet(AT, AT)]),  # the lost voters went on
     ],
 )
-def test_control_hears_of_a_recovery_that_our_map_lacks(told: Recovered, is_news: bool) -> None:
-    world = World(OURS)
-    world.step(Requested(b"n2", Request(Kind.PEER_RECOVERED, 0, 0, 0, bytes(8), False, told)))
-    assert any(isinstance(report, Overruled) for report in world.reports) is is_news
+def test_control_hears_of_a_history_that_ours_gives_way_to_or_overrules(
+    told: Recovered, news: list[object], is_answer: bool
+) -> None:
+    world = World(replace(OURS, version=AT + 5, recovered_in=AT, recovery="m"))
+    if is_answer:
+        world.step(PeerReplied("n2", Reply(Kind.PEER_RECOVERED, 0, 0, 0, Status.OK, told)))
+    else:
+        world.step(Requested(b"n2", Request(Kind.PEER_RECOVERED, 0, 0, 0, bytes(8), False, told)))
+    assert [one for one in world.reports if isinstance(one, Overruled | RivalMet)] == news

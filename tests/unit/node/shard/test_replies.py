@@ -15,23 +15,24 @@ NEWEST = KEPT_CHANGES + 10
 
 
 @pytest.mark.parametrize(
-    ("asked", "bases"),
+    ("asked", "recovered_in", "bases"),
     [
-        (Subscribe(NEWEST - 3, replay=True), [NEWEST - 3, NEWEST - 2, NEWEST - 1, 0]),
-        (Subscribe(10, replay=True), [*range(10, 10 + REPLAYED_CHANGES), NEWEST - 1]),
-        (Subscribe(9, replay=True), [0]),
-        (Subscribe(0, replay=True), [0]),
-        (Subscribe(NEWEST, replay=True), [0]),
-        (Subscribe(NEWEST - 3), [0]),
+        (Subscribe(NEWEST - 3, replay=True), NEWEST, [NEWEST - 3, NEWEST - 2, NEWEST - 1, 0]),
+        (Subscribe(10, replay=True), 10, [*range(10, 10 + REPLAYED_CHANGES), NEWEST - 1]),
+        (Subscribe(10, replay=True), NEWEST, [0]),
+        (Subscribe(9, replay=True), 0, [0]),
+        (Subscribe(0, replay=True), 0, [0]),
+        (Subscribe(NEWEST, replay=True), 0, [0]),
+        (Subscribe(NEWEST - 3), 0, [0]),
     ],
 )
 def test_missed_changes_come_in_order_before_the_whole_map(
-    asked: Subscribe, bases: list[int]
+    asked: Subscribe, recovered_in: int, bases: list[int]
 ) -> None:
     view, outbox = MapView("n1", "boot"), []
     replies = Replies(view, outbox)
     for version in range(NEWEST):
-        view.advance(MapState(TierMap("c", version + 1)), 0.0)
+        view.advance(MapState(TierMap("c", version + 1, recovered_in=recovered_in)), 0.0)
         replies.push(0.0)
     request = Request(Kind.SUBSCRIBE, 1, 0, 0, bytes(8), False, asked)
     replies.subscribe(Origin(b"follower", 1, Kind.SUBSCRIBE), request, 0.0)

@@ -16,6 +16,7 @@ from tiercluster.tiermap import (
     Member,
     NodeState,
     OutcomeCode,
+    Overrule,
     RecoverVoters,
     ReportUnreachable,
     Tier,
@@ -24,6 +25,7 @@ from tiercluster.tiermap import (
     VoterReady,
     apply,
 )
+from tiercluster.tiermap.limits import MAX_RIVAL_VERSION
 from tiercluster.tiermap.types import LEAP
 
 UP, DOWN = NodeState.UP, NodeState.DOWN
@@ -179,7 +181,42 @@ def test_after_a_recovery_without_survivors_no_cold_tier_is_kept() -> None:
         (THREE, replace(RECOVER, raft="")),
         (THREE, replace(RECOVER, node="n9")),
         (ON_ETCD, replace(RECOVER, node="n1")),
+        (THREE, Overrule(id="o", by="n1", since=0, known=9)),
+        (apply(THREE, RECOVER), Overrule(id="o", by="n1", since=6 + LEAP, known=9)),
+        (
+            apply(THREE, RECOVER),
+            Overrule(id="o", by="n1", since=7 + LEAP, known=MAX_RIVAL_VERSION + 1),
+        ),
     ],
 )
 def test_a_recovery_that_does_not_fit_changes_nothing(before: MapState, command: Command) -> None:
     assert apply(before, command).map is before.map
+
+
+def recovered(node: str, known: int, decisions: int) -> MapState:
+    """Recovered from version ``known``, and so many decisions later."""
+    command = replace(RECOVER, id=node, node=node, known=known, survivors=(node,))
+    after = apply(MapState(replace(THREE.map, version=known)), command).map
+    return MapState(replace(after, version=after.version + decisions))
+
+
+@pytest.mark.parametrize("known", [6, 7, 8])
+@pytest.mark.parametrize("ours", [0, 5, 3 * LEAP])
+@pytest.mark.parametrize("theirs", [0, 5, 3 * LEAP])
+def test_of_two_recoveries_exactly_one_leaps_past_the_other_and_keeps_no_cache(
+    known: int, ours: int, theirs: int
+) -> None:
+    one, other = recovered("n1", 7, ours), recovered("n2", known, theirs)
+    winner, loser = (
+        (one, other) if one.map.history.must_overrule(other.map.history) else (other, one)
+    )
+    won, lost = winner.map.history, loser.map.history
+    assert (won.must_overrule(lost), lost.must_overrule(won)) == (True, False)
+    assert (won.gives_way_to(lost), lost.gives_way_to(won)) == (False, False)
+
+    after = apply(winner, Overrule(id="o", by="n1", since=won.recovered_in, known=lost.version)).map
+    assert (after.raft_voters, after.serving) == (winner.map.raft_voters, ())
+    assert after.ring_version == after.voters_since > max(won.version, lost.version)
+    for earlier in (won, lost, THREE.map.history):
+        assert earlier.gives_way_to(after.history)
+        assert not after.history.must_overrule(earlier)
