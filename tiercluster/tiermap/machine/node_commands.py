@@ -18,6 +18,7 @@ from tiercluster.tiermap.commands import (
 )
 from tiercluster.tiermap.limits import MAX_MEMBERS, brief
 from tiercluster.tiermap.types import (
+    NO_CHANGE,
     STOPPED,
     AdminState,
     Health,
@@ -212,7 +213,14 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
     if member.state is NodeState.UP and not command.force:
         return refused(f"{member.id} is UP: stop it first, or force the removal")
     reason = brief(f"removed by {command.by}" if command.by else "removed")
-    return done(with_member(tier_map, gone(member, NodeState.LEFT, reason)))
+    after = with_member(tier_map, gone(member, NodeState.LEFT, reason))
+    return done(replace(after, voter_change=NO_CHANGE) if _waits_in_vain(after) else after)
+
+
+def _waits_in_vain(tier_map: TierMap) -> bool:
+    """Whether the change of the voters needs the word of members that have LEFT."""
+    left = [m.id for m in tier_map.next_voters if m.state is NodeState.LEFT]
+    return tier_map.voter_change.learner in left or 2 * len(left) >= len(tier_map.next_voters)
 
 
 def take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:

@@ -1,7 +1,7 @@
 """The effects of the commands that change the voters.
 
     none --ChangeVoters--> waiting --VoterReady of a majority of the resulting voters--> changed
-      ^--ChangeVoters back----+
+      ^-----------------------+ ChangeVoters back, or RemoveNode of a member that it needs
 
 The last VoterReady ends the current Raft log, and the new voters start a new one (raft/groups.py).
 So does RecoverVoters, but by one node's word alone, and Overrule, when two such words have met

@@ -18,6 +18,7 @@ from tiercluster.tiermap import (
     OutcomeCode,
     Overrule,
     RecoverVoters,
+    RemoveNode,
     ReportUnreachable,
     Tier,
     TierMap,
@@ -115,6 +116,22 @@ def test_the_voters_change_when_a_majority_of_the_next_ones_can_vote_and_a_new_o
 def test_a_change_that_waits_is_called_off_by_its_opposite() -> None:
     after = reduce(apply, [ADD, replace(ADD, id="back", raft=""), ready("n4")], THREE)
     assert (after.map.voter_change, after.map.members) == (VoterChange(), THREE.map.members)
+
+
+@pytest.mark.parametrize(
+    ("change", "removed", "still_waits"),
+    [
+        (ADD, "n4", False),
+        (ADD, "n3", True),
+        (replace(ADD, node="n3", raft=""), "n3", True),
+        (replace(ADD, node="n3", raft=""), "n2", False),
+    ],
+)
+def test_a_change_is_called_off_when_a_node_that_it_needs_is_removed(
+    change: ChangeVoters, removed: str, still_waits: bool
+) -> None:
+    after = apply(apply(THREE, change), RemoveNode(id="r", by="op", node=removed, force=True))
+    assert bool(after.map.voter_change.since) is still_waits
 
 
 def test_nobody_gets_or_loses_a_vote_by_a_restart() -> None:
