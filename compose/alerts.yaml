@@ -32,7 +32,7 @@ groups:
           what_to_do: docs/operations.md#a-node-serves-no-keys
 
       - alert: TierclusterMembersDisagree
-        expr: max by (instance) (tiercluster_finding{kind="disagree"})
+        expr: max by (instance) (tiercluster_finding{kind=~"disagree|other_voters"})
         labels:
           severity: critical
         annotations:

@@ -68,7 +68,7 @@ def test_what_the_map_tells_of_copies_is_awaited(
 
 
 def test_a_voter_that_was_never_started_is_awaited(run: Run, cluster: FakeCluster) -> None:
-    cluster.said = {"n2": {"absent": ["n4"]}, "n3": {"version": 1, "absent": ["n2"]}}
+    cluster.state = replace(cluster.state, map=replace(cluster.map, first_voters=(("n4", "h:2"),)))
     assert "n4 has not joined yet" in run("status", *NOW).err
     assert "n4 has not joined yet\n" in run("status").out
 

@@ -66,7 +66,7 @@ class NodeStatus:
     hears_quorum: bool = False
     voting: bool = False
     note: str = ""  # why it does not vote
-    absent: tuple[str, ...] = ()  # the first voters that have never joined
+    other_voters: str = ""  # whom its replica counts, if that has long differed from its map
     digest_mismatches: int = 0  # how often another member's state differed
     failed_frames: int = 0  # committed commands that it could not apply
     # Its keys.

@@ -258,7 +258,7 @@ class LeaderKnown:
     member computed a different state from the same commands. ``latched``: this node's tiers that
     relapsed too often and are no longer probed. ``is_first_hand``: its own replica reports the
     quorum, not a member that it follows. ``failed_frames``: committed commands that
-    its replica could not apply."""
+    its replica could not apply. ``other_voters``: as in NodeStatus."""
 
     leader: str | None
     quorum: bool
@@ -268,6 +268,7 @@ class LeaderKnown:
     latched: tuple[Tier, ...] = ()
     is_first_hand: bool = False
     failed_frames: int = 0
+    other_voters: str = ""
 
 
 @dataclass(frozen=True, slots=True)

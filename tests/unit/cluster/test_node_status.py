@@ -14,7 +14,7 @@ from tiercluster.cluster.wire import Report
 
 def test_a_status_comes_back_as_it_was() -> None:
     tiers = (TierReport("hot"), TierReport("cold", 5, breaker="open", reads_p95_s=0.5))
-    status = NodeStatus("n1", leader="n2", absent=("n3",), tiers=tiers, counters={"misses": 2})
+    status = NodeStatus("n1", leader="n2", other_voters="n3", tiers=tiers, counters={"misses": 2})
     assert decode_status(encode_status(status)) == status
 
 
@@ -31,7 +31,7 @@ def test_a_status_that_says_nothing_claims_nothing() -> None:
         {"version": "7"},
         {"leader": 3},
         {"id": None},
-        {"absent": "n3"},
+        {"tiers": "hot"},
         {"counters": {"misses": 1.5}},
         {"tiers": [7]},
         {"tiers": [{"bytes": b"7"}]},

@@ -280,6 +280,7 @@ class Coordinator:
         self._tell_shard()
         if now < self._rests_until and self._peers.is_at_ease:
             return self._take_actions()
+        self._consensus.compare_voters(self._state.map, now)
         jitter = self._jitter()
         map_, takes_part = self._state.map, self._lifecycle.takes_part
         self._find_slow(now)

@@ -16,6 +16,8 @@ BARRIER_AGAIN_S = 5.0
 LEFT_BEHIND_S = 0.5  # an election is faster, and delivers the missing entries
 ALONE_S = 5.0  # without a quorum; the voters may have changed while this one was away
 
+MEND_S = 10.0  # for a replica that counts other voters than the map to be replaced
+
 
 class QuorumStatus:
     """``join``: the address through which a follower joins, empty for a voter. ``seed``: a member's
@@ -39,6 +41,8 @@ class QuorumStatus:
         self.overruled_in = 0  # the version of a recovery that we lack
         self._obeyed_at = -math.inf
         self._rival: RivalMet | None = None
+        self._differs_since: float | None = None
+        self._other_voters = ""
 
     def handle(self, event: ControlEvent, state: MapState, now: float) -> list[Action]:
         """The actions that follow from an event of the consensus."""
@@ -82,6 +86,17 @@ class QuorumStatus:
             return []
         since, known = self._rival.since, min(self._rival.version, MAX_COUNT)
         return [Desire("rival", since, Overrule(id="", by=node, since=since, known=known))]
+
+    def compare_voters(self, tier_map: TierMap, now: float) -> None:
+        """Note for `known` if the replica counts other voters than the map, and that lasts."""
+        counted, voters = self.counted or Counted(), tuple(dict(tier_map.raft_voters))
+        fits = (counted.group, counted.voters) == (tier_map.voters_since, voters)
+        if fits or not (self.is_voter and voters and counted.voters):
+            self._differs_since, self._other_voters = None, ""
+        elif self._differs_since is None:
+            self._differs_since = now
+        elif now - self._differs_since > MEND_S:
+            self._other_voters = f"{', '.join(counted.voters)} (since version {counted.group})"
 
     def stands(self, leader_status: LeaderStatus, now: float) -> None:
         """A status from the replica has a term, one from the feed has none. The feed may still
@@ -231,4 +246,5 @@ class QuorumStatus:
             mismatches,
             is_first_hand=quorum and is_voting and self._leader_status.term > 0,
             failed_frames=self.counted.failed_frames if self.counted else 0,
+            other_voters=self._other_voters,
         )

@@ -44,6 +44,7 @@ class Kind(StrEnum):
 
     NO_QUORUM = auto()
     DISAGREE = auto()
+    OTHER_VOTERS = auto()
     NODE_DOWN = auto()
     SILENT = auto()
     NO_VOTE = auto()
@@ -102,6 +103,7 @@ RULES: Mapping[Kind, Rule] = {
     Kind.NO_QUORUM: Rule(Level.CRITICAL, "quorum", Runbook.NO_QUORUM),
     # It is counted until the node restarts, so waiting would forbid the restart that ends it.
     Kind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
+    Kind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}", Runbook.DIGESTS),
     Kind.NODE_DOWN: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
     Kind.SILENT: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
     Kind.NO_VOTE: Rule(Level.FAILURE, "vote of {}", Runbook.VOTER),
@@ -160,7 +162,7 @@ class Finding:
 
 def findings(view: View) -> list[Finding]:
     """All that keeps the cluster from being entirely well, the worst first."""
-    found = [*_of_cluster(view), *_of_votes(view), *_of_digests(view)]
+    found = [*_of_cluster(view), *_of_votes(view), *_of_replicas(view), *_of_digests(view)]
     for member in view.map.present:
         found += _of_member(view, member)
     for node, status in view.statuses.items():
@@ -229,6 +231,21 @@ def _of_votes(view: View) -> Iterator[Finding]:
         elif member.votes:
             advice = "fix that: until then the cluster is one vote short"
             yield Finding(Kind.NO_VOTE, node, f"{node} does not vote: {status.note}", advice)
+
+
+def _of_replicas(view: View) -> Iterator[Finding]:
+    """The map and Raft must agree on who votes, and where."""
+    for node, status in view.statuses.items():
+        if status.other_voters:
+            text = f"the Raft log of {node} has other voters than its map: {status.other_voters}"
+            advice = f"stop {node}, remove its DATA/raft*, and start it again with --join"
+            yield Finding(Kind.OTHER_VOTERS, node, text, advice)
+    for member in view.map.voters:
+        said = view.statuses.get(member.id, NodeStatus())
+        if said.raft and said.incarnation == member.process and said.raft != member.raft:
+            text = f"{member.id} votes at {said.raft}, but the map says {member.raft}"
+            advice = f"restart {member.id}: it tells its address when it joins"
+            yield Finding(Kind.OTHER_VOTERS, member.id, text, advice)
 
 
 def _of_digests(view: View) -> Iterator[Finding]:

@@ -30,7 +30,7 @@ def node_status(
         hears_quorum=consensus.quorum,
         voting=consensus.voting,
         note=consensus.note,
-        absent=_absent(settings, tier_map),
+        other_voters=consensus.other_voters,
         digest_mismatches=consensus.digest_mismatches,
         failed_frames=consensus.failed_frames,
         serving=serving.serving,
@@ -42,13 +42,6 @@ def node_status(
         on_quorum_loss=settings.on_quorum_loss,
         write_ack=settings.write_ack,
     )
-
-
-def _absent(settings: NodeSettings, tier_map: TierMap) -> tuple[str, ...]:
-    """The initially configured voters that have never joined."""
-    if not tier_map.members or tier_map.voters_since:
-        return ()
-    return tuple(node for node, _ in settings.peers if tier_map.member(node) is None)
 
 
 def _tiers(stats: ShardStats, latched: tuple[Tier, ...]) -> tuple[TierReport, ...]:

@@ -43,10 +43,8 @@ class View:
 
     @property
     def absent(self) -> list[str]:
-        """The initial voters that never joined, according to the nodes with the newest map."""
-        newest = max((status.version for status in self.statuses.values()), default=0)
-        knowing = (status for status in self.statuses.values() if status.version == newest)
-        return sorted({node for status in knowing for node in status.absent})
+        """The first voters that have never joined."""
+        return [node for node, _ in self.map.raft_voters if self.map.member(node) is None]
 
     def tier(self, node: str, tier: Tier) -> TierReport:
         """What the node says about this tier; all zeros if it did not answer."""

@@ -28,12 +28,14 @@ class LeaderStatus:
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """Counters since the start of the process, sent when they have changed."""
+    """Counters since the start of the process, and whose votes count; sent when they change."""
 
     denied: int = 0  # connections with an unknown key
     refused: int = 0  # messages that were invalid, or not for this member
     digest_mismatches: int = 0  # states of other members that differ after the same entry
     failed_frames: int = 0  # entries that raised, and so had no effect
+    group: int = 0
+    voters: tuple[str, ...] = ()  # sorted
 
     def __add__(self, other: Counted) -> Counted:
         return Counted(
@@ -41,6 +43,8 @@ class Counted:
             self.refused + other.refused,
             self.digest_mismatches + other.digest_mismatches,
             self.failed_frames + other.failed_frames,
+            other.group,
+            other.voters,
         )
 
 

@@ -336,6 +336,8 @@ class Replica(Generic[S]):
             member.links.refused,
             consensus.digests.mismatches,
             consensus.failed_frames,
+            self._settings.group,
+            tuple(sorted((self._settings.node_id, *dict(self._settings.peers)))),
         )
 
     def _publish_counted(self, counted: Counted) -> None:

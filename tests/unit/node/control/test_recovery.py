@@ -8,10 +8,11 @@ import pytest
 
 from tiercluster.cluster.wire import Status
 from tiercluster.node.control.actions import FollowFeed, FollowReplica, UseVoters
-from tiercluster.node.control.quorum import ALONE_S
-from tiercluster.node.messages import AdminAnswer, Overruled, RivalMet, Withhold
+from tiercluster.node.control.coordinator import REST_S
+from tiercluster.node.control.quorum import ALONE_S, MEND_S
+from tiercluster.node.messages import AdminAnswer, LeaderKnown, Overruled, RivalMet, Withhold
 from tiercluster.tiermap import Overrule, RecoverVoters, apply
-from tiercluster.tiermap.raft import Applied
+from tiercluster.tiermap.raft import Applied, Counted
 
 from .coordinator_world import LOST, World, ask
 
@@ -70,3 +71,20 @@ def test_a_node_that_meets_a_rival_history_leaps_past_it_once_and_joins_again() 
     assert len(world.of(Overrule)) == 1
     assert world.state.map.recovered_in > before.version + 50
     assert [m.incarnation for m in world.state.map.serving] == ["t#2"]
+
+
+@pytest.mark.parametrize(("behind", "voters"), [(0, ("n1", "n2")), (1, ("n1",))])
+def test_a_replica_that_goes_on_counting_other_voters_than_the_map_is_reported(
+    behind: int, voters: tuple[str, ...]
+) -> None:
+    world = World("n2", "n3")
+    world.commit(recovery(world, "n1"))
+    group = world.state.map.voters_since
+    world.tell(Counted(group=group - behind, voters=voters))
+    world.run(MEND_S - 0.5)
+    assert not world.of(LeaderKnown)[-1].other_voters
+    world.run(1 + REST_S)
+    assert world.of(LeaderKnown)[-1].other_voters.startswith(", ".join(voters))
+    world.tell(Counted(group=group, voters=("n1",)))
+    world.run(REST_S + 0.5)
+    assert not world.of(LeaderKnown)[-1].other_voters

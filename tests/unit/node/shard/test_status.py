@@ -12,7 +12,6 @@ from tiercluster.node.health.findings import WHEN_ALONE
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats, TierStats
 from tiercluster.node.shard.status import StatusReports
-from tiercluster.tiermap import MapState, Member, NodeState, TierMap
 
 STATS = ShardStats((TierStats(0, 0, 0, 0, 0),) * 3, (), ("closed",) * 3)
 SERVING = ServingChanged(True, "", 0)
@@ -28,22 +27,6 @@ def test_a_node_tells_what_it_does_without_a_quorum_and_when_it_answers_a_write(
     said = decode_status(report)
     assert (said.on_quorum_loss, said.write_ack) == (on_quorum_loss, write_ack)
     assert on_quorum_loss in WHEN_ALONE, "status can say what it means"
-
-
-def test_a_node_names_the_first_voters_that_have_never_joined() -> None:
-    config = replace(settings(), id="n1", peers=(("n2", "h:2"), ("n3", "h:3")))
-    view = MapView(config.id, "t")
-    reports = StatusReports(config, "t", view, 0.0)
-
-    def absent() -> list[str]:
-        return list(decode_status(reports.report(STATS, SERVING, 1.0)).absent)
-
-    assert absent() == []  # nothing is known yet
-    members = (Member("n1", "h:1"), Member("n2", "h:2", state=NodeState.LEFT))
-    view.advance(MapState(TierMap(version=3, members=members)), 1.0)
-    assert absent() == ["n3"]
-    view.advance(MapState(TierMap(version=9, members=members, voters_since=8)), 1.0)
-    assert absent() == []  # others vote since then
 
 
 @pytest.mark.parametrize("is_first_hand", [True, False])

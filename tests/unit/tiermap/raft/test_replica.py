@@ -236,7 +236,7 @@ def test_an_entry_that_cannot_be_applied_is_counted_and_the_next_one_is(make: Ma
     ear.wait(lambda: ear.has(Counted, failed_frames=1))
 
     assert ear.state == ("a", "b")
-    assert ear.has(Counted, failed_frames=0)
+    assert ear.has(Counted, failed_frames=0, voters=("n1",))
 
 
 def test_pickle_bombs_and_garbage_on_the_raft_port_do_nothing(
