@@ -1,4 +1,4 @@
-"""Every command about tiers and nodes, from every starting state: exit 0 only if it is done."""
+"""Every command about tiers, nodes and votes, from every state: exit 0 only if it is done."""
 
 from __future__ import annotations
 
@@ -65,8 +65,9 @@ CODES = {
 }
 
 
-def begin(cluster: FakeCluster, state: str) -> None:
-    cluster.apply(ChangeVoters(id="no vote", by="op", node="n2", raft=""))
+def begin(cluster: FakeCluster, state: str, has_vote: bool = False) -> None:
+    if not has_vote:
+        cluster.apply(ChangeVoters(id="no vote", by="op", node="n2", raft=""))
     if state.startswith("broken"):
         cluster.broken.add(REF)
     removal = RemoveNode(id="remove", by="op", node="n2")
@@ -168,6 +169,41 @@ def test_a_command_exits_0_only_if_it_is_done(
 def test_the_table_has_a_step_for_every_wish_and_standing() -> None:
     assert set(goals.TABLE) == set(goals.Standing)
     assert {len(row) for row in goals.TABLE.values()} == {len(goals.Wish)}
+    assert set(goals.VOTE_TABLE) == set(goals.Vote)
+    assert {len(row) for row in goals.VOTE_TABLE.values()} == {len(goals.VoteWish)}
+
+
+VOTE_COMMANDS = ("add n2", "remove n2", "replace n1 n2", "replace n2 n3", "recover n2 --force")
+# The exit codes in that order, whether n2 has a vote or not.
+VOTE_CODES = {
+    "up": "00006",
+    "unable to vote": "50506",
+    "silent": "10101",
+    "stopped": "10101",
+    "removed": "10101",
+    "without a quorum": "33335",
+}
+
+
+@pytest.mark.parametrize("command", VOTE_COMMANDS)
+@pytest.mark.parametrize("has_vote", [False, True])
+@pytest.mark.parametrize("state", VOTE_CODES)
+def test_a_command_about_votes_exits_0_only_if_it_is_done(
+    run: Run, cluster: FakeCluster, state: str, has_vote: bool, command: str
+) -> None:
+    begin(cluster, state, has_vote)
+    if state == "unable to vote":
+        cluster.said = {"n2": {"voting": False}}
+    if "recover" in command:  # it needs no quorum; but the fake nodes never say that they have one
+        cluster.trouble_of_proposals = None
+    verb, *nodes = command.split()
+    ran = run("voter", verb, *nodes, "--timeout", "0")
+    voters, unable = {m.id for m in cluster.map.voters}, cluster.silent | set(cluster.said)
+    has_got = verb == "remove" or nodes[verb == "replace"] in voters - unable
+    has_lost = verb in ("add", "recover") or nodes[0] not in voters
+    assert ran.code or (has_got and has_lost), ran.out
+    assert ran.code == int(VOTE_CODES[state][VOTE_COMMANDS.index(command)]), ran.err
+    assert not cluster.map.voter_change.since
 
 
 def test_a_map_from_before_the_decision_does_not_count(

@@ -8,7 +8,7 @@ from tiercluster.cluster.errors import NoQuorum
 from tiercluster.tiermap import ChangeVoters, Command, apply
 
 from .conftest import Run
-from .fakes import NODES, FakeCluster, stopped
+from .fakes import NODES, FakeCluster, joined, stopped
 
 
 def test_a_vote_is_taken_and_given_again(run: Run, cluster: FakeCluster) -> None:
@@ -108,6 +108,38 @@ def test_a_node_that_cannot_vote_is_not_made_a_voter(
     assert [m.id for m in cluster.map.next_voters] == ["n1", "n2"]
 
 
+def test_a_replacement_that_ends_halfway_says_so_and_can_be_repeated(
+    run: Run, cluster: FakeCluster
+) -> None:
+    """A dead voter goes first, which needs no more of the others than the quorum did before."""
+    cluster.apply(joined("n4"))
+    run("voter", "remove", "n4")
+    cluster.apply(stopped("n3"))
+    cluster.said["n4"] = {"voting": False}
+    ran = run("voter", "replace", "n3", "n4", "--timeout", "0")
+    assert ran.code == 5
+    assert "n3 has lost its vote, and the voters are n1, n2" in ran.err
+    cluster.said.clear()
+    assert run("voter", "replace", "n3", "n4", "--json").json["voters"] == ["n1", "n2", "n4"]
+
+
+def test_a_replacement_is_not_done_if_the_new_voter_has_fallen_silent_meanwhile(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.apply(joined("n4"))
+    run("voter", "remove", "n4")
+    applies = cluster.apply
+
+    def apply_and_lose_n4(command: Command) -> None:
+        if isinstance(command, ChangeVoters) and command.node == "n3":
+            cluster.silent.add("n4")
+        applies(command)
+
+    monkeypatch.setattr(cluster, "apply", apply_and_lose_n4)
+    ran = run("voter", "replace", "n3", "n4", "--timeout", "0")
+    assert (ran.code, "n4 does not answer" in ran.err) == (5, True)
+
+
 def test_no_vote_is_taken_while_too_few_of_the_others_can_vote(
     run: Run, cluster: FakeCluster
 ) -> None:
@@ -161,7 +193,7 @@ def test_a_recovery_warns_and_happens_only_by_force(run: Run, lost: FakeCluster)
 def test_a_recovery_is_not_done_before_a_node_serves(run: Run, lost: FakeCluster) -> None:
     ran = run("voter", "recover", "n1", "--force", "--forget", "--timeout", "0")
     assert (ran.code, lost.map.serving) == (5, ())
-    assert "no member has joined again" in ran.err
+    assert "n1 is DOWN" in ran.err
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,8 @@
-"""What must hold before a command about tiers or nodes exits 0. Pure.
+"""What must hold before a command about tiers, nodes or voters exits 0. Pure.
 
 A decision only says that the map took the command, or had no need to. So the command then looks at
 the cluster, and TABLE says what follows from how it finds each of its tiers (decision 0028).
+VOTE_TABLE does the same for votes.
 """
 
 from __future__ import annotations
@@ -185,3 +186,90 @@ def _earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:
         if other is not member and not member.is_going and record.state is TierState.DRAINING
         if other.is_going or record.since_version < began
     ]
+
+
+# --- votes --------------------------------------------------------------------------------------
+
+
+class VoteWish(IntEnum):
+    """The columns of VOTE_TABLE. `voter replace` has two wishes."""
+
+    GIVE = 0
+    TAKE = 1
+    RECOVER = 2
+
+
+class Vote(Enum):
+    """How a node's vote is found, by the map and by its own word."""
+
+    VOTES = auto()
+    UNCONFIRMED = auto()  # a voter in the map; it does not say that it votes with a majority
+    TO_GET = auto()
+    TO_LOSE = auto()
+    NONE = auto()
+
+
+# The probe is a decision of the resulting voters.
+VOTE_TABLE: Mapping[Vote, tuple[Step, Step, Step]] = {
+    # give, take, recover
+    Vote.VOTES: (PROBE, FAIL, PROBE),
+    Vote.UNCONFIRMED: (WAIT, FAIL, WAIT),
+    Vote.TO_GET: (WAIT, FAIL, FAIL),
+    Vote.TO_LOSE: (FAIL, WAIT, FAIL),
+    Vote.NONE: (FAIL, PROBE, FAIL),
+}
+
+
+def judge_votes(wishes: Mapping[str, VoteWish], version: int, view: View) -> Verdict:
+    """``wishes``: by node. ``version``: of the map in which the last of them was decided."""
+    if view.map.version < version:
+        return Verdict(WAIT, (f"the member that answers has no map of version {version} yet",))
+    votes = {node: _vote(view, node) for node in wishes}
+    steps = {node: VOTE_TABLE[votes[node][0]][wish] for node, wish in wishes.items()}
+    step = max(steps.values())
+    if step >= WAIT:
+        return Verdict(step, tuple(votes[node][1] for node in wishes if steps[node] is step))
+    if VoteWish.RECOVER in wishes.values() and (idle := _not_serving(view, version)):
+        return Verdict(WAIT, (idle,))
+    return Verdict(step)
+
+
+def _vote(view: View, node: str) -> tuple[Vote, str]:
+    """The standing, and a sentence that says it."""
+    tier_map, member = view.map, view.map.member(node)
+    if tier_map.voter_change.node == node:
+        late = [m.id for m in tier_map.next_voters if not tier_map.is_ready_to_vote(m)]
+        late = [node] if node in late else late  # the others wait for a learner
+        why = "; ".join(_not_voting(view, one, 0) or f"{one} is not ready" for one in late)
+        return Vote.TO_GET if tier_map.voter_change.raft else Vote.TO_LOSE, why or "undecided"
+    if member is None or not member.votes:
+        return Vote.NONE, f"{node} has no vote"
+    why = _not_voting(view, node, tier_map.voters_since)
+    return (Vote.UNCONFIRMED, why) if why else (Vote.VOTES, f"{node} votes")
+
+
+def _not_voting(view: View, node: str, version: int) -> str:
+    """Why the member does not vote, with a map of at least this version; empty if it does."""
+    said, member = view.statuses.get(node), view.map.member(node)
+    if member is not None and member.state is not NodeState.UP:
+        return f"{node} is {member.state}"
+    if said is None:
+        return f"{node} does not answer"
+    if not said.voting:
+        return f"{node} does not vote: {said.note}"
+    if not said.quorum or said.version < version:
+        return f"{node} does not hear the leader"
+    return ""
+
+
+def _not_serving(view: View, version: int) -> str:
+    """What is lacking until the members that are UP serve under the map of this version."""
+    for member in view.map.members:
+        told = view.statuses.get(member.id)
+        if member.state is not NodeState.UP:
+            continue
+        if told is None or told.version < version:
+            return f"{member.id} does not have the new map"
+        if member.serves and not (told.serving and told.hears_quorum):
+            return f"{member.id} does not serve with a quorum: {told.serving_reason}"
+    return ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 
 import click
 
@@ -13,19 +13,21 @@ from tiercluster.tiermap import (
     MAX_VOTERS,
     Barrier,
     ChangeVoters,
-    Member,
     NodeState,
     RecoverVoters,
     TierMap,
 )
 
 from . import proposals
-from .admin_connection import ask_all, open_admin, up_members
+from .admin_connection import ask_all, look_through, open_admin, up_members
 from .exit_codes import Code, Stop
+from .goals import Step, VoteWish, judge_votes
 from .options import DEFAULT_WAIT_S, json_flag, reach_cluster
 from .parameters import Seconds
 from .rendering import print_json
 from .session import AdminLike, session_of
+
+Wishes = Mapping[str, VoteWish]
 
 AGAIN_S = 0.2
 ANSWER_S = 5.0
@@ -148,12 +150,7 @@ def recover(
         if not force:
             raise Stop(Code.REFUSED, "nothing was changed: add --force to do it")
         version = proposals.propose(admin, command, id_).version
-        until = time.monotonic() + timeout
-
-        def lack() -> str:
-            return _not_voting(admin, id_) or _undecided(admin) or _not_serving(admin, version)
-
-        if why := _wait(lack, until):
+        if why := _achieve(admin, {id_: VoteWish.RECOVER}, version, timeout):
             raise Stop(Code.TIMED_OUT, why)
         _tell(admin.hello(), as_json)
 
@@ -185,19 +182,6 @@ def _warning(tier_map: TierMap, command: RecoverVoters) -> str:
     )
 
 
-def _not_serving(admin: AdminLike, version: int) -> str:
-    """What is lacking until the members that are UP serve under the map of this version."""
-    members = up_members(admin.hello())
-    said = ask_all(admin, members)
-    for member in members:
-        told = said.get(member.id)
-        if told is None or told.version < version:
-            return f"{member.id} does not have the new map"
-        if member.serves and not (told.serving and told.hears_quorum):
-            return f"{member.id} does not serve with a quorum: {told.serving_reason}"
-    return "" if members else "no member has joined again"
-
-
 def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
     """Move a vote. Changes nothing unless ``new`` answers; safe to repeat if interrupted. A voter
     that is out goes first: until then it would count against every majority."""
@@ -206,8 +190,14 @@ def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
     changes = [(new, _raft_of(admin, tier_map, new, timeout)), (old, "")]
     if old == new or is_out or len(tier_map.voters) == MAX_VOTERS:
         changes.reverse()
-    for node, raft in changes:
-        _change(admin, node, raft, timeout)
+    wishes = _change(admin, *changes[0], timeout)
+    try:
+        _change(admin, *changes[1], timeout, also=wishes)
+    except Stop as error:
+        half = f"{new} has got a vote" if changes[0][1] else f"{old} has lost its vote"
+        voters = ", ".join(m.id for m in admin.hello().voters)
+        rest = f"{half}, and the voters are {voters}: `tiercluster voter replace` does the rest"
+        raise Stop(error.code, f"{error.message}; {rest}") from error
 
 
 def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> str:
@@ -225,19 +215,21 @@ def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> 
     raise Stop(Code.FAILED, text)
 
 
-def _change(admin: AdminLike, node: str, raft: str, timeout: float) -> None:
-    """Returns once the map shows the change, the new voters have decided something, and a new one
-    among them votes. A change that they are not ready for in time is called off."""
-    until = time.monotonic() + timeout
+def _change(
+    admin: AdminLike, node: str, raft: str, timeout: float, also: Wishes | None = None
+) -> Wishes:
+    """Returns its wish once `goals` finds that fulfilled, and ``also`` still so. A change that the
+    resulting voters are not ready for in time is called off."""
+    wishes = {**(also or {}), node: VoteWish.GIVE if raft else VoteWish.TAKE}
     before = proposals.find_member(admin.hello(), node).raft
-    asked = _ask(admin, node, raft)
-    if why := _wait(lambda: _unready(admin, node, asked.version), until):
+    version = _ask(admin, node, raft).version
+    if not (why := _achieve(admin, wishes, version, timeout)):
+        return wishes
+    tier_map = admin.hello()
+    if tier_map.version < version or tier_map.voter_change.node == node:
         _ask(admin, node, before)
-        raise Stop(Code.TIMED_OUT, f"the change is called off after {timeout:g} s: {why}")
-    if proposals.find_member(admin.hello(), node).votes != bool(raft):
-        raise Stop(Code.FAILED, f"{node}: somebody has asked for another change meanwhile")
-    if why := _wait(lambda: _undecided(admin) or _not_voting(admin, node), until):
-        raise Stop(Code.TIMED_OUT, why)
+        why = f"the change is called off after {timeout:g} s: {why}"
+    raise Stop(Code.TIMED_OUT, why)
 
 
 def _ask(admin: AdminLike, node: str, raft: str) -> Decided:
@@ -248,11 +240,15 @@ def _ask(admin: AdminLike, node: str, raft: str) -> Decided:
         raise Stop(Code.UNREACHABLE, f"{error}: {_missing(admin)}") from error
 
 
-def _wait(lack: Callable[[], str], until: float) -> str:
-    """Wait until nothing is lacking, or the time is up; returns what still is."""
+def _achieve(admin: AdminLike, wishes: Wishes, version: int, timeout: float) -> str:
+    """Wait until the wishes are fulfilled, or the time is up; returns what is still lacking."""
+    until = time.monotonic() + timeout
     while True:
         try:
-            why = lack()
+            verdict = judge_votes(wishes, version, look_through(admin))
+            why = _undecided(admin) if verdict.step is Step.PROBE else "; ".join(verdict.reasons)
+            if verdict.step is Step.FAIL:
+                raise Stop(Code.FAILED, f"somebody has made another change meanwhile: {why}")
         except (Unavailable, DeadlineExceeded) as error:
             why = str(error)
         if not why or time.monotonic() >= until:
@@ -260,41 +256,11 @@ def _wait(lack: Callable[[], str], until: float) -> str:
         time.sleep(AGAIN_S)
 
 
-def _unready(admin: AdminLike, node: str, version: int) -> str:
-    """What the change that was decided in this version waits for."""
-    tier_map = admin.hello()
-    if tier_map.version < version:
-        return f"no member that answers has map version {version}"
-    if tier_map.voter_change.node != node:
-        return ""
-    late = [m for m in tier_map.next_voters if not tier_map.is_ready_to_vote(m)]
-    late = [m for m in late if m.id == node] or late  # the others wait for a learner
-    return "; ".join(_why_not(admin, m, 0) or f"{m.id} is not ready" for m in late) or "undecided"
-
-
 def _undecided(admin: AdminLike) -> str:
     try:
         admin.propose(Barrier(**proposals.envelope()))  # type: ignore[arg-type]
     except NoQuorum:
         return f"the voters were changed and have not agreed yet: {_missing(admin)}"
-    return ""
-
-
-def _not_voting(admin: AdminLike, node: str) -> str:
-    tier_map = admin.hello()
-    member = proposals.find_member(tier_map, node)
-    return _why_not(admin, member, tier_map.voters_since) if member.votes else ""
-
-
-def _why_not(admin: AdminLike, member: Member, version: int) -> str:
-    """Why the member does not vote, with a map of at least this version; empty if it does."""
-    said = admin.status_of(member.address)
-    if said is None:
-        return f"{member.id} does not answer"
-    if not said.voting:
-        return f"{member.id} does not vote: {said.note}"
-    if not said.quorum or said.version < version:
-        return f"{member.id} does not hear the leader"
     return ""
 
 
