@@ -272,4 +272,4 @@ def _not_serving(view: View, version: int) -> str:
             return f"{member.id} does not have the new map"
         if member.serves and not (told.serving and told.hears_quorum):
             return f"{member.id} does not serve with a quorum: {told.serving_reason}"
-    return ""
+    return "" if view.map.serving else "no member serves: if one is drained, `node restore` it"
