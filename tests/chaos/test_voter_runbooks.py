@@ -13,6 +13,7 @@ from tests.harness.cluster import CliResult, ClusterUnderTest, wait_until, with_
 from tests.harness.etcd import ClusterOnEtcd, needs_etcd
 from tests.harness.lab.preload import Call, SickDisk
 from tests.harness.ports import is_free
+from tests.harness.process import NodeProcess
 
 pytestmark = pytest.mark.slow
 KEYS = [f"k{i}" for i in range(60)]
@@ -266,3 +267,23 @@ def test_a_voter_returns_to_others_that_have_begun_anew(cluster: ClusterUnderTes
         shutil.rmtree(path)
     cluster.restart("n3")
     survives_the_loss_of(cluster, "n1")
+
+
+def test_lost_voters_return_after_others_have_taken_their_ids(cluster: ClusterUnderTest) -> None:
+    lost = {node: cluster.command(node) for node in ("n2", "n3")}
+    cluster.kill(*lost)
+    recover(cluster, "n1")
+    for node, command in lost.items():
+        old = cluster.data(node).rename(cluster.directory / f"old-{node}")
+        command[command.index("--data") + 1] = str(old)
+        cluster.move(node)
+        cluster.restart(node)
+    order(cluster, "status --wait")
+    write(cluster, "new")
+    for node, command in lost.items():
+        log = cluster.directory / f"log-of-old-{node}"
+        cluster.processes[f"old-{node}"] = NodeProcess(command, log, cluster.environment(node))
+    for node in lost:
+        assert cluster.processes[f"old-{node}"].wait() == 1
+        assert f"another {node} runs at" in cluster.log(f"old-{node}")
+    assert read(cluster) == dict.fromkeys(KEYS, "new")

@@ -300,6 +300,7 @@ class Coordinator:
             desires += self._rebalance.going_desires(map_, self.is_stopping)
             desires += self._next_voters.desires(map_, self._consensus.is_voting)
         desires += self._consensus.desires(self._settings.id, map_)
+        self._lifecycle.is_given_up |= bool(self._consensus.overruled_in)
         own_desires, actions = self._lifecycle.desires(self._state, is_caught_up, now, wall)
         desires += own_desires
         self._actions += actions

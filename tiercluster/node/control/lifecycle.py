@@ -15,7 +15,7 @@ from collections.abc import Container
 
 from tiercluster.node.messages import ColdReady, HandOver, PeerHeard, StopServing
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import AdminState, MapState, Tier, TierMap, TierRef
+from tiercluster.tiermap import AdminState, MapState, NodeState, Tier, TierMap, TierRef
 
 from .actions import Action, BecomeReady, Finish, TellShard, decided
 from .membership import JoinStage, Membership, hold_down_s
@@ -36,6 +36,10 @@ NO_DISK = (
     "{disk} is drained, so this node may have the only copies: `tiercluster tier restore {disk}`, "
     "or a second signal ends it now and loses them"
 )
+REPLACED = (
+    "{node} was given up when the voters were recovered, and another {node} runs at {address} now: "
+    "remove {data}/raft* and start this node with --join, under another --id"
+)
 SUPERSEDED = (
     "{voters} have begun another cluster of this name, without this node's history. If that was "
     "meant: remove {data}/raft* and start this node again, and it joins them"
@@ -43,7 +47,8 @@ SUPERSEDED = (
 
 
 class Lifecycle:
-    """``counters`` gets the shard's failures."""
+    """``counters`` gets the shard's failures. ``is_given_up``: by a recovery of the voters, since
+    this process last joined."""
 
     def __init__(
         self, settings: NodeSettings, membership: Membership, counters: Counter[str], now: float
@@ -54,7 +59,7 @@ class Lifecycle:
         self.cold: ColdReady | None = None
         self._started_at = self._behind_at = now
         self._joined_at: float | None = None
-        self.is_ready = self._is_held_down = False
+        self.is_ready = self._is_held_down = self.is_given_up = False
         self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
         self._lacking: dict[str, tuple[int, int]] = {}  # by member: a map, and its fewest slots
         self._tell_at = 0.0
@@ -84,6 +89,8 @@ class Lifecycle:
             self._behind_at = now
         elif self._membership.stage is JoinStage.REMOVED and not self._refusal:
             actions += self._removed(state.map, now)
+        elif self.is_given_up and self._membership.stage is JoinStage.OUTSIDE:
+            actions += self._end_if_replaced(state.map, now)
         if self._leave_by is not None:
             desire = self._membership.leave_desire()
         elif is_caught_up and self._may_join(now):
@@ -108,6 +115,7 @@ class Lifecycle:
     def stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
         stage = self._membership.stage
         self._joined_at = now if stage is JoinStage.JOINED else None
+        self.is_given_up &= stage is not JoinStage.JOINED
         level = "info" if stage is JoinStage.JOINED else "warning"
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
@@ -128,9 +136,19 @@ class Lifecycle:
 
     def superseded(self, voters: str, now: float) -> list[Action]:
         """Our cluster is no more. Only an operator can tell whether its history is still wanted."""
+        return self._end(SUPERSEDED.format(voters=voters, data=self._settings.data), now)
+
+    def _end_if_replaced(self, tier_map: TierMap, now: float) -> list[Action]:
+        """Two processes with one id would keep taking each other's place in the map."""
+        settings, me = self._settings, tier_map.member(self._settings.id)
+        if me is None or me.state is not NodeState.UP or me.address == settings.address:
+            return []
+        return self._end(REPLACED.format(node=me.id, address=me.address, data=settings.data), now)
+
+    def _end(self, remedy: str, now: float) -> list[Action]:
         if self._superseded:
             return []
-        self._superseded = SUPERSEDED.format(voters=voters, data=self._settings.data)
+        self._superseded = remedy
         return [decided("critical", "superseded", remedy=self._superseded), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:

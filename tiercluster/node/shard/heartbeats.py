@@ -32,6 +32,7 @@ from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import History, NodeState, are_strangers
+from tiercluster.tiermap.types import LEAP
 
 from .grants import Grants
 from .pace_talk import heard, told
@@ -110,7 +111,7 @@ class Heartbeats:
 
     def _tell_recovered(self, node: str) -> None:
         """Voters that were given up may come back with their log, and elect a leader in it. They
-        would never ask us, so we tell them."""
+        may never ask us, so we tell them."""
         if self._view.me is not None and self._view.me.votes:
             self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, self.history(), b"", 0))
 
@@ -165,7 +166,10 @@ class Heartbeats:
     def ponged(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
         if are_strangers(pong.founded, self._view.map.founded):
             return
-        if self._view.map.recovered_in and pong.digest != self._view.map.digest:
+        if pong.map_version >= self._view.version + LEAP:
+            # After a recovery our id may have another address, so nobody would tell us.
+            self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, self.history(), b"", 0))
+        elif self._view.map.recovered_in and pong.digest != self._view.map.digest:
             self._tell_recovered(node)
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease

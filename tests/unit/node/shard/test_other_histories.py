@@ -76,3 +76,12 @@ def test_control_hears_of_a_history_that_ours_gives_way_to_or_overrules(
     else:
         world.step(Requested(b"n2", Request(Kind.PEER_RECOVERED, 0, 0, 0, bytes(8), False, told)))
     assert [one for one in world.reports if isinstance(one, Overruled | RivalMet)] == news
+
+
+@pytest.mark.parametrize(("ahead", "told"), [(LEAP - 1, ()), (LEAP, ("n2",))])
+def test_a_member_that_has_leapt_is_asked_for_its_history(
+    ahead: int, told: tuple[str, ...]
+) -> None:
+    world = World(OURS)
+    world.pong(OURS.version + ahead, "n1#1", "another")
+    assert world.told == told
