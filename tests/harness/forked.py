@@ -17,6 +17,8 @@ from pathlib import Path
 
 from tiercluster.cli.main import main
 
+from .mounts import own_mounts
+
 PROGRAM = (sys.executable, "-m", "tiercluster")
 KILLED_WITH_PARENT = 1  # PR_SET_PDEATHSIG
 MOST_FILES = 256
@@ -26,8 +28,10 @@ _server.set_forkserver_preload(["__main__", "tiercluster.cli.start"])
 
 
 def can_be_forked(command: Sequence[str], env: Mapping[str, str]) -> bool:
-    """A library can be preloaded only into a new program."""
-    return tuple(command[:3]) == PROGRAM and "LD_PRELOAD" not in env
+    """A library can be preloaded only into a new program. And a server that an earlier test has
+    started does not see the mounts of this process."""
+    has_mounts = own_mounts.cache_info().currsize > 0
+    return tuple(command[:3]) == PROGRAM and "LD_PRELOAD" not in env and not has_mounts
 
 
 class Forked:
