@@ -178,6 +178,41 @@ def test_a_tier_that_is_no_longer_probed_is_restored(tmp_path: Path) -> None:
         site.has_lost_nothing()
 
 
+# --- A drain does not end -----------------------------------------------------------------------
+
+
+def test_a_drain_that_the_guard_refuses_is_done_once_the_other_tier_is_back(
+    site: Site, disk: Ext4Disk
+) -> None:
+    with site:
+        site.do("tier", "drain", REF, *WAIT)
+        assert site.shows("refused by the guard", "tier", "drain", "n3/cold")
+        site.do("tier", "restore", REF, *WAIT)
+        site.do("tier", "drain", "n3/cold", *WAIT)
+        assert site.found() == len(site.values)
+
+
+@pytest.mark.parametrize("is_called_off", [False, True])
+def test_a_drain_waits_for_the_disk_of_another_node(
+    tmp_path: Path, disk: Ext4Disk, is_called_off: bool
+) -> None:
+    with Site(tmp_path, TIERCLUSTER_MAX_UNAVAILABLE="0.7") as site:
+        disk.cut_power()
+        site.is_down("io_error")
+        stuck = site.order("tier", "drain", "n3/cold", "--wait", "--timeout", "3")
+        assert (stuck.code, site.states()["n3/cold"]) == (5, "DRAINING")
+        assert "n2 lacks copies" in stuck.err
+        if is_called_off:
+            site.do("tier", "restore", "n3/cold", *WAIT)
+        site.do("tier", "drain", REF, *WAIT)
+        disk.unplug()
+        Ext4Disk(tmp_path / "new disk", site.cold, "64M")
+        site.do("tier", "restore", REF, *WAIT)
+        site.wait_state("n3/cold", "UP" if is_called_off else "DRAINED")
+        site.do("tier", "restore", "n3/cold", *WAIT)
+        site.has_lost_nothing()
+
+
 # --- Disk full ----------------------------------------------------------------------------------
 
 

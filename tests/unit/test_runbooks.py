@@ -1,0 +1,54 @@
+"""Which test carries out which runbook of docs/operations.md."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests import ROOT
+
+DISKS = "chaos/test_disk_runbooks.py"
+NODES = "chaos/test_node_runbooks.py"
+VOTERS = "chaos/test_voter_runbooks.py"
+# In these three files, a runbook's tests stand below a comment with its heading.
+SECTION = re.compile(r"^# --- (.+?) -+\n(?:(?!# --- ).*\n)*?def test_", re.MULTILINE)
+ELSEWHERE = {
+    "Keys and certificates": [
+        "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
+        "chaos/test_rotation.py::test_all_keys_are_rotated",
+        "integration/redis_port/test_cluster.py::test_a_new_certificate_and_password_are_used",
+    ],
+    "Start a cluster": ["integration/test_secrets.py::test_no_secret_is_shown_by_a_running"],
+    "Add a node, remove a node": [
+        "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
+        "integration/test_cluster_members.py::test_a_follower_joins_owns_keys_and_leaves",
+    ],
+    "The map on etcd": [
+        "integration/test_map_on_etcd.py::test_nodes_go_on_while_etcd_is_away",
+        f"{VOTERS}::test_most_nodes_die_while_etcd_has_a_quorum",
+    ],
+    "Upgrading": ["integration/test_planned_work.py::test_a_rolling_restart_by_status_wait"],
+}
+NOTHING_TO_DO = {
+    "What to watch",
+    "How many nodes, what sizes",
+    "Names and addresses",
+    "What a restart keeps",
+    "Overload",
+    "Near caches",
+}
+HEADINGS = re.findall(r"^## (.+)$", (ROOT / "docs/operations.md").read_text(), re.MULTILINE)
+
+
+def source(name: str) -> str:
+    return (ROOT / "tests" / name).read_text()
+
+
+@pytest.mark.parametrize("heading", [one for one in HEADINGS if one not in NOTHING_TO_DO])
+def test_a_test_carries_out_the_runbook(heading: str) -> None:
+    sections = [one for name in (DISKS, NODES, VOTERS) for one in SECTION.findall(source(name))]
+    assert heading in ELSEWHERE or any(section.startswith(heading) for section in sections)
+    for test in ELSEWHERE.get(heading, ()):
+        name, _, beginning = test.partition("::")
+        assert f"def {beginning}" in source(name)
