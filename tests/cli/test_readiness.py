@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from tiercluster.tiermap import Member
+from tiercluster.cli import readiness
+from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.tiermap import Drain, Member, Tier
 
 from .conftest import Run
-from .fakes import UNREACHABLE, FakeCluster, drained, joined, stopped
+from .fakes import UNREACHABLE, FakeCluster, drained, failed, joined, stopped
 
 NOW = ("--wait", "--timeout", "0")
 NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
@@ -177,3 +180,47 @@ def test_a_drain_that_loses_entries_wants_force(run: Run, cluster: FakeCluster) 
     assert "all entries of n2 would be lost" in ran.err
     assert "--force overrules it" in ran.err
     assert run("node", "drain", "n2", "--force").code == 0
+
+
+@pytest.mark.parametrize("error", [UNREACHABLE, DeadlineExceeded("no answer in time")])
+def test_a_member_that_restarts_during_the_wait_is_asked_again_after_a_pause(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, error: TierclusterError
+) -> None:
+    pauses: list[float] = []
+
+    def go_away() -> None:
+        cluster.trouble = error
+        raise error
+
+    def come_back(pause_s: float) -> None:
+        pauses.append(pause_s)
+        cluster.trouble, cluster.said = None, {}
+
+    monkeypatch.setattr(readiness, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=come_back))
+    cluster.said, cluster.on_watch = {"n2": {"serving": False}}, go_away
+    assert (run("status", "--wait").code, pauses) == (0, [readiness.AGAIN_S])
+
+
+@pytest.mark.parametrize(
+    ("command", "says"),
+    [
+        ("tier restore n2/cold", "n2/cold is UP in the map, which n2 has not confirmed"),
+        ("tier restore n3/cold", "n3 is DOWN"),
+    ],
+)
+def test_a_restore_names_the_node_that_it_waits_for(
+    run: Run, cluster: FakeCluster, command: str, says: str
+) -> None:
+    cluster.apply(Drain(id="drain", by="op", node="n3", tiers=(Tier.COLD,)))
+    cluster.apply(drained("n3/cold"))
+    cluster.apply(stopped("n3"))
+    cluster.silent = {"n2", "n3"}
+    assert run(*command.split(), *NOW).err == f"error: not done after 0 s: {says}\n"
+
+
+def test_a_restore_names_its_own_tier_and_not_another_that_fails(
+    run: Run, cluster: FakeCluster
+) -> None:
+    cluster.apply(failed("n1/warm"))
+    cluster.said = {"n2": {"tiers": [{"tier": "cold", "breaker": "open"}]}}
+    assert "after 0 s: n2/cold fails" in run("tier", "restore", "n2/cold", *NOW).err

@@ -151,3 +151,9 @@ def test_tiers_of_a_node_that_is_down_are_shown_down(run: Run, cluster: FakeClus
     assert tiers["n2/hot"]["state"] == "DOWN"
     assert tiers["n2/hot"]["reason"] == "n2 is DOWN: stopped"
     assert tiers["n1/hot"]["state"] == "UP"
+
+
+def test_the_headline_says_whether_there_is_a_quorum(run: Run, cluster: FakeCluster) -> None:
+    assert "quorum yes" in run("status").out
+    cluster.said = {node: {"quorum": False} for node in ("n1", "n2", "n3")}
+    assert "quorum NO" in run("status").out

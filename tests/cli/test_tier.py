@@ -139,3 +139,22 @@ def test_what_is_on_a_node_that_does_not_run_cannot_be_restored(
     ran = run(*command, *more)
     assert (ran.code, ran.out) == (1, "")
     assert ran.err == "error: n3 is DOWN: start it, and its tiers come back with it\n"
+
+
+def test_why_with_a_star_explains_every_tier(run: Run) -> None:
+    documents = run("tier", "why", "n2/*", "--json").json
+    assert [one["ref"] for one in documents] == ["n2/hot", "n2/warm", "n2/cold"]
+
+
+def test_a_cleared_fault_is_told_as_json(run: Run) -> None:
+    assert run("fault", "clear", "n2/cold", "--json").json == [{"ref": "n2/cold", "kind": None}]
+
+
+def test_a_dry_run_changes_nothing_and_exits_as_the_drain_would(
+    run: Run, cluster: FakeCluster
+) -> None:
+    run("tier", "drain", "n1/cold")
+    before, dry_run = cluster.map, ("tier", "drain", "n2/cold", "--dry-run", "--json")
+    refused, forced = run(*dry_run), run(*dry_run, "--force")
+    assert (refused.code, forced.code, cluster.map) == (6, 0, before)
+    assert refused.json != forced.json

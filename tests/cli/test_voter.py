@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from tiercluster.cli import voter
 from tiercluster.cluster.errors import NoQuorum
 from tiercluster.tiermap import ChangeVoters, Command, apply
 
@@ -211,3 +214,65 @@ def test_no_recovery_against_what_the_members_say(
     ran = run("voter", "recover", node, "--force")
     assert (ran.code, len(lost.map.voters)) == (code, 3)
     assert says in ran.err
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """It moves only while a command sleeps, and calls ``then`` when a second has passed."""
+
+    def sleep(seconds: float) -> None:
+        clock.now += seconds
+        if clock.now >= 1.0:
+            clock.then()
+
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, sleep=sleep, then=lambda: None)
+    monkeypatch.setattr(voter, "time", clock)
+    return clock
+
+
+def test_a_node_that_is_busy_is_asked_again_but_not_for_long(
+    run: Run, cluster: FakeCluster, clock: SimpleNamespace
+) -> None:
+    run("voter", "remove", "n3")
+    cluster.silent = {"n3"}
+    assert run("voter", "add", "n3").code == 1
+    assert clock.now == pytest.approx(voter.ANSWER_S, abs=2 * voter.AGAIN_S)
+    clock.then = cluster.silent.clear
+    assert run("voter", "add", "n3", "--json").json["voters"] == ["n1", "n2", "n3"]
+
+
+@pytest.mark.parametrize("lack", [{"voting": False}, {"quorum": False}, {"serving": False}])
+@pytest.mark.parametrize("passes", [False, True])
+def test_a_recovery_waits_until_the_node_votes_and_serves(
+    run: Run,
+    cluster: FakeCluster,
+    clock: SimpleNamespace,
+    monkeypatch: pytest.MonkeyPatch,
+    lack: dict[str, object],
+    passes: bool,
+) -> None:
+    cluster.silent, cluster.said = {"n2", "n3"}, {"n1": {"quorum": False}}
+    applies = cluster.apply
+
+    def apply_and_lack(command: Command) -> None:
+        applies(command)
+        cluster.said = {} if passes and clock.now >= 1.0 else {"n1": lack}
+
+    monkeypatch.setattr(cluster, "apply", apply_and_lack)
+    clock.then = lambda: passes and cluster.said.clear()
+    ran = run("voter", "recover", "n1", "--force", "--timeout", "3")
+    assert (ran.code, round(clock.now)) == ((0, 1) if passes else (5, 3))
+
+
+def test_a_recovery_is_not_done_before_the_new_voter_has_decided_something(
+    run: Run, lost: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    applies = lost.apply
+
+    def decide_no_more(command: Command) -> None:
+        applies(command)
+        lost.trouble_of_proposals = NoQuorum("too few voters reach each other")
+
+    monkeypatch.setattr(lost, "apply", decide_no_more)
+    ran = run("voter", "recover", "n1", "--force", "--timeout", "0")
+    assert (ran.code, "have not agreed yet" in ran.err) == (5, True)

@@ -48,6 +48,7 @@ SETTINGS = NodeSettings(recovery=RecoverySettings(jitter=0.0))
 LEADS = LeaderStatus("n1", True, True, 1)
 LOST = LeaderStatus(None, False, False, 1)
 OPEN = ColdReady(False, "", 0, None)
+WALL = 1e9  # the wall clock stands still
 
 
 def join(node: str, number: int = 1, expected: str = "") -> NodeJoined:
@@ -85,7 +86,7 @@ class World:
         self.run(0.1)
 
     def tell(self, event: ControlEvent) -> None:
-        self._do(self.node.handle(event, self.now, 1e9))
+        self._do(self.node.handle(event, self.now, WALL))
 
     def _do(self, actions: list[Action]) -> None:
         for action in actions:
@@ -124,7 +125,7 @@ class World:
                     heard = PeerHeard(node, member.incarnation, self.now, its.version, "", False)
                     lacking = self.lacking.get(node, 0)
                     self.tell(replace(heard, digest=its.digest, lacking=lacking))
-            self._do(self.node.tick(self.now, 1e9))
+            self._do(self.node.tick(self.now, WALL))
 
     def of(self, kind: type[O]) -> list[O]:
         """The proposals, orders or actions of this kind."""

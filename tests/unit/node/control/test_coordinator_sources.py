@@ -15,6 +15,7 @@ from tiercluster.node.control.actions import (
 from tiercluster.node.control.lifecycle import HAND_OVER_S, SILENT_SHARD_S
 from tiercluster.node.control.quorum import QuorumStatus
 from tiercluster.node.messages import (
+    HandOver,
     LeaderKnown,
     PeerHeard,
     ShardStopped,
@@ -334,3 +335,11 @@ def test_a_shard_that_ends_by_itself_ends_the_node_and_not_well() -> None:
     world.run(0.1)
     assert world.of(NodeStopped)
     assert [f.ok for f in world.of(Finish)] == [False]
+
+
+def test_the_shard_is_told_of_a_stop_once_and_before_it_stops_serving() -> None:
+    world = World("n2")
+    for _ in range(2):
+        world.tell(StopRequested())
+    kinds = [type(order) for order in world.orders if isinstance(order, HandOver | StopServing)]
+    assert kinds == [HandOver, StopServing]

@@ -7,7 +7,7 @@ import pytest
 
 from tests.unit.node.control.coordinator_world import LOST, World, ask, vote_out
 from tiercluster.cluster.wire import Decided, Kind, Probe, Propose, Refusal, Report, Request, Status
-from tiercluster.node.control.admin_requests import DECIDE_S
+from tiercluster.node.control.admin_requests import DECIDE_S, PROBE_S
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import (
     AdminAnswer,
@@ -269,3 +269,14 @@ def test_the_prober_asks_again_when_the_breaker_lets_a_probe_through() -> None:
     assert len(world.of(RunProbe)) == 2
     world.answer_probes(4)
     assert world.tier().health is Health.UP
+
+
+def test_each_operator_whose_probe_is_never_answered_gets_a_timeout() -> None:
+    world = World()
+    for token in (1, 2):
+        ask_probe(world, token)
+    world.run(PROBE_S + 0.1)
+    assert {t: said["failure"] for t, said in reports(world).items()} == {
+        1: "timeout",
+        2: "timeout",
+    }

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.tiermap import MapState, Member, TierMap
 
@@ -134,3 +138,38 @@ def test_nobody_waits_for_the_last_replica_when_the_voters_change() -> None:
     consensus = Consensus(last, lambda *_: Source("feed", []), NoVote(), "n1")
     consensus.use_voters(MapState(TierMap("c", 7, 3, STATE.map.members, voters_since=7)))
     assert waited == [0.0]
+
+
+class Votes(NoVote):
+    """Each new set of voters gets a new replica."""
+
+    def __init__(self, log: list[str], has_vote: bool) -> None:
+        self.log, self.has_vote = log, has_vote
+        self.had_votes: list[bool] = []
+
+    def fits(self, tier_map: TierMap) -> bool:
+        return not tier_map.voters_since
+
+    def next(self, state: MapState, had_vote: bool) -> Source:
+        self.had_votes.append(had_vote)
+        replica = Source("next", self.log)
+        replica.has_vote = self.has_vote
+        return replica
+
+
+@pytest.mark.parametrize("is_ours", [False, True])
+@pytest.mark.parametrize("has_vote", [False, True])
+def test_a_follower_that_gets_a_replica_follows_until_that_may_vote(
+    has_vote: bool, is_ours: bool
+) -> None:
+    log: list[str] = []
+    votes = Votes(log, has_vote)
+    consensus = Consensus(None, lambda *_: Source("feed", log), votes, "n1")
+    consensus.use_voters(STATE)
+    assert log == []
+    consensus.cut_off(5.0)
+    consensus.use_voters(MapState(replace(STATE.map, voters_since=7)), is_ours)
+    consensus.propose(b"x")
+    assert votes.had_votes == [is_ours]
+    assert {"next is cut off until 5.0", "next starts"} < set(log)
+    assert log[-1] == ("next proposes x" if has_vote else "feed proposes x")

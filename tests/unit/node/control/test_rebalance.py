@@ -1,11 +1,17 @@
-"""When keys move to a member that has joined."""
+"""When keys move to a member that has joined, or away from one that stops."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from tests.unit.node.control.coordinator_world import World
+from tiercluster.node.control.actions import StopRequested
 from tiercluster.node.control.rebalance import Rebalancer
-from tiercluster.tiermap import Member, TierMap
+from tiercluster.node.messages import PeerHeard
+from tiercluster.tiermap import HandedOver, MapState, Member, TierMap
+from tiercluster.tiermap.raft import Applied
 
 
 @pytest.mark.parametrize(("reported_by", "moves"), [((), True), (("n2",), False)])
@@ -17,3 +23,28 @@ def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], mov
         watch.heard(member.id, member.incarnation, 9, is_whole=True)
     tier_map = TierMap("c", 9, 9, members, old_ring=(("n1", 1.0), ("n2", 1.0)))
     assert bool(watch.desires(tier_map)) is moves
+
+
+@pytest.mark.parametrize(
+    ("whole", "leaving", "apart", "hands_over"),
+    [
+        (True, False, (), True),
+        (False, False, (), False),
+        (True, True, (), False),
+        (True, False, ("n1",), False),
+    ],
+)
+def test_a_node_that_stops_hands_over_once_all_others_say_that_they_have_its_keys(
+    whole: bool, leaving: bool, apart: tuple[str, ...], hands_over: bool
+) -> None:
+    world = World()
+    n2, n3 = Member("n2", "b:1", incarnation="i"), Member("n3", "c:1", incarnation="i", apart=apart)
+    members = (*world.state.map.members, n2, n3)
+    tier_map = replace(world.state.map, version=9, members=members)
+    world.commits = False
+    world.tell(Applied(MapState(tier_map)))
+    said = PeerHeard("n2", "i", world.now, 9, tier_map.digest, leaving=False, whole=True)
+    world.tell(said)
+    world.tell(replace(said, node="n3", whole=whole, leaving=leaving))
+    world.tell(StopRequested())
+    assert bool(world.of(HandedOver)) is hands_over

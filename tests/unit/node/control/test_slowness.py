@@ -8,6 +8,7 @@ import pytest
 
 from tests.unit.node.control.coordinator_world import SETTINGS, World, join
 from tiercluster.cluster.wire import Paced
+from tiercluster.node.control.slow_tiers import SlowTiers
 from tiercluster.node.control.slowness import FRESH_S, Slow, Slowness
 from tiercluster.node.latency import IDLE, LatencyMeter, Pace
 from tiercluster.node.messages import PeerPaced, Probed, RunProbe, ShardStats, TierStats
@@ -333,3 +334,25 @@ def test_ejection_can_be_turned_off() -> None:
 
 def test_hot_and_warm_are_memory_and_are_not_measured() -> None:
     assert ShardStats((), (), ()).paces == (IDLE,) * len(TIERS)
+
+
+def test_a_slow_tier_is_held_to_the_bar_of_its_evidence_also_after_a_restart() -> None:
+    """Its peers are slower than the floor, and the new process has not heard from them."""
+    ref, facts = TierRef("n1", Tier.COLD), (("bar_ms", 400.0),)
+    out = TierFailed(id="slow", by="n1", ref=ref, generation=1, reason=SLOW, evidence=facts)
+    tiers = SlowTiers(SETTINGS)
+    tiers.tick(apply(cluster("n1", "n2", "n3"), out).map, 1.0)
+    tiers.tick(apply(cluster("n1", "n2", "n3"), replace(out, evidence=())).map, 2.0)
+    assert [bool(tiers.too_slow(Tier.COLD, took_s)) for took_s in (0.39, 0.41)] == [False, True]
+
+
+def test_a_slow_tier_returns_once_its_peers_are_as_slow() -> None:
+    world = World("n2", "n3")
+    tell_paces(world, SICK, FAST, FAST)
+    assert world.tier().health is Health.DOWN
+    for _ in range(20):
+        world.orders.clear()
+        tell_paces(world, SICK, SICK, SICK, seconds=1)
+        for probe in world.of(RunProbe):
+            world.tell(Probed(probe.tier, None, SICK.p95_s))
+    assert world.tier().health is Health.UP

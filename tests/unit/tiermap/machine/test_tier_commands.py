@@ -257,3 +257,19 @@ def test_the_share_in_the_map_decides(share: float, code: OutcomeCode) -> None:
 def failure_of_n2(command_id: str) -> TierFailed:
     ref = TierRef("n2", Tier.COLD)
     return TierFailed(id=command_id, by="n2", ref=ref, generation=1, reason="EIO")
+
+
+def test_the_last_usable_tier_of_the_cluster_is_drained_only_by_force() -> None:
+    tiers = tuple(TierRecord(t, health=Health.UP if t is Tier.COLD else Health.DOWN) for t in TIERS)
+    before = MapState(TierMap("c", 7, 7, (Member("n1", "a:1", tiers=tiers),)))
+    (refusal,) = apply(before, COMMANDS["drain"]).outcomes
+    assert (refusal.code, "no usable tier" in refusal.reason) == (OutcomeCode.REFUSED, True)
+    assert apply(before, replace(COMMANDS["drain"], force=True)).map.version == 8
+
+
+def test_a_drain_stamps_its_tier_and_keeps_its_evidence_but_does_not_stamp_the_node() -> None:
+    """A node's stamp tells the others that it has begun a new life."""
+    before = MapState(TierMap("c", 7, 7, (Member("n1", "a:1", since_version=3),)))
+    (member,) = apply(before, replace(COMMANDS["drain"], evidence=(("hits", 5),))).map.members
+    record = member.tier(Tier.COLD)
+    assert (member.since_version, record.since_version, record.evidence) == (3, 8, (("hits", 5),))

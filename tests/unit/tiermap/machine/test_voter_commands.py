@@ -237,3 +237,11 @@ def test_of_two_recoveries_exactly_one_leaps_past_the_other_and_keeps_no_cache(
     for earlier in (won, lost, THREE.map.history):
         assert earlier.gives_way_to(after.history)
         assert not after.history.must_overrule(earlier)
+
+
+def test_a_first_voter_that_loses_its_vote_is_no_longer_counted_by_raft() -> None:
+    first = MapState(
+        replace(THREE.map, first_voters=tuple((m.id, m.raft) for m in THREE.map.voters))
+    )
+    changed = with_voters_ready(apply(first, ChangeVoters(id="c", by="op", node="n3")))
+    assert changed.map.raft_voters == (("n1", "n1:2"), ("n2", "n2:2"))

@@ -1,0 +1,68 @@
+"""A node that is lost again and again waits longer each time before it joins."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.control.coordinator_world import WALL, World, vote_out
+from tiercluster.node.control.actions import BecomeReady
+from tiercluster.node.control.lifecycle import READY_PATIENCE_S
+from tiercluster.node.control.membership import LATELY_S, hold_down_s
+from tiercluster.tiermap import STOPPED, Event, NodeJoined, ReportUnreachable
+
+NOW, LONGEST_S = 1000.0, 20.0
+
+
+def event(
+    ago_s: float = 0.0, node: str = "n1", change: str = "UP DOWN", reason: str = "unreachable"
+) -> Event:
+    before, after = change.split()
+    return Event(1, NOW - ago_s, node, before, after, "n2", reason)
+
+
+def test_the_wait_doubles_from_the_third_loss_on_up_to_its_limit() -> None:
+    waits = [hold_down_s("n1", [event()] * losses, NOW, LONGEST_S) for losses in range(9)]
+    assert waits == [0, 0, 0, 1, 2, 4, 8, 16, LONGEST_S]
+
+
+@pytest.mark.parametrize(("ago_s", "wait_s"), [(0.25, 0.75), (2.0, 0.0), (-3600.0, 1.0)])
+def test_it_begins_with_the_last_loss_and_no_wrong_clock_makes_it_longer(
+    ago_s: float, wait_s: float
+) -> None:
+    assert hold_down_s("n1", [event(20), event(10), event(ago_s)], NOW, LONGEST_S) == wait_s
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        event(reason=STOPPED),
+        event(change="UP LEFT"),
+        event(change="DOWN UP"),
+        event(node="n2"),
+        event(LATELY_S),
+    ],
+)
+def test_only_its_own_recent_and_unplanned_losses_count(other: Event) -> None:
+    assert hold_down_s("n1", [other, event(), event()], NOW, LONGEST_S) == 0
+
+
+def test_a_node_does_not_join_while_it_has_to_wait() -> None:
+    world = World("n2", "n3")
+    for number in range(1, 4):
+        for peer in world.others:
+            world.commit(
+                ReportUnreachable(
+                    id=f"{peer}-{number}", by=peer, time=WALL, node="n1", incarnation=f"t#{number}"
+                )
+            )
+        world.run(1.2)
+    assert len(world.of(NodeJoined)) == 3
+    assert [line["seconds"] for line in world.logged("waits_to_join")] == [1.0]
+
+
+def test_a_node_that_is_voted_out_before_it_serves_does_not_call_itself_ready() -> None:
+    world = World("n2", "n3")
+    world.commits = False
+    vote_out(world, "t#1")
+    world.run(READY_PATIENCE_S + 1)
+    assert not world.of(BecomeReady)

@@ -1,0 +1,31 @@
+"""What a node says of itself without asking anybody, as for /readyz and the alerts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tests.unit.node.control.coordinator_world import LOST, World
+from tiercluster.node.health.findings import Kind
+from tiercluster.node.messages import ServingChanged
+
+
+def serving(*, is_alone: bool = False) -> World:
+    world = World("n2")
+    world.tell(ServingChanged(True, "lease held", world.state.map.version, is_alone))
+    return world
+
+
+def test_a_node_that_is_well_finds_nothing_although_it_has_asked_nobody() -> None:
+    assert serving().node.view().findings() == []
+
+
+def test_a_node_does_not_count_as_serving_before_it_is_ready() -> None:
+    (found,) = replace(serving().node.view(), ready=False).findings()
+    assert found.text == "n1 serves no keys: starting"
+
+
+def test_a_node_in_a_minority_says_so_with_or_without_a_quorum() -> None:
+    world = serving(is_alone=True)
+    assert [one.kind for one in world.node.view().findings()] == [Kind.CUT_OFF]
+    world.tell(LOST)
+    assert [one.kind for one in world.node.view().findings()] == [Kind.NO_QUORUM, Kind.CUT_OFF]

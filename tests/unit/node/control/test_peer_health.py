@@ -1,0 +1,47 @@
+"""What a node does about the word of other members."""
+
+from __future__ import annotations
+
+from tests.unit.node.control.coordinator_world import SETTINGS, World
+from tiercluster.node.control.failure_detector import LOST
+from tiercluster.node.control.peer_health import may_wait
+from tiercluster.node.messages import PeerHeard, ShardStopped, ShardTurn
+from tiercluster.tiermap import STOPPED, NodeState, ReportUnreachable
+
+
+def heard(world: World, *, leaving: bool) -> PeerHeard:
+    tier_map = world.state.map
+    return PeerHeard("n2", "n2-t#1", world.now, tier_map.version, tier_map.digest, leaving)
+
+
+def test_a_member_that_says_that_it_leaves_is_down_without_a_silence() -> None:
+    world = World("n2", "n3")
+    world.tell(heard(world, leaving=True))
+    world.silent = {"n2"}
+    world.run(0.1)
+    member = world.state.map.member("n2")
+    assert member is not None
+    assert (member.state, member.reason) == (NodeState.DOWN, STOPPED)
+
+
+def test_only_routine_reports_let_the_control_worker_sleep() -> None:
+    world, turn = World("n2"), (0.0, frozenset[str]())
+    assert all(map(may_wait, [heard(world, leaving=False), ShardTurn(*turn, is_news=False)]))
+    assert not any(map(may_wait, [heard(world, leaving=True), ShardTurn(*turn), ShardStopped("")]))
+
+
+def test_a_stall_of_either_worker_is_logged_and_counted() -> None:
+    world = World("n2", "n3")
+    world.now += 3.0
+    world.run(0.05)
+    assert {line["worker"] for line in world.logged("stalled")} == {"shard", "control"}
+    assert world.node.counters["stalls"] == 2
+
+
+def test_a_silent_member_is_called_lost_only_after_a_much_longer_silence() -> None:
+    world = World("n2", "n3", "n4")
+    world.silent = {"n2"}
+    world.run(LOST * SETTINGS.detector.down_after_s - 0.1)
+    assert [one.lost for one in world.of(ReportUnreachable)] == [False]
+    world.run(0.3)
+    assert [one.lost for one in world.of(ReportUnreachable)] == [False, True]

@@ -1,0 +1,33 @@
+"""What a node makes of the word of its replica and of its feed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tests.unit.node.control.coordinator_world import LEADS, SETTINGS
+from tiercluster.node.control.actions import FollowFeed
+from tiercluster.node.control.coordinator import Coordinator
+from tiercluster.node.control.quorum import BARRIER_AGAIN_S, QuorumStatus
+from tiercluster.tiermap import MapState
+from tiercluster.tiermap.raft import Sick
+
+
+def test_a_barrier_is_asked_for_at_intervals_until_one_succeeds() -> None:
+    status = QuorumStatus("t", "", 0.0, "")
+    assert status.barrier_wanted(0.0)
+    assert not status.barrier_wanted(BARRIER_AGAIN_S / 2)
+    assert status.barrier_done(status.barrier_wanted(BARRIER_AGAIN_S), True, BARRIER_AGAIN_S)
+    assert not status.barrier_wanted(100.0)
+
+
+def test_a_replica_that_is_out_is_no_witness_of_a_quorum() -> None:
+    status = QuorumStatus("t", "", 0.0, "")
+    for event in (LEADS, Sick("its disk is full")):
+        status.handle(event, MapState(), 1.0)
+    known = status.known(0)
+    assert (known.voting, known.is_first_hand, known.failed_frames) == (False, False, 0)
+
+
+def test_a_voter_whose_replica_is_out_before_any_map_asks_the_member_that_it_was_given() -> None:
+    node = Coordinator(replace(SETTINGS, join="seed:7701"), "t", lambda: "id", lambda: 0.5, 0.0)
+    assert FollowFeed(MapState(), "seed:7701") in node.handle(Sick("its disk is full"), 1.0, 1.0)

@@ -1,0 +1,54 @@
+"""One tier between its record in the map and its node's own reasons not to use it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.node.control.test_tier_failover import AFTER_A_TRIP
+from tests.unit.node.shard_world import alone
+from tiercluster.node.failover.breaker import Breaker
+from tiercluster.node.failover.tier_health import LocalTier
+from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.settings import NodeSettings
+from tiercluster.tiermap import AdminState, Tier, TierRecord
+
+RECORD = TierRecord(Tier.COLD)
+
+
+def cold(**local: object) -> LocalTier:
+    return LocalTier(Tier.COLD, Breaker(NodeSettings().cold), RECORD, **local)
+
+
+@pytest.mark.parametrize(("maps", "is_back"), AFTER_A_TRIP)
+def test_the_shard_ends_a_trip_by_the_same_rule_as_the_control_plane(
+    maps: list[dict[str, object]], is_back: bool
+) -> None:
+    tier = cold(tripped_in=RECORD)
+    for changes in maps:
+        tier.use(replace(RECORD, **changes), 1.0)
+    assert tier.is_usable is is_back
+
+
+@pytest.mark.parametrize("admin", AdminState)
+def test_a_tier_is_draining_while_the_map_says_so_and_it_can_be_read(admin: AdminState) -> None:
+    for tier in (cold(), cold(tripped_in=RECORD)):
+        tier.use(replace(RECORD, admin=admin), 1.0)
+        assert tier.is_draining is (admin is AdminState.DRAINING and not tier.tripped_in)
+
+
+def test_a_tier_whose_drain_has_ended_stays_closed_until_its_next_generation() -> None:
+    tier = cold(closed_generation=RECORD.generation)
+    tier.use(RECORD, 1.0)
+    assert not tier.is_readable
+    tier.use(replace(RECORD, generation=RECORD.generation + 1), 2.0)
+    assert tier.is_readable
+
+
+def test_a_failure_that_does_not_count_calls_off_no_probe() -> None:
+    health = alone().shard._tier_health
+    harmless = next(one for kind in FailureKind if not (one := Failure(kind, "")).counts)
+    for failure in (Failure(FailureKind.IO_ERROR, ""), harmless):
+        health.failed(0, failure, 1.0)
+    assert health.tiers[0].is_doubted
