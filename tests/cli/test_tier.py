@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from tiercluster.tiermap import TierRecovered, TierRef
+from tiercluster.tiermap import TierRecovered, TierRef, apply
 
 from .conftest import Run
-from .fakes import FakeCluster, drained, failed, stopped
+from .fakes import FakeCluster, drained, failed, joined, stopped
 
 
 def recovered(ref: str, generation: int) -> TierRecovered:
@@ -158,3 +158,10 @@ def test_a_dry_run_changes_nothing_and_exits_as_the_drain_would(
     refused, forced = run(*dry_run), run(*dry_run, "--force")
     assert (refused.code, forced.code, cluster.map) == (6, 0, before)
     assert refused.json != forced.json
+
+
+def test_a_node_that_only_an_old_map_knows_is_not_found(run: Run, cluster: FakeCluster) -> None:
+    assert run("node", "restore", "n9").err.startswith("error: no node n9")
+    cluster.lagging = [apply(cluster.state, joined("n9")).map]
+    ran = run("node", "restore", "n9")
+    assert (ran.code, ran.err.startswith("error: n9/*: no node n9")) == (4, True)

@@ -276,3 +276,11 @@ def test_a_recovery_is_not_done_before_the_new_voter_has_decided_something(
     monkeypatch.setattr(lost, "apply", decide_no_more)
     ran = run("voter", "recover", "n1", "--force", "--timeout", "0")
     assert (ran.code, "have not agreed yet" in ran.err) == (5, True)
+
+
+def test_node_join_waits_as_long_as_it_is_told(
+    run: Run, cluster: FakeCluster, clock: SimpleNamespace
+) -> None:
+    run("voter", "remove", "n3")
+    cluster.said["n3"] = {"voting": False}
+    assert (run("node", "join", "n3", "--timeout", "2").code, round(clock.now)) == (5, 2)

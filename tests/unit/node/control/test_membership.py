@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import pytest
 
+from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import WALL, World, vote_out
-from tiercluster.node.control.actions import BecomeReady
+from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
 from tiercluster.node.control.lifecycle import READY_PATIENCE_S
 from tiercluster.node.control.membership import LATELY_S, hold_down_s
-from tiercluster.tiermap import STOPPED, Event, NodeJoined, ReportUnreachable
+from tiercluster.node.messages import ShardStopped
+from tiercluster.tiermap import (
+    STOPPED,
+    ChangeVoters,
+    Event,
+    NodeJoined,
+    RemoveNode,
+    ReportUnreachable,
+)
+from tiercluster.tiermap.raft import Applied
 
 NOW, LONGEST_S = 1000.0, 20.0
 
@@ -66,3 +76,19 @@ def test_a_node_that_is_voted_out_before_it_serves_does_not_call_itself_ready() 
     vote_out(world, "t#1")
     world.run(READY_PATIENCE_S + 1)
     assert not world.of(BecomeReady)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_follower_ends_with_an_error_only_if_it_was_removed(is_removed: bool) -> None:
+    world = World("n2")
+    world.commit(ChangeVoters(id="no vote", by="op", node="n1"))
+    world.state = with_voters_ready(world.state)
+    world.tell(Applied(world.state))
+    if is_removed:
+        world.commit(RemoveNode(id="remove", by="op", node="n1", force=True))
+    else:
+        world.tell(StopRequested())
+    world.tell(ShardStopped("stopped"))
+    world.run(2)
+    (finish,) = world.of(Finish)
+    assert ("`tiercluster node restore n1`" in finish.refusal) is is_removed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.unit.node.control.coordinator_world import SETTINGS, World
 from tiercluster.node.control.failure_detector import LOST
 from tiercluster.node.control.peer_health import may_wait
-from tiercluster.node.messages import PeerHeard, ShardStopped, ShardTurn
+from tiercluster.node.messages import PeerHeard, ShardStopped, ShardTurn, Withhold
 from tiercluster.tiermap import STOPPED, NodeState, ReportUnreachable
 
 
@@ -45,3 +45,11 @@ def test_a_silent_member_is_called_lost_only_after_a_much_longer_silence() -> No
     assert [one.lost for one in world.of(ReportUnreachable)] == [False]
     world.run(0.3)
     assert [one.lost for one in world.of(ReportUnreachable)] == [False, True]
+
+
+def test_the_shard_learns_of_the_patience_that_a_busy_host_needs() -> None:
+    world = World("n2", "n3")
+    for _ in range(5):
+        world.now += 1.0
+        world.run(0.05)
+    assert world.of(Withhold)[-1].patience > 1.0

@@ -9,7 +9,7 @@ from tiercluster.node.control.actions import FollowFeed
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.quorum import BARRIER_AGAIN_S, QuorumStatus
 from tiercluster.tiermap import MapState
-from tiercluster.tiermap.raft import Sick
+from tiercluster.tiermap.raft import Counted, Sick
 
 
 def test_a_barrier_is_asked_for_at_intervals_until_one_succeeds() -> None:
@@ -31,3 +31,9 @@ def test_a_replica_that_is_out_is_no_witness_of_a_quorum() -> None:
 def test_a_voter_whose_replica_is_out_before_any_map_asks_the_member_that_it_was_given() -> None:
     node = Coordinator(replace(SETTINGS, join="seed:7701"), "t", lambda: "id", lambda: 0.5, 0.0)
     assert FollowFeed(MapState(), "seed:7701") in node.handle(Sick("its disk is full"), 1.0, 1.0)
+
+
+def test_decisions_that_the_replica_could_not_apply_are_told() -> None:
+    status = QuorumStatus("t", "", 0.0, "")
+    status.handle(Counted(failed_frames=2), MapState(), 1.0)
+    assert status.known(0).failed_frames == 2

@@ -52,3 +52,13 @@ def test_a_failure_that_does_not_count_calls_off_no_probe() -> None:
     for failure in (Failure(FailureKind.IO_ERROR, ""), harmless):
         health.failed(0, failure, 1.0)
     assert health.tiers[0].is_doubted
+
+
+@pytest.mark.parametrize("admin", AdminState)
+def test_a_drain_that_has_ended_here_is_called_off_if_the_map_has_the_tier_in(
+    admin: AdminState,
+) -> None:
+    health = alone().shard._tier_health
+    health.close(0)
+    health.tiers[0].use(replace(health.tiers[0].record, admin=admin), 1.0)
+    assert health.is_called_off(0) is (admin is AdminState.IN)
