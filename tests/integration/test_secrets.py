@@ -150,7 +150,7 @@ def test_no_secret_is_in_the_repr_of_anything_that_holds_keys(keys: Path) -> Non
 
 @pytest.mark.parametrize("is_terminal", [True, False])
 def test_a_crash_in_a_worker_prints_no_local_variables(
-    is_terminal: bool, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    is_terminal: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def crash(secret: str) -> None:
         raise RuntimeError("the worker")
@@ -166,7 +166,7 @@ def test_a_crash_in_a_worker_prints_no_local_variables(
             structlog.get_logger("t").critical("worker ended", exc_info=error)
     finally:
         structlog.configure(**before)
-    shown = capfd.readouterr().err
+    shown = capsys.readouterr().err
     assert "the worker" in shown
     assert "in crash" in shown
     assert SECRET not in shown

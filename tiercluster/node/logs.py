@@ -67,8 +67,10 @@ class Lenient:
 
 def log_to_stderr() -> None:
     """Log to stderr, because stdout is for `ready`."""
-    # Not sys.stderr itself: a write that hangs would hold its lock, for which the exit waits.
-    own = os.fdopen(sys.stderr.fileno(), "w", errors="backslashreplace", closefd=False)
+    own: TextIO = sys.stderr
+    with suppress(OSError):  # if it is no file
+        # A write that hangs would hold the lock of sys.stderr, for which the exit waits.
+        own = os.fdopen(own.fileno(), "w", errors="backslashreplace", closefd=False)
     is_terminal, stream = sys.stderr.isatty(), cast(TextIO, Lenient(own))
     renderer = (
         structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer()
