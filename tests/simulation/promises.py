@@ -8,6 +8,7 @@ their reads prove nothing and their writes count as of unknown outcome.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -178,7 +179,7 @@ class Promises:
             began, newer = key.newest_began[known - 1]
             if newer is not write and began > write.latest and self.is_firm(newer):
                 raise Violation("stale read", f"{call}\n  from  {write}\n  but later  {newer}")
-        if not _may_live(write, key.touches, call.began, self.ttl_slack_s):
+        if not _may_live(write, key.touches, call.began, self.ttl_slack_s, self.is_firm):
             touched = "".join(f"\n  then  {touch} with ttl {touch.ttl}" for touch in key.touches)
             text = f"{call}\n  of {write} with ttl {write.ttl}{touched}"
             raise Violation("expired read", text)
@@ -282,13 +283,16 @@ def _counted_again(key: _Key, after: Call) -> int:
     return again
 
 
-def _may_live(write: Call, touches: list[Call], at: float, slack_s: float) -> bool:
+def _may_live(
+    write: Call, touches: list[Call], at: float, slack_s: float, is_firm: Callable[[Call], bool]
+) -> bool:
     """Whether a call that begins ``at`` may read this write, given its own time to live or that of
     a touch that no later touch is known to have replaced."""
     touches = [touch for touch in touches if touch.latest >= write.began]
+    firm = list(filter(is_firm, touches))
     return any(
         (call.ttl is None or at <= call.latest + call.ttl + slack_s)
-        and not any(_has_replaced(touch, max(call.latest, write.latest), at) for touch in touches)
+        and not any(_has_replaced(touch, max(call.latest, write.latest), at) for touch in firm)
         for call in (write, *touches)
     )
 
