@@ -130,8 +130,8 @@ class ConsensusOfGroups(Consensus):
         return len(part.answered) == len(self.voters) - 1
 
     def _term_of(self, seat: Seat) -> int:
-        """A member that follows another hears of no term."""
-        return 0 if self._follows(seat) else self.term
+        """A member that follows another hears of no term, unless its own replica does."""
+        return 0 if self._follows(seat) and not self._may_vote(seat.voter.name) else self.term
 
     def _follows(self, seat: Seat) -> bool:
         """The leader's own replica always has a word for its node."""
