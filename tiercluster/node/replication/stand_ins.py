@@ -2,11 +2,12 @@
 
 Copying them would move that member's whole share onto the others' disks, for a minute, and might
 evict what they hold. So they stay incomplete while it is expected, unless other planned work waits
-for complete copies.
+for complete copies. A slot that comes to this node later has lost a copy elsewhere, and is filled.
 """
 
 from __future__ import annotations
 
+from tiercluster.cluster.routing.replica_sets import holders
 from tiercluster.cluster.routing.ring import ring_of
 from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, TierMap
 
@@ -18,6 +19,7 @@ class StandIns:
     def __init__(self, node: str) -> None:
         self._node = node
         self._stopped_at: dict[str, float] = {}
+        self._held: set[int] = set()  # ever since the last of those stops
 
     def use_map(self, tier_map: TierMap, now: float) -> None:
         before = self._stopped_at
@@ -26,6 +28,9 @@ class StandIns:
             for m in tier_map.members
             if _has_stopped(m) or (m.fills and m.id in before)
         }
+        if self._stopped_at:
+            held = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
+            self._held = held if self._stopped_at.keys() - before.keys() else held & self._held
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
         """``leaving``: the members that wait to hand over their keys."""
@@ -41,7 +46,7 @@ class StandIns:
         if is_awaited or self._node not in serving:
             return set()
         usual = ring_of(tier_map).leaders(serving | expected, tier_map.copies)
-        return {slot for slot, holders in enumerate(usual) if self._node not in holders}
+        return {slot for slot in self._held if self._node not in usual[slot]}
 
 
 def _is_expected(member: Member, away_s: float) -> bool:
