@@ -295,6 +295,8 @@ class Coordinator:
         if takes_part and is_caught_up:
             desires += self._peers.desires(incarnation)
             have_all = self._rebalance.serving_have_all(map_)
+            if not self._consensus.has_quorum:
+                self._copies.without_quorum(now)
             desires += self._copies.desires(map_, incarnation, now, self._peers.patience, have_all)
             desires += self._rebalance.desires(map_)
             desires += self._rebalance.going_desires(map_, self.is_stopping)

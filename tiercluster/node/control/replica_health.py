@@ -51,6 +51,10 @@ class ReplicaHealth:
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
         self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
+    def without_quorum(self, now: float) -> None:
+        """All may have stalled together. Their silence counts from when the quorum is back."""
+        self._silent_since = dict.fromkeys(self._silent_since, now)
+
     def desires(
         self,
         tier_map: TierMap,

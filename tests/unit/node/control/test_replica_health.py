@@ -80,6 +80,14 @@ def test_a_node_that_lacks_entries_waits_before_it_gives_up_a_replica() -> None:
         assert len(wanted(watch, tier_map, now)) == count
 
 
+def test_that_wait_begins_when_the_quorum_is_back() -> None:
+    watch, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
+    watch.shard_turned(turn(1.0, "n2", whole=False))
+    watch.without_quorum(9.0)
+    assert wanted(watch, tier_map, 8.9 + SPARED_S) == []
+    assert len(wanted(watch, tier_map, 9.0 + SPARED_S)) == 1
+
+
 def test_a_silent_replica_is_put_apart_and_taken_back_after_a_while_without_silence() -> None:
     watch = ReplicaHealth("n1")
     watch.shard_turned(turn(5.0, "n2"))
