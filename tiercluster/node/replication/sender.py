@@ -420,10 +420,16 @@ class ReplicationSender:
             self._suspended[node], self.is_suspended = to, True
 
     def resume(self, now: float) -> None:
-        """Start new streams to the replicas that were suspended."""
-        for node, to in self._suspended.items():
+        """Start new streams to all replicas that were suspended."""
+        for node, to in list(self._suspended.items()):
+            self.resume_to(node, to, now)
+
+    def resume_to(self, node: str, to: str, now: float) -> None:
+        """Start a new stream to this incarnation of a node, if that was suspended."""
+        if self._suspended.get(node) == to:
+            del self._suspended[node]
+            self.is_suspended = bool(self._suspended)
             self._begin(node, to, now)
-        self._suspended, self.is_suspended = {}, False
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (

@@ -203,7 +203,7 @@ class ShardCore:
         if state is LeaseState.HELD:
             self._pipeline.resume(now)
         elif state is LeaseState.MINORITY and self._settings.on_quorum_loss == "serve":
-            self._sender.suspend(self._serving.unreachable(now))
+            self._engine.suspend(self._serving.unreachable(now))
         self._serving.tell_turn(now)
 
     # --- requests -------------------------------------------------------------------------------

@@ -269,6 +269,13 @@ class ShardEngine:
         is_due = bool(self._reads.ready) or self._purge.is_ready or self._tiering.is_overfull
         return is_due or self._refill.is_ready(now)
 
+    def suspend(self, nodes: frozenset[str]) -> None:
+        """In a minority: go on without these replicas, and without what only they have."""
+        replicas_of = self.sender.replicas_of
+        lacking = list(filter(replicas_of, self._store.completeness.incomplete))
+        self.sender.suspend(nodes)
+        self.replica_state.slots_lost += sum(not replicas_of(slot) for slot in lacking)
+
     @property
     def is_whole(self) -> bool:
         """Whether this node lacks no entry of its slots, and is not about to."""

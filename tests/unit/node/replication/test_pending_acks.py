@@ -135,7 +135,9 @@ def test_in_a_minority_a_replica_that_answers_still_gets_every_write() -> None:
     world.put(far)
     assert (world.concerns(near), world.concerns(far)) == (True, False)
     assert [(node, m.resync, m.keys) for node, m in world.flush()] == [("n2", False, (near,))]
-    world.streams.resume(world.now)
+    world.streams.resume_to("n3", "a later process", world.now)
+    assert world.flush() == []
+    world.streams.resume_to("n3", N3.incarnation, world.now)
     assert [(node, m.resync) for node, m in world.flush()] == [("n3", True)]
 
 
