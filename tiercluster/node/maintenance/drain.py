@@ -54,7 +54,6 @@ class _Drain:
     work: Evacuation | None
     last: float
     readable_at: float  # the last time, or when the drain began
-    lost_before: int  # `Drains._lost` when it began
     done: DrainDone | None = None  # from when the tier is being closed
     told_at: float | None = None
 
@@ -84,6 +83,7 @@ class Drains:
         self._count = count
         self._drains: dict[int, _Drain] = {}
         self._closed_with = 0  # entries, in all tiers that were let go
+        self._lost_told: int | None = None  # `_lost` before the drains, and what they have told
         self._is_opening = False
         self._is_forgetting = False  # entries left behind in a closed tier
 
@@ -96,6 +96,10 @@ class Drains:
         node is drained, its tiers keep everything until other nodes have it."""
         me = self._view.me
         is_needed = self._view.is_of_predecessor or (me is not None and me.is_going)
+        if me is None or all(record.admin is not AdminState.DRAINING for record in me.tiers):
+            self._lost_told = None
+        elif self._lost_told is None:
+            self._lost_told = self._lost
         for place, tier_health in enumerate(self._tier_health.tiers):
             record = tier_health.record
             if record is None or record.admin is not AdminState.DRAINING or is_needed:
@@ -103,8 +107,10 @@ class Drains:
                 continue
             known = self._drains.get(place)
             if known is None or known.generation != record.generation:
-                work, lost = self._evacuation(place), known.lost_before if known else self._lost
-                self._drains[place] = _Drain(place, record.generation, work, now, now, lost)
+                if known and known.done and self._lost_told is not None:  # the map did not take it
+                    self._lost_told -= known.done.left_behind
+                work = self._evacuation(place)
+                self._drains[place] = _Drain(place, record.generation, work, now, now)
 
     @property
     def _lost(self) -> int:
@@ -191,7 +197,8 @@ class Drains:
             whole_in.get(member.id) == self._view.version and me and me.id not in member.apart
             for member in others
         )
-        return self._replicas.is_on and bool(others) and are_whole and self._has_turn(drain)
+        is_copying = self._replicas.is_on and not self._replicas.is_suspended
+        return is_copying and bool(others) and are_whole and self._has_turn(drain)
 
     def _close_if_due(self, drain: _Drain, now: float) -> None:
         record = self._tier_health.tiers[drain.place].record
@@ -200,9 +207,12 @@ class Drains:
         if not (is_safe or is_forced or now > drain.readable_at + OUTAGE_S):
             return
         moved, left = drain.work.moved if drain.work else 0, self._store.count(drain.place)
-        if drain.place == COLD and self._replicas.is_on and is_safe:
-            moved, left = left, 0
-        left += self._lost - drain.lost_before  # the others may be whole without these
+        is_handed_over = self._view.me is not None and self._view.me.handed_over and not is_forced
+        if is_handed_over or (drain.place == COLD and self._replicas.is_on and is_safe):
+            moved, left = moved + left, 0
+        cold = self._drains.get(COLD, drain)  # tells the losses, if it is still to close
+        if self._lost_told is not None and (cold is drain or cold.done):
+            left, self._lost_told = left + self._lost - self._lost_told, self._lost
         drain.done = DrainDone((TIERS[drain.place],), moved, left, *self._count())
         self._let_go(drain.place, partial(self._tell, drain), now)
 

@@ -248,6 +248,32 @@ def test_the_drain_of_a_dead_disk_ends_and_says_what_was_lost(how: str) -> None:
     assert left_behind(cluster, "n2") == {len(values)}
 
 
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_the_drain_of_a_whole_node_says_what_its_hand_over_has_lost(is_dead: bool) -> None:
+    cluster = Cluster()
+    values = cluster.fill(cluster.keys_of("n1", "n2", count=10), 500_000)
+    cluster.settle()
+    for tier in Tier:
+        cluster.set_tier("n2", tier, admin=AdminState.DRAINING)
+    if is_dead:
+        cluster.fail("n1", Tier.COLD)
+        cluster.fail("n2", Tier.COLD)
+        cluster.recover("n1", Tier.COLD)
+    cluster.tick(OUTAGE_S / 10, 15)
+    cluster.change("n2", handed_over=True)
+    cluster.settle()
+    assert left_behind(cluster, "n2") == {0, len(values) * is_dead}
+
+
+def test_a_node_that_gives_up_its_replicas_counts_the_slots_that_it_lacks() -> None:
+    cluster, _ = filled()
+    cluster.fail("n1", Tier.COLD)
+    engine = cluster["n1"].shard
+    for _ in range(2):
+        engine.suspend(frozenset({"n2", "n3"}))
+        assert cluster["n1"].counter("slots_lost") == len(engine.sender.owned.replicas)
+
+
 def test_a_dead_disk_is_drained_at_once_if_the_others_are_complete() -> None:
     cluster, _ = filled()
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING, health=Health.DOWN)
