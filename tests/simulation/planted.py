@@ -156,7 +156,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | VOTER_B
         set_to(writes, "_is_allowed", lambda asked, index, found: True), 1, only(CAS)),
     "versions start anew": Bug(SAME_VERSIONS, 0, only(OLDER)),
     "times to live ignored": Bug(
-        set_to(writes, "expires_at", lambda ttl, now: NEVER), 9, only(EXPIRED),
+        set_to(writes, "expires_at", lambda ttl, now: NEVER), 3, only(EXPIRED),
         ("pause_client",), every_s=3.0, touches=True),
     "requests under an old map served": Bug(
         wrapped(Gate, "_check_slots", _any_map), 1, only(STALE, COUNTED), ("past",), ("n2",), 2.0),

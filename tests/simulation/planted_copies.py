@@ -103,10 +103,10 @@ COPY_BUGS: dict[str, Bug] = {
     "copies taken out of order": Bug(
         wrapped(ReplicationReceiver, "replicate", _in_any_order), 3, only(OLDER), CUTS),
     "copies taken from who owns no more": Bug(
-        wrapped(ReplicationReceiver, "_refusal", _from_anybody), 36, only(OLDER),
+        wrapped(ReplicationReceiver, "_refusal", _from_anybody), 4, only(OLDER),
         ("crash", "kill", "past"), every_s=1.0, replicas=3, spikes=0.2),
-    "eras that do not rise": Bug(wrapped(ReplicaState, "_begin", _same_era), 44, only(OLDER),
-        OWNERS_GO),
+    "eras that do not rise": Bug(wrapped(ReplicaState, "_begin", _same_era), 0, only(OLDER),
+        ("cut",), every_s=1.5),
     "who is apart keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5),
     "let go, and the peers not told": Bug(
@@ -135,7 +135,7 @@ COPY_BUGS: dict[str, Bug] = {
         only(OLDER),
         ("crash", "kill"), every_s=1.0, spikes=0.1),
     "a touch is not copied": Bug(
-        set_to(ReplicationSender, "touch", lambda self, *args: None), 69, only(EXPIRED),
+        set_to(ReplicationSender, "touch", lambda self, *args: None), 12, only(EXPIRED),
         ("kill", "crash"), every_s=0.8, touches=True),
     "said to be filled, and nothing sent": Bug(
         set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True,
