@@ -100,7 +100,8 @@ class Probes:
             self._full_since = None
         elif self._full_since is None:
             self._full_since = now
-        elif size_bytes and now >= self._full_since + GIVE_BACK_AFTER_S:
+        elif now >= self._full_since + GIVE_BACK_AFTER_S:
+            # Also at a size of 0: blocks that were given up stay on disk until the next write.
             trim(self._store, self._queue, shrunk_capacity(size_bytes), now)
 
     def _end(

@@ -68,6 +68,15 @@ def test_or_everything_if_that_is_not_enough() -> None:
     assert (world.cold.blocks, counter(world, "tier_lost")) == ({}, ENTRIES)
 
 
+def test_it_gives_back_blocks_whose_entries_were_given_up_before() -> None:
+    world = with_entries_on_disk()
+    world.fail(Tier.COLD)
+    world.recover(Tier.COLD, keep=False)
+    world.fail(Tier.COLD)
+    world.cold.room_bytes = 0.75 * world.cold.size_bytes
+    assert not probe(world, int(GIVE_BACK_AFTER_S) + 10).failure
+
+
 def test_a_disk_that_comes_back_empty_leaves_its_slots_incomplete() -> None:
     world = with_entries_on_disk()
     world.fail(Tier.COLD)
