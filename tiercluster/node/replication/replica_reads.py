@@ -3,6 +3,10 @@
 A replica has every acknowledged change of a key, deletes included. So what it says is the newest
 value, unless a change was on its way when the owner asked, or has been made since. The sender
 removes such a key from the answers (`ReplicationSender.watch`), and the owner asks again.
+
+A replica may also have an orphan (`tail`): an earlier owner's write that this owner never saw. To
+pass it on to a reader would let the older value return with the owner's disk, or from another
+replica. So the replica marks it, with the place REMOTE, and the owner writes it as its own.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from tiercluster.cluster.routing.ring import SLOTS, slots_of
+from tiercluster.cluster.routing.ring import SLOTS, slot_of, slots_of
 from tiercluster.cluster.wire import (
     LEFT_OUT,
     MAX_VALUE_BYTES,
@@ -33,6 +37,7 @@ from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.entries.cold_queue import PATIENCE_S
 from tiercluster.node.entries.lookup import NOT_NOW, Looking, Lookup, Outcome
 from tiercluster.node.entries.packed_index import WORD_BITS
+from tiercluster.node.entries.placement import Placer
 from tiercluster.node.entries.reads import Gathering
 from tiercluster.node.entries.replicas import Listed
 from tiercluster.node.entries.sight import FAILED, LATER, Found, Keys, Told
@@ -41,6 +46,7 @@ from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.node.tiers.entry import NEVER, REMOTE
 
 from .sender import ReplicationSender
+from .tail import Tail
 
 ASKED_KEYS = 1000  # in one message
 
@@ -50,8 +56,11 @@ _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"
 class ReplicaReads:
     """The owner's side. A replica that answers no ping for ``silent_s`` counts as failed."""
 
-    def __init__(self, sender: ReplicationSender, peers: PeerRequests, silent_s: float) -> None:
+    def __init__(
+        self, sender: ReplicationSender, placer: Placer, peers: PeerRequests, silent_s: float
+    ) -> None:
         self._sender = sender
+        self._placer = placer
         self._peers = peers
         self._silent_s = silent_s
         self.forget = sender.unwatch
@@ -81,8 +90,12 @@ class ReplicaReads:
                 asked
             )
             for key, one in zip(asked, found, strict=True):
-                if one is not None and key in told and not isinstance(told[key], Found):
-                    told[key] = one
+                if one is None or key not in told:
+                    continue
+                if isinstance(one, Found) and one.place == REMOTE:
+                    self._adopt(key, one, now)
+                elif not isinstance(told[key], Found):
+                    told[key] = one._replace(place=REMOTE) if isinstance(one, Found) else one
             waiting -= 1
             if not waiting:
                 then(now)
@@ -94,6 +107,12 @@ class ReplicaReads:
             if not self._peers.ask(node, Kind.REPLICA_GET, fields, b"", done, now, patience_s):
                 done(None, now)
         return bool(asks)
+
+    def _adopt(self, key: bytes, orphan: Found, now: float) -> None:
+        """This is a change, so the key leaves the answers and is looked up again."""
+        slot = slot_of(key)
+        self._placer.keep(orphan.record(key), slot, orphan.expires, now)
+        self._sender.put(slot, key, *orphan[:4])
 
     def keys(
         self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float
@@ -123,15 +142,15 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
     values = reply.fields if reply else None
     if reply is None or not isinstance(values, Values):
         return []
-    columns = values.sizes, values.flags, values.versions, values.ttls
+    columns = values.sizes, values.flags, values.versions, values.ttls, values.places
     sizes = [max(size, 0) for size in values.sizes]
     if {*map(len, columns)} != {count} or sum(sizes) != len(reply.body):
         return []
     return [
-        Found(version, flags, NEVER if ttl is None else sent_at + ttl, value, REMOTE)
+        Found(version, flags, NEVER if ttl is None else sent_at + ttl, value, place)
         if size >= 0
         else (None if size == MISS else LATER)
-        for size, flags, version, ttl, value in zip(
+        for size, flags, version, ttl, place, value in zip(
             *columns, values_of(reply.body, sizes), strict=True
         )
     ]
@@ -150,11 +169,12 @@ class ReplicaAnswers:
     ``gives_up`` is that of `Refill`."""
 
     def __init__(
-        self, lookup: Lookup, walk: Walk, effects: Effects,
+        self, lookup: Lookup, walk: Walk, tail: Tail, effects: Effects,
         may_tell: Callable[[Sequence[int], int], bool], gives_up: Callable[[float], bool],
     ) -> None:  # fmt: skip
         self._lookup = lookup
         self._walk = walk
+        self._tail = tail
         self._effects = effects
         self._may_tell = may_tell
         self._gives_up = gives_up
@@ -163,6 +183,7 @@ class ReplicaAnswers:
         asked = request.fields
         assert isinstance(asked, ReplicaGet)
         slots, count = slots_of(asked.keys), len(asked.keys)
+        orphans = [*map(self._tail.is_orphan, asked.keys)]
 
         def answer(outcomes: list[Outcome], now: float) -> Answered:
             if not self._may_tell(slots, request.map_version):
@@ -170,14 +191,17 @@ class ReplicaAnswers:
             sizes = [MISS if one is None else LEFT_OUT for one in outcomes]
             gathering = Gathering(True, sizes, [0] * count, [b""] * count)
             for index, one in enumerate(outcomes):
-                if isinstance(one, Found):
+                if isinstance(one, Found) and orphans[index]:
+                    gathering.fill(index, one._replace(place=REMOTE))
+                elif isinstance(one, Found):
                     gathering.fill(index, one._replace(value=b"") if asked.heads else one)
             return gathering.answer(now, MAX_VALUE_BYTES)
 
         if not self._may_tell(slots, request.map_version):
             return _NO_REPLICA
         keys, until = list(zip(asked.keys, slots, strict=True)), now + PATIENCE_S / 2
-        looking = Looking(keys, answer, origin, until, asked.heads, most_bytes=PORTION_BYTES)
+        heads = asked.heads and not any(orphans)
+        looking = Looking(keys, answer, origin, until, heads, most_bytes=PORTION_BYTES)
         return self._lookup.look(looking, now)
 
     def keys(self, request: Request, origin: Origin, now: float) -> Answered | None:

@@ -12,6 +12,7 @@ a new leader's uncommitted entries, with only the last change of each key.
 
 If w has reached only C, nobody was told of it. But C is no longer what its owner was: it takes
 such *orphans* for a loss, the refill overwrites them, and it forgets the keys that are left over.
+If B cannot read its own copy until then, and is told an orphan, it writes it (`replica_reads`).
 """
 
 from __future__ import annotations
@@ -112,6 +113,9 @@ class Tail:
         if part.clear and part.clear[1]:
             return True
         return any(key in self._ops and self._ops[key][1] is part for key in part.keys)
+
+    def is_orphan(self, key: bytes) -> bool:
+        return key in self._ops and self._ops[key][1] is None
 
     def take_orphans(self, slots: Container[int]) -> list[Op]:
         """Remove and return the orphans in these slots."""

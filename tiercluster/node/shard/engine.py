@@ -106,10 +106,10 @@ class ShardEngine:
         self._readonly = ReadOnlyProber(store, self._queue, self._recovery, settings)
         self._reads = BlockReads(store, self._queue)
         self._second_chance = SecondChance(store, self._tiering, self._queue, self._writer)
-        replicas = ReplicaReads(self.sender, self._peers, settings.detector.down_after_s)
+        placer = Placer(store, self._tiering, self.sender)
+        replicas = ReplicaReads(self.sender, placer, self._peers, settings.detector.down_after_s)
         lookup = Lookup(store, self._reads, replicas, self._effects)
         walk = Walk(store, self._reads, replicas)
-        placer = Placer(store, self._tiering, self.sender)
         self._read = ReadVerbs(store, self._tiering, lookup)
         self.in_hot = self._read.in_hot
         self._write = WriteVerbs(store, self._tiering, placer, lookup, self._effects, self.sender)
@@ -121,7 +121,12 @@ class ShardEngine:
             self._purge, self._refill, self.sender.contact, self.sender.tail,
         )  # fmt: skip
         self._as_replica = ReplicaAnswers(
-            lookup, walk, self._effects, self._receiver.may_tell, self._refill.gives_up
+            lookup,
+            walk,
+            self.sender.tail,
+            self._effects,
+            self._receiver.may_tell,
+            self._refill.gives_up,
         )
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
         self.locks = LockRequests(settings.id, store.directory, self._peers)

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, put
 from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Delete, DeletePrefix, Fields, Kind, Touch
+from tiercluster.cluster.wire import Delete, DeletePrefix, Fields, Get, Kind, Peek, Status, Touch
 from tiercluster.node.replication import sender
 from tiercluster.tiermap import MapState, NodeState, Tier
 
@@ -77,6 +77,26 @@ def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
     dies(cluster, "n1")
     cluster.settle()
     assert entry(cluster, "n3", name) is None
+
+
+@pytest.mark.parametrize("read", [Get, Peek])
+def test_a_write_that_only_a_replica_had_stays_once_it_has_been_read(
+    read: type[Get | Peek],
+) -> None:
+    cluster, name = three()
+    cluster.fill(cluster.keys_of("n1", "n2", "n3", count=2)[1:], 10)  # says that all is settled
+    cluster.holds = lambda message: message.node == "n2"
+    change(cluster, name, "set")
+    cluster.holds = lambda message: message.kind is Kind.FILL
+    cluster.held.clear()
+    cluster.change("n1", state=NodeState.DOWN)
+    cluster.fail("n2", Tier.HOT)
+    assert cluster.ask("n2", read((name,)))[0] is Status.OK
+    cluster.recover("n2", Tier.HOT, keep=True)
+    assert cluster.get(name) == b"new"
+    cluster.release()
+    cluster.settle()
+    assert cluster.lacking({name: b"new"}) == []
 
 
 def test_three_copies_outlive_two_owners_that_die_one_after_the_other() -> None:
