@@ -141,7 +141,7 @@ class Excuses:
         return all(member is not None and was[0] in member.apart for member in members)
 
     def applied(self, node: SimNode, old: TierMap, new: TierMap) -> None:
-        """A process takes writes for a slot until it learns that the slot has moved."""
+        """A process takes writes for a slot until it learns that the slot has moved, or ends."""
         me = old.member(node.name)
         if old.copies == 1 and me is not None and me.process == node.token:
             before, after = holders(old), holders(new)
