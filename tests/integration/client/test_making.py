@@ -82,7 +82,7 @@ def test_a_refreshed_result_that_cannot_be_cached_leaves_no_older_one(make: Make
         pytest.skip("the same script")
     results: list[Any] = ["old", object(), "newer", None]
 
-    @client.cached(60, cache_none=False)
+    @client.cached(60, key="report", cache_none=False)
     def report() -> Any:
         return results.pop(0)
 

@@ -4,27 +4,39 @@ found, fresh --> return it
 found, due ----> ask for the lock --granted--> recompute, cache it
      |                  |
      |                  +--another caller has it--> return the cached result
-missing -------> `making`
+missing -------> `making`, under a claim (`claims`)
 """
 
 from __future__ import annotations
 
+import inspect
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from tiercluster.cluster.envelopes import NO_NOTES, checked_tags
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.envelopes import NO_NOTES
+from tiercluster.cluster.errors import SerializationError, TierclusterError
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.serialization import TTL, Default
 from tiercluster.cluster.session.operations import DeleteOp, GetOp
 
+from . import members
+from .claims import ClaimedMaking
 from .freshness import Freshness
-from .function_keys import FunctionKeys, KeyMaker
-from .making import MAKER_LOCK_S, Making, last_wait, lock_name, lock_seconds, made, try_lock
+from .function_keys import FunctionKeys, KeyMaker, Version
+from .making import (
+    MAKER_LOCK_S,
+    Making,
+    last_wait,
+    lock_name,
+    lock_seconds,
+    made,
+    prolonged,
+    try_lock,
+)
 from .scripts import Api
 from .steps import Script
 
@@ -40,6 +52,7 @@ class Caching:
     fresh: Freshness
     tags: Sequence[str]
     lock: bool | float | None
+    version: Version = None
 
     def allows(self, value: Any) -> bool:
         """Whether this result is cached."""
@@ -64,8 +77,9 @@ class CachedCalls:
         self._api, self._function, self._caching = api, function, caching
         self._ttl_s = api.ttl_of(caching.ttl)
         self._lock_s = lock_seconds(caching.lock)
-        checked_tags(caching.tags)
-        self._keys = FunctionKeys(function, caching.key, caching.tags)
+        self._keys = FunctionKeys(function, caching.key, caching.tags, caching.version)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"{self._keys.name} is a generator: let it return a list to cache it")
 
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
         return self._keys.key(args, kwargs)
@@ -83,6 +97,7 @@ class CachedCalls:
                 return (yield from self._renewed(aged, self._making(key, args, kwargs)))
             if aged is not None:
                 return aged.value
+        late = prolonged(late, self._lock_s)
         return (yield from made(self._making(key, args, kwargs), self._lock_s, late))
 
     def _aged(self, wire: bytes) -> Script[Aged | None]:
@@ -114,26 +129,50 @@ class CachedCalls:
 
     def _making(self, key: Key, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Making:
         caching = self._caching
-        return Making(
+        return ClaimedMaking(
             self._api,
             key,
             lambda: self._function(*args, **kwargs),
             caching.fresh.lifetime_s(self._ttl_s, random.random()),
             self._keys.tags(args, kwargs),
-            caching.allows,
+            lambda value: self._allows(key, value),
             caching.fresh.early > 0,
         )
 
+    def _allows(self, key: Key, value: Any) -> bool:
+        if inspect.iscoroutine(value):
+            value.close()
+            raise SerializationError(
+                f"{self._keys.name} returns a coroutine: use AsyncClient.cached"
+            )
+        if not self._keys.is_current(key):
+            why = self._keys.refusal("what it closes over has changed while it ran")
+            self._api.swallowed.note(why, "the value was returned but not cached")
+            return False
+        return self._caching.allows(value)
+
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Script[Any]:
-        """Call the function and cache its result. If that result is not cached, delete the earlier
-        one, which is outdated."""
-        making = self._making(self.key_for(args, kwargs), args, kwargs)
+        """Call the function and cache its result. If that result is not cached, delete what is
+        there: it may have been begun earlier."""
+        key = self.key_for(args, kwargs)  # once: the function may change its arguments
+        making = self._making(key, args, kwargs)
         value = yield from making.value()
         if not making.is_kept:
-            yield from self.invalidate(args, kwargs)
+            yield from self._delete(key)
         return value
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Script[bool]:
         """Delete the cached result for these arguments; True if there was one."""
-        key = self.key_for(args, kwargs)
-        return (yield from self._api.soft(self._api.delete(key, None), False))
+        return (yield from self._delete(self.key_for(args, kwargs)))
+
+    def _delete(self, key: Key) -> Script[bool]:
+        return self._api.soft(self._api.delete(key, None), False)
+
+    def clear(self) -> Script[int]:
+        """Delete all results and claims, in the cheapest way that finds them and nothing else."""
+        api, keys = self._api, self._keys
+        if keys.own_tag is not None:
+            return api.tags.invalidate(keys.own_tag)
+        if keys.template is not None:
+            return members.delete_matching(api, keys.template.head, keys.pattern(keys.template))
+        return members.delete_prefix(api, keys.head())

@@ -8,67 +8,119 @@ from collections.abc import Callable, Mapping, Sequence
 from string import Formatter
 from typing import Any
 
-import cbor2
-from xxhash import xxh3_128_hexdigest
-
+from tiercluster.cluster.classes import module_of
+from tiercluster.cluster.envelopes import checked_tags
 from tiercluster.cluster.errors import SerializationError
-from tiercluster.cluster.keys import Key
-from tiercluster.cluster.shapes import dumps_key
+from tiercluster.cluster.fingerprints import fingerprint
+from tiercluster.cluster.keys import Key, decode_text, encode_key
+
+from .key_templates import KeyTemplate
 
 KeyMaker = str | Callable[..., Key] | None
+Version = int | str | None
 
 _ATTRIBUTE_OR_ITEM = re.compile(r"[.\[]")
 
 
 class FunctionKeys:
     """``key``: a function that makes the key from the arguments; a template with their names in
-    braces (``"user:{id}"``, ``"cart:{self.id}"``); or None: the function's name and a hash of the
-    arguments. ``tags``: templates, too."""
+    braces (``"user:{id}"``, ``"cart:{self.id}"``); or None: the function's name, its fingerprint
+    and that of the arguments. ``tags``: templates, too.
 
-    def __init__(self, function: Callable[..., Any], key: KeyMaker, tags: Sequence[str]) -> None:
-        """ValueError if a template names an unknown argument."""
-        self.name = f"{function.__module__}.{function.__qualname__}"
-        self._signature = inspect.signature(function)
-        self._key, self._tags = key, tags
+    ``own_tag``: a tag that all results have, if they cannot be found by their keys."""
+
+    def __init__(
+        self, function: Callable[..., Any], key: KeyMaker, tags: Sequence[str], version: Version
+    ) -> None:
+        """ValueError or TypeError for an invalid template, tag or version."""
+        if not (key is None or isinstance(key, str) or callable(key)):
+            raise TypeError(f"key must be a template, a function or None, not {key!r}")
+        if not (version is None or type(version) in (int, str)):
+            raise TypeError(f"version must be an integer or text, not {version!r}")
+        named = function if hasattr(function, "__qualname__") else type(function)
+        self.name = f"{module_of(named)}.{named.__qualname__}"
+        # A wrapper may have other defaults than the function within, and sees how they are spelt.
+        self._signature = _signature(function, follow_wrapped=key is not None)
+        self._inner_signature = _signature(function, follow_wrapped=True)
+        self._function, self._key, self._tags = function, key, checked_tags(tags)
+        self._suffix = "" if version is None else f"%v{version}"
         for template in (*((key,) if isinstance(key, str) else ()), *tags):
             self._check(template)
+        self.template = KeyTemplate(key) if isinstance(key, str) else None
+        is_found = key is None or (self.template is not None and self.template.is_distinct)
+        self.own_tag = None if is_found else f"\0{self.name}"
+        checked_tags(self._with_own(self._tags))
 
     def _check(self, template: str) -> None:
         for _, field, _, _ in Formatter().parse(template):
             name = _ATTRIBUTE_OR_ITEM.split(field or "", maxsplit=1)[0]
-            if name and not name.isdigit() and name not in self._signature.parameters:
+            if name and not name.isdigit() and name not in self._inner_signature.parameters:
                 raise ValueError(
                     f"{template!r} names {name!r}, which is not an argument of {self.name}"
                 )
 
     def key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
-        """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``; TypeError for
-        arguments that do not fit."""
+        """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``. TypeError for
+        arguments that do not fit, SerializationError if no exact key can be made."""
         if callable(self._key):
-            return self._key(*args, **kwargs)
-        bound = self._bound(args, kwargs)
-        if self._key is not None:
-            return _filled(self._key, bound)
+            key = self._key(*args, **kwargs)
+            return decode_text(encode_key(key)) + self._suffix if self._suffix else key
+        bound = _bound(self._signature, args, kwargs)
         try:
-            packed = dumps_key([bound.args, sorted(bound.kwargs.items())])
-        except (cbor2.CBORError, ValueError, TypeError, OverflowError) as error:
-            raise SerializationError(
-                f'cannot hash the arguments of {self.name} ({error}); give cached() a key such as "'
-                f'{self.name.rpartition(".")[2]}:{{{next(iter(bound.arguments), "")}.id}}"'
-            ) from error
-        return f"{self.name}:{xxh3_128_hexdigest(packed)}"
+            if self.template is not None:
+                return self.template.filled(bound.args, bound.arguments) + self._suffix
+            arguments = fingerprint(list(bound.arguments.values()))
+        except (TypeError, ValueError, LookupError, AttributeError) as error:
+            raise self.refusal(f"its arguments make no key ({error})") from error
+        return self.head() + arguments + self._suffix
+
+    def head(self) -> str:
+        """What the default keys begin with now: what a function closes over can change."""
+        try:
+            return f"{self.name}:{fingerprint(self._function, is_called=True)}:"
+        except TypeError as error:
+            raise self.refusal(f"what it closes over makes no key ({error})") from error
+
+    def is_current(self, key: Key) -> bool:
+        """Whether the function is still the one that this key was made for."""
+        try:
+            return self._key is not None or str(key).startswith(self.head())
+        except SerializationError:
+            return False
+
+    def pattern(self, template: KeyTemplate) -> re.Pattern[str]:
+        return re.compile(template.pattern() + re.escape(self._suffix))
+
+    def refusal(self, why: str) -> SerializationError:
+        first = next(iter(self._inner_signature.parameters), None)
+        example = self.name.rpartition(".")[2] + (f":{{{first}.id}}" if first else "")
+        return SerializationError(
+            f"{self.name} cannot be cached: {why}; give cached() a key that names all that the "
+            f'result depends on, such as "{example}"'
+        )
 
     def tags(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Key, ...]:
+        """Filled in plainly, as callers of `invalidate_tag` do."""
         if not self._tags:
-            return ()
-        bound = self._bound(args, kwargs)
-        return tuple(_filled(tag, bound) for tag in self._tags)
+            return self._with_own(())
+        bound = _bound(self._inner_signature, args, kwargs)
+        filled = [str(tag).format(*bound.args, **bound.arguments) for tag in self._tags]
+        return self._with_own(filled)
 
-    def _bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
-        bound = self._signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        return bound
+    def _with_own(self, tags: Sequence[Key]) -> tuple[Key, ...]:
+        return tuple(tags) if self.own_tag is None else (*tags, self.own_tag)
 
 
-def _filled(template: str, bound: inspect.BoundArguments) -> str:
-    return template.format(*bound.args, **bound.arguments)
+def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    except ValueError:  # not written in Python
+        return inspect.signature(lambda *args, **kwargs: None)
+
+
+def _bound(
+    signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> inspect.BoundArguments:
+    bound = signature.bind(*args, **kwargs)
+    bound.apply_defaults()
+    return bound

@@ -66,9 +66,17 @@ def last_wait(api: Api) -> float:
     return api.end_of_call() if api.options.swallows else FOREVER
 
 
+def prolonged(late: float, lock_s: float) -> float:
+    """`last_wait`, and the time of a maker's lock if the cluster has answered before it."""
+    return late + lock_s if monotonic() < late else late
+
+
 class Making:
     """Makes a value and caches it. ``allows``: which values are cached; ``notes_cost``: whether to
-    store how long it took. ``is_kept``: whether the value is cached."""
+    store how long it took. ``is_kept``: whether the value is cached; ``is_overtaken``: it is not,
+    only because its key has changed meanwhile."""
+
+    is_overtaken = False
 
     def __init__(
         self,
@@ -92,11 +100,12 @@ class Making:
         if notes is not None and self._notes_cost:
             notes = notes._replace(cost_s=monotonic() - began)
         self.is_kept = (
-            notes is not None
-            and self._allows(value)
-            and (yield from self.api.keep(self._key, value, self._ttl, notes))
+            notes is not None and self._allows(value) and (yield from self._keep(value, notes))
         )
         return value
+
+    def _keep(self, value: Any, notes: Notes) -> Script[bool]:
+        return self.api.keep(self._key, value, self._ttl, notes)
 
     def _notes(self) -> Script[Notes | None]:
         """None: the value cannot be cached, because its tags cannot be read."""
@@ -181,7 +190,8 @@ class _OneOfMany:
         except BaseException as error:
             yield from self._give_back(version, has_failed=isinstance(error, Exception))
             raise
-        yield from self._give_back(version, has_failed=not self._making.is_kept)
+        could_keep = self._making.is_kept or self._making.is_overtaken
+        yield from self._give_back(version, has_failed=not could_keep)
         return Just(value)
 
     def _give_back(self, version: int, *, has_failed: bool = False) -> Script[None]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import re
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -163,10 +165,16 @@ def delete_pattern(api: Api, glob: Key) -> Script[int]:
     return by(api.end_of_call(), _delete_found(Scanning(api, "", glob, None)))
 
 
-def _delete_found(scanning: Scanning) -> Script[int]:
+def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[int]:
+    """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
+    scanning = Scanning(api, prefix, None, None)
+    return _delete_found(scanning, lambda wire: pattern.fullmatch(api.space.text(wire)))
+
+
+def _delete_found(scanning: Scanning, wants: Callable[[bytes], object] = bool) -> Script[int]:
     deleted = 0
     while not scanning.is_done:
-        if wires := (yield from scanning.wires(to_delete=True)):
+        if wires := list(filter(wants, (yield from scanning.wires(to_delete=True)))):
             operation = DeleteOp(wires)
             yield operation
             deleted += sum(operation.found)

@@ -227,11 +227,19 @@ class Api:
         return [key for key, version in zip(keys, operation.versions, strict=True) if not version]
 
     def store_once(
-        self, mode: Mode, key: Key, value: Any, ttl: TTL | Default, expected: int = 0
+        self,
+        mode: Mode,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default,
+        expected: int = 0,
+        notes: Notes = NO_NOTES,
     ) -> Script[int]:
         """Add, replace or compare-and-set. Returns the version now stored, 0 if the condition did
         not hold. Unavailable if it held but the value could not be stored."""
         wire, (data, flags) = self.space.wire(key), self.values.encode(value)
+        if notes is not NO_NOTES:
+            data, flags = seal(data, flags, notes)
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         operation = OnceStoreOp(mode, (wire,), (data,), bytes((flags,)), ttl_s, expected)
         yield operation

@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ParamSpec, Self, TypeVar
 
 from tiercluster.cluster.calls import members
-from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
+from tiercluster.cluster.calls.cached_functions import Caching
 from tiercluster.cluster.calls.freshness import Freshness
-from tiercluster.cluster.calls.function_keys import KeyMaker
+from tiercluster.cluster.calls.function_keys import KeyMaker, Version
 from tiercluster.cluster.calls.locks import LockState
 from tiercluster.cluster.calls.rate_limits import rate_limit
 from tiercluster.cluster.errors import TierclusterError
@@ -27,9 +27,10 @@ from tiercluster.cluster.session.operations import NodeOp
 from tiercluster.cluster.wire import EventsQuery, Kind
 from tiercluster.tiermap import Event
 
-from .async_objects import AsyncCachedFunction, AsyncLock, AsyncPipeline
+from .async_objects import AsyncLock, AsyncPipeline
 from .async_values import AsyncValueCalls, awaited
 from .client import make_stats
+from .functions import AsyncCachedFunction
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -85,6 +86,7 @@ class AsyncClient(AsyncValueCalls):
         ttl: TTL | Default = DEFAULT,
         key: KeyMaker = None,
         *,
+        version: Version = None,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -97,11 +99,10 @@ class AsyncClient(AsyncValueCalls):
 
         `Client.cached` describes the arguments."""
         fresh = Freshness(jitter, stale, early)
-        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock)
+        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 
         def decorate(function: Callable[P, Awaitable[T]]) -> AsyncCachedFunction[P, T]:
-            calls = CachedCalls(self._api, function, caching)
-            return AsyncCachedFunction(self._run, calls, function)
+            return AsyncCachedFunction(self, function, caching)
 
         return decorate
 

@@ -1,13 +1,11 @@
-"""Objects that the asyncio client returns: locks and cached functions."""
+"""Objects that the asyncio client returns: locks and pipelines."""
 
 from __future__ import annotations
 
-import functools
 import types
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+from collections.abc import Coroutine
+from typing import Any, Protocol, Self, TypeVar
 
-from tiercluster.cluster.calls.cached_functions import CachedCalls
 from tiercluster.cluster.calls.locks import LockState, wait_s
 from tiercluster.cluster.calls.pipelines import Calls
 from tiercluster.cluster.calls.scripts import Api
@@ -15,10 +13,7 @@ from tiercluster.cluster.calls.steps import Script
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.serialization import TTL
 
-T = TypeVar("T")
 R = TypeVar("R")
-P = ParamSpec("P")
-Q = ParamSpec("Q")
 
 
 class AsyncRunScript(Protocol):
@@ -98,49 +93,3 @@ class AsyncPipeline(Calls):
 
     async def __aexit__(self, *_: object) -> None:
         self.reset()
-
-
-class AsyncCachedFunction(Generic[P, T]):
-    """A coroutine function whose results are cached in the cluster."""
-
-    def __init__(
-        self, run: AsyncRunScript, calls: CachedCalls, function: Callable[P, Awaitable[T]]
-    ) -> None:
-        self._run, self._calls = run, calls
-        self._first: tuple[Any, ...] = ()  # the instance of a method
-        self.__wrapped__ = function
-        functools.update_wrapper(self, function)
-
-    @overload
-    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
-    @overload
-    def __get__(
-        self: AsyncCachedFunction[Concatenate[Any, Q], T],
-        instance: object,
-        owner: type | None = None,
-    ) -> AsyncCachedFunction[Q, T]: ...
-    def __get__(self, instance: object, owner: type | None = None) -> Any:
-        """Bind as a method: the instance becomes the first argument of every call."""
-        if instance is None:
-            return self
-        method = object.__new__(type(self))
-        method.__dict__.update(self.__dict__)
-        method._first = (instance,)
-        return method
-
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        result: T = await self._run(self._calls.call(self._first + args, kwargs))
-        return result
-
-    async def refresh(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call the function now and cache its result."""
-        result: T = await self._run(self._calls.refresh(self._first + args, kwargs))
-        return result
-
-    async def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Delete the cached result for these arguments; return whether there was one."""
-        return await self._run(self._calls.invalidate(self._first + args, kwargs))
-
-    def key_for(self, *args: P.args, **kwargs: P.kwargs) -> Key:
-        """Return the key under which the result for these arguments is cached."""
-        return self._calls.key_for(self._first + args, kwargs)

@@ -8,9 +8,9 @@ from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar
 
 from tiercluster.cluster.calls import members
-from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
+from tiercluster.cluster.calls.cached_functions import Caching
 from tiercluster.cluster.calls.freshness import Freshness
-from tiercluster.cluster.calls.function_keys import KeyMaker
+from tiercluster.cluster.calls.function_keys import KeyMaker, Version
 from tiercluster.cluster.calls.locks import LockState
 from tiercluster.cluster.calls.rate_limits import rate_limit
 from tiercluster.cluster.keys import Key
@@ -25,7 +25,8 @@ from tiercluster.cluster.session.pool import Pool
 from tiercluster.cluster.session.session import Session
 from tiercluster.tiermap import Event
 
-from .objects import CachedFunction, CacheMapping, Lock, Pipeline
+from .functions import CachedFunction
+from .objects import CacheMapping, Lock, Pipeline
 from .values import ValueCalls
 
 T = TypeVar("T")
@@ -91,6 +92,7 @@ class Client(ValueCalls):
         ttl: TTL | Default = DEFAULT,
         key: KeyMaker = None,
         *,
+        version: Version = None,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -99,15 +101,17 @@ class Client(ValueCalls):
         stale: float = 0.0,
         early: float = 0.0,
     ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
-        """Decorate a function so that its results are cached.
+        """Decorate a function so that its results are cached. TypeError for a coroutine function
+        or a generator.
 
         - ``key``: a function that makes the key from the arguments, or a template such as
-          ``"user:{id}"`` or ``"cart:{self.id}"``; None: the function's name and a hash of the
-          arguments
+          ``"user:{id}"`` or ``"cart:{self.id}"``; None: made from the function's code, what it
+          closes over and the arguments; SerializationError if these cannot be told exactly
+        - ``version``: part of each key; change it when something else changes the results
         - ``cache_none``: whether to cache the result None
         - ``unless``: a function of the result; if it returns true, the result is not cached
         - ``tags``: templates such as ``"user:{id}"``; `invalidate_tag` takes them filled in
-        - ``lock``: as for `get_or_set`
+        - ``lock``: as for `get_or_set`; with ``on_error="miss"`` callers wait this much longer
         - ``jitter``: shorten the TTL by a random fraction of at most this much (0 to 1)
         - ``stale``: seconds after the TTL in which one caller recomputes the result, while the
           others get the old one
@@ -115,11 +119,10 @@ class Client(ValueCalls):
           long it takes (XFetch); 0: never"""
 
         fresh = Freshness(jitter, stale, early)
-        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock)
+        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 
         def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
-            calls = CachedCalls(self._api, function, caching)
-            return CachedFunction(self._run, calls, function)
+            return CachedFunction(self, function, caching)
 
         return decorate
 

@@ -1,14 +1,12 @@
-"""Objects that the blocking client returns: locks, cached functions and a mapping."""
+"""Objects that the blocking client returns: locks, pipelines and a mapping."""
 
 from __future__ import annotations
 
-import functools
 import types
 from collections.abc import Callable, Iterator, MutableMapping
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, Protocol, Self, TypeVar
 
 from tiercluster.cluster.calls import members
-from tiercluster.cluster.calls.cached_functions import CachedCalls
 from tiercluster.cluster.calls.locks import LockState, wait_s
 from tiercluster.cluster.calls.pipelines import Calls
 from tiercluster.cluster.calls.scripts import Api
@@ -16,10 +14,7 @@ from tiercluster.cluster.calls.steps import Script
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.serialization import TTL, Default
 
-T = TypeVar("T")
 R = TypeVar("R")
-P = ParamSpec("P")
-Q = ParamSpec("Q")
 
 
 class RunScript(Protocol):
@@ -102,48 +97,6 @@ class Pipeline(Calls):
 
     def __exit__(self, *_: object) -> None:
         self.reset()
-
-
-class CachedFunction(Generic[P, T]):
-    """A function whose results are cached in the cluster."""
-
-    def __init__(self, run: RunScript, calls: CachedCalls, function: Callable[P, T]) -> None:
-        self._run, self._calls = run, calls
-        self._first: tuple[Any, ...] = ()  # the instance of a method
-        self.__wrapped__ = function
-        functools.update_wrapper(self, function)
-
-    @overload
-    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
-    @overload
-    def __get__(
-        self: CachedFunction[Concatenate[Any, Q], T], instance: object, owner: type | None = None
-    ) -> CachedFunction[Q, T]: ...
-    def __get__(self, instance: object, owner: type | None = None) -> Any:
-        """Bind as a method: the instance becomes the first argument of every call."""
-        if instance is None:
-            return self
-        method = object.__new__(type(self))
-        method.__dict__.update(self.__dict__)
-        method._first = (instance,)
-        return method
-
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        result: T = self._run(self._calls.call(self._first + args, kwargs))
-        return result
-
-    def refresh(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call the function now and cache its result."""
-        result: T = self._run(self._calls.refresh(self._first + args, kwargs))
-        return result
-
-    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Delete the cached result for these arguments; return whether there was one."""
-        return self._run(self._calls.invalidate(self._first + args, kwargs))
-
-    def key_for(self, *args: P.args, **kwargs: P.kwargs) -> Key:
-        """Return the key under which the result for these arguments is cached."""
-        return self._calls.key_for(self._first + args, kwargs)
 
 
 class CacheMapping(MutableMapping[str, Any]):

@@ -8,6 +8,7 @@ from typing import Generic, Self, TypeVar
 
 from tiercluster.cluster.calls.on_error import Swallowed
 from tiercluster.cluster.calls.scripts import Api
+from tiercluster.cluster.fingerprints import StandsFor
 from tiercluster.cluster.keys import Space, encode_namespace
 from tiercluster.cluster.near_cache.near_cache import Near
 from tiercluster.cluster.options import (
@@ -24,7 +25,7 @@ from tiercluster.cluster.session.curve_keys import load_client_keys
 C = TypeVar("C")
 
 
-class Handle(Generic[C]):
+class Handle(StandsFor, Generic[C]):
     """The common part of `Client` and `AsyncClient`. `Client` describes the arguments."""
 
     _connection: C
@@ -83,6 +84,10 @@ class Handle(Generic[C]):
     def __repr__(self) -> str:
         nodes = ",".join(self._options.seeds)
         return f"{type(self).__name__}({nodes!r}, namespace={self.namespace!r})"
+
+    def _stands_for(self) -> object:
+        """In the key of a cached function that takes a client, or closes over one."""
+        return set(self._options.seeds), self.namespace
 
     @property
     def namespace(self) -> str:

@@ -96,6 +96,8 @@ class Memory:
         key, old = step.keys[at], self._live(step.keys[at])
         if step.mode is Mode.ADD and old is not None:
             return 0
+        if step.mode is Mode.CAS and (old is None or old.version != step.expected):
+            return 0
         return self._put(key, step.datas[at], step.flags[at], self._end(step.ttl))
 
     def _get(self, step: GetOp) -> None:

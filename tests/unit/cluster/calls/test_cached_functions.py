@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
 from collections.abc import Callable
@@ -11,10 +12,12 @@ import pytest
 
 from tests.unit.cluster.calls.memory import Going, Memory
 from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
+from tiercluster.cluster.calls.claims import CLAIM_S
 from tiercluster.cluster.calls.freshness import Freshness
 from tiercluster.cluster.calls.making import MAKER_LOCK_S
+from tiercluster.cluster.calls.steps import Make
 from tiercluster.cluster.errors import SerializationError, Unavailable
-from tiercluster.cluster.session.operations import OnceStoreOp
+from tiercluster.cluster.session.operations import GetOp, OnceStoreOp
 
 TTL_S = 60.0
 
@@ -153,3 +156,143 @@ def test_a_method_of_what_makes_no_key_says_what_to_do(memory: Memory) -> None:
 
     with pytest.raises(SerializationError, match=r'such as "find:\{self\.id\}"'):
         keys(memory, find).key_for((object(), 1), {})
+
+
+def test_a_template_whose_fields_run_together_is_refused(memory: Memory) -> None:
+    for template in ("{a}{b}", "{a}x{b}", "{a}%{b}"):
+        with pytest.raises(ValueError, match="between its fields"):
+            keys(memory, lambda a, b: None, key=template)
+
+
+@pytest.mark.parametrize("key", [None, "k:{x}", lambda x: b"k"])
+def test_another_version_has_other_keys(memory: Memory, key: Any) -> None:
+    made = [keys(memory, lambda x: x, key=key, version=one) for one in (None, 0, 1, "a", 1)]
+    assert len({calls.key_for((1,), {}) for calls in made}) == 4
+
+
+def test_what_a_function_closes_over_counts_as_it_is_at_the_call(memory: Memory) -> None:
+    rates, factor = {"tax": 1}, 1
+    calls = keys(memory, lambda: rates["tax"] * factor)
+    assert memory.run(calls.call((), {})) == 1
+    rates["tax"] = 2
+    assert memory.run(calls.call((), {})) == 2
+    factor = 3
+    late = Going(memory, calls.call((), {}))
+    late.step()
+    factor = 4  # after the key was made
+    assert finished(late) == 8
+    factor = 3
+    assert memory.run(calls.call((), {})) == 6
+    assert memory.api.swallowed.counts() == {"SerializationError": 1}
+
+
+def test_a_function_may_count_its_calls(memory: Memory) -> None:
+    seen, count = [], 0
+
+    def double(x: int) -> int:
+        nonlocal count
+        count += 1
+        seen.append(x)
+        return 2 * x
+
+    calls = keys(memory, double)
+    assert [memory.run(calls.call((x,), {})) for x in (1, 2, 1, 2)] == [2, 4, 2, 4]
+    assert (seen, count) == ([1, 2], 2)
+
+
+def test_generators_and_coroutines_that_nobody_awaits_are_refused(memory: Memory) -> None:
+    with pytest.raises(TypeError, match="return a list"):
+        keys(memory, lambda: (yield))
+    with pytest.raises(SerializationError, match="use AsyncClient"):
+        memory.run(keys(memory, lambda: asyncio.sleep(0)).call((), {}))
+
+
+# --- invalidations meet callers that are still computing ------------------------------------------
+
+
+def finished(going: Going) -> Any:
+    while not going.is_done:
+        going.step()
+    return going.result
+
+
+def computing(report: Report) -> Going:
+    going, before = Going(report.memory, report.calls.call((), {})), report.made
+    while report.made == before:
+        going.step()
+    return going
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_no_result_is_served_that_was_begun_before_an_invalidation(
+    memory: Memory, seed: int
+) -> None:
+    """Callers take turns at each message; entries grow old and vanish."""
+    chance, row, least = random.Random(seed), [0], 0
+    fresh, lock = Freshness(stale_s=chance.choice((0, 30))), chance.choice((None, True))
+    calls = CachedCalls(memory.api, lambda: row[0], Caching(5, "k", True, None, fresh, (), lock))
+    going: list[tuple[Going, bool, int]] = []  # whether it changes the row; the row it stands for
+    for _ in range(600):
+        memory.now += chance.random() / 4
+        if chance.random() < 0.02 and memory.entries:
+            del memory.entries[chance.choice(list(memory.entries))]
+        if len(going) < 4:
+            verb = chance.choice([calls.call] * 4 + [calls.invalidate, calls.refresh])
+            changes = verb != calls.call
+            row[0] += changes
+            going.append((Going(memory, verb((), {})), changes, row[0] if changes else least))
+        call, changes, known = one = chance.choice(going)
+        call.step()
+        if call.is_done:
+            going.remove(one)
+            assert changes or call.result >= known
+            least = max(least, known)
+
+
+def test_a_claim_reads_as_absent_and_is_shared(memory: Memory) -> None:
+    report = Report(memory, Freshness())
+    first, second = computing(report), computing(report)
+    assert memory.run(memory.api.get("r", "none")) == "none"
+    assert memory.run(memory.api.exists("r")) is False
+    assert [finished(second), finished(first), report()] == [2, 1, 2]
+    memory.steps.clear()
+    report()
+    assert [type(step) for step in memory.steps] == [GetOp], "a hit is one message"
+
+
+def test_the_claim_of_a_caller_that_died_ends(memory: Memory) -> None:
+    computing(Report(memory, Freshness()))
+    assert [entry.ends for entry in memory.entries.values()] == [100.0 + CLAIM_S]
+
+
+@pytest.mark.parametrize("steps", [2, 3], ids=["claiming", "computing"])
+def test_an_interrupted_call_leaves_no_claim(memory: Memory, steps: int) -> None:
+    script = Report(memory, Freshness()).calls.call((), {})
+    for _ in range(steps):
+        memory.carry_out(script.send(None))
+    assert memory.entries
+    memory.carry_out(script.throw(KeyboardInterrupt()))
+    with pytest.raises(KeyboardInterrupt):
+        memory.run(script)
+    assert not memory.entries
+
+
+def test_a_result_that_is_not_cached_leaves_no_claim(memory: Memory) -> None:
+    Report(memory, Freshness(), unless=bool)()
+    assert not memory.entries
+
+
+def test_without_a_claim_the_result_is_returned_and_not_stored(memory: Memory) -> None:
+    memory.fails[OnceStoreOp] = Unavailable("the owner is away")
+    assert Report(memory, Freshness())() == 1
+    assert not memory.entries
+
+
+def test_with_misses_for_errors_callers_wait_for_the_holder_of_the_lock(memory: Memory) -> None:
+    object.__setattr__(memory.api.options, "swallows", True)
+    report = Report(memory, Freshness(), lock=True)
+    holder, waiting = computing(report), Going(memory, report.calls.call((), {}))
+    while memory.now < 100.0 + MAKER_LOCK_S / 2:
+        waiting.step()
+    assert [finished(holder), finished(waiting)] == [1, 1]
+    assert sum(isinstance(step, Make) for step in memory.steps) == 1

@@ -1,0 +1,137 @@
+"""Cached functions on a cluster: `clear`, stacking, and other processes."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness.process import PATIENCE_S, environment
+from tiercluster import AsyncClient, Client, errors
+
+KEYS = [None, "price:{item}", "{item}", lambda item: f"price:{item}"]
+OTHERS = {"price:tea:old": 1, "prices": 2}
+PRICES: dict[str, int] = {}
+NOWHERE = Client("127.0.0.1:1", timeout=0.01, on_error="miss")
+
+
+@pytest.fixture
+def cache(cluster_address: str, namespace: str) -> Any:
+    with Client(cluster_address, namespace=namespace, timeout=PATIENCE_S) as client:
+        yield client
+
+
+@pytest.mark.parametrize("key", KEYS)
+def test_clear_takes_all_results_of_a_function_and_nothing_else(cache: Client, key: Any) -> None:
+    @cache.cached(key=key, version=2)
+    def price(item: str) -> int:
+        found = PRICES[item]
+        if item == "late" and found == 1:
+            PRICES.update(dict.fromkeys(PRICES, 2))
+            price.clear()
+        return found
+
+    cache.set_many(OTHERS)
+    PRICES.update({"tea": 1, "a:b": 1, "late": 1})
+    assert [price("tea"), price("a:b")] == [1, 1]
+    assert cache.get(price.key_for("a:b")) == 1
+    assert [price("late"), price("late"), price("tea"), price("a:b")] == [1, 2, 2, 2]
+    assert cache.get_many(OTHERS) == OTHERS
+
+
+def test_a_cancelled_call_leaves_nothing(cluster_address: str, namespace: str) -> None:
+    async def test() -> None:
+        async with AsyncClient(cluster_address, namespace=namespace, timeout=PATIENCE_S) as client:
+            began = asyncio.Event()
+
+            @client.cached(key="slow")
+            async def slow() -> None:
+                began.set()
+                await asyncio.Event().wait()
+
+            task = asyncio.create_task(slow())
+            await began.wait()
+            task.cancel()
+            await asyncio.wait([task])
+            assert task.cancelled()
+            assert [key async for key in client.scan()] == []
+            await slow.clear()
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("key", [None, "gross:{item}"])
+def test_a_decorator_between_two_cached_ones_runs(cache: Client, key: str | None) -> None:
+    net = cache.cached(key="net:{item}")(lambda item: 100)
+    gross = cache.cached(key=key)(functools.wraps(net)(lambda item: net(item) + 20))
+    assert [gross("tea"), gross("tea"), net("tea")] == [120, 120, 100]
+
+
+def test_the_blocking_client_refuses_a_coroutine_function() -> None:
+    with pytest.raises(TypeError, match=r"AsyncClient\.cached"):
+        NOWHERE.cached()(asyncio.sleep)
+
+
+class Shop:
+    name = "corner"
+
+    @NOWHERE.cached(key=lambda self, item: f"{self.name}:{item}")
+    def price(self, item: str) -> int:
+        return 1
+
+
+def test_a_cached_method_is_pickled_by_name_with_its_object() -> None:
+    shop = Shop()
+    shop.name = "market"
+    again = pickle.loads(pickle.dumps(pickle.loads(pickle.dumps(shop.price))))
+    assert again.key_for("tea") == "market:tea"
+
+
+def test_a_clear_that_fails_is_no_miss() -> None:
+    with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
+        Shop.price.clear()
+
+
+SCRIPT = """
+import copyreg, multiprocessing, os, subprocess, sys
+from dataclasses import dataclass
+import cloudpickle
+from tiercluster import Client
+
+ADDRESS, NAMESPACE = sys.argv[1:]
+cache = Client(ADDRESS, namespace=NAMESPACE, timeout=30)
+copyreg.pickle(Client, lambda _: (Client.from_url, (f"tier://{ADDRESS}/{NAMESPACE}?timeout=30",)))
+
+@dataclass
+class Query:
+    words: set
+
+@cache.cached()
+def maker(query, depth=1):
+    return maker(query, 0) if depth and "x" not in {"a", "b", "c"} else os.getpid()
+
+if __name__ == "__main__":
+    words = set("abcdefgh")
+    assert maker(words) == maker(Query(words)) == os.getpid()
+    os.environ["PYTHONHASHSEED"] = "2"
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        assert pool.map(maker, [words, Query(words)]) == [os.getpid()] * 2
+    worker = "import pickle, sys; print(pickle.load(sys.stdin.buffer)(set('abcdefgh')))"
+    said = subprocess.check_output([sys.executable, "-c", worker], input=cloudpickle.dumps(maker))
+    assert int(said) == os.getpid()
+"""
+
+
+def test_other_processes_find_the_results_of_a_script(
+    cluster_address: str, namespace: str, tmp_path: Path
+) -> None:
+    """Those of `multiprocessing`, which import the script, and of joblib, which do not."""
+    (tmp_path / "script.py").write_text(SCRIPT)
+    command = [sys.executable, str(tmp_path / "script.py"), cluster_address, namespace]
+    subprocess.run(command, env=environment(PYTHONHASHSEED="1"), check=True, timeout=4 * PATIENCE_S)

@@ -1,0 +1,94 @@
+"""What can be known of a class and its objects without running its code: names and attributes."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from functools import lru_cache
+from types import BuiltinFunctionType, MemberDescriptorType
+from typing import Any, Final
+
+MAX_CLASSES: Final = 1024  # whose layout is remembered
+SCRIPT: Final = "__main__"
+SCRIPTS: Final = (SCRIPT, "__mp_main__")  # its name in a process that `multiprocessing` starts
+_IMMUTABLE_TYPE, _HEAP_TYPE = 1 << 8, 1 << 9  # of ``__flags__``
+
+
+def module_of(thing: Any) -> str:
+    """The module of a class or function, the same in every process."""
+    module = getattr(thing, "__module__", None) or ""
+    return SCRIPT if module in SCRIPTS else module
+
+
+def name_of(kind: type) -> str:
+    """``module:class``. TypeError if `class_named` would not find this class by it."""
+    name = f"{module_of(kind)}:{kind.__qualname__}"
+    if class_named(name) is not kind:
+        raise TypeError(f"{name} cannot be looked up by name; define it at the top of a module")
+    return name
+
+
+def class_named(name: str) -> type | None:
+    """Look the class up in dicts only: a module's ``__getattr__`` could import others."""
+    module, _, path = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    return found if isinstance(found, type) else None
+
+
+def derives_from(kind: type, name: str) -> bool:
+    """Whether the class derives from that of a library which need not be installed."""
+    return class_named(name) in kind.__mro__
+
+
+@lru_cache(MAX_CLASSES)
+def native_base(kind: type) -> type:
+    """The nearest class that is not written in Python. Unless it is `object`, it has state that
+    `attributes` does not show."""
+    while kind.__base__ is not None and not _is_native(kind):
+        kind = kind.__base__
+    return kind
+
+
+def _is_native(kind: type) -> bool:
+    if kind.__basicsize__ == object.__basicsize__ and kind.__module__ == "typing":
+        return False  # `Generic`, which has no state
+    is_fixed = kind.__flags__ & (_IMMUTABLE_TYPE | _HEAP_TYPE) != _HEAP_TYPE
+    return is_fixed or isinstance(vars(kind).get("__new__"), BuiltinFunctionType)
+
+
+def attributes(item: Any) -> dict[str, Any]:
+    """All that the object holds in its ``__dict__`` and its slots."""
+    kind: type = type(item)
+    found = dict(vars(item)) if kind.__dictoffset__ else {}
+    found.pop("__orig_class__", None)  # left by ``Box[int]()``, for type checkers
+    for name, slot in _slots(kind).items():
+        try:
+            found[name] = slot.__get__(item)
+        except AttributeError:  # never set
+            continue
+    return found
+
+
+def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:
+    """The object that has these `attributes`. TypeError if it has no room for one."""
+    made: Any = object.__new__(kind)
+    slots = _slots(kind)
+    for name, value in values.items():
+        if name in slots:
+            slots[name].__set__(made, value)
+        else:
+            vars(made)[name] = value
+    return made
+
+
+@lru_cache(MAX_CLASSES)
+def _slots(kind: type) -> Mapping[str, MemberDescriptorType]:
+    return {
+        name: slot
+        for base in reversed(kind.__mro__)
+        if "__slots__" in vars(base)
+        for name, slot in vars(base).items()
+        if isinstance(slot, MemberDescriptorType)
+    }

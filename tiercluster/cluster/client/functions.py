@@ -1,0 +1,153 @@
+"""The cached functions of both clients."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+
+from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
+from tiercluster.cluster.calls.scripts import Api
+from tiercluster.cluster.calls.steps import Script
+from tiercluster.cluster.fingerprints import StandsFor
+from tiercluster.cluster.keys import Key
+
+T = TypeVar("T")
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+
+
+class _Client(Protocol):
+    _api: Api
+
+    def _run(self, script: Script[Any], /) -> Any: ...
+
+
+class _Cached(StandsFor):
+    """What the functions of both clients share."""
+
+    __wrapped__: Callable[..., Any]
+    __qualname__: str
+
+    def __init__(self, client: _Client, function: Callable[..., Any], caching: Caching) -> None:
+        # First, as it copies the attributes of the function, which may be a cached one itself.
+        functools.update_wrapper(self, function)  # type: ignore[arg-type]
+        self._run, self._calls = client._run, CachedCalls(client._api, function, caching)
+        self._first: tuple[Any, ...] = ()  # the instance of a method
+        self._origin: Callable[[], tuple[Any, Any, Caching]] = lambda: (client, function, caching)
+        self._origin.__module__ = self.__module__
+        self._origin.__qualname__ = f"{getattr(self, '__qualname__', '')}._origin"
+
+    @property
+    def __globals__(self) -> dict[str, Any]:
+        """Where frameworks look up the names in annotations."""
+        return getattr(inspect.unwrap(self.__wrapped__), "__globals__", {})
+
+    def _bound(self, instance: object) -> Self:
+        if instance is None:
+            return self
+        method = object.__new__(type(self))
+        method.__dict__.update(self.__dict__)
+        method._first = (instance,)
+        return method
+
+    def _stands_for(self) -> object:
+        caching = self._origin()[2]
+        return self.__wrapped__, self._first, caching.key, caching.version
+
+    def __getstate__(self) -> tuple[Any, tuple[Any, ...]]:
+        # Pickle writes a function as its name, and that of a decorated one leads to this object.
+        # But `_origin` can be found by its own. If the other process could not import it, as with
+        # the workers of joblib and a script, cloudpickle writes it with all that it closes over.
+        found: Any = sys.modules.get(self._origin.__module__)
+        for name in self._origin.__qualname__.split("."):
+            found = getattr(found, name, None)
+        return (self._origin if found is self._origin else self._origin()), self._first
+
+    def __setstate__(self, state: tuple[Any, tuple[Any, ...]]) -> None:
+        origin, first = state
+        _Cached.__init__(self, *(origin() if callable(origin) else origin))
+        self._origin, self._first = origin if callable(origin) else self._origin, first
+
+
+class CachedFunction(_Cached, Generic[P, T]):
+    """A function whose results are cached in the cluster.
+
+    Its calls raise SerializationError if no exact key can be made for them."""
+
+    def __init__(self, client: _Client, function: Callable[P, T], caching: Caching) -> None:
+        if inspect.iscoroutinefunction(function) or isinstance(function, AsyncCachedFunction):
+            raise TypeError(f"{function!r} is a coroutine function: use AsyncClient.cached")
+        super().__init__(client, function, caching)
+
+    @overload
+    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+    @overload
+    def __get__(
+        self: CachedFunction[Concatenate[Any, Q], T], instance: object, owner: type | None = None
+    ) -> CachedFunction[Q, T]: ...
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        """Bind as a method: the instance becomes the first argument of every call."""
+        return self._bound(instance)
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result: T = self._run(self._calls.call(self._first + args, kwargs))
+        return result
+
+    def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call the function now; its result replaces all that were begun before."""
+        result: T = self._run(self._calls.refresh(self._first + args, kwargs))
+        return result
+
+    def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Delete the result for these arguments, also one that is still being computed; return
+        whether there was either."""
+        return bool(self._run(self._calls.invalidate(self._first + args, kwargs)))
+
+    def clear(self) -> None:
+        """`invalidate` for all arguments. If the cluster fails it raises, whatever ``on_error``."""
+        self._run(self._calls.clear())
+
+    def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
+        """Return the key under which the result for these arguments is cached."""
+        return self._calls.key_for(self._first + args, kwargs)
+
+
+class AsyncCachedFunction(_Cached, Generic[P, T]):
+    """A coroutine function whose results are cached in the cluster; see `CachedFunction`."""
+
+    @overload
+    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+    @overload
+    def __get__(
+        self: AsyncCachedFunction[Concatenate[Any, Q], T],
+        instance: object,
+        owner: type | None = None,
+    ) -> AsyncCachedFunction[Q, T]: ...
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        """Bind as a method: the instance becomes the first argument of every call."""
+        return self._bound(instance)
+
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result: T = await self._run(self._calls.call(self._first + args, kwargs))
+        return result
+
+    async def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call the function now; its result replaces all that were begun before."""
+        result: T = await self._run(self._calls.refresh(self._first + args, kwargs))
+        return result
+
+    async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Delete the result for these arguments, also one that is still being computed; return
+        whether there was either."""
+        return bool(await self._run(self._calls.invalidate(self._first + args, kwargs)))
+
+    async def clear(self) -> None:
+        """`invalidate` for all arguments. If the cluster fails it raises, whatever ``on_error``."""
+        await self._run(self._calls.clear())
+
+    def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
+        """Return the key under which the result for these arguments is cached."""
+        return self._calls.key_for(self._first + args, kwargs)
