@@ -73,7 +73,7 @@ class Serializer(Protocol):
 class _Bytes:
     def dumps(self, value: Any) -> bytes:
         if not isinstance(value, bytes | bytearray | memoryview):
-            raise TypeError("the bytes serializer takes bytes (and integers) only")
+            raise TypeError("the bytes serializer takes bytes (and 64-bit integers) only")
         return bytes(value)
 
     def loads(self, data: bytes) -> Any:
@@ -82,6 +82,7 @@ class _Bytes:
 
 class _Json:
     def dumps(self, value: Any) -> bytes:
+        shapes.check_json(value)
         return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
 
     def loads(self, data: bytes) -> Any:
@@ -93,6 +94,7 @@ class _Json:
 # expression or a mail can take a second for each kilobyte. Other values that cost more to decode
 # than their size suggests are limited.
 MAX_BIG_INT_BYTES: Final = 1024
+_LONG_INT_HEADS = (b"\xc2\x59", b"\xc3\x59", b"\xc2\x5a", b"\xc3\x5a")  # of 256 bytes or more
 
 
 def _never(item: Any, immutable: bool) -> Any:
@@ -126,12 +128,16 @@ _DECODERS: dict[int, Callable[[Any, bool], Any]] = {
 
 class _Cbor:
     def dumps(self, value: Any) -> bytes:
-        if type(value) is int and value.bit_length() > 8 * MAX_BIG_INT_BYTES:
-            raise ValueError(f"an integer of more than {MAX_BIG_INT_BYTES} bytes")
-        return shapes.dumps(value)
+        data = shapes.dumps(value)
+        if len(data) > MAX_BIG_INT_BYTES and any(map(data.__contains__, _LONG_INT_HEADS)):
+            try:  # rare, and cheaper than a look at each integer of each value
+                self.loads(data)
+            except cbor2.CBORDecodeError as error:
+                raise ValueError(f"{error.__cause__ or error}; store it as bytes") from None
+        return data
 
     def loads(self, data: bytes) -> Any:
-        return cbor2.loads(data, semantic_decoders=_DECODERS)
+        return cbor2.loads(data, semantic_decoders=_DECODERS, max_depth=shapes.MAX_CONTAINERS)
 
 
 class _Pickle:

@@ -1,17 +1,17 @@
-"""Python's types in CBOR: a value is read back as an equal one, or it is not written at all.
+"""Python's types in CBOR and JSON: a value is read back equal and of its type, or is not written.
 
-Types that CBOR lacks are stored under tag 27, as a name and its parts: tuples, times without a zone
-and, named ``module:class``, dataclasses, named tuples and enums. Anyone who may write a key
-controls the names that others read. So the reader finds only classes that are already loaded, and
-runs none of their code.
+So types are matched exactly, never by a base class. Those that CBOR lacks are stored under tag 27,
+as a name and its parts; a class of the application is named ``module:class``. Anyone who may write
+a key controls the names that others read. So the reader finds only classes that are already loaded,
+and makes their objects without running their code, except to check a flag or a URL.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import fields, is_dataclass
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
 from fractions import Fraction
@@ -24,193 +24,250 @@ from ipaddress import (
     IPv6Interface,
     IPv6Network,
 )
-from typing import Any, Final
+from itertools import chain
+from pathlib import PosixPath, PurePosixPath
+from typing import Any, Final, NamedTuple
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import cbor2
 
-# cbor2 reads up to 400 nested containers, tags included. Writing some thousands of them overflows
-# its stack (SIGSEGV).
-MAX_DEPTH: Final = 200
-NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
-_LEAVES: frozenset[type] = frozenset((str, bytes, int, float, bool, type(None)))
-_PLAIN = _LEAVES | {dict, list}
-_IN_CBOR = (
-    str, int, float, bytes, bytearray, Mapping, set, date, Decimal, Fraction, complex, UUID,
-    IPv4Address, IPv6Address, IPv4Network, IPv6Network, IPv4Interface, IPv6Interface, list,
-    cbor2.CBORTag, cbor2.CBORSimpleValue, type(cbor2.undefined),
-)  # fmt: skip
-_HEAP_TYPE = 1 << 9  # of ``__flags__``: a class written in Python; see copyreg
+from .classes import (
+    MAX_CLASSES,
+    attributes,
+    class_named,
+    derives_from,
+    name_of,
+    native_base,
+    with_attributes,
+)
 
-Writer = Callable[[Any, Any], None]
+MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack of cbor2 (SIGSEGV)
+MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
+NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
+_JSON_LEAVES: frozenset[type] = frozenset((str, int, float, bool, type(None)))
+_LEAVES = _JSON_LEAVES | {bytes}
+_IN_CBOR: frozenset[type] = frozenset((date, Fraction, complex, UUID))
+_TEXT: frozenset[type] = frozenset((str,))
+_TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself"
+
+
+class Shape(NamedTuple):
+    """``parts`` takes an object apart, and ``make`` makes it of its class and those parts."""
+
+    parts: Callable[[Any], Collection[Any]]
+    make: Callable[..., Any]
 
 
 def dumps(value: Any) -> bytes:
     """Encode a value. TypeError if it would be read back as something else, ValueError if it is
     nested too deeply."""
-    kinds = kinds_in(value) if type(value) not in _LEAVES else _LEAVES
-    if kinds <= _PLAIN:
-        return cbor2.dumps(value)
-    return cbor2.dumps(value, encoders=_writers(kinds))
+    return cbor2.dumps(_for_cbor(value, MAX_DEPTH))
 
 
-def dumps_key(value: Any) -> bytes:
-    """Encode equal values to equal bytes. A tuple is written like a list."""
-    writers = _writers(kinds_in(value) - {tuple})
-    return cbor2.dumps(value, encoders=writers, canonical=True)
+def _for_cbor(value: Any, levels: int) -> Any:
+    kind: type = type(value)
+    if kind in _LEAVES:
+        return value
+    if not levels:
+        raise ValueError(_TOO_DEEP)
+    if kind is list:
+        return _each(value, levels - 1)
+    # Other keys and members go by name: within those of CBOR, cbor2 reads a list as a tuple.
+    if kind is dict and _are_leaves(value):
+        if _are_leaves(value.values()):
+            return value
+        return dict(zip(value, _each(value.values(), levels - 1), strict=True))
+    if kind in _IN_CBOR or (kind is set and _are_leaves(value)):
+        return value
+    if kind is datetime and value.tzinfo is UTC and not value.fold:
+        return value
+    parts = _each(_shape(kind).parts(value), levels - 1)
+    return cbor2.CBORTag(NAMED, [kind.__name__ if kind in _SHAPES else name_of(kind), *parts])
 
 
-def kinds_in(value: Any) -> Set[type]:
-    """The types of a value and all its parts. ValueError if it is nested too deeply to be read
-    again."""
-    kinds, level = {type(value)}, [value]
-    for _ in range(MAX_DEPTH):
-        found: dict[int, Any] = {}  # by id: a shared item is visited once
-        for part in (part for item in level for part in _parts(item)):
-            if not _LEAVES.issuperset(map(type, part)):
-                found.update((id(item), item) for item in part if type(item) not in _LEAVES)
-        if not found:
-            return kinds
-        level = list(found.values())
-        kinds.update(map(type, level))
-    raise ValueError(f"it is nested more than {MAX_DEPTH} levels deep")
+def _each(items: Collection[Any], levels: int) -> Collection[Any]:
+    return items if _are_leaves(items) else [_for_cbor(item, levels) for item in items]
 
 
-def _parts(item: Any) -> tuple[Iterable[Any], ...]:
-    kind = type(item)
-    if kind is dict:
-        return (item, item.values())
-    if kind is list or kind is tuple:
-        return (item,)
-    if isinstance(item, cbor2.CBORTag):
-        return ((item.value,),)
-    if is_dataclass(item):
-        return (_values(item),)
-    if isinstance(item, Mapping):
-        return (item, item.values())
-    if isinstance(item, Sequence | Set) and not isinstance(item, str | bytes | bytearray):
-        return (item,)
-    return ()
-
-
-def _values(item: Any) -> list[Any]:
-    return [getattr(item, field.name) for field in fields(item)]
-
-
-# --- writing ------------------------------------------------------------------------------------
-
-
-def _writers(kinds: Iterable[type]) -> dict[type, Writer]:
-    found = {kind: _writer(kind) for kind in kinds if kind not in _PLAIN}
-    return {kind: writer for kind, writer in found.items() if writer is not None}
-
-
-@lru_cache(1024)
-def _writer(kind: type) -> Writer | None:
-    """The writer for a type; None if CBOR itself returns an equal value."""
-    if is_dataclass(kind):
-        return _writer_of_fields(kind)
-    if issubclass(kind, Enum) and not issubclass(kind, Flag):
-        name = _name_of(kind)
-        return lambda encoder, item: encoder.encode_semantic(NAMED, [name, item.name])
-    if issubclass(kind, tuple):
-        name = _name_of(kind) if hasattr(kind, "_fields") else "tuple"
-        return lambda encoder, item: encoder.encode_semantic(NAMED, [name, *item])
-    for known, writer in _WRITERS.items():
-        if issubclass(kind, known):
-            return writer
-    if issubclass(kind, _IN_CBOR):
-        return None
-    raise TypeError(
-        f"{kind.__qualname__} would come back as something else; use plain values or a dataclass, "
-        "or create the client with serializer='pickle'"
-    )
-
-
-def _writer_of_fields(kind: type) -> Writer:
-    name = _name_of(kind)
-    if not all(base is object or base.__flags__ & _HEAP_TYPE for base in kind.__mro__):
-        raise TypeError(f"{name} has state besides its fields")
-    names = [field.name for field in fields(kind)]
-
-    def write(encoder: Any, item: Any) -> None:
-        pairs = zip(names, _values(item), strict=True)
-        encoder.encode_semantic(NAMED, [name, *(part for pair in pairs for part in pair)])
-
-    return write
-
-
-def _name_of(kind: type) -> str:
-    name = f"{kind.__module__}:{kind.__qualname__}"
-    if _class_named(name) is not kind:
-        raise TypeError(f"{name} cannot be looked up by name, so it could not be read back")
-    return name
-
-
-def _write_datetime(encoder: Any, item: datetime) -> None:
-    if item.utcoffset() is None:
-        encoder.encode_semantic(NAMED, ["datetime", item.isoformat()])
-    else:
-        encoder.encode_datetime(item)
-
-
-_WRITERS: dict[type, Writer] = {
-    datetime: _write_datetime,
-    time: lambda encoder, item: encoder.encode_semantic(NAMED, ["time", item.isoformat()]),
-    timedelta: lambda encoder, item: encoder.encode_semantic(
-        NAMED, ["timedelta", item.days, item.seconds, item.microseconds]
-    ),
-    frozenset: lambda encoder, item: encoder.encode_semantic(NAMED, ["frozenset", *item]),
-    memoryview: lambda encoder, item: encoder.encode_bytes(item.tobytes()),
-}
-
-# --- reading ------------------------------------------------------------------------------------
-
-_READERS: dict[str, Callable[..., Any]] = {
-    "tuple": lambda *parts: parts,
-    "frozenset": lambda *parts: frozenset(parts),
-    "datetime": datetime.fromisoformat,
-    "time": time.fromisoformat,
-    "timedelta": timedelta,
-}
+def _are_leaves(items: Collection[Any]) -> bool:
+    return _LEAVES.issuperset(map(type, items))
 
 
 def read_named(item: Any, immutable: bool) -> Any:
-    """Decode the content of tag 27. ValueError, TypeError or OverflowError for anything we do not
-    write."""
+    """Decode the content of tag 27. Raises for anything that we do not write."""
     if not isinstance(item, list | tuple) or not item or type(item[0]) is not str:
         raise ValueError("a named value without a name")
-    name, parts = item[0], item[1:]
-    reader = _READERS.get(name)
-    return reader(*parts) if reader is not None else _object(name, parts)
-
-
-def _object(name: str, parts: Sequence[Any]) -> Any:
-    kind = _class_named(name)
+    kind = _BY_NAME.get(item[0]) or class_named(item[0])
     if kind is None:
-        raise ValueError(f"{name} is not loaded here; import its module first")
+        raise ValueError(f"{item[0]} is not loaded here; import its module first")
+    return _shape(kind).make(kind, *item[1:])
+
+
+def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
+    """Raises like `dumps` unless JSON would bring the value back."""
+    kind = type(value)
+    if kind in _JSON_LEAVES:
+        return
+    if not levels:
+        raise ValueError(_TOO_DEEP)
+    if kind is not list and kind is not dict:
+        raise TypeError(f"JSON has no {kind.__qualname__}; convert it, or use serializer='cbor'")
+    if kind is dict and not _TEXT.issuperset(map(type, value)):
+        raise TypeError("the keys of JSON are text; convert them, or use serializer='cbor'")
+    for item in value.values() if kind is dict else value:
+        check_json(item, levels - 1)
+
+
+# --- Python's own types -------------------------------------------------------------------------
+
+
+def _flat(mapping: Mapping[Any, Any]) -> list[Any]:
+    return list(chain.from_iterable(mapping.items()))
+
+
+def _paired(parts: Sequence[Any]) -> dict[Any, Any]:
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def _bare(item: Any) -> Any:
+    if attributes(item):
+        raise TypeError(f"this {type(item).__qualname__} has attributes, which would be lost")
+    return item
+
+
+def _of_text(kind: type, text: Any) -> Any:
+    if type(text) is not str:
+        raise ValueError(f"a {kind.__name__} is written as text")
+    return kind(text)
+
+
+def _defaultdict_parts(item: defaultdict[Any, Any]) -> list[Any]:
+    for name, factory in _FACTORIES.items():
+        if item.default_factory is factory:
+            return [name, *_flat(item)]
+    raise TypeError("the factory of this defaultdict cannot be stored; store dict() of it")
+
+
+def _clock_parts(item: datetime | time) -> list[Any]:
+    text = item.replace(tzinfo=None).isoformat()
+    return [text] if item.tzinfo is None and not item.fold else [text, item.tzinfo, item.fold]
+
+
+def _of_clock(kind: Any, text: str, zone: Any = None, fold: int = 0) -> Any:
+    return kind.fromisoformat(text).replace(tzinfo=zone, fold=fold)
+
+
+def _zone_parts(zone: ZoneInfo) -> list[str]:
+    if zone.key is None:
+        raise TypeError("a zone that was read from a file has no name; use ZoneInfo(name)")
+    return [zone.key]
+
+
+def _called(kind: type, *parts: Any) -> Any:
+    return kind(*parts)
+
+
+_FACTORIES: dict[str | None, type | None] = {
+    None: None,
+    **{kind.__name__: kind for kind in (list, set, dict, tuple, int, float, bool, str, bytes)},
+}
+_AS_TEXT = Shape(lambda item: [str(item)], _of_text)
+_SHAPES: dict[type, Shape] = {
+    **dict.fromkeys(
+        (tuple, set, frozenset), Shape(lambda item: item, lambda kind, *parts: kind(parts))
+    ),
+    **dict.fromkeys(
+        (dict, OrderedDict, Counter),
+        Shape(lambda item: _flat(_bare(item)), lambda kind, *parts: kind(_paired(parts))),
+    ),
+    defaultdict: Shape(
+        _defaultdict_parts, lambda kind, factory, *parts: kind(_FACTORIES[factory], _paired(parts))
+    ),
+    # Not ``kind(data)``: a number in its place would make that many bytes.
+    bytearray: Shape(lambda item: [bytes(item)], lambda kind, data: kind(memoryview(data))),
+    **dict.fromkeys((datetime, time), Shape(_clock_parts, _of_clock)),
+    timedelta: Shape(lambda item: [item.days, item.seconds, item.microseconds], _called),
+    timezone: Shape(lambda zone: zone.__getinitargs__(), _called),
+    ZoneInfo: Shape(_zone_parts, _of_text),
+    **dict.fromkeys((Decimal, PosixPath, PurePosixPath), _AS_TEXT),
+    **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _AS_TEXT),
+    **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _AS_TEXT),
+}
+_BY_NAME = {kind.__name__: kind for kind in _SHAPES}
+
+# --- the application's classes ------------------------------------------------------------------
+
+
+@lru_cache(MAX_CLASSES)
+def _shape(kind: type) -> Shape:
+    """TypeError if the objects of this class cannot be stored."""
+    if kind in _SHAPES:
+        return _SHAPES[kind]
+    if issubclass(kind, Flag):
+        return Shape(lambda item: [item.value], _of_flags)
+    if issubclass(kind, Enum):
+        return Shape(_member_parts, _of_member)
+    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        return Shape(lambda item: [" ".join(item._fields), *_bare(item)], _of_named_tuple)
     if is_dataclass(kind):
-        return _with_fields(kind, name, dict(zip(parts[::2], parts[1::2], strict=True)))
-    if issubclass(kind, Enum) and len(parts) == 1 and parts[0] in kind.__members__:
-        return kind.__members__[parts[0]]
-    if issubclass(kind, tuple) and len(parts) == len(getattr(kind, "_fields", ())):
-        return tuple.__new__(kind, parts)
-    raise ValueError(f"{name} has changed since this was written")
+        return _with_fields(kind, [field.name for field in fields(kind)])
+    if derives_from(kind, "pydantic.main:BaseModel"):
+        return _with_fields(kind, list(getattr(kind, "model_fields", ())))
+    if derives_from(kind, "pydantic.networks:AnyUrl"):
+        return _AS_TEXT
+    if derives_from(kind, "pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
+        return Shape(lambda zone: [zone.utcoffset(None).total_seconds()], _called)
+    raise TypeError(
+        f"{kind.__qualname__} would come back as something else; use plain values, a dataclass or "
+        "a pydantic model, or create the client with serializer='pickle'"
+    )
 
 
-def _with_fields(kind: type, name: str, values: dict[str, Any]) -> Any:
-    if values.keys() != {field.name for field in fields(kind)}:
-        raise ValueError(f"{name} has changed since this was written")
-    made: Any = object.__new__(kind)
-    for field, value in values.items():
-        object.__setattr__(made, field, value)
-    return made
+def _changed(kind: type) -> ValueError:
+    return ValueError(f"{kind.__qualname__} has changed since this was written")
 
 
-def _class_named(name: str) -> type | None:
-    """Look the class up in dicts only: a module's ``__getattr__`` could import others."""
-    module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
-    for part in path.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    return found if isinstance(found, type) else None
+def _of_flags(kind: type, value: Any) -> Any:
+    if type(value) is not int:
+        raise _changed(kind)
+    return kind(value)
+
+
+def _member_parts(member: Enum) -> list[str]:
+    if type(member).__members__.get(member.name) is not member:
+        raise TypeError(f"{member!r} is not a member of its enum; store its value")
+    return [member.name]
+
+
+def _of_member(kind: type[Enum], *parts: Any) -> Enum:
+    if len(parts) != 1 or parts[0] not in kind.__members__:
+        raise _changed(kind)
+    return kind.__members__[parts[0]]
+
+
+def _of_named_tuple(kind: Any, names: Any, *parts: Any) -> Any:
+    if names != " ".join(kind._fields) or len(parts) != len(kind._fields):
+        raise _changed(kind)
+    return tuple.__new__(kind, parts)
+
+
+def _with_fields(kind: type, names: list[str]) -> Shape:
+    """The parts are all attributes of an object, each after its name. Unless these are just the
+    fields, a list of the fields follows, by which a reader sees whether the class has changed."""
+    if native_base(kind) is not object:
+        raise TypeError(f"{kind.__qualname__} has state besides its fields")
+    declared = set(names)
+
+    def parts(item: Any) -> list[Any]:
+        values = attributes(item)
+        return _flat(values) if values.keys() == declared else [*_flat(values), " ".join(names)]
+
+    def make(kind: type, *parts: Any) -> Any:
+        has_list = len(parts) % 2
+        values = _paired(parts[:-1] if has_list else parts)
+        if set(parts[-1].split() if has_list else values) != declared:
+            raise _changed(kind)
+        return with_attributes(kind, values)
+
+    return Shape(parts, make)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 import sqlite3
 import sys
-from collections import OrderedDict, defaultdict, deque, namedtuple
+import time as clock
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from enum import Enum, Flag, IntEnum
 from types import SimpleNamespace
@@ -18,7 +19,7 @@ import pytest
 
 from tiercluster.cluster.errors import SerializationError
 from tiercluster.cluster.serialization import Encoding, ValueCodec
-from tiercluster.cluster.shapes import MAX_DEPTH, NAMED, dumps_key
+from tiercluster.cluster.shapes import MAX_DEPTH, NAMED
 
 Point = namedtuple("Point", "x y")
 CBOR = ValueCodec("cbor")
@@ -91,10 +92,10 @@ class Text(str):
 
 
 @pytest.mark.parametrize(
-    "value", [OrderedDict(a=1), defaultdict(int, a=1), Text("x"), bytearray(b"x"), memoryview(b"x")]
+    "value", [OrderedDict(a=1), defaultdict(int, a=1), Counter("aab"), bytearray(b"x"), Access.READ]
 )
-def test_what_is_equal_to_something_plain_may_come_back_plain(value: Any) -> None:
-    assert there_and_back([value]) == [value]
+def test_what_is_equal_to_something_plain_does_not_come_back_plain(value: Any) -> None:
+    assert repr(there_and_back([value])) == repr([value])
 
 
 def row_of_sqlite() -> Any:
@@ -118,7 +119,10 @@ def local_class() -> Any:
     [
         (row_of_sqlite, "something else"), (lambda: deque([1]), "something else"),
         (lambda: range(3), "pickle"), (lambda: SimpleNamespace(a=1), "pickle"),
-        (lambda: Access.READ, "something else"), (lambda: re.compile("a"), "pickle"),
+        (lambda: Text("x"), "something else"), (lambda: re.compile("a"), "pickle"),
+        (lambda: memoryview(b"x"), "something else"), (clock.gmtime, "something else"),
+        (lambda: defaultdict(lambda: 1), "factory"), (lambda: cbor2.CBORTag(1, 5), "pickle"),
+        (lambda: -(2**9000), "1024 bytes"), (lambda: 2**600_000, "1024 bytes"),
         (lambda: Failure("x"), "besides its fields"), (local_class, "looked up by name"),
     ],
 )  # fmt: skip
@@ -187,7 +191,30 @@ def test_what_was_written_before_there_were_shapes_is_read() -> None:
     assert CBOR.decode(cbor2.dumps((1, [2])), int(Encoding.CBOR)) == [1, [2]]
 
 
-def test_keys_made_of_arguments_stay_what_they_were() -> None:
-    plain = [(1, "a"), [("x", {"b": 1, "a": 2})]]
-    assert dumps_key(plain) == cbor2.dumps(plain, canonical=True)
-    assert dumps_key([User("Ada"), datetime(2026, 1, 1)]) != dumps_key([User("Bob"), date.max])
+@pytest.mark.parametrize(
+    "item",
+    [
+        ["bytearray", 2**40],
+        ["ZoneInfo", "../../etc/passwd"],
+        ["defaultdict", "eval"],
+        ["Decimal", [0, [1], 10**9]],
+        [f"{__name__}:Money", "cents", 1, "__class__", 2, "cents"],
+    ],
+)
+def test_parts_that_we_do_not_write_make_nothing(item: Any) -> None:
+    with pytest.raises(SerializationError):
+        CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, item)), int(Encoding.CBOR))
+
+
+def test_a_field_that_is_gone_is_not_taken_for_an_attribute(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    user = User("Ada")
+    user.note = "added"  # type: ignore[attr-defined]
+    stored, swapped = CBOR.encode(user), CBOR.encode(Point(1, 2))
+    assert CBOR.decode(*stored).note == "added"
+    monkeypatch.setattr(sys.modules[__name__], "User", make_dataclass("User", ["name"]))
+    monkeypatch.setattr(sys.modules[__name__], "Point", namedtuple("Point", "y x"))
+    for one in (stored, swapped):
+        with pytest.raises(SerializationError, match="has changed"):
+            CBOR.decode(*one)
