@@ -1,4 +1,4 @@
-"""A FastAPI application with cached responses: ``uvicorn --app-dir examples fastapi_app:app``.
+"""A FastAPI application with a cached endpoint: ``uvicorn --app-dir examples fastapi_app:app``.
 
 pip install '.[fastapi]' uvicorn
 tiercluster dev     # in another terminal
@@ -11,7 +11,7 @@ import os
 import time
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, FastAPI, Request
+from fastapi import Depends, FastAPI
 
 from tiercluster import AsyncClient
 from tiercluster.contrib.fastapi import TierclusterCache
@@ -20,24 +20,21 @@ CACHE_URL = os.environ.get("CACHE_URL", "tier://127.0.0.1:7701/?timeout=0.5")
 
 cache = TierclusterCache(url=CACHE_URL)
 app = FastAPI(lifespan=cache.lifespan)
-cached = APIRouter(route_class=cache.route(ttl=60))
 
 
-@cached.get("/report/{year}")
+@app.get("/report/{year}")
+@cache.cached(ttl=60)
 async def report(year: int) -> dict[str, float]:
     await asyncio.sleep(0.5)  # a slow query
     return {"year": year, "made_at": time.time()}
 
 
 @app.post("/report/{year}")
-async def change(request: Request, year: int) -> dict[str, bool]:
+async def change(year: int) -> dict[str, bool]:
     """The next reader gets a new one."""
-    return {"invalidated": await cache.invalidate(request.url_for("report", year=year))}
+    return {"invalidated": await report.invalidate(year)}
 
 
 @app.get("/visits")
 async def visits(client: Annotated[AsyncClient, Depends(cache)]) -> dict[str, int]:
     return {"visits": await client.incr("visits", initial=0, ttl=None)}
-
-
-app.include_router(cached)

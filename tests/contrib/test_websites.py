@@ -1,24 +1,27 @@
-"""The examples, each started by the command that it documents, and FastAPI's cached responses."""
+"""The examples, each started by the command that it documents, and FastAPI's cached endpoints."""
 
 # No `from __future__ import annotations`: FastAPI reads those of the endpoints below.
 
 import asyncio
+import itertools
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
+from pydantic import BaseModel
 
 from tests import ROOT
 from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S, environment
-from tiercluster.cluster.wire import MAX_VALUE_BYTES
+from tiercluster.errors import SerializationError
 
 BIN = Path(sys.executable).parent
 ANSWER_S = 5.0  # a server that has just started may lose a request, so retry
@@ -28,16 +31,15 @@ class Website:
     def __init__(self, port: int) -> None:
         self._base = f"http://127.0.0.1:{port}"
 
-    def ask(self, path: str, method: str = "GET", **headers: str) -> tuple[int, str, str]:
-        """The status, the text, and the ETag."""
-        names = {name.replace("_", "-"): value for name, value in headers.items()}
-        request = Request(self._base + path, method=method, headers=names)
+    def ask(self, path: str, method: str = "GET") -> tuple[int, str]:
+        """The status and the text."""
+        request = Request(self._base + path, method=method)
         try:
             with urlopen(request, timeout=PATIENCE_S) as answer:
-                return answer.status, answer.read().decode(), answer.headers.get("ETag", "")
+                return answer.status, answer.read().decode()
         except HTTPError as error:
             with error:
-                return error.code, error.read().decode(), error.headers.get("ETag", "")
+                return error.code, error.read().decode()
 
     def is_up(self) -> bool:
         try:
@@ -97,17 +99,14 @@ def test_the_django_example_caches_pages_and_sessions(website: Website) -> None:
 
 
 @_started_by("uvicorn --app-dir examples fastapi_app:app --port PORT")
-def test_the_fastapi_example_tells_a_browser_that_it_has_a_report(website: Website) -> None:
+def test_the_fastapi_example_makes_a_report_once(website: Website) -> None:
     _assert_made_once(website)
-    _, report, etag = website.ask("/report/2026")
-    assert website.ask("/report/2026", If_None_Match=etag) == (304, "", etag)
+    report = website.ask("/report/2026")
     website.ask("/report/2026", "POST")
-    status, new, _ = website.ask("/report/2026", If_None_Match=etag)
-    assert status == 200
-    assert new != report
+    assert website.ask("/report/2026") != report
 
 
-# --- what a cached response must never do ---------------------------------------------------------
+# --- cached endpoints -----------------------------------------------------------------------------
 
 
 async def _get(app: Any, path: str, **headers: str) -> tuple[int, bytes]:
@@ -129,68 +128,51 @@ async def _get(app: Any, path: str, **headers: str) -> tuple[int, bytes]:
     return sent[0]["status"], b"".join(message.get("body", b"") for message in sent[1:])
 
 
-@pytest.fixture
-def shop(nodes: str, namespace: str) -> Any:
-    """Each page counts how often it was rendered; a request without a ticket is refused."""
+class Page(BaseModel):
+    user: str
+    year: int
+
+
+def test_cached_endpoints_tell_users_apart_in_every_lifespan(nodes: str, namespace: str) -> None:
     fastapi = pytest.importorskip("fastapi")
     from tiercluster.contrib.fastapi import TierclusterCache
 
-    def check(request: fastapi.Request) -> None:
-        if "ticket" not in request.headers:
-            raise fastapi.HTTPException(403)
-
     cache = TierclusterCache(nodes, namespace=namespace, timeout=PATIENCE_S)
-    router = fastapi.APIRouter(
-        route_class=cache.route(ttl=60), dependencies=[fastapi.Depends(check)]
-    )
-    made = []
+    app, threads = fastapi.FastAPI(lifespan=cache.lifespan), []
+    header, query, dependency = fastapi.Header(), fastapi.Query(2026), fastapi.Depends(cache)
 
-    @router.get("/page")
-    def page() -> int:
-        made.append(1)
-        return len(made)
+    @app.get("/async")
+    @cache.cached(ttl=60)
+    async def awaited(user: str = header, year: int = query, client: Any = dependency) -> Page:
+        threads.append(threading.current_thread())
+        await client.ping()
+        return Page(user=user, year=year)
 
-    @router.get("/private")
-    async def private(response: fastapi.Response) -> int:
-        response.headers["Cache-Control"] = "private"
-        return page()
+    @app.get("/sync")
+    @cache.cached(ttl=60)
+    def blocking(user: Annotated[str, fastapi.Header()]) -> "Page":
+        threads.append(threading.current_thread())
+        return Page(user=user, year=2026)
 
-    @router.get("/large")
-    def large() -> str:
-        return "x" * MAX_VALUE_BYTES
+    @app.get("/request")
+    @cache.cached(ttl=60)
+    async def anything(request: fastapi.Request) -> str:
+        return request.headers["user"]
 
-    app = fastapi.FastAPI()
-    app.include_router(router)
-    return app
+    async def serve() -> None:
+        async with app.router.lifespan_context(app):
+            for path, user in itertools.product(("/async", "/sync"), ("ada", "bob")):
+                page = b'{"user":"%s","year":2026}' % user.encode()
+                assert await _get(app, path, user=user) == (200, page)
+            with pytest.raises(SerializationError, match="give cached"):
+                await _get(app, "/request", user="ada")
+            assert (await cache.client.stats()).connections > 0
+        assert (await cache.client.stats()).connections == 0
 
+    async def twice() -> None:
+        await serve()
+        await serve()
 
-def test_a_response_too_large_to_cache_is_still_served(shop: Any) -> None:
-    status, body = asyncio.run(_get(shop, "/large", ticket="1"))
-    assert (status, len(body)) == (200, MAX_VALUE_BYTES + 2)
-
-
-def test_a_stored_response_is_given_only_to_clients_that_may_see_it(shop: Any) -> None:
-    async def visit() -> None:
-        assert await _get(shop, "/page", ticket="1") == (200, b"1")
-        assert await _get(shop, "/page", ticket="1") == (200, b"1")
-        assert (await _get(shop, "/page"))[0] == 403
-
-    asyncio.run(visit())
-
-
-@pytest.mark.parametrize("header", ["cookie", "authorization"])
-def test_what_is_made_for_one_visitor_is_not_cached(shop: Any, header: str) -> None:
-    async def visit() -> None:
-        assert await _get(shop, "/page", ticket="1", **{header: "me"}) == (200, b"1")
-        assert await _get(shop, "/page", ticket="1") == (200, b"2")
-        assert await _get(shop, "/page", ticket="1", **{header: "me"}) == (200, b"3")
-
-    asyncio.run(visit())
-
-
-def test_a_private_response_is_not_cached(shop: Any) -> None:
-    async def visit() -> None:
-        assert await _get(shop, "/private", ticket="1") == (200, b"1")
-        assert await _get(shop, "/private", ticket="1") == (200, b"2")
-
-    asyncio.run(visit())
+    asyncio.run(twice())
+    asyncio.run(serve())
+    assert [thread is threading.current_thread() for thread in threads] == [True] * 2 + [False] * 2

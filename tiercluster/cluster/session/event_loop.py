@@ -261,6 +261,12 @@ class Loops:
     def sessions(self) -> list[Session]:
         return [of_loop.session for of_loop in list(self._sessions.values())]
 
+    def leave_loop(self) -> None:
+        """Close the session of the running loop; a later call opens another."""
+        self._current, loop = None, asyncio.get_running_loop()
+        for of_loop in self._taken(lambda of_loop: of_loop.loop is loop):
+            self._leave(of_loop)
+
     def close(self) -> None:
         self.is_closed = True
         for of_loop in self._taken(lambda of_loop: True):
