@@ -27,7 +27,7 @@ COPIES = 24
 
 
 class _AsItIs:
-    def decode(self, data: bytes, flags: int) -> bytes:
+    def decode(self, data: bytes, flags: int, wire: bytes) -> bytes:
         return data
 
 

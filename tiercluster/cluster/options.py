@@ -60,7 +60,7 @@ def make_options(
         seeds=parse_nodes(nodes),
         namespace=encode_namespace(namespace),
         default_ttl=seconds(default_ttl),
-        values=ValueCodec(serializer),
+        values=serializer if isinstance(serializer, ValueCodec) else ValueCodec(serializer),
         timeout=check_timeout(timeout),
         swallows=on_error == "miss",
         near_cache=integer("near_cache", near_cache, 0, MAX_ENTRIES),

@@ -162,7 +162,8 @@ _READ_BY_ALL: dict[int, Serializer] = {
 
 
 class ValueCodec:
-    """How one client encodes and decodes values."""
+    """How one client encodes and decodes values. ``wire``: the key of the entry, with its
+    namespace, for a subclass that signs them."""
 
     __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "name")
 
@@ -187,7 +188,7 @@ class ValueCodec:
         self._readers = {**_READ_BY_ALL, int(self._encoding): chosen}
         self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
 
-    def encode(self, value: Any) -> tuple[bytes, int]:
+    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes, int]:
         """Return (bytes, flags). SerializationError if that fails, ValueTooLarge above 8 MiB."""
         kind = type(value)
         if kind is int and MIN_INT <= value <= MAX_INT:
@@ -200,7 +201,9 @@ class ValueCodec:
             raise ValueTooLarge(f"a value of {len(data)} bytes; the limit is {MAX_VALUE_BYTES}")
         return data, flags
 
-    def encode_many(self, values: Collection[Any]) -> tuple[Sequence[bytes], bytes]:
+    def encode_many(
+        self, values: Collection[Any], wires: Sequence[bytes]
+    ) -> tuple[Sequence[bytes], bytes]:
         """`encode` for each value: the bytes of each, and all flags, one byte each."""
         if self._takes_bytes and _ALL_BYTES.issuperset(map(type, values)):
             datas = tuple(values)
@@ -220,7 +223,7 @@ class ValueCodec:
             raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
         return data
 
-    def decode(self, data: bytes, flags: int) -> Any:
+    def decode(self, data: bytes, flags: int, wire: bytes = b"") -> Any:
         """The value; SerializationError if the bytes do not match the flags, or need a serializer
         that this client does not have."""
         if flags == RAW:
@@ -242,23 +245,31 @@ class ValueCodec:
             raise SerializationError(f"stored bytes cannot be read: {why}") from error
 
     def decode_many(
-        self, keys: Iterable[K], datas: Sequence[bytes | None], flags: bytes | bytearray
+        self,
+        keys: Iterable[K],
+        datas: Sequence[bytes | None],
+        flags: bytes | bytearray,
+        wires: Sequence[bytes],
     ) -> Iterable[tuple[K, Any]]:
         """`decode` for each item that is not None, with its key. If one cannot be read,
         SerializationError comes at the end."""
         if flags.count(RAW) == len(flags) and all(datas):
             return zip(keys, datas, strict=True)
-        return self._decode_each(keys, datas, flags)
+        return self._decode_each(keys, datas, flags, wires)
 
     def _decode_each(
-        self, keys: Iterable[K], datas: Sequence[bytes | None], flags: bytes | bytearray
+        self,
+        keys: Iterable[K],
+        datas: Sequence[bytes | None],
+        flags: bytes | bytearray,
+        wires: Sequence[bytes],
     ) -> Iterator[tuple[K, Any]]:
         decode, failed = self.decode, None
-        for key, data, flag in zip(keys, datas, flags, strict=True):
+        for key, data, flag, wire in zip(keys, datas, flags, wires, strict=True):
             if data is None:
                 continue
             try:
-                value = decode(data, flag)
+                value = decode(data, flag, wire)
             except SerializationError as error:
                 failed = failed or error
             else:

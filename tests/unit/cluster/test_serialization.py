@@ -232,7 +232,7 @@ def test_one_value_that_cannot_be_read_hides_no_other() -> None:
     datas, flags = zip(good, bad, good, strict=True)
 
     def decode() -> None:
-        for key, value in values.decode_many("abc", datas, bytes(flags)):
+        for key, value in values.decode_many("abc", datas, bytes(flags), [b"a", b"b", b"c"]):
             found[key] = value
 
     with pytest.raises(SerializationError):

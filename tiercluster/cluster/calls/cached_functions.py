@@ -107,7 +107,7 @@ class CachedCalls:
         found = read.found(0)
         if found is None:
             return None
-        value = self._api.values.decode(found.data, found.flags)
+        value = self._api.values.decode(found.data, found.flags, wire)
         left_s = FOREVER if found.ttl is None else found.ttl
         return Aged(value, left_s, notes.get(0, NO_NOTES).cost_s)
 

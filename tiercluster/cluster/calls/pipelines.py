@@ -93,7 +93,7 @@ class Calls:
         return self.incr(key, -delta, initial=initial, ttl=ttl)
 
     def _store(self, verb: Verb, key: Key, value: Any, ttl: TTL | Default) -> Self:
-        data, flags = self._api.values.encode(value)
+        data, flags = self._api.values.encode(value, self._api.space.wire(key))
         return self._add(Call(verb, self._api.space.wire(key), self._api.ttl_of(ttl), data, flags))
 
     def _add(self, call: Call) -> Self:
@@ -171,14 +171,14 @@ def _read(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
     read = GetOp([call.wire for call in calls])
     missed = yield from _missed(api, api.fetch(read))
     return [
-        _decoded(api, data, flags) if data is not None else missed or call.default
+        _decoded(api, data, flags, call.wire) if data is not None else missed or call.default
         for call, data, flags in zip(calls, read.datas, read.flags, strict=True)
     ]
 
 
-def _decoded(api: Api, data: bytes, flags: int) -> Any:
+def _decoded(api: Api, data: bytes, flags: int, wire: bytes) -> Any:
     try:
-        return api.values.decode(data, flags)
+        return api.values.decode(data, flags, wire)
     except SerializationError as error:
         return Failed(error)
 

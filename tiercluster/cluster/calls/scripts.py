@@ -84,9 +84,6 @@ class Api:
     def ttl_of(self, ttl: TTL | Default) -> float | None:
         return self.options.default_ttl if ttl is DEFAULT else seconds(ttl)
 
-    def _decoded(self, found: Fetched) -> Any:
-        return self.values.decode(found.data, found.flags)
-
     # --- reads ----------------------------------------------------------------------------------
 
     def reading(self, wires: Sequence[bytes]) -> GetOp:
@@ -122,7 +119,9 @@ class Api:
     def value_in(self, operation: GetOp, default: Any) -> Any:
         """The value that a read of one key has found."""
         data = operation.datas[0]
-        return default if data is None else self.values.decode(data, operation.flags[0])
+        if data is None:
+            return default
+        return self.values.decode(data, operation.flags[0], operation.keys[0])
 
     def gets(self, key: Key) -> Script[Item[Any] | None]:
         wire = self.space.wire(key)
@@ -140,7 +139,8 @@ class Api:
         degraded = found.place == Place.REMOTE
         if router is not None:
             degraded = degraded or router.ring.preference(slot_of(wire))[:1] != (found.node,)
-        return Item(self._decoded(found), found.version, found.ttl, place, found.node, degraded)
+        value = self.values.decode(found.data, found.flags, wire)
+        return Item(value, found.version, found.ttl, place, found.node, degraded)
 
     def get_many(self, keys: Iterable[Key], partial: dict[Any, Any]) -> Script[dict[Any, Any]]:
         """``partial`` receives the values that were found, even if the call fails."""
@@ -152,7 +152,7 @@ class Api:
         try:
             yield from self.fetch(operation)
         finally:
-            partial.update(self.values.decode_many(asked, operation.datas, operation.flags))
+            partial.update(self.values.decode_many(asked, operation.datas, operation.flags, wires))
         return partial
 
     def _get_far(
@@ -168,7 +168,8 @@ class Api:
                 yield from self.fetch(operation)
         finally:
             try:
-                for index, value in self.values.decode_many(far, operation.datas, operation.flags):
+                read = operation.datas, operation.flags, operation.keys
+                for index, value in self.values.decode_many(far, *read):
                     found[index] = value
             finally:
                 pairs = zip(keys, found, strict=True)
@@ -210,7 +211,8 @@ class Api:
         return notes is not None and (yield from by(until, self.put(key, value, ttl, notes)))
 
     def put(self, key: Key, value: Any, ttl: TTL | Default, notes: Notes) -> Script[bool]:
-        wire, (data, flags) = self.space.wire(key), self.values.encode(value)
+        wire = self.space.wire(key)
+        data, flags = self.values.encode(value, wire)
         if notes is not NO_NOTES:
             data, flags = seal(data, flags, notes)
         operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), self.ttl_of(ttl))
@@ -219,7 +221,8 @@ class Api:
 
     def set_many(self, items: Mapping[Any, Any], ttl: TTL | Default) -> Script[list[Any]]:
         keys = tuple(items)
-        wires, (datas, flags) = self.space.wires(keys), self.values.encode_many(items.values())
+        wires = self.space.wires(keys)
+        datas, flags = self.values.encode_many(items.values(), wires)
         operation = StoreOp(Mode.SET, wires, datas, flags, self.ttl_of(ttl))
         yield operation
         if all(operation.versions):
@@ -237,7 +240,8 @@ class Api:
     ) -> Script[int]:
         """Add, replace or compare-and-set. Returns the version now stored, 0 if the condition did
         not hold. Unavailable if it held but the value could not be stored."""
-        wire, (data, flags) = self.space.wire(key), self.values.encode(value)
+        wire = self.space.wire(key)
+        data, flags = self.values.encode(value, wire)
         if notes is not NO_NOTES:
             data, flags = seal(data, flags, notes)
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
@@ -299,7 +303,7 @@ class Api:
         operation = self.reading((wire,))
         yield from self.fetch(operation)
         data = operation.datas[0]
-        return None if data is None else Just(self.values.decode(data, operation.flags[0]))
+        return None if data is None else Just(self.values.decode(data, operation.flags[0], wire))
 
     def cached(self, wire: bytes) -> Script[Just | None]:
         return (yield from self.usable(self.found(wire)))

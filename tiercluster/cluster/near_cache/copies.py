@@ -41,7 +41,7 @@ ABSENT: Final = Absent.ABSENT
 
 
 class Decoder(Protocol):
-    def decode(self, data: bytes, flags: int) -> Any: ...
+    def decode(self, data: bytes, flags: int, wire: bytes) -> Any: ...
 
 
 class Read(NamedTuple):
@@ -137,13 +137,13 @@ class NearCache:
             return ABSENT
         copy.is_used = True
         if not copy.is_decoded:
-            return self._decoded(copy)
+            return self._decoded(copy, key)
         self.hits += 1
         return copy.value
 
-    def _decoded(self, copy: Copy) -> Any:
+    def _decoded(self, copy: Copy, key: bytes) -> Any:
         try:
-            value = self._decoder.decode(copy.value, copy.flags)
+            value = self._decoder.decode(copy.value, copy.flags, key)
         except SerializationError:
             return ABSENT  # the caller then asks the node, and gets the error there
         self.hits += 1
@@ -184,7 +184,7 @@ class NearCache:
         if len(read.data) > MAX_DECODED_BYTES and read.flags != RAW:
             return read.data, False
         try:
-            value = self._decoder.decode(read.data, read.flags)
+            value = self._decoder.decode(read.data, read.flags, read.key)
         except SerializationError:
             return read.data, False
         return (value, True) if type(value) in _IMMUTABLE else (read.data, False)
