@@ -1,14 +1,18 @@
-"""The arguments of a client, from the settings of a framework."""
+"""The one set-up of all adapters: the arguments of a client, from the settings of a framework."""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping
 from typing import Any
 
+from tiercluster import Client
 from tiercluster.cluster.options import arguments_of_url
 from tiercluster.cluster.serialization import Serializer
 
-from .signing import SignedPickle
+from .signing import SignedCodec
+
+OURS = frozenset((*inspect.signature(Client).parameters, "url", "hmac_key"))
 
 
 def client_arguments(
@@ -16,15 +20,34 @@ def client_arguments(
 ) -> dict[str, Any]:
     """Read the arguments of `Client`, ``url`` (their text form) and ``hmac_key``.
 
-    ``namespace`` and ``serializer`` are defaults. With ``hmac_key``, one secret or several, values
-    are pickled and signed. ValueError for conflicting options."""
-    given = dict(options)
-    from_url = arguments_of_url(given.pop("url")) if "url" in given else {}
-    keys = given.pop("hmac_key", None)
-    arguments = {**from_url, **given}
-    arguments["namespace"] = arguments.get("namespace") or namespace
-    if keys is None:
-        return {"serializer": serializer, **arguments}
-    if "serializer" in arguments:
-        raise ValueError("hmac_key signs pickled values: leave serializer out")
-    return {**arguments, "serializer": SignedPickle(keys)}
+    An option counts before the URL, and the URL before the adapter's ``namespace`` and
+    ``serializer``. ``nodes`` may be a URL too. Empty ``nodes``, ``url`` and ``namespace`` count as
+    not given. TypeError for an unknown option, ValueError for an invalid URL or secret."""
+    if unknown := sorted(options.keys() - OURS):
+        raise TypeError(f"unknown option {unknown[0]!r}: there are {', '.join(sorted(OURS))}")
+    given = _without_blanks(options)
+    if isinstance(nodes := given.get("nodes"), str) and "://" in nodes:
+        if "url" in given:
+            raise ValueError("there are two URLs: leave `url` out, or the one in place of nodes")
+        given["url"] = given.pop("nodes")
+    from_url = _without_blanks(arguments_of_url(given.pop("url"))) if "url" in given else {}
+    arguments = {"namespace": namespace, "serializer": serializer, **from_url, **given}
+    if (secrets := arguments.pop("hmac_key", None)) is not None:
+        arguments["serializer"] = SignedCodec(secrets, arguments["serializer"])
+    return arguments
+
+
+def split(options: Mapping[str, Any], *own: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The options for `client_arguments`, and those for the framework. ``own``: names to which the
+    framework gives a meaning of its own."""
+    ours = {name: options[name] for name in OURS.difference(own).intersection(options)}
+    return ours, without(options, *ours)
+
+
+def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name not in names}
+
+
+def _without_blanks(options: Mapping[str, Any]) -> dict[str, Any]:
+    blank = [name for name in ("nodes", "url", "namespace") if options.get(name) in (None, "")]
+    return without(options, *blank)

@@ -1,41 +1,91 @@
-"""Pickle with a signature, for clusters that others can write to.
+"""Values with a signature, for clusters that others can write to.
 
-Anyone who can write to a cache that is read with pickle can run code in its readers. With a key
-that only the application knows, a value is checked before it is unpickled.
+Anyone who can write to a cache that is read with pickle can run code in its readers. With a secret
+that only the application knows, a value is checked before any serializer sees it. It is stored as
+
+    signature of (key, flags, value) | flags of the value | value
+
+Why this is a codec and no serializer: docs/decisions/0032-adapters.md.
 """
 
 from __future__ import annotations
 
 import hmac
-import pickle
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, NoReturn, TypeVar
 
+from tiercluster.cluster.serialization import INT, Encoding, Serializer, ValueCodec
+from tiercluster.cluster.wire import MAX_VALUE_BYTES
+from tiercluster.errors import SerializationError, ValueTooLarge
+
+K = TypeVar("K")
 SIGNATURE_BYTES = 32
 MIN_KEY_BYTES = 16
 ALGORITHM = "sha256"
 
 
-class SignedPickle:
-    """A ``serializer`` that unpickles only values signed with one of its keys.
+class SignedCodec(ValueCodec):
+    """Reads only integers, and values that one of its secrets signed for the key they are under.
 
-    The first key signs and all are accepted. To rotate, put the new key first and remove the old
+    The first secret signs and all are accepted. To rotate, put the new one first and remove the old
     one once its values have expired."""
 
-    def __init__(self, keys: str | bytes | Iterable[str | bytes]) -> None:
-        given = (keys,) if isinstance(keys, str | bytes) else tuple(keys)
-        self._keys = tuple(key.encode() if isinstance(key, str) else key for key in given)
-        if not self._keys or min(map(len, self._keys)) < MIN_KEY_BYTES:
-            raise ValueError(f"an HMAC key must have at least {MIN_KEY_BYTES} bytes")
+    def __init__(self, secrets: Any, serializer: str | Serializer) -> None:
+        """ValueError unless ``secrets`` is a str or bytes of `MIN_KEY_BYTES`, or a list of them."""
+        given = secrets if isinstance(secrets, list | tuple) else [secrets]
+        self._secrets = [one.encode() if isinstance(one, str) else one for one in given]
+        if not given or not all(map(_is_secret, self._secrets)):
+            raise ValueError(
+                f"hmac_key must be a str or bytes of at least {MIN_KEY_BYTES} bytes, "
+                "or a list of them"
+            )
+        self._plain = ValueCodec(serializer)
+        self.name = f"signed {self._plain.name}"
 
-    def dumps(self, value: Any) -> bytes:
-        data = pickle.dumps(value, protocol=5)
-        return hmac.digest(self._keys[0], data, ALGORITHM) + data
+    def __reduce__(self) -> NoReturn:
+        raise SerializationError(
+            "a client with hmac_key cannot be pickled, as that would give the secret away: "
+            "create it in each process"
+        )
 
-    def loads(self, signed: bytes) -> Any:
-        """Return the value; ValueError if none of the keys signed it."""
-        signature, data = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
-        for key in self._keys:
-            if hmac.compare_digest(signature, hmac.digest(key, data, ALGORITHM)):
-                return pickle.loads(data)  # noqa: S301 - made by the holder of a key
-        raise ValueError("the value is not signed with any of the HMAC keys")
+    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes, int]:
+        data, flags = self._plain.encode(value)
+        if flags == INT:  # its owner must be able to increment it
+            return data, flags
+        body = bytes((flags,)) + data
+        if (size := SIGNATURE_BYTES + len(body)) > MAX_VALUE_BYTES:
+            raise ValueTooLarge(f"{size} bytes with its signature; the limit is {MAX_VALUE_BYTES}")
+        return _signature(self._secrets[0], wire, body) + body, int(Encoding.CUSTOM)
+
+    def encode_many(
+        self, values: Collection[Any], wires: Sequence[bytes]
+    ) -> tuple[Sequence[bytes], bytes]:
+        encoded = list(map(self.encode, values, wires))
+        return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
+
+    def decode(self, data: bytes, flags: int, wire: bytes = b"") -> Any:
+        if flags == INT:
+            return self._plain.decode(data, flags)
+        signature, body = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
+        for secret in self._secrets:
+            if hmac.compare_digest(signature, _signature(secret, wire, body)):
+                return self._plain.decode(body[1:], body[0])
+        raise SerializationError("the value was not signed for this key with any hmac_key")
+
+    def decode_many(
+        self,
+        keys: Iterable[K],
+        datas: Sequence[bytes | None],
+        flags: bytes | bytearray,
+        wires: Sequence[bytes],
+    ) -> Iterable[tuple[K, Any]]:
+        return self._decode_each(keys, datas, flags, wires)
+
+
+def _is_secret(secret: object) -> bool:
+    return isinstance(secret, bytes) and len(secret) >= MIN_KEY_BYTES
+
+
+def _signature(secret: bytes, wire: bytes, body: bytes) -> bytes:
+    assert wire, "a signature must cover the key"
+    return hmac.digest(secret, b"%d:%b%b" % (len(wire), wire, body), ALGORITHM)
