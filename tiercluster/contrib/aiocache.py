@@ -6,7 +6,7 @@ A TTL of 0 means "never expires", and a missing counter starts at 0.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from aiocache.base import BaseCache, _ensure_key
@@ -16,32 +16,37 @@ from tiercluster import AsyncClient
 from tiercluster.errors import SerializationError
 
 from .keys import fit
-from .settings import client_arguments
+from .settings import client_arguments, split
 
 _DECIMAL = re.compile(r"0|-?[1-9][0-9]{0,17}")  # strings that incr accepts as integers
 
 
 class TierclusterCache(BaseCache):
-    """``client``: arguments of `AsyncClient`, and ``hmac_key``. All others are aiocache's own."""
+    """``options``: those of aiocache and of `AsyncClient`, ``url`` and ``hmac_key``. The
+    ``namespace``, ``timeout`` and ``serializer`` of `AsyncClient` go into ``client``."""
 
     NAME = "tiercluster"
 
     def __init__(
         self,
-        nodes: str = "127.0.0.1:7701",
+        nodes: str | None = None,
         *,
         client: dict[str, Any] | None = None,
         serializer: BaseSerializer | None = None,
         **options: Any,
     ) -> None:
-        super().__init__(serializer=serializer or JsonSerializer(), **options)
-        self._arguments = client_arguments({"nodes": nodes, **(client or {})}, "aiocache", "bytes")
+        ours, theirs = split(options, "namespace", "timeout")
+        super().__init__(serializer=serializer or JsonSerializer(), **theirs)
+        build: Callable[..., str] = theirs.get("key_builder") or self._build_key
+        self.build_key = lambda *args, **kwargs: fit(build(*args, **kwargs))
+        given = {"nodes": nodes, **ours, **(client or {})}
+        self._arguments = client_arguments(given, "aiocache", "bytes")
         self._client = AsyncClient(**self._arguments)
 
     def _build_key(self, key: Any, namespace: str | None = None) -> str:
         space = self.namespace if namespace is None else namespace
         name = str(_ensure_key(key))
-        return fit(f"{space}:{name}" if space else name)
+        return f"{space}:{name}" if space else name
 
     async def _get(self, key: str, encoding: str | None = "utf-8", _conn: Any = None) -> Any:
         return _read(await self._client.get(key), encoding)

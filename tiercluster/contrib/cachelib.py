@@ -5,7 +5,7 @@ A timeout of 0 means "never expires", and a missing counter starts at 0.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
@@ -13,39 +13,59 @@ from cachelib.base import BaseCache
 from cachelib.serializers import SimpleSerializer
 
 from tiercluster import Client
+from tiercluster.cluster.errors import CannotWrite, TierclusterError
+from tiercluster.cluster.serialization import MAX_INT, MIN_INT
 
 from .keys import fit
 from .settings import client_arguments
 
 
 class TierclusterCache(BaseCache):
-    """``default_timeout``: seconds, 0 means no expiry. ``key_prefix`` is prepended to each key.
-    ``options`` are arguments of `Client`, and ``hmac_key``."""
+    """``default_timeout``: seconds, 0 means no expiry. ``key_prefix`` is prepended to each key;
+    it may be a function. ``check_connection``: RuntimeError now if the cluster does not answer.
+    ``threshold`` has no effect. ``options`` are arguments of `Client`, ``url`` and ``hmac_key``."""
 
+    NAMESPACE = "cachelib"
     # Flask-Caching puts the serializer of its settings here.
     serializer: Any = SimpleSerializer()
 
     def __init__(
         self,
-        nodes: str = "127.0.0.1:7701",
+        nodes: str | None = None,
         default_timeout: int | timedelta = 300,
-        key_prefix: str = "",
+        key_prefix: str | Callable[[], str] | None = None,
         ignore_delete_many_errors: bool = True,
+        *,
+        check_connection: bool = False,
+        threshold: int | None = None,
         **options: Any,
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
-        self.key_prefix = key_prefix
-        given = options if "url" in options else {"nodes": nodes, **options}
-        self._client = Client(**client_arguments(given, "cachelib", "bytes"))
+        self.key_prefix = key_prefix or ""
+        arguments = client_arguments({"nodes": nodes, **options}, self.NAMESPACE, "bytes")
+        self._client = Client(**arguments)
+        if check_connection:
+            try:
+                self._client.ping()
+            except TierclusterError as error:
+                raise RuntimeError(f"could not connect to the cluster: {error}") from error
+
+    def _prefix(self) -> str:
+        return self.key_prefix() if callable(self.key_prefix) else self.key_prefix
 
     def _key(self, key: str) -> str:
-        return fit(self.key_prefix + key)
+        return fit(f"{self._prefix()}{key}")
 
     def _ttl(self, timeout: int | timedelta | None) -> float | None:
         return self._normalize_timeout(timeout) or None
 
     def _dumps(self, value: Any) -> Any:
-        return value if type(value) is int else self.serializer.dumps(value)
+        if type(value) is int and MIN_INT <= value <= MAX_INT:  # a counter
+            return value
+        data = self.serializer.dumps(value)
+        if data is None:  # it has logged why
+            raise CannotWrite(f"cachelib's serializer cannot write {type(value).__name__}")
+        return data
 
     def _loads(self, stored: Any) -> Any:
         return self.serializer.loads(stored) if isinstance(stored, bytes) else stored
@@ -91,5 +111,5 @@ class TierclusterCache(BaseCache):
 
     def clear(self) -> bool:
         """Delete all keys with the prefix, in the namespace."""
-        self._client.delete_prefix(self.key_prefix)
+        self._client.delete_prefix(self._prefix())
         return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -12,24 +13,31 @@ from tiercluster import Client
 from tiercluster.cluster.client.objects import Lock
 
 from .keys import fit
-from .settings import client_arguments
+from .settings import client_arguments, split
 
 LOCK_S = 30.0
+
+_log = logging.getLogger("tiercluster")
 
 
 class TierclusterBackend(BytesBackend):
     """The arguments are those of `Client`, and
 
+    - ``url``: the same as one string
     - ``hmac_key``: a secret that signs all values
     - ``distributed_lock``: compute a value once per cluster rather than once per process
     - ``lock_timeout``: seconds after which that lock expires
+
+    Others are ignored, as by dogpile's own backends, and logged.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
-        own = dict(arguments)
+        ours, own = split(arguments)
         self._is_distributed = bool(own.pop("distributed_lock", False))
-        self._lock_s = own.pop("lock_timeout", LOCK_S)
-        self._client = Client(**client_arguments(own, "dogpile", "bytes"))
+        self._lock_s = own.pop("lock_timeout", None) or LOCK_S
+        if own:  # a misspelt hmac_key must not pass in silence
+            _log.warning("the backend for dogpile ignores these arguments: %s", ", ".join(own))
+        self._client = Client(**client_arguments(ours, "dogpile", "bytes"))
 
     def has_lock_timeout(self) -> bool:
         return self._is_distributed
@@ -38,12 +46,12 @@ class TierclusterBackend(BytesBackend):
         return Mutex(self._client, fit(key), self._lock_s) if self._is_distributed else None
 
     def get_serialized(self, key: str) -> Any:
-        return self._client.get(fit(key), NO_VALUE)
+        return _serialized(self._client.get(fit(key)))
 
     def get_serialized_multi(self, keys: Iterable[str]) -> Sequence[Any]:
         names = [fit(key) for key in keys]
         found = self._client.get_many(names)
-        return [found.get(name, NO_VALUE) for name in names]
+        return [_serialized(found.get(name)) for name in names]
 
     def set_serialized(self, key: str, value: bytes) -> None:
         self._client.set(fit(key), value)
@@ -56,6 +64,11 @@ class TierclusterBackend(BytesBackend):
 
     def delete_multi(self, keys: Iterable[str]) -> None:
         self._client.delete_many(map(fit, keys))
+
+
+def _serialized(stored: Any) -> Any:
+    """dogpile stores only bytes, so an integer is a stranger's."""
+    return stored if isinstance(stored, bytes) else NO_VALUE
 
 
 class Mutex:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import Any
 
 from flask import Flask
@@ -11,11 +12,19 @@ from . import cachelib
 
 
 class TierclusterCache(cachelib.TierclusterCache, BaseCache):
-    """``CACHE_OPTIONS`` are arguments of `Client`, and ``hmac_key``."""
+    """``CACHE_OPTIONS`` are those of the cache for cachelib."""
+
+    NAMESPACE = "flask"
+
+    def __init__(self, *args: Any, ignore_errors: bool | None = None, **options: Any) -> None:
+        if ignore_errors is not None:
+            told = "'ignore_errors' is deprecated: use 'ignore_delete_many_errors'"
+            warnings.warn(told, DeprecationWarning, stacklevel=2)
+            options["ignore_delete_many_errors"] = ignore_errors
+        super().__init__(*args, **options)
 
     @classmethod
     def factory(
         cls, app: Flask, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]
     ) -> TierclusterCache:
-        prefix = config.get("CACHE_KEY_PREFIX") or ""
-        return cls(*args, **{"namespace": "flask", "key_prefix": prefix, **kwargs})
+        return cls(*args, **{"key_prefix": config.get("CACHE_KEY_PREFIX"), **kwargs})

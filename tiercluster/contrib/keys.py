@@ -6,19 +6,23 @@ import re
 from fnmatch import translate
 from hashlib import sha256
 
+from tiercluster.cluster.keys import decode_text, encode_text
+
 MAX_KEY_BYTES = 1024
 _WILD = re.compile(r"[*?\[]")
 _KEPT = MAX_KEY_BYTES - 2 * sha256().digest_size - 1
 
 
-def fit(key: str) -> str:
-    """Return the key, or, if it is too long for the cluster, its beginning and a hash of it.
+def fit(key: str | bytes) -> str:
+    """Return the key, or, if it is empty or too long for the cluster, its beginning and its hash.
 
     Frameworks make keys from URLs and arguments, whose length visitors choose."""
-    if 4 * len(key) <= MAX_KEY_BYTES:  # at most 4 bytes a character
+    if isinstance(key, bytes):
+        key = decode_text(key)
+    if 0 < 4 * len(key) <= MAX_KEY_BYTES:  # at most 4 bytes a character
         return key
-    encoded = key.encode("utf-8", "surrogateescape")
-    if len(encoded) <= MAX_KEY_BYTES:
+    encoded = encode_text(key)
+    if 0 < len(encoded) <= MAX_KEY_BYTES:
         return key
     return f"{encoded[:_KEPT].decode('utf-8', 'ignore')}#{sha256(encoded).hexdigest()}"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -11,37 +12,55 @@ from requests_cache.serializers import pickle_serializer
 from tiercluster import Client
 from tiercluster.errors import ValueTooLarge
 
-from .settings import client_arguments
+from .keys import fit
+from .settings import client_arguments, split
 
 TTL_OFFSET_S = 3600  # expired responses are kept this long, for stale_if_error and revalidation
 _ABSENT = object()
 
 
 class TierclusterCache(BaseCache):
-    """``cache_name`` is the namespace. ``ttl_offset``: seconds to keep an expired response, None:
-    forever. ``client``: arguments of `Client`; ``options``: those of requests-cache."""
+    """``cache_name`` is the namespace, unless one is given. ``ttl_offset``: seconds to keep an
+    expired response; with None, or with ``ttl=False``, forever. ``options``: those of
+    requests-cache and of `Client`, ``url`` and ``hmac_key``; ours may also go into ``client``."""
 
     def __init__(
         self,
         cache_name: str = "http_cache",
-        nodes: str = "127.0.0.1:7701",
+        nodes: str | None = None,
         *,
         client: dict[str, Any] | None = None,
         serializer: Any = None,
+        ttl: bool = True,
         ttl_offset: int | None = TTL_OFFSET_S,
         **options: Any,
     ) -> None:
-        super().__init__(cache_name=cache_name, **options)
-        arguments = client_arguments({"nodes": nodes, **(client or {})}, cache_name, "cbor")
-        connection = Client(**arguments)
+        ours, theirs = split(options)
+        super().__init__(cache_name=cache_name, **theirs)
+        given = {"nodes": nodes, **ours, **(client or {})}
+        self._arguments = client_arguments(given, str(cache_name), "cbor")
+        responses, redirects = self._clients()
+        offset = ttl_offset if ttl else None
         self.responses = TierclusterDict(
-            connection,
-            serializer=serializer or pickle_serializer,
-            ttl_offset=ttl_offset,
-            **options,
+            responses, serializer=serializer or pickle_serializer, ttl_offset=offset, **theirs
         )
-        redirects = connection.namespaced(f"{connection.namespace}-redirects")
-        self.redirects = TierclusterDict(redirects, serializer=None, ttl_offset=ttl_offset)
+        self.redirects = TierclusterDict(redirects, serializer=None, ttl_offset=offset)
+
+    def _clients(self) -> tuple[Client, Client]:
+        """Two clients on the same connections, which close once nothing refers to either."""
+        owner = Client(**self._arguments)
+        responses = owner.namespaced(owner.namespace)
+        redirects = owner.namespaced(f"{owner.namespace}-redirects")
+        weakref.finalize(redirects, id, responses).atexit = False  # keeps `responses` until then
+        weakref.finalize(responses, owner.close).atexit = False
+        return responses, redirects
+
+    def close(self) -> None:
+        """Close the connections; later calls open new ones.
+
+        Each session closes its backend, which sessions in other threads may be using. So the
+        connections end with the last call that uses them."""
+        self.responses._client, self.redirects._client = self._clients()
 
 
 class TierclusterDict(BaseStorage[str, Any]):
@@ -54,19 +73,19 @@ class TierclusterDict(BaseStorage[str, Any]):
         self._client, self._ttl_offset = client, ttl_offset
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str) and self._client.exists(key)
+        return isinstance(key, str) and self._client.exists(fit(key))
 
     def __getitem__(self, key: str) -> Any:
-        value = self._client.get(key, _ABSENT)
+        value = self._client.get(fit(key), _ABSENT) if isinstance(key, str) else _ABSENT
         if value is _ABSENT:
             raise KeyError(key)
         return self.deserialize(key, value)
 
     def __setitem__(self, key: str, value: Any) -> None:
         try:
-            self._client.set(key, self.serialize(value), self._ttl(value))
+            self._client.set(fit(key), self.serialize(value), self._ttl(value))
         except ValueTooLarge:  # the download must not fail, nor an older response remain
-            self._client.delete(key)
+            self._client.delete(fit(key))
 
     def _ttl(self, value: Any) -> float | None:
         expires_s = getattr(value, "expires_delta", None)
@@ -76,7 +95,7 @@ class TierclusterDict(BaseStorage[str, Any]):
         return ttl
 
     def __delitem__(self, key: str) -> None:
-        if not self._client.delete(key):
+        if not self._client.delete(fit(key)):
             raise KeyError(key)
 
     def __iter__(self) -> Iterator[str]:
@@ -86,10 +105,7 @@ class TierclusterDict(BaseStorage[str, Any]):
         return sum(1 for _ in self)
 
     def bulk_delete(self, keys: Iterable[str]) -> None:
-        self._client.delete_many(keys)
+        self._client.delete_many(map(fit, keys))
 
     def clear(self) -> None:
         self._client.clear()
-
-    def close(self) -> None:
-        self._client.close()
