@@ -1,13 +1,19 @@
 """A backend for cashews: import this module, then ``cache.setup("tier://127.0.0.1:7701")``.
 
 A set, a window or a bit field is stored as one value and rewritten on each change.
+
+cashews keeps the keys of a tag in a set, and writes a value and that set in separate calls. Here a
+key leaves that set, or fails to enter it, only together with its value.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 import sys
-from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import islice
 from math import ceil, inf
 from typing import Any, TypeVar
 
@@ -20,31 +26,44 @@ from cashews.utils import Bitarray
 
 from tiercluster import AsyncClient
 from tiercluster.cluster.calls.on_error import Swallowed
+from tiercluster.cluster.calls.scripts import Api
+from tiercluster.cluster.calls.steps import Script
+from tiercluster.cluster.session.operations import PeekOp
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
 
 from .keys import KeyGlob, fit
-from .scripts import Change, run_async, update
-from .settings import client_arguments
+from .scripts import Draft, run_async
+from .settings import client_arguments, without
+from .updates import Updates
 
 T = TypeVar("T")
 BATCH = 1000  # keys deleted at once
-_KEPT_TTL = 0.0
+CLOCK_SLACK_S = 600.0  # a set keeps a member this long after its end, as clocks differ
+NO_EFFECT = ("size", "check_interval")  # of the memory backend
 _BITS = "bits"
+_TAG = "_tag:"  # how cashews begins the key of a tag's set
+
+# For each member: when it expires by the wall clock, and a number that each `set_add` changes.
+Members = dict[str, list[float]]
 
 
 class TierclusterBackend(Backend):
-    """``address`` is the URL of a client, ``options`` are arguments of `AsyncClient`.
+    """``address`` is the URL of a client, ``options``: arguments of `AsyncClient`, ``hmac_key``.
 
     With ``suppress`` a failing cluster acts as an empty cache, as in the Redis backend; otherwise
-    CacheBackendInteractionError is raised."""
+    CacheBackendInteractionError is raised. It is always raised where an invalidation would be
+    lost."""
 
     def __init__(
         self, address: str, suppress: bool = True, serializer: Any = None, **options: Any
     ) -> None:
         super().__init__(serializer=serializer or DEFAULT_SERIALIZER)
-        self._arguments = client_arguments({"url": address, **options}, "cashews", "cbor")
+        given = {"url": address, **without(options, *NO_EFFECT)}
+        self._arguments = client_arguments(given, "cashews", "cbor")
+        on_error = self._arguments.setdefault("on_error", "miss" if suppress else "raise")
         self._client = AsyncClient(**self._arguments)
-        self._suppresses, self._swallowed = suppress, Swallowed()
+        self._suppresses, self._swallowed = on_error == "miss", Swallowed()
+        self._updates = Updates()
         self._is_init = False
 
     @property
@@ -60,22 +79,22 @@ class TierclusterBackend(Backend):
         self._is_init = False
         await closing.aclose()
 
-    def _failed(self, error: TierclusterError) -> None:
-        if isinstance(error, InvalidKey | ValueTooLarge | SerializationError):
-            raise error
-        if not self._suppresses:
-            raise CacheBackendInteractionError from error
-        self._swallowed.note(error)
-
     async def _try(self, call: Awaitable[T], fallback: T) -> T:
+        """For the calls that raise whatever the client's ``on_error`` is."""
         try:
-            return await call
-        except TierclusterError as error:
+            return await _translated(call)
+        except CacheBackendInteractionError as error:
             self._failed(error)
             return fallback
 
-    async def _update(self, key: str, change: Change[T], ttl: float | None, fallback: T) -> T:
-        return await self._try(run_async(self._client, update(fit(key), change, ttl)), fallback)
+    def _failed(self, error: Exception) -> None:
+        if not self._suppresses:
+            raise error
+        assert isinstance(error.__cause__, TierclusterError)
+        self._swallowed.note(error.__cause__)
+
+    def _update(self, key: str, change: Callable[[Draft], T]) -> Awaitable[T]:
+        return self._updates.apply(self._client, fit(key), change)
 
     # --- values ---------------------------------------------------------------------------------
 
@@ -91,26 +110,27 @@ class TierclusterBackend(Backend):
         self, key: str, value: Any, expire: float | None = None, exist: bool | None = None
     ) -> bool:
         """``exist``: store only if the key exists, or only if it does not."""
-        client = self._client
-        store = client.set if exist is None else client.replace if exist else client.add
-        data = await self._encoded(key, value, expire)
+        client, data = self._client, await self._encoded(key, value, expire)
+        if exist is None:
+            return await _translated(client.set(fit(key), data, expire or None))
+        store = client.replace if exist else client.add
         return await self._try(store(fit(key), data, expire or None), False)
 
     async def set_many(self, pairs: Mapping[str, Any], expire: float | None = None) -> None:
         values = {fit(key): await self._encoded(key, v, expire) for key, v in pairs.items()}
-        await self._try(self._client.set_many(values, expire or None), [])
+        await _translated(self._client.set_many(values, expire or None))
 
     async def set_raw(self, key: str, value: Any, **kwargs: Any) -> None:
-        await self._try(self._client.set(fit(key), value, **kwargs), False)
+        await _translated(self._client.set(fit(key), value, **kwargs))
 
     async def get(self, key: str, default: Any = None) -> Any:
         return await self._decoded(key, await self.get_raw(key), default)
 
     async def get_raw(self, key: str) -> Any:
-        return await self._try(self._client.get(fit(key)), None)
+        return await _translated(self._client.get(fit(key)))
 
     async def get_many(self, *keys: str, default: Any = None) -> tuple[Any, ...]:
-        found = await self._try(self._client.get_many([fit(key) for key in keys]), {})
+        found = await _translated(self._client.get_many([fit(key) for key in keys]))
         return tuple([await self._decoded(key, found.get(fit(key)), default) for key in keys])
 
     async def get_match(
@@ -123,16 +143,21 @@ class TierclusterBackend(Backend):
                 yield key, value
 
     async def exists(self, key: str) -> bool:
-        return await self._try(self._client.exists(fit(key)), False)
+        return await _translated(self._client.exists(fit(key)))
 
     async def scan(self, pattern: str, batch_size: int = 100) -> AsyncIterator[str]:
-        glob = KeyGlob(pattern)
         try:
-            async for key in self._client.scan(glob.prefix):
-                if glob.matches(key):
-                    yield key
-        except TierclusterError as error:
+            async for key in self._matching(pattern):
+                yield key
+        except CacheBackendInteractionError as error:
             self._failed(error)
+
+    async def _matching(self, pattern: str) -> AsyncIterator[str]:
+        glob = KeyGlob(pattern)
+        keys = self._client.scan(glob.prefix)
+        while (key := await _translated(anext(keys, None))) is not None:
+            if glob.matches(key):
+                yield key
 
     async def incr(self, key: str, value: int = 1, expire: float | None = None) -> int:
         """Increment a counter. ``expire`` applies only when the counter is created."""
@@ -141,19 +166,19 @@ class TierclusterBackend(Backend):
 
     async def delete(self, key: str) -> bool:
         try:
-            return await self._try(self._client.delete(fit(key)), False)
+            return await _translated(self._client.delete(fit(key)))
         finally:
             await self._call_on_remove_callbacks(key)
 
     async def delete_many(self, *keys: str) -> None:
         try:
-            await self._try(self._client.delete_many([fit(key) for key in keys]), 0)
+            await self._delete(keys)
         finally:
             await self._call_on_remove_callbacks(*keys)
 
     async def delete_match(self, pattern: str) -> None:
         keys: list[str] = []
-        async for key in self.scan(pattern):
+        async for key in self._matching(pattern):
             keys.append(key)
             if len(keys) == BATCH:
                 await self.delete_many(*keys)
@@ -162,15 +187,15 @@ class TierclusterBackend(Backend):
             await self.delete_many(*keys)
 
     async def clear(self) -> None:
-        await self._try(self._client.clear(), 0)
+        await _translated(self._client.clear())
 
     # --- about keys -----------------------------------------------------------------------------
 
     async def expire(self, key: str, timeout: float) -> bool:
-        return await self._try(self._client.touch(fit(key), timeout), False)
+        return await _translated(self._client.touch(fit(key), timeout))
 
     async def get_expire(self, key: str) -> int:
-        left = await self._try(self._client.ttl(fit(key)), None)
+        left = await _translated(self._client.ttl(fit(key)))
         return NOT_EXIST if left is None else UNLIMITED if left == inf else ceil(left)
 
     async def get_size(self, key: str) -> int:
@@ -205,10 +230,10 @@ class TierclusterBackend(Backend):
 
     async def unlock(self, key: str, value: str) -> bool:
         """Release a lock if it is still held with this ``value``."""
-        item = await self._try(self._client.gets(fit(key)), None)
+        item = await _translated(self._client.gets(fit(key)))
         if item is None or item.value != [value]:
             return False
-        return await self._try(self._client.delete(fit(key), version=item.version), False)
+        return await _translated(self._client.delete(fit(key), version=item.version))
 
     # --- bits, windows and sets -----------------------------------------------------------------
 
@@ -219,46 +244,121 @@ class TierclusterBackend(Backend):
     async def incr_bits(
         self, key: str, *indexes: int, size: int = 1, by: int = 1
     ) -> tuple[int, ...]:
-        def add(old: Any) -> tuple[Any, tuple[int, ...]]:
-            bits = _bits(old)
+        def add(draft: Draft) -> tuple[int, ...]:
+            bits = _bits(draft.value)
             for index in indexes:
                 bits.incr(index, size, by)
             number = bits.to_int()
             data = number.to_bytes(number.bit_length() // 8 + 1, "big")
-            return {_BITS: data}, tuple(bits.get(index, size) for index in indexes)
+            draft.put({_BITS: data}, draft.ttl_s)
+            return tuple(bits.get(index, size) for index in indexes)
 
-        return await self._update(key, add, _KEPT_TTL, ())
+        return await self._try(self._update(key, add), ())
 
     async def slice_incr(
         self, key: str, start: float, end: float, maxvalue: int, expire: float | None = None
     ) -> int:
         """Add a hit at ``end`` unless there are ``maxvalue`` since ``start``; return the count."""
 
-        def hit(old: Any) -> tuple[Any, int]:
-            marks = [mark for mark in old or () if start <= mark <= end]
+        def hit(draft: Draft) -> int:
+            marks = [mark for mark in draft.value or () if start <= mark <= end]
             if len(marks) < maxvalue:
-                return [*marks, end], len(marks) + 1
-            return None, len(marks)
+                marks.append(end)
+                draft.put(marks, expire or draft.ttl_s)
+            return len(marks)
 
-        return await self._update(key, hit, expire or _KEPT_TTL, 0)
+        return await self._try(self._update(key, hit), 0)
 
     async def set_add(self, key: str, *values: str, expire: float | None = None) -> None:
-        def add(old: Any) -> tuple[Any, None]:
-            return sorted({*(old or ()), *values}), None
-
-        await self._update(key, add, expire or _KEPT_TTL, None)
+        """Add members. The set lives as long as the one that lives longest."""
+        try:
+            await _translated(self._update(key, lambda draft: _enter(draft, values, expire or inf)))
+        except (CacheBackendInteractionError, TierclusterError) as error:
+            # The values are stored already, and `delete_tags` would not find them.
+            is_safe = not key.startswith(_TAG) or await self._delete(values) == len(values)
+            if not is_safe or isinstance(error, TierclusterError):
+                raise
+            self._failed(error)
 
     async def set_remove(self, key: str, *values: str) -> None:
-        def remove(old: Any) -> tuple[Any, None]:
-            return (None if old is None else sorted({*old} - {*values})), None
+        """Remove members; from a tag only those without a value.
 
-        await self._update(key, remove, _KEPT_TTL, None)
+        cashews calls this after it has deleted them. Meanwhile another task may have stored one
+        again, with the tag. If it has done so before we look, we find its value. If it does so
+        later, its `set_add` changes the member's number or comes after our change."""
+
+        async def remove() -> None:
+            seen = await run_async(self._client, _removable, key, values)
+            if seen:
+                await self._update(key, lambda draft: _remove(draft, seen))
+
+        await self._try(remove(), None)
 
     async def set_pop(self, key: str, count: int = 100) -> Iterable[str]:
-        def pop(old: Any) -> tuple[Any, list[str]]:
-            return (old[count:] if old else None), (old or [])[:count]
+        """Remove members and return them. For a tag a failure is never suppressed."""
+        if not key.startswith(_TAG):
+            return await self._try(self._update(key, lambda draft: _pop(draft, count)), [])
+        # cashews deletes the values afterwards. If that fails, or its task is cancelled, they would
+        # stay in the cache, and in no set. So they are deleted first as well.
+        members = await _translated(run_async(self._client, _read_members, key))
+        await self._delete([*islice(members, count)])
+        return await _translated(self._update(key, lambda draft: _pop(draft, count)))
 
-        return await self._update(key, pop, _KEPT_TTL, [])
+    async def _delete(self, keys: Iterable[str]) -> int:
+        return await _translated(self._client.delete_many([fit(key) for key in keys]))
+
+
+async def _translated(call: Awaitable[T]) -> T:
+    """Raise a failure of the cluster as cashews' own error."""
+    try:
+        return await call
+    except (InvalidKey, ValueTooLarge, SerializationError):
+        raise
+    except TierclusterError as error:
+        raise CacheBackendInteractionError(str(error)) from error
+
+
+def _members(stored: Any) -> Members:
+    return stored if isinstance(stored, dict) else {}
+
+
+def _read_members(api: Api, key: str) -> Script[Members]:
+    return _members((yield from api.get(fit(key), None)))
+
+
+def _removable(api: Api, key: str, values: Sequence[str]) -> Script[Members]:
+    members = yield from _read_members(api, key)
+    names = [value for value in values if value in members]
+    if names and key.startswith(_TAG):
+        peek = PeekOp(api.space.wires([fit(name) for name in names]))
+        yield peek
+        names = [name for name, version in zip(names, peek.versions, strict=True) if not version]
+    return {name: members[name] for name in names}
+
+
+def _enter(draft: Draft, values: Sequence[str], expire_s: float) -> None:
+    members, now = _members(draft.value), time.time()
+    if not draft.is_changed:  # once a round
+        members = {name: one for name, one in members.items() if one[0] + CLOCK_SLACK_S > now}
+    left_s = 0.0 if not members else inf if draft.ttl_s is None else draft.ttl_s
+    for value in values:
+        known_end = members[value][0] if value in members else 0.0
+        members[value] = [max(known_end, now + expire_s), random.getrandbits(32)]
+    draft.put(members, max(left_s, expire_s))
+
+
+def _remove(draft: Draft, seen: Members) -> None:
+    members = _members(draft.value)
+    for name, one in seen.items():
+        if members.get(name) == one:
+            del members[name]
+            draft.put(members, draft.ttl_s)
+
+
+def _pop(draft: Draft, count: int) -> list[str]:
+    first = dict(islice(_members(draft.value).items(), count))
+    _remove(draft, first)
+    return list(first)
 
 
 def _bits(stored: Any) -> Any:

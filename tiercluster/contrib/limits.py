@@ -14,11 +14,14 @@ from limits.aio.storage import base as aio
 from limits.storage import base
 
 from tiercluster import AsyncClient, Client
+from tiercluster.cluster.calls import members
+from tiercluster.cluster.calls.scripts import Api
+from tiercluster.cluster.calls.steps import Script
 from tiercluster.errors import TierclusterError
 
 from .keys import fit
-from .scripts import Script, call, run, run_async, update
-from .settings import client_arguments
+from .scripts import Draft, run, run_async, update
+from .settings import client_arguments, without
 
 Windows = tuple[int, float, int, float]  # count and seconds left of the previous and current window
 Hits = list[tuple[float, int]]
@@ -31,7 +34,8 @@ class TierclusterStorage(
     base.SlidingWindowCounterSupport,
     base.TimestampedSlidingWindow,
 ):
-    """``uri`` is the URL of a client; ``options`` are arguments of `Client`, which override it."""
+    """``uri`` is the URL of a client; ``options`` are arguments of `Client`, which override it,
+    ``hmac_key``, and ``key_prefix``, which is appended to the namespace."""
 
     STORAGE_SCHEME = ["tier"]
 
@@ -44,16 +48,16 @@ class TierclusterStorage(
         return TierclusterError
 
     def incr(self, key: str, expiry: float, amount: int = 1) -> int:
-        return run(self._client, _incr(key, expiry, amount))
+        return run(self._client, _incr, key, expiry, amount)
 
     def get(self, key: str) -> int:
-        return run(self._client, _get(key))
+        return run(self._client, _get, key)
 
     def get_expiry(self, key: str) -> float:
-        return run(self._client, _get_expiry(key))
+        return run(self._client, _get_expiry, key)
 
     def check(self) -> bool:
-        return run(self._client, _check())
+        return run(self._client, _check)
 
     def reset(self) -> int:
         return self._client.clear()
@@ -62,18 +66,18 @@ class TierclusterStorage(
         self._client.delete(fit(key))
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return run(self._client, _acquire(key, limit, expiry, amount))
+        return run(self._client, _acquire, key, limit, expiry, amount)
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        return run(self._client, _get_moving(key, expiry))
+        return run(self._client, _get_moving, key, expiry)
 
     def acquire_sliding_window_entry(
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
-        return run(self._client, _acquire_sliding(key, limit, expiry, amount))
+        return run(self._client, _acquire_sliding, key, limit, expiry, amount)
 
     def get_sliding_window(self, key: str, expiry: int) -> Windows:
-        return run(self._client, _get_sliding(key, expiry, time.time()))
+        return run(self._client, _get_sliding, key, expiry, time.time())
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         self._client.delete_many(_sliding_keys(key, expiry, time.time()))
@@ -98,16 +102,16 @@ class AsyncTierclusterStorage(
         return TierclusterError
 
     async def incr(self, key: str, expiry: float, amount: int = 1) -> int:
-        return await run_async(self._client, _incr(key, expiry, amount))
+        return await run_async(self._client, _incr, key, expiry, amount)
 
     async def get(self, key: str) -> int:
-        return await run_async(self._client, _get(key))
+        return await run_async(self._client, _get, key)
 
     async def get_expiry(self, key: str) -> float:
-        return await run_async(self._client, _get_expiry(key))
+        return await run_async(self._client, _get_expiry, key)
 
     async def check(self) -> bool:
-        return await run_async(self._client, _check())
+        return await run_async(self._client, _check)
 
     async def reset(self) -> int:
         return await self._client.clear()
@@ -116,48 +120,51 @@ class AsyncTierclusterStorage(
         await self._client.delete(fit(key))
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return await run_async(self._client, _acquire(key, limit, expiry, amount))
+        return await run_async(self._client, _acquire, key, limit, expiry, amount)
 
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        return await run_async(self._client, _get_moving(key, expiry))
+        return await run_async(self._client, _get_moving, key, expiry)
 
     async def acquire_sliding_window_entry(
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
-        return await run_async(self._client, _acquire_sliding(key, limit, expiry, amount))
+        return await run_async(self._client, _acquire_sliding, key, limit, expiry, amount)
 
     async def get_sliding_window(self, key: str, expiry: int) -> Windows:
-        return await run_async(self._client, _get_sliding(key, expiry, time.time()))
+        return await run_async(self._client, _get_sliding, key, expiry, time.time())
 
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
         await self._client.delete_many(_sliding_keys(key, expiry, time.time()))
 
 
 def _arguments(uri: str, options: dict[str, Any]) -> dict[str, Any]:
-    url = uri.removeprefix("async+")
-    return client_arguments({"url": url, **options}, "limits", "cbor")
+    given = {"url": uri.removeprefix("async+"), **without(options, "key_prefix")}
+    arguments = client_arguments(given, "limits", "cbor")
+    if prefix := options.get("key_prefix"):
+        arguments["namespace"] += f":{prefix}"
+    return arguments
 
 
 # --- counters -----------------------------------------------------------------------------------
 
 
-def _incr(key: str, expiry: float, amount: int) -> Script[int]:
-    return (yield from call("incr", fit(key), amount, initial=0, ttl=expiry))
+def _incr(api: Api, key: str, expiry: float, amount: int) -> Script[int]:
+    return (yield from api.incr(fit(key), amount, 0, expiry))
 
 
-def _get(key: str) -> Script[int]:
-    return (yield from call("get", fit(key), 0))
+def _get(api: Api, key: str) -> Script[int]:
+    return (yield from api.soft(api.get(fit(key), 0), 0))
 
 
-def _get_expiry(key: str) -> Script[float]:
+def _get_expiry(api: Api, key: str) -> Script[float]:
     """The wall-clock time at which the counter expires; now, if it is absent."""
-    left = yield from call("ttl", fit(key))
+    left = yield from api.soft(api.ttl(fit(key)), None)
     return time.time() + (left or 0.0)
 
 
-def _check() -> Script[bool]:
+def _check(api: Api) -> Script[bool]:
     try:
-        yield from call("ping")
+        yield from members.look(api)
     except TierclusterError:
         return False
     return True
@@ -166,20 +173,21 @@ def _check() -> Script[bool]:
 # --- moving window: the times of hits, the newest first, and how many there were -----------------
 
 
-def _acquire(key: str, limit: int, expiry: int, amount: int) -> Script[bool]:
-    def hit(old: Hits | None) -> tuple[Hits | None, bool]:
+def _acquire(api: Api, key: str, limit: int, expiry: int, amount: int) -> Script[bool]:
+    def hit(draft: Draft) -> bool:
         now = time.time()
-        hits = _within(old, now - expiry)
+        hits = _within(draft.value, now - expiry)
         if _count(hits) + amount > limit:
-            return None, False
-        return [(now, amount), *hits], True
+            return False
+        draft.put([(now, amount), *hits], expiry)
+        return True
 
-    return (yield from update(fit(key), hit, expiry))
+    return (yield from update(api, fit(key), hit))
 
 
-def _get_moving(key: str, expiry: int) -> Script[tuple[float, int]]:
+def _get_moving(api: Api, key: str, expiry: int) -> Script[tuple[float, int]]:
     now = time.time()
-    hits = _within((yield from call("get", fit(key))), now - expiry)
+    hits = _within((yield from api.soft(api.get(fit(key), None), None)), now - expiry)
     return (hits[-1][0] if hits else now), _count(hits)
 
 
@@ -194,24 +202,25 @@ def _count(hits: Hits) -> int:
 # --- sliding window: two counters, the older one weighted by what it has left ---------------------
 
 
-def _acquire_sliding(key: str, limit: int, expiry: int, amount: int) -> Script[bool]:
+def _acquire_sliding(api: Api, key: str, limit: int, expiry: int, amount: int) -> Script[bool]:
     now = time.time()
-    previous, left, current, _ = yield from _get_sliding(key, expiry, now)
+    previous, left, current, _ = yield from _get_sliding(api, key, expiry, now)
     weighted = previous * left / expiry
     if floor(weighted + current) + amount > limit:
         return False
     window = _sliding_keys(key, expiry, now)[1]
-    current = yield from _incr(window, 2 * expiry, amount)
+    current = yield from _incr(api, window, 2 * expiry, amount)
     if floor(weighted + current) <= limit:
         return True
     with suppress(KeyError):  # another hit was faster, or the window has ended since
-        yield from call("decr", window, amount)
+        yield from api.incr(window, -amount, None, None)
     return False
 
 
-def _get_sliding(key: str, expiry: int, now: float) -> Script[Windows]:
+def _get_sliding(api: Api, key: str, expiry: int, now: float) -> Script[Windows]:
     previous, current = _sliding_keys(key, expiry, now)
-    found = yield from call("get_many", (previous, current))
+    found: dict[str, int] = {}
+    yield from api.soft(api.get_many((previous, current), found), found)
     left = expiry - now % expiry
     count = found.get(previous, 0)
     return count, left if count else 0.0, found.get(current, 0), left + expiry

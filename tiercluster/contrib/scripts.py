@@ -1,81 +1,146 @@
-"""Client calls as scripts that run in both threads and asyncio.
-
-A script yields a `MethodCall` or seconds to wait, and receives the result or the exception.
-"""
+"""Calls that frameworks need and the clients lack, as scripts that run in threads and asyncio."""
 
 from __future__ import annotations
 
-import asyncio
 import random
-import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.calls import steps
-from tiercluster.errors import Unavailable
+from tiercluster.cluster.calls.scripts import Api
+from tiercluster.cluster.calls.steps import Make, Pause, Script, by
+from tiercluster.cluster.envelopes import NO_NOTES, Notes, checked_tags
+from tiercluster.cluster.errors import (
+    CannotWrite,
+    SerializationError,
+    TierclusterError,
+    Unavailable,
+)
+from tiercluster.cluster.keys import Key
+from tiercluster.cluster.serialization import TTL
+from tiercluster.cluster.session.operations import GetOp
+from tiercluster.cluster.wire import Mode
 
 T = TypeVar("T")
+P = ParamSpec("P")
 MAX_TRIES = 50
 LONGEST_PAUSE_S = 0.05
+_NOT_CACHED = "the value was returned but not cached"
 
 
-@dataclass(frozen=True, slots=True)
-class MethodCall:
-    """A method of the client, by its name."""
-
-    method: str
-    arguments: tuple[Any, ...]
-    named: dict[str, Any]
+def run(
+    client: Client, script: Callable[Concatenate[Api, P], Script[T]], *args: P.args, **kw: P.kwargs
+) -> T:
+    """Run a script in this thread. Only its `Api.soft` parts follow ``on_error``."""
+    return client._run(script(client._api, *args, **kw))
 
 
-Script = Generator[MethodCall | float, Any, T]
-# Maps the old value (None: absent) to the new one (None: no change) and the result of `update`.
-Change = Callable[[Any], tuple[Any, T]]
+async def run_async(
+    client: AsyncClient,
+    script: Callable[Concatenate[Api, P], Script[T]],
+    *args: P.args,
+    **kw: P.kwargs,
+) -> T:
+    """As `run`, in this task."""
+    return await client._run(script(client._api, *args, **kw))
 
 
-def call(method: str, *arguments: Any, **named: Any) -> Script[Any]:
-    return (yield MethodCall(method, arguments, named))
+# --- changing a value -----------------------------------------------------------------------------
 
 
-def update(key: str, change: Change[T], ttl: float | None) -> Script[T]:
-    """Update a value atomically, by compare-and-set.
+@dataclass(slots=True)
+class Draft:
+    """A value that is being changed; None if it is absent. ``ttl_s``: None never expires."""
 
-    ``ttl`` counts from now; 0 keeps the remaining TTL. Unavailable after `MAX_TRIES` conflicts."""
+    value: Any
+    ttl_s: float | None
+    is_changed: bool = False
+
+    def put(self, value: Any, ttl_s: float | None) -> None:
+        self.value, self.ttl_s, self.is_changed = value, ttl_s, True
+
+
+def update(api: Api, key: str, change: Callable[[Draft], T]) -> Script[T]:
+    """Change a value atomically, by compare-and-set, and return the result of ``change``.
+
+    Unavailable after `MAX_TRIES` conflicts."""
     for attempt in range(MAX_TRIES):
-        item = yield from call("gets", key)
-        new, result = change(None if item is None else item.value)
-        if new is None:
+        item = yield from api.gets(key)
+        draft = Draft(None, None) if item is None else Draft(item.value, item.ttl)
+        result = change(draft)
+        if not draft.is_changed:
             return result
-        if item is None:
-            is_stored = yield from call("add", key, new, ttl or None)
-        else:
-            left = item.ttl if ttl == 0 else ttl
-            is_stored = yield from call("cas", key, new, item.version, left)
-        if is_stored:
+        mode, version = (Mode.ADD, 0) if item is None else (Mode.CAS, item.version)
+        if (yield from api.store_once(mode, key, draft.value, draft.ttl_s, version)):
             return result
-        yield random.random() * min(0.001 * 2**attempt, LONGEST_PAUSE_S)
+        yield Pause(random.random() * min(0.001 * 2**attempt, LONGEST_PAUSE_S))
     raise Unavailable(f"{key!r} was changed by others in each of {MAX_TRIES} attempts")
 
 
-def run(client: Client, script: Script[T]) -> T:
-    """Run a script in this thread."""
+def move(api: Api, old: str, new: str) -> Script[bool]:
+    """Move a value to another key, with its TTL and its tags; False if it is absent."""
+    whole = yield from api.soft(_whole(api, old), None)
+    if whole is None:
+        return False
+    yield from api.soft(api.put(new, *whole), False)
+    if new != old:
+        yield from api.soft(api.delete(old, None), False)
+    return True
 
-    def carry_out(step: MethodCall | float) -> Any:
-        if isinstance(step, MethodCall):
-            return getattr(client, step.method)(*step.arguments, **step.named)
-        return time.sleep(step)
 
-    return steps.run(script, carry_out)
+def _whole(api: Api, key: str) -> Script[tuple[Any, TTL, Notes] | None]:
+    read = GetOp((api.space.wire(key),), meta=True)
+    notes = yield from api.fetch(read)
+    found = read.found(0)
+    return found and (api.value_in(read, None), found.ttl, notes.get(0, NO_NOTES))
 
 
-async def run_async(client: AsyncClient, script: Script[T]) -> T:
-    """Run a script in this task."""
+# --- storing without overwriting ------------------------------------------------------------------
 
-    async def carry_out(step: MethodCall | float) -> Any:
-        if isinstance(step, MethodCall):
-            return await getattr(client, step.method)(*step.arguments, **step.named)
-        return await asyncio.sleep(step)
 
-    return await steps.run_async(script, carry_out)
+def add(api: Api, key: str, value: Any, ttl: TTL, notes: Notes = NO_NOTES) -> Script[bool]:
+    """Store a value unless a read would return one; True if it was stored.
+
+    An entry whose tag was invalidated, or that cannot be read, is there for its owner. A plain
+    `add` would fail until it expires, and each read would miss."""
+    until = api.end_of_call()
+    if (yield from by(until, api.store_once(Mode.ADD, key, value, ttl, 0, notes))):
+        return True
+    dead = yield from by(until, _dead_version(api, key))
+    if not dead:
+        return False
+    return bool((yield from by(until, api.store_once(Mode.CAS, key, value, ttl, dead, notes))))
+
+
+def _dead_version(api: Api, key: str) -> Script[int]:
+    """The version of an entry that no read returns; 0 for any other."""
+    read = GetOp((api.space.wire(key),), meta=True)
+    yield read
+    found = read.found(0)
+    if found is None:
+        return 0
+    yield from api.unseal(read)
+    try:
+        api.value_in(read, None)
+    except SerializationError:
+        return found.version
+    return 0 if read.found(0) else found.version
+
+
+def get_or_add(api: Api, key: str, make: Any, ttl: TTL, tags: Iterable[Key]) -> Script[Any]:
+    """As `get_or_set`, but a value that was stored while ours was made stays, and is returned."""
+    wire, tags = api.space.wire(key), checked_tags(tags)
+    if (found := (yield from api.cached(wire))) is not None:
+        return found.value
+    # Read the tags first, so that an invalidation during the computation affects the value.
+    notes = yield from api.spared(api.tags.notes(tags, api.end_of_call()), None, _NOT_CACHED)
+    value = (yield Make(make)) if callable(make) else make
+    try:
+        if notes is not None and not (yield from add(api, key, value, ttl, notes)):
+            found = yield from api.cached(wire)
+    except CannotWrite:
+        raise
+    except TierclusterError as error:
+        api.swallowed.note(error, _NOT_CACHED)
+    return value if found is None else found.value

@@ -241,9 +241,7 @@ class Api:
         """Add, replace or compare-and-set. Returns the version now stored, 0 if the condition did
         not hold. Unavailable if it held but the value could not be stored."""
         wire = self.space.wire(key)
-        data, flags = self.values.encode(value, wire)
-        if notes is not NO_NOTES:
-            data, flags = seal(data, flags, notes)
+        data, flags = seal(*self.values.encode(value, wire), notes)
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         operation = OnceStoreOp(mode, (wire,), (data,), bytes((flags,)), ttl_s, expected)
         yield operation
