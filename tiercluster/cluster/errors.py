@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pickle import PicklingError
+
 
 class TierclusterError(Exception):
     """Base of all errors that client calls raise, except the KeyError of ``incr``."""
@@ -40,8 +42,9 @@ class SerializationError(TierclusterError, TypeError):
     """A value that the serializer cannot write, or stored bytes that it cannot read."""
 
 
-class CannotWrite(SerializationError):
-    """The serializer cannot write the given value. Raised regardless of ``on_error``."""
+class CannotWrite(SerializationError, PicklingError):
+    """The serializer cannot write the given value. Raised regardless of ``on_error``. Code that was
+    written for a cache that pickles, such as Django's, catches it as a PicklingError."""
 
 
 class Unauthorized(TierclusterError):

@@ -15,45 +15,55 @@ from typing import Any
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from tiercluster import AsyncClient, Client
+from tiercluster.cluster.client.async_client import twin_of
 from tiercluster.cluster.client.async_objects import AsyncLock
 from tiercluster.cluster.client.objects import Lock
+from tiercluster.cluster.session.fork_lock import fork_lock
 
 from .keys import KeyGlob, fit
-from .settings import client_arguments
+from .scripts import add, get_or_add, move, run, run_async
+from .settings import client_arguments, without
 
 MAX_CLIENTS = 64  # different settings, of which most projects have one or two
 BATCH = 1000  # keys deleted at once
 LOCK_S = 30.0
+NO_EFFECT = ("MAX_ENTRIES", "CULL_FREQUENCY")  # a cluster is limited in bytes
 
 
 # Django makes a backend for each thread, and for each request of an asynchronous server.
 @lru_cache(MAX_CLIENTS)
 def _clients(options: tuple[tuple[str, Any], ...]) -> tuple[Client, AsyncClient]:
-    arguments = client_arguments(dict(options), "django")
-    return Client(**arguments), AsyncClient(**arguments)
+    """Neither owns the connections, so closing `.client` does not close them for all threads."""
+    owner = Client(**client_arguments(dict(options), "django"))
+    client = owner.namespaced(owner.namespace)
+    return client, twin_of(client)
 
 
 def _hashable(options: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
     return tuple(
-        (name, tuple(value) if isinstance(value, list) else value)
+        (name, tuple(value) if isinstance(value, list | dict) else value)
         for name, value in sorted(options.items())
     )
 
 
-def _nodes(location: str | Iterable[str]) -> dict[str, Any]:
-    if isinstance(location, str) and "://" in location:
-        return {"url": location}
-    return {"nodes": location} if location else {}
+def _nodes(location: str | Iterable[str]) -> str:
+    """Django's own backends take a list, or a text with commas or semicolons."""
+    text = location if isinstance(location, str) else ",".join(location)
+    return text if "://" in text else text.replace(";", ",")
 
 
 class TierclusterCache(BaseCache):
     """``LOCATION`` names one or more nodes, or is the URL of a client. ``OPTIONS`` are arguments of
-    `Client`, and ``hmac_key``. Invalid ones raise TypeError or ValueError."""
+    `Client`, ``url`` and ``hmac_key``. Invalid ones raise TypeError or ValueError.
+
+    ``client`` and ``aclient`` are the `Client` and the `AsyncClient` behind it. They take keys as
+    they are in the cluster, which `make_key` makes."""
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(params)
-        options = {**_nodes(location), **params.get("OPTIONS", {})}
-        self._client, self._async = _clients(_hashable(options))
+        options = {"nodes": _nodes(location), **without(params.get("OPTIONS", {}), *NO_EFFECT)}
+        with fork_lock():  # or two threads make a client each, and miss each other's writes
+            self.client, self.aclient = _clients(_hashable(options))
 
     def _key(self, key: Any, version: int | None) -> str:
         return fit(self.make_and_validate_key(key, version=version))
@@ -70,135 +80,166 @@ class TierclusterCache(BaseCache):
     # --- Django's interface ---------------------------------------------------------------------
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return self._client.get(self._key(key, version), default)
+        return self.client.get(self._key(key, version), default)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = self._keys(keys, version)
-        return {names[name]: value for name, value in self._client.get_many(names).items()}
+        return {names[name]: value for name, value in self.client.get_many(names).items()}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self._client.exists(self._key(key, version))
+        return self.client.exists(self._key(key, version))
 
     def set(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        tags: Iterable[str] = (),
     ) -> None:
-        self._client.set(self._key(key, version), value, self._ttl(timeout))
+        self.client.set(self._key(key, version), value, self._ttl(timeout), tags=tags)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         names = self._keys(data, version)
         values = {name: data[key] for name, key in names.items()}
-        return [names[name] for name in self._client.set_many(values, self._ttl(timeout))]
+        return [names[name] for name in self.client.set_many(values, self._ttl(timeout))]
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        return self._client.add(self._key(key, version), value, self._ttl(timeout))
+        return run(self.client, add, self._key(key, version), value, self._ttl(timeout))
 
     def get_or_set(
-        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        key: Any,
+        default: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        tags: Iterable[str] = (),
     ) -> Any:
-        return self._client.get_or_set(self._key(key, version), default, self._ttl(timeout))
+        name, ttl = self._key(key, version), self._ttl(timeout)
+        return run(self.client, get_or_add, name, default, ttl, tags)
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        return self._client.touch(self._key(key, version), self._ttl(timeout))
+        return self.client.touch(self._key(key, version), self._ttl(timeout))
 
     def delete(self, key: Any, version: int | None = None) -> bool:
-        return self._client.delete(self._key(key, version))
+        return self.client.delete(self._key(key, version))
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        self._client.delete_many(self._keys(keys, version))
+        self.client.delete_many(self._keys(keys, version))
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Add to a counter that exists, atomically; ValueError if there is none."""
         try:
-            return self._client.incr(self._key(key, version), delta)
+            return self.client.incr(self._key(key, version), delta)
         except KeyError:
             raise _missing(key) from None
 
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """Move a value to another version, keeping its TTL; ValueError if it is absent."""
+        """Move a value to another version, keeping its TTL and tags; ValueError if it is absent."""
         old = self.version if version is None else version
-        item = self._client.gets(self._key(key, old))
-        if item is None:
+        if not run(self.client, move, self._key(key, old), self._key(key, old + delta)):
             raise _missing(key)
-        self._client.set(self._key(key, old + delta), item.value, item.ttl)
-        self._client.delete(self._key(key, old))
         return int(old + delta)
 
     def clear(self) -> None:
         """Delete the whole namespace regardless of prefix and version, as Django requires."""
-        self._client.clear()
+        self.client.clear()
 
     # --- the same, asynchronously ---------------------------------------------------------------
 
     async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return await self._async.get(self._key(key, version), default)
+        return await self.aclient.get(self._key(key, version), default)
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = self._keys(keys, version)
-        return {names[name]: value for name, value in (await self._async.get_many(names)).items()}
+        return {names[name]: value for name, value in (await self.aclient.get_many(names)).items()}
 
     async def ahas_key(self, key: Any, version: int | None = None) -> bool:
-        return await self._async.exists(self._key(key, version))
+        return await self.aclient.exists(self._key(key, version))
 
     async def aset(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        tags: Iterable[str] = (),
     ) -> None:
-        await self._async.set(self._key(key, version), value, self._ttl(timeout))
+        await self.aclient.set(self._key(key, version), value, self._ttl(timeout), tags=tags)
 
     async def aset_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         names = self._keys(data, version)
         values = {name: data[key] for name, key in names.items()}
-        return [names[name] for name in await self._async.set_many(values, self._ttl(timeout))]
+        return [names[name] for name in await self.aclient.set_many(values, self._ttl(timeout))]
 
     async def aadd(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        return await self._async.add(self._key(key, version), value, self._ttl(timeout))
+        return await run_async(
+            self.aclient, add, self._key(key, version), value, self._ttl(timeout)
+        )
 
     async def aget_or_set(
-        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        key: Any,
+        default: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        tags: Iterable[str] = (),
     ) -> Any:
-        return await self._async.get_or_set(self._key(key, version), default, self._ttl(timeout))
+        name, ttl = self._key(key, version), self._ttl(timeout)
+        return await run_async(self.aclient, get_or_add, name, default, ttl, tags)
 
     async def atouch(
         self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        return await self._async.touch(self._key(key, version), self._ttl(timeout))
+        return await self.aclient.touch(self._key(key, version), self._ttl(timeout))
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
-        return await self._async.delete(self._key(key, version))
+        return await self.aclient.delete(self._key(key, version))
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        await self._async.delete_many(self._keys(keys, version))
+        await self.aclient.delete_many(self._keys(keys, version))
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         try:
-            return await self._async.incr(self._key(key, version), delta)
+            return await self.aclient.incr(self._key(key, version), delta)
         except KeyError:
             raise _missing(key) from None
 
     async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         old = self.version if version is None else version
-        item = await self._async.gets(self._key(key, old))
-        if item is None:
+        if not await run_async(
+            self.aclient, move, self._key(key, old), self._key(key, old + delta)
+        ):
             raise _missing(key)
-        await self._async.set(self._key(key, old + delta), item.value, item.ttl)
-        await self._async.delete(self._key(key, old))
         return int(old + delta)
 
     async def aclear(self) -> None:
-        await self._async.clear()
+        await self.aclient.clear()
 
-    # --- django-redis extensions ------ ----------------------------------------------------------
+    # --- tags, and the extensions of django-redis -------------------------------------------------
+
+    def invalidate_tag(self, tag: str) -> None:
+        """Invalidate what `set` and `get_or_set` stored with this tag, in any version."""
+        self.client.invalidate_tag(tag)
+
+    async def ainvalidate_tag(self, tag: str) -> None:
+        await self.aclient.invalidate_tag(tag)
 
     def ttl(self, key: Any, version: int | None = None) -> float | None:
         """Return the seconds left: None if the key never expires, 0 if it is absent."""
-        left = self._client.ttl(self._key(key, version))
+        left = self.client.ttl(self._key(key, version))
         return 0 if left is None else None if left == inf else left
 
     def persist(self, key: Any, version: int | None = None) -> bool:
@@ -219,7 +260,7 @@ class TierclusterCache(BaseCache):
         """Return a lock for a ``with`` block. It expires after ``timeout`` seconds.
 
         ``blocking_timeout``: seconds to wait for it, None: no limit."""
-        return self._client.lock(self._key(key, version), timeout, wait=blocking_timeout)
+        return self.client.lock(self._key(key, version), timeout, wait=blocking_timeout)
 
     def alock(
         self,
@@ -229,18 +270,18 @@ class TierclusterCache(BaseCache):
         blocking_timeout: float | None = None,
     ) -> AsyncLock:
         """As `lock`, for ``async with``."""
-        return self._async.lock(self._key(key, version), timeout, wait=blocking_timeout)
+        return self.aclient.lock(self._key(key, version), timeout, wait=blocking_timeout)
 
     def iter_keys(self, pattern: str, version: int | None = None) -> Iterator[str]:
         """Iterate over the keys that match a glob pattern such as ``"user:*"``, in any order."""
         start, glob = self._start(version), KeyGlob(pattern)
-        for name in self._client.scan(start + glob.prefix):
+        for name in self.client.scan(start + glob.prefix):
             if glob.matches(key := name.removeprefix(start)):
                 yield key
 
     async def aiter_keys(self, pattern: str, version: int | None = None) -> AsyncIterator[str]:
         start, glob = self._start(version), KeyGlob(pattern)
-        async for name in self._async.scan(start + glob.prefix):
+        async for name in self.aclient.scan(start + glob.prefix):
             if glob.matches(key := name.removeprefix(start)):
                 yield key
 
@@ -248,24 +289,24 @@ class TierclusterCache(BaseCache):
         """Delete the keys that match a glob pattern; return how many there were."""
         start, glob = self._start(version), KeyGlob(pattern)
         if glob.is_prefix:
-            return self._client.delete_prefix(start + glob.prefix)
+            return self.client.delete_prefix(start + glob.prefix)
         found, deleted = self.iter_keys(pattern, version), 0
         while names := [start + key for key in islice(found, BATCH)]:
-            deleted += self._client.delete_many(names)
+            deleted += self.client.delete_many(names)
         return deleted
 
     async def adelete_pattern(self, pattern: str, version: int | None = None) -> int:
         start, glob = self._start(version), KeyGlob(pattern)
         if glob.is_prefix:
-            return await self._async.delete_prefix(start + glob.prefix)
+            return await self.aclient.delete_prefix(start + glob.prefix)
         names: list[str] = []
         deleted = 0
         async for key in self.aiter_keys(pattern, version):
             names.append(start + key)
             if len(names) == BATCH:
-                deleted += await self._async.delete_many(names)
+                deleted += await self.aclient.delete_many(names)
                 names.clear()
-        return deleted + await self._async.delete_many(names)
+        return deleted + await self.aclient.delete_many(names)
 
     def _start(self, version: int | None) -> str:
         """The prefix that the key function adds to each key."""

@@ -29,7 +29,7 @@ from tiercluster.tiermap import Event
 
 from .async_objects import AsyncLock, AsyncPipeline
 from .async_values import AsyncValueCalls, awaited
-from .client import make_stats
+from .client import Client, make_stats
 from .functions import AsyncCachedFunction
 
 T = TypeVar("T")
@@ -172,6 +172,15 @@ class AsyncClient(AsyncValueCalls):
         ask = NodeOp(Kind.EVENTS, look.answered_by, EventsQuery(since))
         await self._connection.current().call(ask, timeout)
         return events_of(ask.result, since)
+
+
+def twin_of(client: Client) -> AsyncClient:
+    """An asyncio client that shares all but its connections with ``client``. So each sees the
+    writes of the other at once, also with a near cache."""
+    twin = object.__new__(AsyncClient)
+    vars(twin).update(vars(client))
+    twin._connection = twin._connect(client._options, client._connection.keys)
+    return twin
 
 
 async def _told(callback: Callable[[Event], object], event: Event) -> None:
