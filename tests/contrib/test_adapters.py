@@ -5,17 +5,21 @@ All on one node, and thus in one file: a worker of pytest-xdist starts it once."
 from __future__ import annotations
 
 import asyncio
+import pickle
 import threading
+import time
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from tests.harness.process import PATIENCE_S
 from tiercluster import Client
-from tiercluster.errors import SerializationError, Unavailable
+from tiercluster.cluster.wire import MAX_VALUE_BYTES
+from tiercluster.errors import SerializationError, Unavailable, ValueTooLarge
 
-KEY, OTHER_KEY = "a secret of the application", "a secret of somebody else"
+KEY = "a secret of the application"
 NOBODY = "127.0.0.1:1"
 
 
@@ -119,17 +123,85 @@ def test_the_asynchronous_methods_see_the_same_cache(django_cache: Any) -> None:
 
 def test_django_threads_share_one_client(django_cache: Any) -> None:
     """Django makes a backend for each thread, and for each asynchronous request."""
-    assert django_cache()._client is django_cache()._client
-    assert django_cache()._client is not django_cache(OPTIONS={"timeout": 1.0})._client
+    assert django_cache().client is django_cache().client
+    assert django_cache().client is not django_cache(OPTIONS={"timeout": 1.0}).client
 
 
-def test_long_keys_are_shortened_and_stay_apart(django_cache: Any) -> None:
+def test_the_client_of_django_is_there_and_outlives_a_with_block(django_cache: Any) -> None:
     cache = django_cache()
-    start = "é" * 2000
-    with pytest.warns(match="memcached"):
-        cache.set_many({f"{start}a": 1, f"{start}b": 2})
-    with pytest.warns(match="memcached"):
-        assert cache.get(f"{start}a") == 1
+    with cache.client as client:
+        client.set(cache.make_key("a"), "direct")
+    assert cache.get("a") == "direct"
+
+
+def test_a_location_may_have_semicolons_or_be_a_url(django_cache: Any, nodes: str) -> None:
+    django_cache(f"{nodes};{NOBODY}").set("a", 1)
+    assert django_cache(f"tier://{nodes}").get("a") == 1
+    assert django_cache([nodes]).get("a") == 1
+
+
+def test_an_unknown_option_is_named_with_those_that_exist(django_cache: Any) -> None:
+    with pytest.raises(TypeError, match=r"'POOL'.*hmac_key"):
+        django_cache(OPTIONS={"POOL": {}})
+
+
+def test_both_kinds_of_methods_have_one_near_cache(django_cache: Any) -> None:
+    cache = django_cache(OPTIONS={"near_cache": 10})
+
+    async def use() -> None:
+        for number in range(50):
+            cache.set("a", number)
+            assert await cache.aget("a") == number
+            await cache.aset("a", -number)
+            assert cache.get("a") == -number
+        assert (await cache.aclient.stats()).near_misses == cache.client.stats().near_misses == 100
+
+    asyncio.run(use())
+
+
+def test_get_or_set_keeps_what_was_stored_meanwhile(django_cache: Any) -> None:
+    cache = django_cache()
+
+    def slow(key: str) -> Callable[[], str]:
+        return lambda: cache.set(key, "newer") or "older"
+
+    assert cache.get_or_set("a", slow("a")) == cache.get("a") == "newer"
+    assert asyncio.run(cache.aget_or_set("b", slow("b"))) == cache.get("b") == "newer"
+
+
+def test_what_no_read_returns_does_not_keep_a_new_value_out(django_cache: Any) -> None:
+    cache = django_cache(OPTIONS={"hmac_key": KEY})
+    django_cache().set("unsigned", "old")
+    cache.set("a", "old", tags=["tag"])
+    cache.set("b", "old", tags=["tag"])
+    assert not cache.add("a", "new")
+    cache.invalidate_tag("tag")
+    assert cache.add("a", "new")
+    cache.get_or_set("b", "new")
+    cache.get_or_set("unsigned", "new")
+    assert [cache.get(key) for key in ("a", "b", "unsigned")] == ["new"] * 3
+
+
+def test_a_tag_of_django_reaches_what_was_moved_or_is_being_made(django_cache: Any) -> None:
+    cache = django_cache()
+
+    async def use() -> None:
+        await cache.aset("moved", "old", tags=["tag"])
+        assert await cache.aincr_version("moved") == 2
+        assert await cache.aget("moved", version=2) == "old"
+        await cache.ainvalidate_tag("tag")
+
+    asyncio.run(use())
+    assert cache.get("moved", version=2) is None
+    cache.get_or_set("made", lambda: cache.invalidate_tag("tag") or "old", tags=["tag"])
+    assert cache.get("made") is None
+
+
+@pytest.mark.parametrize("method", ["set", "add", "get_or_set"])
+def test_what_cannot_be_pickled_raises_as_django_expects(django_cache: Any, method: str) -> None:
+    with pytest.raises(pickle.PickleError) as raised:
+        getattr(django_cache(OPTIONS={"on_error": "miss"}), method)("a", threading.Lock())
+    assert isinstance(raised.value, SerializationError)
 
 
 def test_a_cluster_that_fails_is_an_empty_cache_if_asked_for(django_cache: Any) -> None:
@@ -140,29 +212,58 @@ def test_a_cluster_that_fails_is_an_empty_cache_if_asked_for(django_cache: Any) 
     assert cache.get_or_set("a", lambda: "made") == "made"
 
 
-# --- signed pickle, for all ---------------------------------------------------------------------
+# --- hmac_key, on the client that all adapters have ---------------------------------------------
 
 
-def test_only_what_the_application_signed_is_unpickled(django_cache: Any) -> None:
+@pytest.mark.parametrize("near_cache", [0, 10])
+def test_each_way_to_a_value_checks_its_signature(django_cache: Any, near_cache: int) -> None:
+    client = django_cache(OPTIONS={"hmac_key": KEY, "near_cache": near_cache}).client
+    client.set("a", b"ours")
+    client.set_many({"b": b"ours"})
+    client.add("c", b"ours")
+    client.pipeline().set("d", b"ours").execute()
+    client.set("e", b"ours", tags=["tag"])
+    django_cache().client.set("forged", b"theirs")
+    reads: list[Callable[[str], Any]] = [
+        client.get,
+        lambda key: client.gets(key).value,
+        lambda key: client.get_many([key])[key],
+        lambda key: client.pipeline().get(key).execute()[0],
+    ]
+    for read in reads * 2:
+        assert [*map(read, "abcde")] == [b"ours"] * 5
+        with pytest.raises(SerializationError, match="not signed"):
+            read("forged")
+    assert client.get_or_set("a", b"made") == b"ours"
+    assert client.get_or_set("forged", b"made") == b"made"
+
+
+@pytest.mark.parametrize("stale", [0, 10])
+def test_a_cached_function_reads_what_it_signed(django_cache: Any, stale: int) -> None:
+    client, calls = django_cache(OPTIONS={"hmac_key": KEY}).client, []
+    function = client.cached(60, key="made", stale=stale)(lambda: calls.append(1) or "made")
+    assert [function(), function(), calls] == ["made", "made", [1]]
+
+
+def test_only_integers_that_can_be_counted_are_unsigned(django_cache: Any) -> None:
     signed = django_cache(OPTIONS={"hmac_key": KEY})
-    signed.set("a", {1, 2})
-    assert signed.get("a") == {1, 2}
-    with pytest.raises(SerializationError):
-        django_cache(OPTIONS={"hmac_key": OTHER_KEY}).get("a")
-    django_cache().set("forged", {1, 2})  # pickled by somebody without the key
-    with pytest.raises(SerializationError):
-        signed.get("forged")
+    django_cache().set_many({"counter": 1, "huge": 2**64, "flag": True})
+    assert signed.incr("counter") == signed.get("counter") == 2
+    for key in ("huge", "flag"):
+        with pytest.raises(SerializationError):
+            signed.get(key)
 
 
-def test_a_new_hmac_key_still_reads_what_the_old_one_signed(django_cache: Any) -> None:
-    django_cache(OPTIONS={"hmac_key": KEY}).set("a", "old")
-    assert django_cache(OPTIONS={"hmac_key": [OTHER_KEY, KEY]}).get("a") == "old"
+def test_a_signature_counts_towards_the_size_of_a_value(django_cache: Any) -> None:
+    with pytest.raises(ValueTooLarge, match="signature"):
+        django_cache(OPTIONS={"hmac_key": KEY}).set("a", bytes(MAX_VALUE_BYTES))
 
 
-@pytest.mark.parametrize("key", ["", "short", []])
-def test_a_weak_hmac_key_is_refused(django_cache: Any, key: Any) -> None:
-    with pytest.raises(ValueError, match="at least 16 bytes"):
-        django_cache(OPTIONS={"hmac_key": key})
+def test_the_secret_is_never_pickled() -> None:
+    from tiercluster.contrib.settings import client_arguments
+
+    with pytest.raises(SerializationError, match="hmac_key"):
+        pickle.dumps(client_arguments({"hmac_key": KEY}, "shop"))
 
 
 # --- cachelib, Flask-Caching --------------------------------------------------------------------
@@ -179,6 +280,16 @@ def test_a_timeout_of_0_is_for_ever_in_cachelib(nodes: str, namespace: str) -> N
     with Client(nodes, namespace=namespace, timeout=PATIENCE_S) as client:
         assert client.ttl("a") == float("inf")
         assert 0 < (client.ttl("visits") or 0) <= 300
+
+
+@pytest.mark.parametrize("number", [2**63 - 1, 2**63, -(2**63) - 1, 2**20_000], ids="abcd")
+def test_cachelib_stores_integers_of_any_size(nodes: str, namespace: str, number: int) -> None:
+    pytest.importorskip("cachelib")
+    from tiercluster.contrib.cachelib import TierclusterCache
+
+    cache = TierclusterCache(nodes, namespace=namespace, timeout=PATIENCE_S)
+    assert cache.set("a", number)
+    assert cache.get("a") == number
 
 
 def test_flask_caching_loads_the_backend_by_its_path(nodes: str, namespace: str) -> None:
@@ -211,6 +322,13 @@ def test_what_one_process_makes_for_dogpile_is_locked_for_all(nodes: str, namesp
     assert here.get_or_create("key", lambda: elsewhere.key_is_locked("key")) is True
     assert elsewhere.get("key") is True
     assert not elsewhere.key_is_locked("key")
+
+
+def test_dogpile_says_which_arguments_it_ignores(caplog: pytest.LogCaptureFixture) -> None:
+    dogpile = pytest.importorskip("dogpile.cache")
+    dogpile.make_region().configure("tiercluster", arguments={"hmac_kye": KEY})
+    assert "hmac_kye" in caplog.text
+    assert KEY not in caplog.text
 
 
 # --- asyncio ------------------------------------------------------------------------------------
@@ -252,6 +370,102 @@ def test_tags_of_cashews_invalidate_what_they_name(nodes: str, namespace: str) -
     _run(use)
 
 
+@pytest.fixture
+def tagged(nodes: str, namespace: str) -> Callable[[], Any]:
+    """Makes a cache of cashews with a client of its own, as in another process."""
+    cashews = pytest.importorskip("cashews")
+    import tiercluster.contrib.cashews  # noqa: F401 - registers the scheme
+
+    def make() -> Any:
+        cache = cashews.Cache()
+        cache.setup(f"tier://{nodes}/{namespace}?timeout={PATIENCE_S}")
+        return cache
+
+    return make
+
+
+def test_a_tag_has_the_keys_of_all_tasks_and_clients(tagged: Any) -> None:
+    async def use() -> None:
+        caches, keys = [tagged() for _ in range(4)], [f"page:{n}" for n in range(600)]
+        sets = [caches[n % 4].set(key, "old", tags=["pages"]) for n, key in enumerate(keys)]
+        await asyncio.gather(*sets)
+        assert await caches[0].get_many(*keys) == ("old",) * len(keys)
+        await caches[0].delete_tags("pages")
+        assert not any(await caches[0].get_many(*keys))
+
+    _run(use)
+
+
+@pytest.mark.parametrize(
+    ("expires", "left"), [((900, 60), 900), ((60, 900), 900), ((60, None), -1), ((None, 60), -1)]
+)
+def test_a_tag_lives_as_long_as_its_last_key(tagged: Any, expires: Any, left: int) -> None:
+    async def use() -> None:
+        cache = tagged()
+        for key, expire in zip("ab", expires, strict=True):
+            await cache.set(key, "old", expire=expire, tags=["pages"])
+        assert await cache.get_expire("_tag:pages") == pytest.approx(left, rel=0.1)
+
+    _run(use)
+
+
+def test_a_tag_drops_the_keys_that_ended_long_ago(
+    tagged: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from tiercluster.contrib import cashews
+
+    async def use() -> None:
+        cache, later = tagged(), time.time() + 100 + cashews.CLOCK_SLACK_S
+        await cache.set("short", "old", expire=50, tags=["pages"])
+        await cache.set("long", "old", expire=200, tags=["pages"])
+        monkeypatch.setattr(cashews, "time", SimpleNamespace(time=lambda: later))
+        await cache.set("new", "old", tags=["pages"])
+        assert sorted(await cache.set_pop("_tag:pages")) == ["long", "new"]
+
+    _run(use)
+
+
+def test_a_value_that_its_tag_cannot_take_is_deleted(
+    tagged: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def use() -> None:
+        cache = tagged()
+        monkeypatch.setattr("tiercluster.cluster.serialization.MAX_VALUE_BYTES", 1000)
+        await cache.set_add("_tag:full", "x" * 900)
+        with pytest.raises(ValueTooLarge):
+            await cache.set("a" * 100, "old", tags=["full"])
+        assert await cache.get("a" * 100) is None
+        monkeypatch.setattr("tiercluster.contrib.scripts.MAX_TRIES", 0)
+        await cache.set("b", "old", tags=["contended"])
+        assert await cache.get("b") is None
+
+    _run(use)
+
+
+def test_a_key_leaves_its_tag_only_with_its_value(tagged: Any) -> None:
+    async def use() -> None:
+        cache = tagged()
+        await cache.set("a", "stored again", tags=["pages"])
+        await cache.set_remove("_tag:pages", "a")  # the late second half of a delete
+        assert await cache.set_pop("_tag:pages") == ["a"]  # a delete_tags that gets no further
+        assert await cache.get("a") is None
+
+    _run(use)
+
+
+def test_a_cancelled_task_takes_no_other_out_of_a_tag(tagged: Any) -> None:
+    async def use() -> None:
+        cache = tagged()
+        first, second = (asyncio.create_task(cache.set_add("_tag:pages", key)) for key in "ab")
+        await cache.init()
+        await asyncio.sleep(0)
+        first.cancel()
+        await second
+        assert sorted(await cache.set_pop("_tag:pages")) == ["a", "b"]
+
+    _run(use)
+
+
 def test_cashews_goes_on_without_the_cluster(namespace: str) -> None:
     pytest.importorskip("cashews")
     from cashews import CacheBackendInteractionError
@@ -264,6 +478,9 @@ def test_cashews_goes_on_without_the_cluster(namespace: str) -> None:
         assert await backend.set_lock("a", "me", 1) is False
         with pytest.raises(CacheBackendInteractionError):
             await backend.ping()
+        for invalidate in (backend.set_pop("_tag:pages"), backend.delete_match("page:*")):
+            with pytest.raises(CacheBackendInteractionError):
+                await invalidate
 
     _run(use)
 
@@ -287,6 +504,21 @@ def test_expired_responses_leave_the_cluster(nodes: str, namespace: str) -> None
     cache.responses["a"] = CachedResponse(status_code=200)
     cache.responses["a"] = CachedResponse(status_code=200, content=bytes(9 * 2**20))
     assert cache.get_response("a") is None, "too large to cache, and the older one is outdated"
+
+
+def test_a_session_that_closes_its_backend_breaks_no_call_of_another(
+    nodes: str, namespace: str
+) -> None:
+    pytest.importorskip("requests_cache")
+    from tiercluster.contrib.requests_cache import TierclusterCache
+
+    cache = TierclusterCache(namespace, nodes, timeout=PATIENCE_S)
+    in_use = cache.redirects._client
+    connection = in_use._connection
+    cache.close()
+    assert in_use.set("a", "b")
+    del in_use
+    assert connection.is_closed
 
 
 @pytest.mark.parametrize(

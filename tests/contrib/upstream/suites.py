@@ -9,8 +9,6 @@ from pathlib import Path
 GLUE = Path(__file__).parent / "glue"
 PYTEST = ("-m", "pytest", "-p", "left_out", "-rs", "-q", "--tb=short", "--no-header")
 
-QUICK = "gives a value 10 ms to live, which a call to a busy cluster may take"
-
 
 @dataclass(frozen=True)
 class Suite:
@@ -45,10 +43,6 @@ SUITES = {
             "non_expiring_key": "reads the memory cache's private attributes",
             "DefaultNonExpiringCacheKeyTests.test_caches_with_unset_timeout_set_expiring_key":
                 "reads the memory cache's private attributes",
-            "TierclusterCacheTests.test_set_fail_on_pickleerror":
-                "wants pickle.PickleError; ours is tiercluster.errors.SerializationError",
-            "TierclusterCacheTests.test_add_fail_on_pickleerror":
-                "wants pickle.PickleError; ours is tiercluster.errors.SerializationError",
         },
         folder="tests",
     ),
@@ -68,15 +62,13 @@ SUITES = {
     "dogpile": Suite(
         "dogpile.cache", "1.5.0", (*PYTEST, "tests/cache/test_tiercluster_backend.py"),
         {"dogpile_tests.py": "tests/cache/test_tiercluster_backend.py"},
-        {"test_argument_dictionary_unmodified":
-            "passes arguments that do not exist; they are an error here"},
+        {},
     ),
     "flask": Suite(
         "flask-caching", "2.5.1", (*PYTEST, "-p", "flask_plugin", "tests"),
         {},
         {"RedisCache": "needs Redis", "RedisSentinelCache": "needs Redis",
          "MemcachedCache": "needs memcached",
-         "test_deprecated_ignore_errors": "an argument that cachelib gave up before ours began",
          "test_values_are_stored_in_the_configured_format": "reads the memory cache's private "
                                                             "attributes",
          "TestSimpleCache::test_purge": "a full cluster evicts; `threshold` is the memory cache's"},
@@ -90,10 +82,8 @@ SUITES = {
         {"TestNullSerializer": "wants the very same object back, which only memory can give",
          "HitMissRatioPlugin": "fills the memory cache by its private attributes",
          "TestMemoryCache::test_raw": "calls the methods of a dict",
-         "TestMemoryRedLock::test_acquire_key_builder": "reads a lock's value as JSON",
-         "TestMemoryRedLock::test_acquire_release_key_builder": "reads a lock's value as JSON",
          "TestMemoryOptimisticLock::test_acquire_key_builder":
-             "wants the value as a lock's token; ours is its version"},
+             "wants the value as a lock's token; ours is its version, as with memcached"},
         needs=("pytest-asyncio<1", "pytest-mock", "marshmallow"),
     ),
     "cashews": Suite(
@@ -102,10 +92,7 @@ SUITES = {
          "--reruns=5", "tests"),  # values that live for 20 ms
         {"cashews_conftest.py": "tests/conftest.py", "nothing.py": "tests/__init__.py"},
         {"test_url_but_backend_dependency_is_not_installed[redis":
-            "wants redis not to be installed",
-         "test_backend_commands.py::test_expire": QUICK,
-         "test_cache_simple_ttl": QUICK,
-         "test_early_cache_no_background": QUICK},
+            "wants redis not to be installed"},
         needs=("pytest-asyncio", "pytest-rerunfailures", "fastapi", "httpx", "dill", "sqlalchemy",
                "hypothesis"),
     ),

@@ -3,7 +3,9 @@
 import os
 from itertools import count
 
+import pytest
 from aiocache.factory import Cache
+from aiocache.serializers import StringSerializer
 
 from tiercluster.contrib.aiocache import TierclusterCache
 
@@ -17,3 +19,10 @@ class InsteadOfMemory(TierclusterCache):
 
 
 Cache.__new__.__defaults__ = (InsteadOfMemory,)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item):
+    """A lock's value is no JSON. The same tests for Redis and memcached begin with this line."""
+    if "custom_memory_cache" in item.funcargs:
+        item.funcargs["custom_memory_cache"].serializer = StringSerializer()

@@ -16,7 +16,7 @@ numbers = count()
 
 
 class SimpleCache(TierclusterCache):
-    def __init__(self, threshold=500, **options):
+    def __init__(self, **options):
         options["namespace"] = f"flask-{os.getpid()}-{next(numbers)}"
         super().__init__(os.environ["TIERCLUSTER_CLUSTER"], timeout=10.0, **options)
 

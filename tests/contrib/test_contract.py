@@ -1,0 +1,268 @@
+"""What every adapter promises, whatever its framework: one set-up, and `hmac_key`."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness.process import PATIENCE_S
+from tiercluster import Client
+from tiercluster.errors import SerializationError
+
+KEY, OTHER_KEY = "a secret of the application", "a secret of somebody else"
+NOBODY = "127.0.0.1:1"
+VALUE = "a value"
+
+pytestmark = pytest.mark.filterwarnings("ignore:Cache key will cause errors if used with memcached")
+
+
+@dataclass
+class Cache:
+    """An adapter through its framework's calls. ``read`` gives something false for a miss."""
+
+    write: Callable[[str], Any]
+    read: Callable[[str], Any]
+    close: Callable[[], Any] = lambda: None  # the framework has no such call
+
+
+def _django(url: str, **options: Any) -> Cache:
+    from django.conf import settings
+
+    from tiercluster.contrib.django import TierclusterCache
+
+    if not settings.configured:
+        settings.configure()
+    cache = TierclusterCache("", {"OPTIONS": {"url": url, **options}})
+    return Cache(lambda key: cache.set(key, VALUE), cache.get, cache.close)
+
+
+def _cachelib(url: str, **options: Any) -> Cache:
+    from tiercluster.contrib.cachelib import TierclusterCache
+
+    cache = TierclusterCache(url=url, **options)
+    return Cache(lambda key: cache.set(key, VALUE), cache.get)
+
+
+def _flask_caching(url: str, **options: Any) -> Cache:
+    from flask import Flask
+    from flask_caching import Cache as FlaskCache
+
+    path = "tiercluster.contrib.flask.TierclusterCache"
+    config = {"CACHE_TYPE": path, "CACHE_OPTIONS": {"url": url, **options}}
+    cache = FlaskCache(Flask("shop"), config=config)
+    return Cache(lambda key: cache.set(key, VALUE), cache.get)
+
+
+def _dogpile(url: str, **options: Any) -> Cache:
+    from dogpile.cache import make_region
+
+    region = make_region().configure("tiercluster", arguments={"url": url, **options})
+    return Cache(lambda key: region.set(key, VALUE), region.get)
+
+
+def _aiocache(url: str, **options: Any) -> Cache:
+    from aiocache.serializers import PickleSerializer
+
+    from tiercluster.contrib.aiocache import TierclusterCache
+
+    client = {"namespace": options.pop("namespace", None)}
+    cache = TierclusterCache(
+        url=url, client=client, serializer=PickleSerializer(), timeout=PATIENCE_S, **options
+    )
+    return Cache(lambda key: cache.set(key, VALUE), cache.get, cache.close)
+
+
+def _cashews(url: str, **options: Any) -> Cache:
+    import cashews
+
+    import tiercluster.contrib.cashews  # noqa: F401 - registers the scheme
+
+    cache = cashews.Cache()
+    cache.setup(url, **options)
+    return Cache(lambda key: cache.set(key, VALUE), cache.get, cache.close)
+
+
+def _requests_cache(url: str, **options: Any) -> Cache:
+    from requests_cache.models import CachedResponse
+
+    from tiercluster.contrib.requests_cache import TierclusterCache
+
+    cache = TierclusterCache(url=url, **options)
+    write = cache.responses.__setitem__
+    return Cache(
+        lambda key: write(key, CachedResponse(status_code=200)), cache.get_response, cache.close
+    )
+
+
+def _limits(url: str, **options: Any) -> Cache:
+    from tiercluster.contrib.limits import TierclusterStorage
+
+    storage = TierclusterStorage(url, **options)
+    return Cache(
+        lambda key: storage.acquire_entry(key, 10, 60),
+        lambda key: storage.get_moving_window(key, 10, 60)[1],
+    )
+
+
+# Each adapter, with options that its framework's own backends accept.
+ADAPTERS: dict[Callable[..., Cache], dict[str, Any]] = {
+    _django: {"MAX_ENTRIES": 1000, "CULL_FREQUENCY": 2},
+    _cachelib: {"key_prefix": None, "threshold": 10, "check_connection": True},
+    _flask_caching: {"key_prefix": lambda: "tenant:", "threshold": 10},
+    _dogpile: {"arbitrary": 1, "distributed_lock": True, "lock_timeout": None},
+    _aiocache: {"key_builder": lambda key, namespace: f"built:{key}", "ttl": 60, "plugins": []},
+    _cashews: {"size": 10, "check_interval": 1, "suppress": False},
+    _requests_cache: {"ttl": False, "decode_content": False},
+    _limits: {"key_prefix": "shop", "wrap_exceptions": True},
+}
+
+
+class Adapter:
+    """Makes caches of one kind, by default on the test's node and namespace."""
+
+    def __init__(self, make: Callable[..., Cache], url: str, runner: asyncio.Runner) -> None:
+        self.usual_options = ADAPTERS[make]
+        self._make, self._url, self._runner = make, url, runner
+
+    def __call__(self, url: str = "", **options: Any) -> Cache:
+        cache = self._make(f"{url or self._url}?timeout={PATIENCE_S}", **options)
+        return Cache(*map(self._blocking, (cache.write, cache.read, cache.close)))
+
+    def _blocking(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any) -> Any:
+            result = method(*arguments)
+            return self._runner.run(result) if asyncio.iscoroutine(result) else result
+
+        return call
+
+
+@pytest.fixture(params=ADAPTERS, ids=lambda make: make.__name__[1:])
+def adapter(request: pytest.FixtureRequest, nodes: str, namespace: str) -> Iterator[Adapter]:
+    pytest.importorskip(request.param.__name__[1:])
+    with asyncio.Runner() as runner:
+        yield Adapter(request.param, f"tier://{nodes}/{namespace}", runner)
+
+
+class AsItIs:
+    dumps = loads = staticmethod(bytes)
+
+
+@pytest.fixture
+def stranger(nodes: str, namespace: str) -> Iterator[Client]:
+    """Reaches the cluster, but has no secret."""
+    with Client(nodes, namespace=namespace, serializer=AsItIs, timeout=PATIENCE_S) as client:
+        yield client
+
+
+def _is_refused(cache: Cache, key: str) -> bool:
+    with suppress(SerializationError):
+        return not cache.read(key)
+    return True
+
+
+# --- the set-up -----------------------------------------------------------------------------------
+
+
+def test_the_url_names_the_nodes_and_the_namespace(
+    adapter: Adapter, stranger: Client, nodes: str, namespace: str
+) -> None:
+    adapter().write("k")
+    assert len(list(stranger.scan())) == 1
+    assert adapter().read("k")
+    assert not adapter(f"tier://{nodes}/{namespace}-blog").read("k")
+
+
+def test_an_option_counts_before_the_url(adapter: Adapter, nodes: str, namespace: str) -> None:
+    adapter(f"tier://{NOBODY}/other", nodes=nodes, namespace=namespace).write("k")
+    assert adapter().read("k")
+
+
+def test_the_options_of_the_frameworks_own_backends_are_accepted(adapter: Adapter) -> None:
+    cache = adapter(**adapter.usual_options)
+    for key in ("k", "k" * 2000):
+        cache.write(key)
+        assert cache.read(key)
+
+
+@pytest.mark.parametrize("key", ["", "é" * 2000], ids=["empty", "long"])
+def test_keys_of_any_length_stay_apart(adapter: Adapter, key: str) -> None:
+    cache = adapter()
+    cache.write(key)
+    assert cache.read(key)
+    assert not cache.read(f"{key}a")
+
+
+def test_a_cache_works_after_it_was_closed(adapter: Adapter) -> None:
+    cache = adapter()
+    for key in "ab":
+        cache.write(key)
+        cache.close()
+        assert cache.read(key)
+
+
+# --- hmac_key -------------------------------------------------------------------------------------
+
+
+class Touches:
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __reduce__(self) -> Any:
+        return Path.touch, (self._path,)
+
+
+def test_nothing_unsigned_is_read_whatever_its_encoding(
+    adapter: Adapter, stranger: Client, nodes: str, namespace: str, tmp_path: Path
+) -> None:
+    cache, attack = adapter(hmac_key=KEY), pickle.dumps(Touches(tmp_path / "ran"))
+    cache.write("k")
+    (name,) = stranger.scan()
+    forgeries = [
+        ("bytes", attack),
+        ("bytes", b'{"ct": 0, "v": 2}|' + attack),
+        ("pickle", Touches(tmp_path / "ran")),
+        (AsItIs, bytes(33) + attack),
+        ("cbor", [[2e10, 1]]),
+        ("json", [[2e10, 1]]),
+    ]
+    for serializer, value in forgeries:
+        with Client(nodes, namespace=namespace, serializer=serializer, timeout=PATIENCE_S) as one:
+            for tags in ((), ("tag",)):
+                one.set(name, value, tags=tags)
+                assert _is_refused(cache, "k"), (serializer, tags)
+    assert not (tmp_path / "ran").exists()
+
+
+def test_a_signed_value_counts_only_under_its_key_and_namespace(
+    adapter: Adapter, stranger: Client, nodes: str, namespace: str
+) -> None:
+    cache = adapter(hmac_key=KEY)
+    cache.write("root")
+    (name,) = stranger.scan()
+    stranger.set(name.replace("root", "eve"), stranger.get(name))
+    stranger.namespaced(f"{namespace}-blog").set(name, stranger.get(name))
+    assert cache.read("root")
+    assert _is_refused(cache, "eve")
+    assert _is_refused(adapter(f"tier://{nodes}/{namespace}-blog", hmac_key=KEY), "root")
+
+
+def test_the_first_secret_signs_and_all_are_accepted(adapter: Adapter) -> None:
+    both = adapter(hmac_key=[OTHER_KEY, KEY])
+    adapter(hmac_key=KEY).write("old")
+    both.write("new")
+    assert both.read("old")
+    assert adapter(hmac_key=OTHER_KEY).read("new")
+    assert _is_refused(adapter(hmac_key=OTHER_KEY), "old")
+
+
+def test_a_weak_secret_is_refused(adapter: Adapter) -> None:
+    for weak in ("", "short", [], [KEY, "short"], 2**200):
+        with pytest.raises(ValueError, match="at least 16 bytes"):
+            adapter(hmac_key=weak)
