@@ -81,3 +81,4 @@ nav:
       - decisions/0027-the-quorum-is-kept.md
       - decisions/0028-one-judgement-of-health.md
       - decisions/0030-cached-functions.md
+      - decisions/0032-adapters.md
