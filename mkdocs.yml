@@ -80,5 +80,6 @@ nav:
       - decisions/0026-probes.md
       - decisions/0027-the-quorum-is-kept.md
       - decisions/0028-one-judgement-of-health.md
+      - decisions/0029-locks.md
       - decisions/0030-cached-functions.md
       - decisions/0032-adapters.md

@@ -20,7 +20,7 @@ from tiercluster.cluster.calls.locks import LockState
 from tiercluster.cluster.calls.members import look
 from tiercluster.errors import TierclusterError
 
-LEASE_S = 3.0  # of makers and locks here: how long they wait after a crash
+LEASE_S = 3.0  # of makers and locks here
 MAKING_S = 0.7
 
 
@@ -137,3 +137,32 @@ def test_there_is_one_maker_and_one_holder_while_owners_are_killed(
     for name in {s.name for s in fences}:
         mine = [s.fence for s in sorted(fences, key=lambda s: s.began) if s.name == name]
         assert mine == sorted(set(mine)), f"the fences of {name} do not grow"
+
+
+def test_a_clean_restart_keeps_the_locks_and_makes_nobody_wait(tmp_path: Path) -> None:
+    with ClusterUnderTest(tmp_path, nodes=1) as cluster:
+        with cluster.client() as client:
+            assert client.lock("held", ttl=600).acquire(blocking=False)
+        cluster.stop("n1")
+        cluster.restart("n1")
+        with cluster.client() as client:
+            assert not client.lock("held", ttl=1).acquire(blocking=False)
+            assert client.lock("free", ttl=600).acquire(blocking=False)
+
+
+@pytest.mark.slow
+def test_a_holder_keeps_its_lock_through_the_crash_of_the_only_node(tmp_path: Path) -> None:
+    with (
+        ClusterUnderTest(tmp_path, nodes=1) as cluster,
+        cluster.client() as first,
+        cluster.client() as second,
+    ):
+        lock = first.lock("held", ttl=2)
+        assert lock.acquire()
+        assert lock.extend(600)
+        cluster.kill("n1")
+        cluster.restart("n1")
+        wait_until(lambda: not second.lock("free").locked(), "the node grants locks again")
+        assert not second.lock("held", ttl=2).acquire(blocking=False)
+        lock.release()
+        assert second.lock("held", ttl=2).acquire(blocking=False)

@@ -137,7 +137,7 @@ def replicate() -> Forms:
 
 def locks() -> Forms:
     keys, ones = tuple(b"\6\0lock:" + key[20:] for key in PEERS_KEYS), (1,) * MAX_KEYS
-    return plain(wire.Locks("n2", "", True, SLOTS, keys, ones, ones, SLOTS))
+    return plain(wire.Locks("n2", "", 1, 0, SLOTS, SLOTS, SLOTS, SLOTS, keys, ones, ones, ones))
 
 
 REQUESTS: dict[Kind, Callable[[], Forms]] = {
@@ -179,7 +179,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.PEER_RECOVERED: lambda: plain(wire.Recovered(TEXT, TEXT, 1, TEXT, 1)),
     Kind.REPLICATE: replicate,
     Kind.FILL: lambda: plain(wire.Fill("n2", "", "", SLOTS * 9)),
-    Kind.LOCKS_ASK: lambda: plain(wire.LocksAsked(0, 1)),
+    Kind.LOCKS_ASK: lambda: plain(wire.LocksAsked(0)),
     Kind.LOCKS_TELL: locks,
 }
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness.cluster import wait_until
 from tiercluster import errors
 
 
@@ -73,3 +74,15 @@ def test_locks_are_not_seen_among_the_data(client: Any) -> None:
         assert list(client.scan()) == []
         assert client.clear() == 0
         assert client.lock("l", wait=0).acquire() is False
+
+
+def test_every_key_is_a_name(client: Any) -> None:
+    with client.lock("x" * 1024), client.lock("x" * 1023 + "y", wait=0):
+        assert client.lock("x" * 1024).locked() is True
+
+
+def test_a_lock_that_a_failed_call_left_is_released_in_the_background(client: Any) -> None:
+    lock = client.lock("l", ttl=600)
+    assert lock.acquire() is True
+    lock._state._hold.give_up()
+    wait_until(lambda: not lock.locked(), "the lock is released")

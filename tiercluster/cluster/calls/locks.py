@@ -1,9 +1,8 @@
 """A lock that expires: scripts for both clients.
 
-The lock is an entry that can be deleted or extended only with the version that its holder has. It
-expires after its TTL, so a holder that dies blocks nobody for longer. A holder that stalls may have
-lost the lock: the guarded resource should check `fence`, which grows with each acquisition and
-extension.
+It expires after its TTL, so a holder that dies blocks nobody for longer. A holder that stalls may
+have lost the lock: the guarded resource should check `fence`, which grows with each acquisition and
+extension. Each acquisition is a `Hold`.
 """
 
 from __future__ import annotations
@@ -11,22 +10,24 @@ from __future__ import annotations
 import math
 import random
 from contextlib import suppress
+from hashlib import blake2b
 from time import monotonic
 
-from tiercluster.cluster.errors import DeadlineExceeded, InvalidKey, LockLost, TierclusterError
+from tiercluster.cluster.errors import DeadlineExceeded, LockLost, TierclusterError
 from tiercluster.cluster.keys import Key, encode_key
 from tiercluster.cluster.numbers import number
-from tiercluster.cluster.serialization import RAW_FLAGS, TTL, seconds
-from tiercluster.cluster.session.operations import DeleteOp, OnceStoreOp, PeekOp
-from tiercluster.cluster.wire import MAX_TTL_S, Mode
+from tiercluster.cluster.serialization import TTL, seconds
+from tiercluster.cluster.session.operations import PeekOp
+from tiercluster.cluster.wire import MAX_TTL_S
 
-from .scripts import Api, ends_at
+from .holds import Hold
+from .scripts import Api
 from .steps import Pause, Script
 
 NAME_MARK = b"l"  # prefix of lock names
 FIRST_PAUSE_S = 0.01
 LONGEST_PAUSE_S = 0.25
-MAX_NAME_BYTES = 1023
+NAME_BYTES = 16
 MAX_LATE = 5  # consecutive grants that arrived already expired
 MIN_LOCK_S = 0.01
 
@@ -49,30 +50,33 @@ def wait_s(blocking: bool, timeout: float, usual_s: float | None) -> float | Non
 
 
 class LockState:
-    """The state of a lock: its key, and the version it holds (0: none). ``is_lost``: the last lock
-    ended before it was released."""
+    """The state of a lock: its key and its hold. ``is_lost``: the last lock ended before it was
+    released."""
 
     def __init__(self, api: Api, name: Key, ttl: TTL) -> None:
         """InvalidKey for an invalid name; ValueError for a TTL that `lock_s` rejects."""
-        encoded = encode_key(name)
-        if len(encoded) > MAX_NAME_BYTES:
-            raise InvalidKey(
-                f"a lock's name must be 1 to {MAX_NAME_BYTES} bytes, not {len(encoded)}"
-            )
-        self.wire = api.space.locks().prefix + NAME_MARK + encoded
+        # A hash, so that every key is a name, and nodes need the same room for each lock.
+        digest = blake2b(encode_key(name), digest_size=NAME_BYTES).digest()
+        self.wire = api.space.locks().prefix + NAME_MARK + digest
         self.ttl = lock_s(ttl)
-        self.version = 0
         self.is_lost = False
+        self._holds = api.holds
+        self._hold: Hold | None = None
         self._late = 0
 
+    @property
+    def version(self) -> int:
+        """The fence; 0 unless the lock is held."""
+        return 0 if self._hold is None else self._hold.fence
+
     def try_acquire(self) -> Script[bool]:
-        add = OnceStoreOp(Mode.ADD, (self.wire,), (b"",), RAW_FLAGS, self.ttl)
-        until = ends_at(self.ttl)
-        yield add
-        if not add.versions[0]:
+        hold = Hold(self._holds, self.wire)
+        if not (yield from hold.take(self.ttl)):
             return False  # a lock that we may already have stays ours
-        self.version, self.is_lost = add.versions[0], False
-        if monotonic() < until:
+        if self._hold is not None:
+            self._hold.give_up()
+        self._hold, self.is_lost = hold, False
+        if monotonic() < hold.ends:
             self._late = 0
             return True
         yield from self.release()
@@ -107,36 +111,36 @@ class LockState:
         if error is None:
             yield from self.release()
             if self.is_lost:
-                raise LockLost(f"lock {name!r} expired inside its block; it was held with "
-                               f"ttl={self.ttl:g}: use a longer one, or extend() it")  # fmt: skip
+                raise LockLost(
+                    f"lock {name!r} expired inside its block, or could not be renewed after a node "
+                    f"crashed; it was held with ttl={self.ttl:g}: use a longer one, or extend() it"
+                )
             return
-        with suppress(TierclusterError):  # the lock will expire
+        with suppress(TierclusterError):  # it is released later
             yield from self.release()
 
     def release(self) -> Script[bool]:
-        """Release the lock; True if it was still ours."""
-        if not self.version:
+        """Release the lock; True if it was still ours. If this raises, it may be called again."""
+        if self._hold is None:
             return False
-        version, self.version = self.version, 0
-        delete = DeleteOp((self.wire,), version)
-        yield delete
-        self.is_lost = not delete.found[0]
-        return delete.found[0]
+        was_ours = yield from self._hold.release()
+        self._hold, self.is_lost = None, not was_ours
+        return was_ours
 
     def extend(self, ttl: TTL) -> Script[bool]:
         """Hold the lock for ``ttl`` seconds from now (None: the original TTL); False if lost."""
-        left = self.ttl if ttl is None else lock_s(ttl)
-        if not self.version:
+        left, hold = self.ttl if ttl is None else lock_s(ttl), self._hold
+        if hold is None or not hold.is_wanted:
             return False
-        cas = OnceStoreOp(Mode.CAS, (self.wire,), (b"",), RAW_FLAGS, left, self.version)
-        until = ends_at(left)
-        yield cas
-        self.version = cas.versions[0] if monotonic() < until else 0
-        self.is_lost = self.version == 0
-        return not self.is_lost
+        if (yield from hold.extend(left)):
+            return True
+        self._hold, self.is_lost = None, True
+        with suppress(TierclusterError):  # it is released later
+            yield from hold.release()
+        return False
 
     def locked(self) -> Script[bool]:
-        """Whether anybody holds the lock now."""
+        """Whether anybody holds the lock now, or may hold it after a crash."""
         peek = PeekOp((self.wire,))
         yield peek
         return peek.versions[0] != 0

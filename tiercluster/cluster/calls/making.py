@@ -26,9 +26,10 @@ from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.serialization import RAW_FLAGS, TTL, Default
-from tiercluster.cluster.session.operations import DeleteOp, OnceStoreOp, PeekOp
+from tiercluster.cluster.session.operations import OnceStoreOp, PeekOp
 from tiercluster.cluster.wire import Mode
 
+from .holds import Hold
 from .scripts import Api, ends_at
 from .steps import Just, Make, Pause, Script, by
 
@@ -156,11 +157,11 @@ class _OneOfMany:
         return by(self._late, script)
 
     def _look(self, holder: int) -> Script[tuple[int, bool]]:
-        """The version of the lock in force (0: none known), and whether ``holder`` left no
+        """The version of the lock in force (0: it is free), and whether ``holder`` left no
         value."""
         peek = PeekOp((self._lock, self._failure_of(holder)))
         yield peek
-        return peek.versions[0], peek.versions[1] != 0
+        return peek.versions[0], peek.versions[1] > 0
 
     def _failure_of(self, holder: int) -> bytes:
         name = FAILED_MARK + xxh3_128_digest(self._wire) + b"%d" % holder
@@ -169,43 +170,46 @@ class _OneOfMany:
     def _under_lock(self) -> Script[Just | None]:
         """Make the value if we get the lock. None: another caller has it, or may have it by
         now."""
+        hold = Hold(self._api.holds, self._lock)
         until = ends_at(self._lock_s)
-        asked = self._api.soft(try_lock(self._lock, self._lock_s), -1)
+        asked = self._api.soft(hold.take(self._lock_s), -1)
         version = yield from self._before_late(asked)
         if version < 0:  # the cluster failed, so there is no lock
             return Just((yield from self._making.value()))
-        return (yield from self._under(version, until)) if version else None
+        return (yield from self._under(hold, until)) if version else None
 
-    def _under(self, version: int, until: float) -> Script[Just | None]:
+    def _under(self, hold: Hold, until: float) -> Script[Just | None]:
         """Make the value under our lock. From ``until`` (monotonic seconds) on, the lock may have
         ended and another caller makes the value."""
         try:
             found = yield from self._api.cached(self._wire)  # may have been set meanwhile
             if found is not None or monotonic() >= until:
-                yield from self._give_back(version)
+                yield from self._give_back(hold)
                 return found
             value = yield from self._making.value()
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
-            yield from self._give_back(version, has_failed=isinstance(error, Exception))
+            yield from self._give_back(hold, has_failed=isinstance(error, Exception))
             raise
         could_keep = self._making.is_kept or self._making.is_overtaken
-        yield from self._give_back(version, has_failed=not could_keep)
+        yield from self._give_back(hold, has_failed=not could_keep)
         return Just(value)
 
-    def _give_back(self, version: int, *, has_failed: bool = False) -> Script[None]:
+    def _give_back(self, hold: Hold, *, has_failed: bool = False) -> Script[None]:
         end = monotonic() + self._api.options.timeout
-        with suppress(TierclusterError):  # the lock will expire
-            if has_failed:
-                yield from by(end, try_lock(self._failure_of(version), FAILED_S))
-            delete = DeleteOp((self._lock,), version)
-            delete.until = end
-            yield delete
+        try:
+            with suppress(TierclusterError):
+                if has_failed:
+                    yield from by(end, try_lock(self._failure_of(hold.fence), FAILED_S))
+                yield from by(end, hold.release())
+        finally:
+            hold.give_up()
 
 
 def try_lock(name: bytes, lock_s: float) -> Script[int]:
-    """Ask for a lock. Returns its version if we get it; 0: another caller has it."""
+    """Ask for a lock that is left to expire, and that a crash may end early. Returns its version if
+    we get it; 0: another caller has it."""
     add = OnceStoreOp(Mode.ADD, (name,), (b"",), RAW_FLAGS, lock_s)
     yield add
     return add.versions[0]

@@ -35,6 +35,7 @@ from tiercluster.cluster.session.operations import (
 )
 from tiercluster.cluster.wire import UNSTORED, Incr, Mode, Place
 
+from .holds import Holds
 from .on_error import Swallowed
 from .steps import Just, Script, by
 from .tags import Tags, take_out
@@ -55,13 +56,19 @@ class Api:
     """The calls for one namespace."""
 
     def __init__(
-        self, options: Options, space: Space, swallowed: Swallowed, near: Near | None = None
+        self,
+        options: Options,
+        space: Space,
+        swallowed: Swallowed,
+        near: Near | None = None,
+        holds: Holds | None = None,
     ) -> None:
         self.options = options
         self.space = space
         self.values = options.values
         self.swallowed = swallowed
         self.near = near
+        self.holds = Holds() if holds is None else holds
         self.tags = Tags(space)
 
     def soft(self, script: Script[T], fallback: T) -> Script[T]:

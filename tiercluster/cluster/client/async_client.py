@@ -58,6 +58,7 @@ class AsyncClient(AsyncValueCalls):
             task.cancel()
         await asyncio.gather(*followers, return_exceptions=True)
         if self._owns_connection:
+            self._keeper.close()
             if self._near is not None:
                 self._near.close()
             self._connection.close()

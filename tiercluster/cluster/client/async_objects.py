@@ -47,7 +47,9 @@ class AsyncLock:
         return await self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
 
     async def release(self) -> bool:
-        """Release the lock; return False if it had already expired."""
+        """Release the lock; return False if it had already expired, or was lost.
+
+        If this raises or is cancelled, the client goes on trying; it may also be called again."""
         return await self._run(self._state.release())
 
     async def extend(self, ttl: TTL = None) -> bool:
@@ -55,7 +57,7 @@ class AsyncLock:
         return await self._run(self._state.extend(ttl))
 
     async def locked(self) -> bool:
-        """Return whether any client holds the lock now."""
+        """Return whether any client holds the lock now, or may hold it after a node's crash."""
         return await self._run(self._state.locked())
 
     async def __aenter__(self) -> Self:

@@ -63,6 +63,7 @@ class Client(ValueCalls):
         if self._watcher is not None:
             self._watcher.stop()
         if self._owns_connection:
+            self._keeper.close()
             if self._near is not None:
                 self._near.close()
             self._connection.close()

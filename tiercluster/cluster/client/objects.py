@@ -51,7 +51,9 @@ class Lock:
         return self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
 
     def release(self) -> bool:
-        """Release the lock; return False if it had already expired."""
+        """Release the lock; return False if it had already expired, or was lost.
+
+        If this raises or is cancelled, the client goes on trying; it may also be called again."""
         return self._run(self._state.release())
 
     def extend(self, ttl: TTL = None) -> bool:
@@ -59,7 +61,7 @@ class Lock:
         return self._run(self._state.extend(ttl))
 
     def locked(self) -> bool:
-        """Return whether any client holds the lock now."""
+        """Return whether any client holds the lock now, or may hold it after a node's crash."""
         return self._run(self._state.locked())
 
     def __enter__(self) -> Self:

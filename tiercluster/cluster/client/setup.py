@@ -22,6 +22,8 @@ from tiercluster.cluster.serialization import TTL, Serializer
 from tiercluster.cluster.session.connection import CurveKeys
 from tiercluster.cluster.session.curve_keys import load_client_keys
 
+from .lock_keeper import LockKeeper
+
 C = TypeVar("C")
 
 
@@ -50,6 +52,7 @@ class Handle(StandsFor, Generic[C]):
         near = (
             Near(options.near_cache, options.seeds, curve, options.values) if near_cache else None
         )
+        self._keeper = LockKeeper(options.seeds, curve)
         self._setup(options, Swallowed(), options.namespace, near)
         self._connection = self._connect(options, curve)
         self._owns_connection = True
@@ -63,7 +66,7 @@ class Handle(StandsFor, Generic[C]):
         self._options = options
         self._swallowed = swallowed
         self._near = near
-        self._api = Api(options, Space(name), swallowed, near)
+        self._api = Api(options, Space(name), swallowed, near, self._keeper.holds)
         self._owns_connection = False
 
     @classmethod
@@ -98,6 +101,7 @@ class Handle(StandsFor, Generic[C]):
 
         Closing the new client leaves the connections open; closing this one closes them."""
         other = object.__new__(type(self))
+        other._keeper = self._keeper
         other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
         other._connection = self._connection
         return other

@@ -226,6 +226,46 @@ class OnceStoreOp(StoreOp):
     is_repeatable = False
 
 
+class LockOp(Operation):
+    """Takes, extends or renews locks, each with its CLAIM and TTL. ``answers``: the version of each
+    lock, 0 if it is not ours, None if no answer came; ``sends``: how many requests were made.
+
+    It is no write: its holder is named, so it may be sent to one owner after the other."""
+
+    kind = Kind.STORE
+
+    def __init__(
+        self,
+        mode: Mode,
+        keys: Sequence[bytes],
+        claims: Sequence[bytes],
+        ttls: Sequence[float],
+        expected: int = 0,
+    ) -> None:
+        self.mode, self.keys, self.claims, self.ttls = mode, keys, claims, ttls
+        self.expected = expected
+        self.answers: list[int | None] = [None] * len(keys)
+        self.sends = 0
+
+    @property
+    def is_set(self) -> bool:
+        return False
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        self.sends += 1
+        keys, claims = picked(self.keys, part), picked(self.claims, part)
+        sizes, ttls = tuple(map(len, claims)), picked(self.ttls, part)
+        expected = (self.expected,) if self.mode is _CAS else ()
+        return Store(self.mode, keys, sizes, bytes(len(part)), ttls, expected), b"".join(claims)
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        assert isinstance(reply.fields, Stored)
+        check(len(reply.fields.versions) == len(part), "versions of locks")
+        for i, version in zip(part, reply.fields.versions, strict=True):
+            self.answers[i] = version
+        return ()
+
+
 class _FlagsOp(Operation):
     is_write = True
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from struct import Struct
 
 from tiercluster.tiermap import other_protocol
 
@@ -26,7 +27,10 @@ NAME_BYTES = 20  # names a write in a Replicate: client, request id, ms for whic
 MISS = -1  # in place of a value's size
 LEFT_OUT = -2
 UNSTORED = -1  # in place of the version of a conditional write
-CLEAR_EVER = 2**62
+EVER = 2**62  # in place of a map version, or of ms: later, or longer, than any
+LOCK_LEASE_S = 10.0  # for which an owner grants no lock of a slot whose locks a crash has taken
+IN_DOUBT = -1  # in place of the version of such a lock
+CLAIM = Struct(">qq?")  # the value of a lock: its holder, its version, whether to put it back
 
 
 class WireError(ValueError):

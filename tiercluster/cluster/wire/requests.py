@@ -239,31 +239,32 @@ class Recovered(Fields, Result):
 
 @message
 class LocksAsked(Fields):
-    """Ask the node that owned this slot until ``ring_version`` which locks it has granted
-    there."""
+    """Ask a member for its Locks, which must include this slot."""
 
     slot: int
-    ring_version: int
-    shape: ClassVar[str] = "u u"
+    shape: ClassVar[str] = "u"
 
 
 @message
 class Locks(Fields, Result):
-    """The locks that a node has granted. ``left_ms``: until each one ends; ``clear_ms``: how long
-    the node's record of locks has been complete, CLEAR_EVER: always; ``known`` False: it cannot
-    tell. This answers LocksAsked. A node that has lost slots, or stops, also sends it to all
-    members. Then ``clear_ms`` has a number for each slot, and ``lost`` the ring version at which
-    the node lost it: 0 if it never had it or cannot tell, -1 if it was the owner to the end."""
+    """A node's records of the locks in ``slots`` (`node/locks/handover.py`), as of the map
+    ``version``; EVER if it has stopped. ``exact``, ``through`` and ``clear_ms`` (the age of
+    ``since``) have a number for each slot; the other tuples one for each lock. This answers
+    LocksAsked. A node that has lost slots, or stops, also sends it to all members."""
 
     node: str
     incarnation: str
-    known: bool
+    version: int
+    forgot: int
+    slots: tuple[int, ...] = ()
+    exact: tuple[int, ...] = ()
+    through: tuple[int, ...] = ()
     clear_ms: tuple[int, ...] = ()
     keys: tuple[bytes, ...] = ()
     versions: tuple[int, ...] = ()
+    holders: tuple[int, ...] = ()
     left_ms: tuple[int, ...] = ()
-    lost: tuple[int, ...] = ()
-    shape: ClassVar[str] = "s s b V K V V V"
+    shape: ClassVar[str] = "s s u u N V V V K V V V"
 
 
 @message

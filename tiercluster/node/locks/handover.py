@@ -1,4 +1,14 @@
-"""Handover of a slot's locks from its owner to the next one."""
+"""What a node knows of the locks of slots that it does not serve, and when that is all. Pure.
+
+Each node keeps the newest `Record` of each slot that it has made or heard of. A record is dated by
+a map version, and is the truth for a later owner if no change of a lock can lie in between:
+
+    it reaches up to the version at which that owner gained the slot (the usual move), or
+    all members have reported, and none has forgotten anything after it (a whole restart)
+
+Members report when they lose slots, when they stop, and when they are asked. A process that stops
+cleanly leaves its report to the next one, so only a crash makes a node forget.
+"""
 
 from __future__ import annotations
 
@@ -7,75 +17,134 @@ from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
 
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.routing.ring import SLOTS, slot_of
+from tiercluster.cluster.wire import EVER, MAX_TTL_S, Locks
+from tiercluster.tiermap import Member, NodeState, process_of
 
-MAX_TOLD = 5000  # per message; an owner with more sends none, and the next owner waits
-NEVER_HAD, HAS_STILL = 0, -1  # NEVER_HAD also if the owner does not know
+MAX_TOLD = 5000  # locks in one message, and so in one slot
+MAX_KEPT = 200_000  # locks in all records; a report that would exceed it is not taken
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
+    """``holder``: a number that the client chose before it asked; 0: none."""
+
     version: int
+    holder: int
     expires: float
-    slot: int
 
 
-class Owner(NamedTuple):
-    """An owner is a process: if it is voted out and rejoins, it still knows what it granted
-    before."""
+class Record(NamedTuple):
+    """Of the changes made under maps before version ``exact``, ``locks`` lacks none. Of those made
+    before version ``through``, no record lacks one that came after the time ``since``. The two
+    versions differ once an owner that had no record has served for a whole lease."""
 
-    node: str
+    exact: int
+    locks: Mapping[bytes, Held]
+    through: int
+    since: float
+
+
+class _Report(NamedTuple):
     process: str
+    version: int
+    forgot: int
+    slots: frozenset[int]
 
 
-class Told(NamedTuple):
-    """The locks that an owner has granted. ``clear_s``: for how long it has known of all locks;
-    inf: always. ``locks``: key, version, seconds left. In a farewell (a broadcast to all members),
-    ``clear_s`` and ``lost`` have one item per slot; ``lost`` is the ring version at which the owner
-    lost the slot, NEVER_HAD, or HAS_STILL."""
+class Records:
+    """``forgot``: under maps before this version, this node may have changed locks that it does not
+    remember. Times are monotonic seconds."""
 
-    clear_s: tuple[float, ...]
-    locks: tuple[tuple[bytes, int, float], ...]
-    lost: tuple[int, ...] = ()
+    def __init__(self) -> None:
+        self.of = [Record(0, {}, 0, inf)] * SLOTS
+        self.forgot = EVER
+        self._reports: dict[str, _Report] = {}
+
+    def forgotten_by(self, member: Member, slot: int, gained: int) -> int | None:
+        """The version before which this member may have made changes in the slot that no record
+        here has; None: it runs, and has not reported since version ``gained``."""
+        report = self._reports.get(member.id)
+        is_told = report is not None and report.process == member.process and slot in report.slots
+        if report is not None and is_told and report.version >= gained:
+            return report.forgot
+        return None if member.state is NodeState.UP else member.since_version
+
+    def keep_reports_of(self, members: Iterable[Member]) -> None:
+        self._reports = {m.id: self._reports[m.id] for m in members if m.id in self._reports}
+
+    def hear(self, said: Locks, now: float) -> None:
+        """Take a member's report."""
+        kept = sum([len(record.locks) for record in self.of])
+        if kept + len(said.keys) <= MAX_KEPT and _is_whole(said):
+            self.merge(said, now, now)
+            process, slots = process_of(said.incarnation), frozenset(said.slots)
+            self._reports[said.node] = _Report(process, said.version, said.forgot, slots)
+
+    def merge(self, said: Locks, said_at: float, now: float) -> None:
+        """Keep the newer records. The time since ``said_at`` counts against the locks, but not as
+        time in which their holders could have put them back."""
+        locks = _by_slot(said, said_at)
+        rows = zip(said.slots, said.exact, said.through, said.clear_ms, strict=True)
+        for slot, exact, through, clear_ms in rows:
+            if exact > self.of[slot].exact:
+                self.of[slot] = self.of[slot]._replace(exact=exact, locks=locks.get(slot, {}))
+            if through > self.of[slot].through:
+                since = -inf if clear_ms >= EVER else now - clear_ms / 1000
+                self.of[slot] = self.of[slot]._replace(through=through, since=since)
+
+    def that_fit(self, slots: Iterable[int], first: int) -> list[int]:
+        """Those of the slots that one message has room for: ``first``, then the newest records."""
+        fitting, room = [], MAX_TOLD
+        for slot in sorted(slots, key=lambda slot: (slot != first, -self.of[slot].exact)):
+            if len(self.of[slot].locks) <= room:
+                fitting.append(slot)
+                room -= len(self.of[slot].locks)
+        return fitting
+
+    def report(self, me: Member, version: int, slots: Iterable[int], now: float) -> Locks:
+        slots = tuple(slots)
+        records = [self.of[slot] for slot in slots]
+        locks = [pair for record in records for pair in record.locks.items()]
+        return Locks(
+            node=me.id,
+            incarnation=me.incarnation,
+            version=version,
+            forgot=self.forgot,
+            slots=slots,
+            exact=tuple([record.exact for record in records]),
+            through=tuple([record.through for record in records]),
+            clear_ms=tuple([_ms(now - record.since) for record in records]),
+            keys=tuple([key for key, _ in locks]),
+            versions=tuple([held.version for _, held in locks]),
+            holders=tuple([held.holder for _, held in locks]),
+            # Rounded up: the next owner must not treat a held lock as expired.
+            left_ms=tuple([_ms(held.expires - now + 0.001) for _, held in locks]),
+        )
+
+    def sweep(self, slot: int, now: float) -> None:
+        if self.of[slot].locks:
+            self.of[slot] = self.of[slot]._replace(locks=alive(self.of[slot].locks, now))
 
 
-class Farewell(NamedTuple):
-    clear_since: tuple[float, ...]
-    by_slot: Mapping[int, Mapping[bytes, Held]]
-    lost: tuple[int, ...]
-
-    def is_about(self, slot: int, gained: int) -> bool:
-        """Whether this owner had the slot until ring version ``gained``. A new process takes the
-        last owner from the map it finds, and may be wrong."""
-        known = min(len(self.lost), len(self.clear_since))
-        return slot < known and self.lost[slot] in (HAS_STILL, gained)
+def alive(locks: Mapping[bytes, Held], now: float) -> dict[bytes, Held]:
+    return {key: held for key, held in locks.items() if held.expires > now}
 
 
-def locks_by_slot(told: Told, now: float) -> dict[int, dict[bytes, Held]]:
-    """Locks by slot, computed from their keys, whatever the sender says."""
+def _ms(seconds: float) -> int:
+    return EVER if seconds > 2 * MAX_TTL_S else int(seconds * 1000) if seconds > 0 else 0
+
+
+def _is_whole(said: Locks) -> bool:
+    of_slots = {*map(len, (said.slots, said.exact, said.through, said.clear_ms))}
+    of_locks = {*map(len, (said.keys, said.versions, said.holders, said.left_ms))}
+    return len(of_slots) == len(of_locks) == 1 and all(0 <= slot < SLOTS for slot in said.slots)
+
+
+def _by_slot(said: Locks, said_at: float) -> dict[int, dict[bytes, Held]]:
     slots: dict[int, dict[bytes, Held]] = {}
-    for key, version, left_s in told.locks:
-        slot = slot_of(key)
-        slots.setdefault(slot, {})[key] = Held(version, now + left_s, slot)
+    rows = zip(said.keys, said.versions, said.holders, said.left_ms, strict=True)
+    for key, version, holder, left_ms in rows:
+        expires = said_at + min(left_ms / 1000, MAX_TTL_S)
+        slots.setdefault(slot_of(key), {})[key] = Held(version, holder, expires)
     return slots
-
-
-def tell_all(
-    since: Iterable[float], held: Iterable[tuple[bytes, Held]], lost: tuple[int, ...], now: float
-) -> Told | None:
-    """A farewell, with ``since`` and ``lost`` of each slot; None if the locks do not fit into one
-    message."""
-    locks = _left(held, now)
-    if len(locks) > MAX_TOLD:
-        return None
-    return Told(tuple([max(0.0, now - one) for one in since]), locks, lost)
-
-
-def tell_slot(since: float, held: Iterable[tuple[bytes, Held]], now: float) -> Told | None:
-    """The locks of one slot; None if it is not settled, or if they do not fit into one message."""
-    locks = _left(held, now)
-    return None if since == inf or len(locks) > MAX_TOLD else Told((now - since,), locks)
-
-
-def _left(held: Iterable[tuple[bytes, Held]], now: float) -> tuple[tuple[bytes, int, float], ...]:
-    return tuple((key, h.version, h.expires - now) for key, h in held if h.expires > now)

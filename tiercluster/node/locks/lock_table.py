@@ -1,314 +1,275 @@
-"""The table of locks, including those of a slot's previous owner. Pure.
+"""The locks of this node's slots. Pure.
 
-They are in no tier: nothing evicts them, and a failed tier loses none. A slot is *clear* once all
-its locks are known. A newly gained slot is not: its last owner's locks may still be held.
+They are in no tier: nothing evicts them, and a failed tier loses none. A gained slot is opened by
+the first request for one of its locks:
 
-    gained --it was the cluster's founder--> clear
-           --the last owner reports its locks, on request or in a farewell--> clear
-           --no report: it crashed, or is cut off--> a lock of T seconds is granted once T
-             have passed since this node began to serve the slot; until then nobody gets it
+    gained --a record has all its locks (`handover`)--------------------------> open
+           --a member that runs has not reported: it is asked, requests wait--> as above or below
+           --a crash has taken them--> in doubt: nothing is granted, and holders put their locks
+                                       back --LOCK_LEASE_S after it was first served--> open
 
-By then every lock of T seconds from the last owner has ended. This assumes that all clients ask
-for the same time under one name; one that asks for less than the holder did could get the lock too
-early. Versions grow across owners, and so does `fence`.
+That is enough for any TTL, because a holder renews a lock that would last longer than
+LOCK_LEASE_S (`cluster/calls/holds.py`). Versions grow across owners, and so does `fence`.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from enum import Enum, auto
+from collections.abc import Callable, Sequence
 from math import inf
-from typing import NamedTuple
 
-from tiercluster.cluster.keys import LOCKS_MARK
-from tiercluster.cluster.routing.ring import SLOTS, ring_of
-from tiercluster.cluster.routing.router import serving_nodes
-from tiercluster.node.ownership.slots import SlotState
-from tiercluster.tiermap import NodeState, TierMap, process_of
+from tiercluster.cluster.routing.ring import SLOTS
+from tiercluster.cluster.wire import EVER, IN_DOUBT, LOCK_LEASE_S, Locks
+from tiercluster.node.map_view import MapView
+from tiercluster.node.ownership.slots import SlotOwnership, SlotState
+from tiercluster.tiermap import Member, process_of
 
-from .handover import (
-    HAS_STILL,
-    NEVER_HAD,
-    Farewell,
-    Held,
-    Owner,
-    Told,
-    locks_by_slot,
-    tell_all,
-    tell_slot,
-)
+from .handover import MAX_TOLD, Held, Record, Records, alive
 
 MAX_LOCKS = 100_000  # held at one time; more are refused
-ASK_S = 0.25  # retry interval if the last owner does not answer
-AGAIN_S = 0.03  # retry interval if it does not know yet
-PATIENCE_S = 0.6  # after asking for this long, tell waiting clients that the lock is held
-SWEEP_S = 5.0  # between removals of expired locks
-SWEEP_LOCKS = 5000  # looked at in one tick
+ASK_S = 0.25  # between two questions to a member that does not answer
+PATIENCE_S = 2.0  # after asking for this long, go on as if it had crashed
+SWEEP_S = 0.25  # between two looks for expired locks
+SWEEP_SLOTS = 64  # in one look
 
-HELD = 0  # by a client that this node may not know; also the version of a refused ADD
-
-
-class No(Enum):
-    """Why a lock was not granted, although no holder is known."""
-
-    ASKING = auto()  # the last owner is being asked: try again in a moment
-    FULL = auto()  # MAX_LOCKS
-
-
-class _Past(NamedTuple):
-    """A slot's locks at the time this node lost it. Kept after the slot is regained, because the
-    interim owner may still ask for them."""
-
-    lost: int
-    since: float
-    held: Mapping[bytes, Held]
-
-
-def is_lock(key: bytes) -> bool:
-    """Whether this wire key belongs to a lock, of `lock` or of `get_or_set`. The mark must be
-    in its namespace: the rest is a client's to choose."""
-    return key.startswith(LOCKS_MARK, 1) and key[0] >= len(LOCKS_MARK)
+REFUSED = 0  # in place of a version
 
 
 class LockTable:
-    """The locks of this node's slots. ``next_version`` returns growing versions. ``ask`` asks a
-    node about a slot that it lost at a ring version; the answer goes to `told`. Times are monotonic
-    seconds."""
+    """``next_version`` returns growing versions. ``ask`` asks a member for its report, which must
+    include a slot; the answer goes to `hear`. Times are monotonic seconds."""
 
     def __init__(
         self,
         node: str,
+        view: MapView,
         next_version: Callable[[], int],
-        ask: Callable[[str, int, int, float], object],
+        ask: Callable[[str, int, float], object],
     ) -> None:
-        self._node = node
-        self._next_version = next_version
-        self._ask = ask
-        self._held: dict[bytes, Held] = {}
-        self._map = TierMap()
-        self._incarnation = ""
-        self._mine = bytearray(SLOTS)
-        self._gained = [0] * SLOTS
-        # Since when this node knows of all locks granted in a slot; -inf: always, inf: not yet.
-        self._since = [inf] * SLOTS
-        self._lost = [0] * SLOTS  # the ring version at which each slot was lost
-        self._past: dict[int, _Past] = {}
-        self._before: dict[int, Owner] = {}  # the last owner of each slot that is not clear
-        self._asked: dict[int, tuple[float, float]] = {}  # by slot: the first and the last time
-        self._owners: frozenset[Owner] = frozenset()  # members whose farewells may be useful
-        self._farewells: dict[Owner, Farewell] = {}
-        self._unsettled = False
-        self._swept_at = -inf
-        self._unswept: list[bytes] = []
+        self._view, self._next_version, self._ask = view, next_version, ask
+        self._me = Member(node, "")  # with the incarnation of this process, once it has one
+        self._shown = ""  # this node's incarnation in the map, of whichever process
+        self._records = Records()
+        self._gained: dict[int, int] = {}  # this node's slots, each with that ring version
+        self._unserved: set[int] = set()
+        self._served = [inf] * SLOTS  # since when
+        self._since = [inf] * SLOTS  # since when no change of a lock is unknown; see `prepare`
+        self._open: dict[int, dict[bytes, Held]] = {}
+        self._asked: dict[str, tuple[int, float, float]] = {}  # slot, first and last time
+        self._left: tuple[Locks, float] | None = None  # by an earlier process, and when
+        self._is_stopped = False
+        self._sweep_at, self._swept = -inf, 0
         self.refused = 0  # locks that an unknown client may have held
 
     @property
     def count(self) -> int:
-        return len(self._held)
+        return sum(map(len, self._open.values()))
 
-    # --- requests -------------------------------------------------------------------------------
+    # --- requests, each after `prepare` ---------------------------------------------------------
 
-    def add(self, key: bytes, slot: int, ttl: float, now: float) -> int | No:
-        """The version of the granted lock, or HELD if another client holds it."""
-        if self._find(key, now) is not None:
-            return HELD
-        if not self._is_clear(slot, ttl, now):
-            answer = self._clear_up(slot, now)
-            return self.add(key, slot, ttl, now) if answer is None else answer
-        if len(self._held) >= MAX_LOCKS:
-            return No.FULL
-        return self._grant(key, slot, ttl, now)
+    def add(self, key: bytes, slot: int, holder: int, ttl: float, now: float) -> int | None:
+        """The version of the lock, also if ``holder`` has it already; REFUSED if another client
+        holds it, or may; None if there is no room."""
+        if (held := self._find(key, slot, now)) is not None:
+            return held.version if holder and held.holder == holder else REFUSED
+        if self._is_in_doubt(slot, now):
+            self.refused += 1
+            return REFUSED
+        if self._is_full(slot):
+            return None
+        return self._put(key, slot, Held(self._next_version(), holder, now + ttl))
 
     def extend(self, key: bytes, slot: int, version: int, ttl: float, now: float) -> int:
-        """The new version, or HELD if the caller no longer holds the lock."""
-        held = self._find(key, now)
+        """The new version; REFUSED unless the lock is known here with that version."""
+        held = self._find(key, slot, now)
         if held is None or held.version != version:
-            return HELD
-        return self._grant(key, slot, ttl, now)
+            return REFUSED
+        return self._put(key, slot, Held(self._next_version(), held.holder, now + ttl))
 
-    def release(self, key: bytes, version: int | None, now: float) -> bool:
-        held = self._find(key, now)
-        if held is None or (version is not None and held.version != version):
-            return False
-        del self._held[key]
-        return True
+    def renew(self, key: bytes, slot: int, own: Held, may_put_back: bool, now: float) -> int:
+        """The version of the lock if ``own.holder`` has it, else REFUSED. ``own``: the lock as the
+        holder knows it. Of two that put one lock back, the one that got it later has it."""
+        held = self._find(key, slot, now)
+        if held is not None and held.holder == own.holder:
+            if own.version < held.version:  # extended since this renewal was sent
+                return held.version
+            return self._put(key, slot, own if own.expires > held.expires else held)
+        has_place = held.version < own.version if held is not None else not self._is_full(slot)
+        is_taken = may_put_back and has_place and self._is_in_doubt(slot, now)
+        return self._put(key, slot, own) if is_taken else REFUSED
 
-    def look(self, key: bytes, now: float) -> tuple[int, float]:
-        """Version and seconds left; (0, 0.0) if no holder is known."""
-        held = self._find(key, now)
-        return (0, 0.0) if held is None else (held.version, held.expires - now)
+    def release(self, key: bytes, slot: int, is_it: Callable[[Held], bool], now: float) -> int:
+        """The version of the lock that was released, else REFUSED."""
+        # This opens a slot that is in doubt, or a record that comes late would undo the release.
+        locks, held = self._open.setdefault(slot, {}), self._find(key, slot, now)
+        return locks.pop(key).version if held is not None and is_it(held) else REFUSED
 
-    def _find(self, key: bytes, now: float) -> Held | None:
-        held = self._held.get(key)
+    def look(self, key: bytes, slot: int, now: float) -> tuple[int, float]:
+        """Version and seconds left; IN_DOUBT while it may have a holder; (0, 0.0) if it is free."""
+        if (held := self._find(key, slot, now)) is not None:
+            return held.version, held.expires - now
+        if self._is_in_doubt(slot, now):
+            return IN_DOUBT, self._since[slot] + LOCK_LEASE_S - now
+        return 0, 0.0
+
+    def _find(self, key: bytes, slot: int, now: float) -> Held | None:
+        held = self._open.get(slot, {}).get(key)
         return held if held is not None and held.expires > now else None
 
-    def _grant(self, key: bytes, slot: int, ttl: float, now: float) -> int:
-        version = self._next_version()
-        self._held[key] = Held(version, now + ttl, slot)
-        return version
+    def _put(self, key: bytes, slot: int, held: Held) -> int:
+        self._open.setdefault(slot, {})[key] = held
+        return held.version
 
-    # --- slots that are not clear ---------------------------------------------------------------
+    def _is_in_doubt(self, slot: int, now: float) -> bool:
+        return now - self._since[slot] < LOCK_LEASE_S
 
-    def _is_clear(self, slot: int, ttl: float, now: float) -> bool:
-        return now - self._since[slot] >= ttl
+    def _is_full(self, slot: int) -> bool:
+        return len(self._open.get(slot, ())) >= MAX_TOLD or self.count >= MAX_LOCKS
 
-    def _clear_up(self, slot: int, now: float) -> int | No | None:
-        """None if the slot's locks are known now and the caller should look again; else the
-        answer."""
-        if self._has_heard(slot):
-            return None
-        before = self._before.get(slot)
-        if before is None or not self._is_there(before):
-            self.refused += 1
-            return HELD
-        first, last = self._asked.get(slot, (now, -inf))
-        if now - last >= ASK_S:
-            self._asked[slot] = (first, now)
-            self._ask(before.node, slot, self._gained[slot], now)
-        if now - first < PATIENCE_S:
-            return No.ASKING
-        self.refused += 1
-        return HELD
+    # --- what earlier owners granted ------------------------------------------------------------
 
-    def _has_heard(self, slot: int) -> bool:
-        """Whether a farewell of the last owner covers the slot; if so, learn its locks."""
-        before = self._before.get(slot)
-        farewell = self._farewells.get(before) if before is not None else None
-        if farewell is None or not farewell.is_about(slot, self._gained[slot]):
+    def prepare(self, slot: int, now: float) -> bool:
+        """Find out what is known of a served slot's locks; False while members are being asked. If
+        they are not known, the slot stays unopened until one is changed: a member that was only
+        frozen may report them yet."""
+        if slot in self._open:
+            return True
+        self._served[slot] = min(self._served[slot], now)
+        record, needed = self._records.of[slot], self._needed(slot, now)
+        if needed is None:
             return False
-        self._learn(slot, farewell.clear_since[slot], farewell.by_slot.get(slot, {}))
+        self._since[slot] = record.since if record.through >= needed else self._served[slot]
+        if record.exact >= needed:
+            self._open[slot] = dict(record.locks)
         return True
 
-    def _is_there(self, owner: Owner) -> bool:
-        member = self._map.member(owner.node)
-        is_up = member is not None and member.state is NodeState.UP
-        return is_up and member is not None and member.process == owner.process
-
-    def told(self, slot: int, ring_version: int, told: Told | None, now: float) -> None:
-        """Take the last owner's answer; None if it does not know."""
-        is_about_now = self._gained[slot] == ring_version
-        if not is_about_now or slot not in self._before:
-            return
-        if told is None and slot in self._asked:
-            self._asked[slot] = (self._asked[slot][0], now - ASK_S + AGAIN_S)
-        elif told is not None and told.clear_s:
-            self._learn(slot, now - told.clear_s[0], locks_by_slot(told, now).get(slot, {}))
-
-    def _learn(self, slot: int, clear_since: float, held: Mapping[bytes, Held]) -> None:
-        del self._before[slot]
-        self._asked.pop(slot, None)
-        self._since[slot] = clear_since
-        for key, one in held.items():
-            self._held.setdefault(key, one)
-
-    def answer(self, slot: int, ring_version: int, now: float) -> Told | None:
-        """The locks of a slot that this node lost at ``ring_version``, for the next owner. None if
-        this node did not own the slot until then, or has not lost it yet."""
-        past = self._past.get(slot)
-        if past is not None and past.lost == ring_version:
-            return tell_slot(past.since, past.held.items(), now)
-        if slot >= SLOTS or self._mine[slot] or self._lost[slot] != ring_version:
+    def _needed(self, slot: int, now: float) -> int | None:
+        """The version up to which a record must reach to lack nothing; None: not known yet."""
+        gained, records = self._gained.get(slot, EVER), self._records
+        if records.of[slot].exact >= gained:
+            return gained
+        others = [member for member in self._view.map.members if member.id != self._me.id]
+        forgotten = {member.id: records.forgotten_by(member, slot, gained) for member in others}
+        silent = [node for node, version in forgotten.items() if version is None]
+        for node in silent:
+            self._asked.setdefault(node, (slot, now, -inf))
+        self._ask_due(now)
+        if any(now - self._asked[node][1] < PATIENCE_S for node in silent):
             return None
-        if slot in self._before and self._clear_up(slot, now) is No.ASKING:
-            return None  # it asks its own predecessor first
-        held = ((key, held) for key, held in self._held.items() if held.slot == slot)
-        return tell_slot(self._since[slot], held, now)
+        versions = [gained if version is None else version for version in forgotten.values()]
+        return min(gained, max([records.forgot, *versions]))
 
-    def farewell(self, now: float, is_last: bool = True) -> Told | None:
-        """The locks of this node, for all members, when it has lost slots or stops granting
-        (``is_last``). Includes slots lost earlier, whose next owner may not know yet. None if they
-        do not fit into one message."""
-        lost = tuple([self._lost_at(slot, is_last) for slot in range(SLOTS)])
-        return tell_all(self._since, self._held.items(), lost, now)
+    def _ask_due(self, now: float) -> None:
+        for node, (slot, first, last) in list(self._asked.items()):
+            if node not in self._view.others_up:
+                del self._asked[node]
+            elif now - last >= ASK_S:
+                self._asked[node] = slot, first, now
+                self._ask(node, slot, now)
 
-    def _lost_at(self, slot: int, is_last: bool) -> int:
-        """The slot's entry in `Told.lost`. NEVER_HAD also while a previous owner can tell more,
-        unless this is the last farewell."""
-        if not self._gained[slot] or (self._mine[slot] and not is_last):
-            return NEVER_HAD
-        before = None if self._has_heard(slot) else self._before.get(slot)
-        may_learn_more = before is not None and self._is_there(before) and not is_last
-        if self._since[slot] == inf or may_learn_more:
-            return NEVER_HAD
-        return HAS_STILL if self._mine[slot] else self._lost[slot]
+    def hear(self, said: Locks, now: float) -> None:
+        """Take a report. A process that the map does not show may be of another cluster."""
+        member = self._view.map.member(said.node)
+        if member is None or not member.process or member.process != process_of(said.incarnation):
+            return
+        self._records.hear(said, now)
+        if (asked := self._asked.get(member.id)) is not None:
+            gained = self._gained.get(asked[0])
+            if gained is None or self._records.forgotten_by(member, asked[0], gained) is not None:
+                del self._asked[member.id]
 
-    def hear_farewell(self, node: str, incarnation: str, told: Told, now: float) -> None:
-        owner = Owner(node, process_of(incarnation))
-        if owner in self._owners:
-            since = tuple([now - clear_s for clear_s in told.clear_s])
-            self._farewells[owner] = Farewell(since, locks_by_slot(told, now), told.lost)
+    def report(self, now: float, first: int = 0) -> Locks:
+        """The records that fit into a message, with that of the slot ``first``."""
+        slots = self._records.that_fit((s for s in range(SLOTS) if s not in self._open), first)
+        version = EVER if self._is_stopped else self._view.version
+        return self._records.report(self._me, version, slots, now)
+
+    def stop(self, now: float) -> None:
+        """This process changes no lock any more."""
+        self._is_stopped = True
+        for slot, gained in self._gained.items():
+            self._close(slot, gained, self._view.version + 1, now)
+
+    def for_successor(self, now: float) -> tuple[Locks, float]:
+        """All records after `stop`, and their time. A process that never joined passes on what it
+        found."""
+        return self._left or (self._records.report(self._me, EVER, range(SLOTS), now), now)
+
+    def succeed(self, said: Locks, said_at: float, now: float) -> None:
+        """Take what an earlier process left for its successor. Only the map can tell whether that
+        was the last one of this node, so it counts once this process has joined."""
+        self._left = said, min(said_at, now)
+        if self._me.incarnation:
+            self._inherit(now)
+
+    def _inherit(self, now: float) -> None:
+        left, self._left = self._left, None
+        if left is not None and process_of(left[0].incarnation) == self._view.predecessor != "":
+            self._records.merge(*left, now)
+            self._records.forgot = left[0].forgot
 
     # --- the map and time -----------------------------------------------------------------------
 
-    def use_map(self, new: TierMap, slots: Sequence[int], gained: Sequence[int]) -> bool:
-        """Take a map in which slots were gained or lost. True if other members need a `farewell`: a
-        slot was lost, or this process has rejoined and may have reached nobody when it lost its
-        slots. ``slots``: SlotState of each; ``gained``: the ring version at which each became
-        ours."""
-        incarnation = self._incarnation
-        owners = self._last_owners(new)
-        self._map = new
-        me = new.member(self._node)
-        self._incarnation = me.incarnation if me is not None else ""
-        has_lost = bool(incarnation) and self._incarnation != incarnation
-        is_founder = bool(self._incarnation) and new.founded == self._incarnation
-        fresh, by_slot = set[int](), defaultdict[int, dict[bytes, Held]](dict)
-        for key, one in self._held.items():
-            by_slot[one.slot][key] = one
-        for slot in range(SLOTS):
-            is_mine, was_mine = slots[slot] != SlotState.NOT_MINE, self._mine[slot]
-            if is_mine and not (was_mine and gained[slot] == self._gained[slot]):
-                fresh.add(slot)
-                if self._lost[slot]:
-                    held = by_slot.get(slot, {})
-                    self._past[slot] = _Past(self._lost[slot], self._since[slot], held)
-                self._begin(slot, owners[slot], is_founder and not self._gained[slot])
-                self._gained[slot] = gained[slot]
-            elif was_mine and not is_mine:
-                self._lost[slot] = new.ring_version
-                has_lost = True
-            self._mine[slot] = is_mine
-        if fresh:
-            self._held = {k: held for k, held in self._held.items() if held.slot not in fresh}
-            self._unsettled = True
-        members = (Owner(m.id, m.process) for m in new.members)
-        self._owners = frozenset((*members, *self._before.values()))
-        self._farewells = {o: told for o, told in self._farewells.items() if o in self._owners}
-        return has_lost
+    def use_map(self, ownership: SlotOwnership, now: float) -> bool:
+        """Take a map in which slots may have moved. True if the other members need a `report`: a
+        slot was lost, or this node has rejoined and may have reached nobody when it lost its
+        slots."""
+        me, before, shown = self._view.me, self._gained, self._shown
+        self._shown = me.incarnation if me is not None else ""
+        if me is not None and me.incarnation == ownership.incarnation != "":
+            self._joined(me, now)
+        self._gained = _gained(ownership.slots, ownership.gained)
+        for slot, gained in before.items() - self._gained.items():
+            # Not the new version: maps may have been skipped, in which another served the slot.
+            self._close(slot, gained, self._view.previous.version + 1, now)
+        for slot, _ in self._gained.items() - before.items():
+            self._served[slot] = inf
+            self._unserved.add(slot)
+        self._records.keep_reports_of(self._view.map.members)
+        self._asked.clear()
+        return bool(before.keys() - self._gained.keys()) or shown not in ("", self._shown)
 
-    def _begin(self, slot: int, before: Owner | None, is_first: bool) -> None:
-        self._asked.pop(slot, None)
-        self._before.pop(slot, None)
-        if before is not None:
-            self._before[slot] = before
-        self._since[slot] = -inf if is_first and before is None else inf
+    def _joined(self, me: Member, now: float) -> None:
+        is_first, self._me = not self._me.incarnation, me
+        if not is_first:
+            return
+        old, new = self._view.previous, self._view.map
+        is_newcomer = new.follows(old) and old.member(me.id) is None
+        self._records.forgot = 0 if is_newcomer else me.since_version
+        if new.founded == me.incarnation:
+            self._records.of = [Record(me.since_version, {}, me.since_version, -inf)] * SLOTS
+        self._inherit(now)
 
-    def _last_owners(self, new: TierMap) -> list[Owner | None]:
-        """The owner of each slot before this map. A process that is new in the map uses the same
-        map without itself; the member that it asks knows whether that is right."""
-        was, now_me = self._map.member(self._node), new.member(self._node)
-        is_new = was is None or now_me is None or was.incarnation != now_me.incarnation
-        before = new if is_new else self._map
-        serving = serving_nodes(before) - ({self._node} if is_new else frozenset())
-        names = {m.id: Owner(m.id, m.process) for m in before.members}
-        owners = ring_of(before).owners(serving)
-        return [names[o] if o is not None else None for o in owners]
+    def _close(self, slot: int, gained: int, version: int, now: float) -> None:
+        """Make the record of a slot in which only this node can have changed a lock, from the
+        version ``gained`` up to ``version``."""
+        record = self._records.of[slot]
+        if slot in self._open:
+            record = Record(version, self._open.pop(slot), version, self._since[slot])
+        if gained <= record.exact < version:
+            record = record._replace(exact=version)
+        if gained <= record.through < version:
+            record = record._replace(through=version)
+        elif record.through < gained and now - self._served[slot] >= LOCK_LEASE_S:
+            record = record._replace(through=version, since=self._served[slot])
+        self._records.of[slot] = record
 
     def settled(self, now: float) -> None:
-        """Every slot of this node is served, so from now on it knows of all locks."""
-        if not self._unsettled:
-            return
-        self._unsettled = False
-        for slot in range(SLOTS):
-            if self._since[slot] == inf and self._mine[slot]:
-                self._since[slot] = now
+        """Every slot of this node is served, so no other node changes its locks."""
+        while self._unserved:
+            slot = self._unserved.pop()
+            self._served[slot] = min(self._served[slot], now)
 
     def tick(self, now: float) -> None:
-        if now - self._swept_at >= SWEEP_S and not self._unswept:
-            self._swept_at, self._unswept = now, list(self._held)
-            waiting_s = 2 * SWEEP_S
-            self._asked = {s: t for s, t in self._asked.items() if now - t[1] < waiting_s}
-        for _ in range(min(SWEEP_LOCKS, len(self._unswept))):
-            if self._find(key := self._unswept.pop(), now) is None:
-                self._held.pop(key, None)
+        self._ask_due(now)
+        if now < self._sweep_at:
+            return
+        self._sweep_at = now + SWEEP_S
+        for _ in range(SWEEP_SLOTS):
+            self._swept = slot = (self._swept + 1) % SLOTS
+            self._records.sweep(slot, now)
+            if self._open.get(slot):
+                self._open[slot] = alive(self._open[slot], now)
+
+
+def _gained(slots: Sequence[int], gained: Sequence[int]) -> dict[int, int]:
+    return {slot: gained[slot] for slot in range(SLOTS) if slots[slot] != SlotState.NOT_MINE}

@@ -1,14 +1,20 @@
-"""Requests about locks, from clients and other nodes (`lock_table`)."""
+"""Requests about locks, from clients and other nodes (`lock_table`).
+
+ADD takes a lock and CAS extends it. REPLACE renews locks, or releases those whose TTL is 0. The
+value of each key is a CLAIM; an ADD may do without one, and then nobody can renew its lock.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import inf
+from dataclasses import fields
 
+import cbor2
+
+from tiercluster.cluster.keys import LOCKS_MARK
 from tiercluster.cluster.routing.ring import slots_of
 from tiercluster.cluster.wire import (
-    CLEAR_EVER,
-    MAX_TTL_S,
+    CLAIM,
     Ack,
     Delete,
     Flags,
@@ -26,18 +32,23 @@ from tiercluster.cluster.wire import (
 )
 from tiercluster.node.effects import Answered
 from tiercluster.node.entries.directory import Directory
-from tiercluster.node.ownership.slots import SlotOwnership
+from tiercluster.node.map_view import MapView
 from tiercluster.node.peers.requests import PeerRequests
-from tiercluster.tiermap import TierMap
 
-from .handover import Told
-from .lock_table import LockTable, No, is_lock
+from .handover import Held
+from .lock_table import LockTable
 
 _ACK = Status.OK, Ack(), b""
-_ONE_AT_A_TIME = Status.BAD_REQUEST, Refusal("add or extend one lock at a time, with a TTL"), b""
+_MALFORMED = Status.BAD_REQUEST, Refusal("not a way to take, extend or renew a lock"), b""
 _MIXED = Status.BAD_REQUEST, Refusal("locks and other keys in one request"), b""
-_ASKING = Status.RETRY, Refusal("asking the last owner for the locks it granted"), b""
+_ASKING = Status.RETRY, Refusal("asking the other members for the locks they granted"), b""
 _FULL = Status.SHED, Refusal("this node holds too many locks"), b""
+
+
+def is_lock(key: bytes) -> bool:
+    """Whether this wire key belongs to a lock, of `lock` or of `get_or_set`. The mark must be
+    in its namespace: the rest is a client's to choose."""
+    return key.startswith(LOCKS_MARK, 1) and key[0] >= len(LOCKS_MARK)
 
 
 def is_about_locks(asked: Store | Delete | Peek) -> bool:
@@ -48,109 +59,94 @@ def is_about_locks(asked: Store | Delete | Peek) -> bool:
 class LockRequests:
     """Answers requests about locks; ``node`` is this node's id."""
 
-    def __init__(self, node: str, directory: Directory, peers: PeerRequests) -> None:
-        self._node = node
+    def __init__(self, node: str, view: MapView, directory: Directory, peers: PeerRequests) -> None:
         self._peers = peers
-        self._incarnation = ""
-        self.table = LockTable(node, directory.next_version, self._ask)
+        self.table = LockTable(node, view, directory.next_version, self._ask)
 
     # --- requests of clients --------------------------------------------------------------------
 
-    def handle(self, asked: Store | Delete | Peek, slots: Sequence[int], now: float) -> Answered:
+    def handle(
+        self, asked: Store | Delete | Peek, slots: Sequence[int], body: bytes, now: float
+    ) -> Answered:
         """``slots``: those of the request's keys, if the caller has already computed them."""
         if not all(map(is_lock, asked.keys)):
             return _MIXED
+        if isinstance(asked, Store) and not _is_well_formed(asked):
+            return _MALFORMED
+        slots = slots or slots_of(asked.keys)
+        if not all(self.table.prepare(slot, now) for slot in slots):
+            return _ASKING
         match asked:
+            case Store(mode=Mode.REPLACE):
+                return self._renew(asked, slots, body, now)
             case Store():
-                return self.store(asked, (slots or slots_of(asked.keys))[0], now)
+                return self._grant(asked, slots[0], body, now)
             case Delete():
-                return self.delete(asked, now)
+                return self._delete(asked, slots, now)
             case Peek():
-                return self.peek(asked, now)
+                return self._peek(asked, slots, now)
 
-    def store(self, asked: Store, slot: int, now: float) -> Answered:
-        ttl = asked.ttls[0]
-        if len(asked.keys) != 1 or ttl is None or ttl <= 0:
-            return _ONE_AT_A_TIME
-        key = asked.keys[0]
-        match asked.mode:
-            case Mode.ADD:
-                granted = self.table.add(key, slot, ttl, now)
-            case Mode.CAS:
-                granted = self.table.extend(key, slot, asked.versions[0], ttl, now)
-            case _:
-                return _ONE_AT_A_TIME
-        match granted:
-            case No.ASKING:
-                return _ASKING
-            case No.FULL:
-                return _FULL
-            case _:
-                return Status.OK, Stored((granted,)), b""
+    def _grant(self, asked: Store, slot: int, body: bytes, now: float) -> Answered:
+        key, ttl = asked.keys[0], asked.ttls[0] or 0.0
+        if asked.mode == Mode.CAS:
+            version: int | None = self.table.extend(key, slot, asked.versions[0], ttl, now)
+        else:
+            version = self.table.add(key, slot, CLAIM.unpack(body)[0] if body else 0, ttl, now)
+        return _FULL if version is None else (Status.OK, Stored((version,)), b"")
 
-    def delete(self, asked: Delete, now: float) -> Answered:
-        found = tuple(self.table.release(key, asked.version, now) for key in asked.keys)
+    def _renew(self, asked: Store, slots: Sequence[int], body: bytes, now: float) -> Answered:
+        rows = zip(asked.keys, slots, asked.ttls, CLAIM.iter_unpack(body), strict=True)
+        return Status.OK, Stored(tuple([self._renew_one(*row, now) for row in rows])), b""
+
+    def _renew_one(
+        self, key: bytes, slot: int, ttl: float | None, claim: tuple[int, int, bool], now: float
+    ) -> int:
+        holder, version, may_put_back = claim
+        if ttl is None or ttl <= 0:
+            return self.table.release(key, slot, lambda held: held.holder == holder, now)
+        return self.table.renew(key, slot, Held(version, holder, now + ttl), may_put_back, now)
+
+    def _delete(self, asked: Delete, slots: Sequence[int], now: float) -> Answered:
+        def is_it(held: Held) -> bool:
+            return asked.version in (None, held.version)
+
+        pairs = zip(asked.keys, slots, strict=True)
+        found = tuple([self.table.release(key, slot, is_it, now) != 0 for key, slot in pairs])
         return Status.OK, Flags(found), b""
 
-    def peek(self, asked: Peek, now: float) -> Answered:
-        versions, left = zip(*(self.table.look(key, now) for key in asked.keys), strict=True)
-        return Status.OK, Peeked(tuple(versions), tuple(left), bytes(len(versions))), b""
+    def _peek(self, asked: Peek, slots: Sequence[int], now: float) -> Answered:
+        seen = [self.table.look(*pair, now) for pair in zip(asked.keys, slots, strict=True)]
+        versions, left = zip(*seen, strict=True)
+        return Status.OK, Peeked(versions, left, bytes(len(versions))), b""
 
-    # --- other nodes ----------------------------------------------------------------------------
+    # --- other nodes, and other processes of this one -------------------------------------------
 
-    def _ask(self, node: str, slot: int, ring_version: int, now: float) -> None:
+    def _ask(self, node: str, slot: int, now: float) -> None:
         def finish(reply: Reply | None, now: float) -> None:
-            fields = reply.fields if reply is not None and reply.status is Status.OK else None
-            told = _told(fields) if isinstance(fields, Locks) else None
-            self.table.told(slot, ring_version, told, now)
+            if reply is not None and isinstance(reply.fields, Locks):
+                self.table.hear(reply.fields, now)
 
-        fields = LocksAsked(slot, ring_version)
-        self._peers.ask(node, Kind.LOCKS_ASK, fields, b"", finish, now)
+        self._peers.ask(node, Kind.LOCKS_ASK, LocksAsked(slot), b"", finish, now)
 
     def answer(self, asked: LocksAsked, now: float) -> Answered:
-        """Answer the next owner of a slot."""
-        told = self.table.answer(asked.slot, asked.ring_version, now)
-        return Status.OK, self._locks(told), b""
-
-    def farewell(self, now: float, is_last: bool) -> Locks:
-        """The message to all members when this node has lost slots, or stops (``is_last``): all
-        locks that it has granted."""
-        return self._locks(self.table.farewell(now, is_last))
+        return Status.OK, self.table.report(now, asked.slot), b""
 
     def hear(self, said: Locks, now: float) -> Answered:
-        """Take another node's farewell."""
-        told = _told(said)
-        if told is not None:
-            self.table.hear_farewell(said.node, said.incarnation, told, now)
+        self.table.hear(said, now)
         return _ACK
 
-    def _locks(self, told: Told | None) -> Locks:
-        if told is None:
-            return Locks(self._node, self._incarnation, False)
-        clear_ms = tuple([CLEAR_EVER if s == inf else max(0, int(s * 1000)) for s in told.clear_s])
-        keys = tuple(key for key, _, _ in told.locks)
-        versions = tuple(version for _, version, _ in told.locks)
-        # Rounded up: the next owner must not treat a held lock as expired.
-        left_ms = tuple(int(left_s * 1000) + 1 for _, _, left_s in told.locks)
-        return Locks(
-            self._node, self._incarnation, True, clear_ms, keys, versions, left_ms, told.lost
-        )
+    def saved(self, now: float, wall_offset_s: float) -> bytes:
+        """What the next process must know. ``wall_offset_s``: the wall clock minus ``now``."""
+        said, at = self.table.for_successor(now)
+        return cbor2.dumps([at + wall_offset_s, *(getattr(said, f.name) for f in fields(said))])
 
-    # --- the map --------------------------------------------------------------------------------
-
-    def use_map(self, tier_map: TierMap, ownership: SlotOwnership) -> bool:
-        """Apply a map; True if our locks should be sent to the other members."""
-        self._incarnation = ownership.incarnation
-        return self.table.use_map(tier_map, ownership.slots, ownership.gained)
+    def restore(self, saved: bytes, now: float, wall_offset_s: float) -> None:
+        wall, *said = cbor2.loads(saved)
+        self.table.succeed(Locks(*said), wall - wall_offset_s, now)
 
 
-def _told(said: Locks) -> Told | None:
-    """The locks in a message; None if the sender does not know them, or the message is
-    malformed."""
-    is_whole = len(said.keys) == len(said.versions) == len(said.left_ms)
-    if not said.known or not is_whole:
-        return None
-    clear_s = tuple([inf if ms >= CLEAR_EVER else ms / 1000 for ms in said.clear_ms])
-    locks = zip(said.keys, said.versions, said.left_ms, strict=True)
-    found = tuple((key, v, min(left / 1000, MAX_TTL_S)) for key, v, left in locks if is_lock(key))
-    return Told(clear_s, found, said.lost)
+def _is_well_formed(asked: Store) -> bool:
+    if asked.mode == Mode.REPLACE:
+        return len(asked.ttls) == len(asked.keys) and set(asked.sizes) == {CLAIM.size}
+    is_one = asked.sizes in ((0,), (CLAIM.size,))
+    return asked.mode != Mode.SET and is_one and (asked.ttls[0] or 0.0) > 0

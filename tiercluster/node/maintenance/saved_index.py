@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from io import BytesIO
 from typing import Any
 
 import cbor2
@@ -16,13 +17,14 @@ _COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
 _FIGURES = "size_bytes", "live_bytes", "ahead_bytes", "count", "first", "oldest", "hand", "longest"
 
 
-def saved(store: EntryStore, wall_offset_s: float) -> bytes:
+def saved(store: EntryStore, wall_offset_s: float, locks: bytes) -> bytes:
     """The serialized index. ``wall_offset_s``: the wall clock minus the monotonic clock, which
-    expiry times use."""
+    expiry times use. ``locks``: kept with it, for `locks_in`."""
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
     dead = [*packed.unreleased, *(part for mark in store.clears for part in mark.cut)]
     return cbor2.dumps(
         {
+            "locks": locks,
             "version": store.directory.version,
             "wall": wall_offset_s + index.shift_s,
             "last": packed.numbers.last,
@@ -34,6 +36,15 @@ def saved(store: EntryStore, wall_offset_s: float) -> bytes:
             "dead": list(map(_plain, dead)),
         }
     )
+
+
+def locks_in(data: bytes) -> bytes:
+    """The locks of a saved index. They come first, so that the rest need not be decoded."""
+    stream = BytesIO(data)
+    stream.seek(1)  # past the head of a map of fewer than 24 items
+    decoder = cbor2.CBORDecoder(stream)
+    locks: Any = decoder.decode() if data and decoder.decode() == "locks" else b""
+    return bytes(locks)
 
 
 def restore(

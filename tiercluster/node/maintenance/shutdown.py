@@ -12,6 +12,7 @@ other would just keep its keys from their next owners.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum, auto
 
 from tiercluster.cluster.routing.ring import SLOTS
@@ -54,7 +55,7 @@ class Shutdown:
 
     def __init__(
         self, store: EntryStore, tiering: Tiering, writer: BlockWriter, queue: ColdQueue,
-        sweep: ExpirySweep, incarnation: str,
+        sweep: ExpirySweep, incarnation: str, saved_locks: Callable[[float, float], bytes],
     ) -> None:  # fmt: skip
         self._store = store
         self._tiering = tiering
@@ -62,6 +63,7 @@ class Shutdown:
         self._queue = queue
         self._sweep = sweep
         self._incarnation = incarnation
+        self._saved_locks = saved_locks
         self._phase = _Phase.SERVING
         self._deadline = self._grace_s = 0.0
         self._is_last = False
@@ -140,7 +142,7 @@ class Shutdown:
             self.unsaved = store.held + store.left.total() - self._left_before
         if self._cold_is_usable:  # the index does not know the blocks of a write under way
             marker = (self._incarnation, store.tier_health.generation(COLD))
-            index = saved(store, self.wall_offset_s)
+            index = saved(store, self.wall_offset_s, self._saved_locks(now, self.wall_offset_s))
 
         def closed(outcome: Answered, now: float) -> None:
             self._phase = _Phase.OVER

@@ -350,8 +350,9 @@ class ShardCore:
 
     def _stop(self, grace_s: float, is_last: bool, now: float) -> None:
         self._heartbeats.is_leaving = True
-        self._serving.open_gate()  # shuts it, so no lock is granted after the farewell
-        self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.farewell(now, is_last=True))
+        self._serving.open_gate()  # shuts it, so no lock is granted after the report
+        self._engine.locks.table.stop(now)
+        self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.table.report(now))
         self._engine.begin_stop(now, grace_s, is_last)
         self._heartbeats.ping_all(now, self._engine.is_whole)
 
@@ -365,9 +366,8 @@ class ShardCore:
         self._engine.use_ownership(self._ownership.incarnation, changed, now)
         if changed:
             self._engine.invalidations.drop_all()
-            if self._engine.locks.use_map(new, self._ownership):
-                told = self._engine.locks.farewell(now, is_last=False)
-                self._heartbeats.tell_all(Kind.LOCKS_TELL, told)
+            if self._engine.locks.table.use_map(self._ownership, now):
+                self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.table.report(now))
         self._serving.open_gate()
         self._startup.decide(now)
         self._pipeline.carry_out(now)

@@ -58,6 +58,7 @@ from tiercluster.node.maintenance.drain import Drains
 from tiercluster.node.maintenance.probe import Probes
 from tiercluster.node.maintenance.read_only import ReadOnlyProber
 from tiercluster.node.maintenance.routine_probes import RoutineProbes
+from tiercluster.node.maintenance.saved_index import locks_in
 from tiercluster.node.maintenance.shutdown import Shutdown
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ShardStats
@@ -129,7 +130,7 @@ class ShardEngine:
             self._refill.gives_up,
         )
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
-        self.locks = LockRequests(settings.id, store.directory, self._peers)
+        self.locks = LockRequests(settings.id, self.view, store.directory, self._peers)
         self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
         self._routine = RoutineProbes(store, self._queue, self._recovery, settings)
         self._sweep = ExpirySweep(store)
@@ -139,7 +140,7 @@ class ShardEngine:
         )  # fmt: skip
         self._restart = ColdAdoption(store, self._queue)
         self._stopping = Shutdown(
-            store, self._tiering, self._writer, self._queue, self._sweep, token
+            store, self._tiering, self._writer, self._queue, self._sweep, token, self.locks.saved
         )
 
     # --- the map --------------------------------------------------------------------------------
@@ -203,7 +204,7 @@ class ShardEngine:
             case Get():
                 return self._read.get(asked, slots or slots_of(asked.keys), origin, now)
             case Store() | Delete() | Peek() if is_about_locks(asked):
-                return self.locks.handle(asked, slots, now)
+                return self.locks.handle(asked, slots, request.body, now)
             case Delete():
                 return self._write.delete(asked, slots or slots_of(asked.keys), origin, now)
             case Incr():
@@ -335,6 +336,11 @@ class ShardEngine:
         """Adopt the entries that a clean stop left in cold, for the slots that this node owns. The
         caller has checked their generation."""
         self._restart.adopt(opened, is_mine, now, self._stopping.wall_offset_s)
+
+    def adopt_locks(self, opened: ColdOpened, now: float) -> None:
+        """Adopt the locks that a clean stop left in cold, whatever becomes of its entries."""
+        if saved := locks_in(opened.index):
+            self.locks.restore(saved, now, self._stopping.wall_offset_s)
 
     def wipe_cold(self, now: float) -> None:
         """Empty the cold store, because its content cannot be trusted."""

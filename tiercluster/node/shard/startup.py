@@ -35,6 +35,7 @@ class Startup:
         """Handle the answer to `ask`; False if ``answer`` belongs to another command."""
         if isinstance(answer, ColdOpened) and answer.token == OPEN_TOKEN:
             self._opened = answer
+            self._engine.adopt_locks(answer, now)
             incarnation, generation = answer.marker or ("", 0)
             keepable = answer.marker is not None
             self._outbox.append(ToControl(ColdReady(keepable, incarnation, generation, None)))

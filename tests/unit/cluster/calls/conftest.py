@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tiercluster.cluster.calls import locks, making, scripts
+from tiercluster.cluster.calls import holds, locks, making, scripts
 
 from .memory import Memory
 from .owner import Owner
@@ -16,7 +16,7 @@ from .owner import Owner
 def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
     """The scripts use the memory's clock, and random numbers are always 0.5."""
     made = Memory()
-    for module in (scripts, making):
+    for module in (scripts, making, holds):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     monkeypatch.setattr(random, "random", lambda: 0.5)
     return made
@@ -26,6 +26,6 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
 def owner(monkeypatch: pytest.MonkeyPatch) -> Owner:
     """The scripts use the owner's clock."""
     made = Owner()
-    for module in (scripts, making, locks):
+    for module in (scripts, making, locks, holds):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     return made

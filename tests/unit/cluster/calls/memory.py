@@ -15,6 +15,7 @@ from tiercluster.cluster.session.operations import (
     DeleteOp,
     GetOp,
     IncrOp,
+    LockOp,
     PeekOp,
     StoreOp,
     TouchOp,
@@ -60,6 +61,8 @@ class Memory:
                 self.now += step.seconds
             case StoreOp():
                 step.versions = [self._store(step, at) for at in range(len(step.keys))]
+            case LockOp():
+                step.answers = [self._lock(step)]
             case GetOp():
                 self._get(step)
             case DeleteOp():
@@ -99,6 +102,13 @@ class Memory:
         if step.mode is Mode.CAS and (old is None or old.version != step.expected):
             return 0
         return self._put(key, step.datas[at], step.flags[at], self._end(step.ttl))
+
+    def _lock(self, step: LockOp) -> int:
+        """Only takes and releases."""
+        key, holder, old = step.keys[0], step.claims[0][:8], self._live(step.keys[0])
+        if step.mode is Mode.ADD:
+            return 0 if old else self._put(key, holder, 0, self._end(step.ttls[0]))
+        return self.entries.pop(key).version if old and old.data == holder else 0
 
     def _get(self, step: GetOp) -> None:
         for at, key in enumerate(step.keys):

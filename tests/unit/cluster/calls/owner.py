@@ -15,7 +15,15 @@ from tiercluster.cluster.errors import DeadlineExceeded
 from tiercluster.cluster.keys import Space
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.session.operation import Operation
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, PeekOp, StoreOp
+from tiercluster.cluster.session.operations import (
+    DeleteOp,
+    GetOp,
+    LockOp,
+    OnceStoreOp,
+    PeekOp,
+    StoreOp,
+)
+from tiercluster.cluster.wire import CLAIM, Mode
 
 
 def calls(on_error: str = "raise", timeout: float = 1.0) -> Api:
@@ -45,6 +53,8 @@ class Owner:
         self.late_s = 0.0
         self.is_dead = False
         self.held: dict[bytes, tuple[int, float]] = {}  # version and end of each lease
+        self.holders: dict[bytes, int] = {}
+        self.takes_back = False  # as after a crash
         self.store: dict[bytes, tuple[bytes, int]] = {}
         self.versions = 0
         self.made: list[Any] = []
@@ -52,6 +62,10 @@ class Owner:
 
     def answer(self, step: Any) -> None:
         match step:
+            case LockOp():
+                step.sends += 1
+                step.until = min(step.until, self.now + 1.0)
+                step.answers = [self._lock(step, at) for at in range(len(step.keys))]
             case OnceStoreOp():
                 self._lease(step)
             case StoreOp():
@@ -77,6 +91,23 @@ class Owner:
     def _holder(self, key: bytes) -> int:
         version, end = self.held.get(key, (0, 0.0))
         return version if end > self.now else 0
+
+    def _lock(self, step: LockOp, at: int) -> int:
+        key, ttl, version = step.keys[at], step.ttls[at], self._holder(step.keys[at])
+        holder, fence, may_put_back = CLAIM.unpack(step.claims[at])
+        if step.mode is not Mode.REPLACE:
+            if version != step.expected:
+                return 0
+            self.versions = fence = self.versions + 1
+        elif version and self.holders.get(key) == holder:
+            if not ttl:
+                self.deleted.append(key)
+                del self.held[key]
+            return version
+        elif version or not (may_put_back and self.takes_back):
+            return 0
+        self.held[key], self.holders[key] = (fence, self.now + ttl), holder
+        return fence
 
     def _lease(self, add: OnceStoreOp) -> None:
         key = add.keys[0]

@@ -18,7 +18,7 @@ def test_a_lease_whose_answer_came_after_its_end_makes_nothing(owner: Owner) -> 
     owner.answer(next(first))  # a miss
     add = first.send(None)
     owner.answer(add)
-    assert add.versions == [1]
+    assert add.answers == [1]
     owner.now += 0.55
     making = steps_until(Make, owner, second)
     step = first.send(None)  # the answer to the ADD of the first comes only now

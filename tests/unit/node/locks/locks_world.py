@@ -7,10 +7,13 @@ from dataclasses import replace
 from tiercluster.cluster.keys import Space
 from tiercluster.cluster.routing.ring import slot_of
 from tiercluster.cluster.routing.router import Router
+from tiercluster.cluster.wire import Locks
 from tiercluster.node.entries.directory import VERSION_SHIFT
-from tiercluster.node.locks.lock_table import HELD, LockTable, No
+from tiercluster.node.locks.handover import Held
+from tiercluster.node.locks.lock_table import LockTable
+from tiercluster.node.map_view import MapView
 from tiercluster.node.ownership.slots import SlotOwnership
-from tiercluster.tiermap import Member, NodeState, TierMap
+from tiercluster.tiermap import MapState, Member, NodeState, TierMap
 
 KEYS = [Space(b"").locks().prefix + b"l%d" % i for i in range(60)]
 T = 30.0
@@ -22,31 +25,36 @@ class Node:
     def __init__(self, cluster: Cluster, name: str, token: str) -> None:
         self.cluster, self.name, self.token = cluster, name, token
         self.ownership = SlotOwnership(name, token, 0.5)
+        self.view = MapView(name, token)
         self.versions = 0
-        self.table = LockTable(name, self._next, self._ask)
-        self.is_cut = False  # its questions are not answered
+        self.table = LockTable(name, self.view, self._next, self._ask)
+        self.is_cut = False  # no report gets in or out
+        self.questions: list[tuple[str, int]] = []
 
     def _next(self) -> int:
         self.versions += 1
         return (self.ownership.ring_version << VERSION_SHIFT) + self.versions
 
-    def _ask(self, node: str, slot: int, ring_version: int, now: float) -> None:
-        other = self.cluster.nodes.get(node)
-        if other is None or self.is_cut or other.is_cut:
-            return
-        self.table.told(slot, ring_version, other.table.answer(slot, ring_version, now), now)
+    def _ask(self, node: str, slot: int, now: float) -> None:
+        self.questions.append((node, slot))
+
+    def hear_answers(self, now: float) -> None:
+        while self.questions:
+            node, slot = self.questions.pop()
+            other = self.cluster.nodes.get(node)
+            if other is not None and not self.is_cut and not other.is_cut:
+                self.table.hear(other.table.report(now, slot), now)
 
     def use(self, tier_map: TierMap, now: float) -> None:
-        changed = self.ownership.use_map(tier_map, now)
-        slots, gained = self.ownership.slots, self.ownership.gained
-        if changed and self.table.use_map(tier_map, slots, gained) and not self.is_cut:
-            told = self.table.farewell(now, is_last=False)
-            for other in self.cluster.nodes.values():
-                if told is not None and other is not self and not other.is_cut:
-                    other.table.hear_farewell(self.name, self.ownership.incarnation, told, now)
+        self.view.advance(MapState(tier_map), now)
+        if self.ownership.use_map(tier_map, now) and self.table.use_map(self.ownership, now):
+            self.tell_all(now)
 
-    def add(self, key: bytes, ttl: float = T) -> int | No:
-        return self.table.add(key, slot_of(key), ttl, self.cluster.now)
+    def tell_all(self, now: float) -> None:
+        said = self.table.report(now)
+        for other in self.cluster.nodes.values():
+            if other is not self and not self.is_cut and not other.is_cut:
+                other.table.hear(said, now)
 
 
 class Cluster:
@@ -56,6 +64,7 @@ class Cluster:
         self.now = 100.0
         self.nodes: dict[str, Node] = {}
         self.members: dict[str, Member] = {}
+        self.disks: dict[str, tuple[Locks, float]] = {}
         self.version = 0
         self.founded = ""
         for name in names:
@@ -67,18 +76,20 @@ class Cluster:
         self.founded = self.founded or incarnation
         self.members[name] = Member(name, f"{name}:1", incarnation=incarnation)
         self.nodes[name] = Node(self, name, token)
+        if name in self.disks:
+            self.nodes[name].table.succeed(*self.disks.pop(name), self.now)
         if self.version:  # it follows the map before it joins
             self.nodes[name].use(self.map, self.now)
         self.commit()
 
     def crash(self, name: str) -> None:
         self.nodes.pop(name, None)
-        self.members[name] = replace(self.members[name], state=NodeState.DOWN)
+        self.members[name] = replace(self.members[name], state=NodeState.DOWN, since_version=0)
         self.commit()
 
     def lose(self, name: str) -> None:
         """It is voted out, and its process goes on."""
-        self.members[name] = replace(self.members[name], state=NodeState.DOWN)
+        self.members[name] = replace(self.members[name], state=NodeState.DOWN, since_version=0)
         self.commit()
 
     def rejoin(self, name: str) -> None:
@@ -89,14 +100,16 @@ class Cluster:
                                      since_version=0)  # fmt: skip
         self.commit()
 
-    def stop(self, name: str) -> None:
-        """Cleanly: it says farewell to all."""
-        told = self.nodes[name].table.farewell(self.now)
-        incarnation = self.members[name].incarnation
-        for node in self.nodes.values():
-            if told is not None:
-                node.table.hear_farewell(name, incarnation, told, self.now)
-        self.crash(name)
+    def stop(self, *names: str) -> None:
+        """Cleanly, and at the same time: each tells those that stay, and saves what it knows."""
+        stopping = [self.nodes.pop(name) for name in names]
+        for node in stopping:
+            node.table.stop(self.now)
+            node.tell_all(self.now)
+            self.disks[node.name] = node.table.for_successor(self.now)
+        if self.nodes:
+            for name in names:
+                self.crash(name)
 
     def commit(self) -> None:
         self.version += 1
@@ -120,18 +133,37 @@ class Cluster:
             if node.ownership.is_settled:
                 node.table.settled(self.now)
             node.table.tick(self.now)
+            node.hear_answers(self.now)
 
     def owner(self, key: bytes) -> Node:
         return self.nodes[Router(self.map).owner_of(key) or ""]
 
-    def add(self, key: bytes, ttl: float = T) -> int | No:
-        """Retry like a client while the last owner is being asked."""
-        while (answer := self.owner(key).add(key, ttl)) is No.ASKING:
+    def table(self, key: bytes) -> LockTable:
+        """That of the owner. Retries like a client while other members are being asked."""
+        while not self.owner(key).table.prepare(slot_of(key), self.now):
             self.later(0.02)
-        return answer
+        return self.owner(key).table
+
+    def add(self, key: bytes, ttl: float = T, holder: int = 0) -> int | None:
+        return self.table(key).add(key, slot_of(key), holder, ttl, self.now)
+
+    def look(self, key: bytes) -> int:
+        return self.table(key).look(key, slot_of(key), self.now)[0]
+
+    def extend(self, key: bytes, version: int | None, ttl: float = T) -> int:
+        return self.table(key).extend(key, slot_of(key), version or 0, ttl, self.now)
+
+    def renew(self, key: bytes, version: int | None, holder: int, may_put_back: bool = True) -> int:
+        table = self.table(key)
+        own = Held(version or 0, holder, self.now + T)
+        return table.renew(key, slot_of(key), own, may_put_back, self.now)
+
+    def release(self, key: bytes, version: int | None) -> bool:
+        table = self.table(key)
+        return table.release(key, slot_of(key), lambda h: h.version == version, self.now) != 0
 
     def granted(self, keys: list[bytes] = KEYS, ttl: float = T) -> set[bytes]:
-        return {key for key in keys if self.add(key, ttl) not in (HELD, No.FULL)}
+        return {key for key in keys if self.add(key, ttl)}
 
 
 def owned(cluster: Cluster, name: str) -> list[bytes]:

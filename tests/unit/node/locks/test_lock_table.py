@@ -9,16 +9,17 @@ import pytest
 
 from tests.harness.seeds import seeds
 from tests.unit.node.locks.locks_world import KEYS, Cluster, T, owned
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.node.locks import lock_table
-from tiercluster.node.locks.lock_table import HELD, PATIENCE_S, No
-from tiercluster.tiermap import AdminState, NodeState
+from tiercluster.cluster.routing.ring import SLOTS, slot_of
+from tiercluster.cluster.wire import IN_DOUBT, LOCK_LEASE_S, Locks
+from tiercluster.node.locks import handover, lock_table
+from tiercluster.node.locks.lock_table import PATIENCE_S, REFUSED
+from tiercluster.tiermap import AdminState, Member, NodeState
 
 
 def test_a_lease_is_held_by_one_and_ends_by_itself() -> None:
     cluster = Cluster("n1")
     version = cluster.add(KEYS[0])
-    assert cluster.add(KEYS[0]) == HELD
+    assert cluster.add(KEYS[0]) == REFUSED
     cluster.later(T)
     again = cluster.add(KEYS[0])
     assert isinstance(version, int)
@@ -27,17 +28,34 @@ def test_a_lease_is_held_by_one_and_ends_by_itself() -> None:
 
 
 def test_only_its_holder_extends_and_releases_it() -> None:
-    cluster = Cluster("n1")
-    table, key = cluster.nodes["n1"].table, KEYS[0]
+    cluster, key = Cluster("n1"), KEYS[0]
     version = cluster.add(key)
     assert isinstance(version, int)
-    assert table.extend(key, slot_of(key), version + 1, T, cluster.now) == HELD
-    newer = table.extend(key, slot_of(key), version, T, cluster.now)
+    assert cluster.extend(key, version + 1) == REFUSED
+    newer = cluster.extend(key, version)
     assert newer > version
-    assert not table.release(key, version, cluster.now)
-    assert table.release(key, newer, cluster.now)
-    assert table.look(key, cluster.now) == (0, 0.0)
-    assert table.extend(key, slot_of(key), newer, T, cluster.now) == HELD
+    assert not cluster.release(key, version)
+    assert cluster.release(key, newer)
+    assert cluster.look(key) == 0
+    assert cluster.extend(key, newer) == REFUSED
+
+
+def test_a_holder_that_asks_again_gets_the_same_grant() -> None:
+    cluster = Cluster("n1")
+    assert cluster.add(KEYS[0], holder=7) == cluster.add(KEYS[0], holder=7) != REFUSED
+    assert cluster.add(KEYS[0], holder=8) == REFUSED
+
+
+def test_every_verb_sees_a_lock_after_a_move_however_late_and_whatever_the_ttls() -> None:
+    cluster = Cluster("n1", "n2", "n3")
+    keys = owned(cluster, "n2")[:4]
+    versions = [cluster.extend(key, cluster.add(key, 2.0), 600.0) for key in keys]
+    cluster.stop("n2")
+    cluster.later(100.0)
+    assert cluster.add(keys[0], 2.0) == REFUSED
+    assert cluster.look(keys[1]) == versions[1]
+    assert cluster.extend(keys[2], versions[2]) > versions[2]
+    assert cluster.release(keys[3], versions[3])
 
 
 def test_in_a_cluster_that_grows_nothing_is_waited_for_and_nothing_is_granted_twice() -> None:
@@ -49,7 +67,7 @@ def test_in_a_cluster_that_grows_nothing_is_waited_for_and_nothing_is_granted_tw
     assert cluster.granted() == set(KEYS[30:])
 
 
-def test_after_a_crash_nobody_gets_a_lease_until_the_longest_of_before_has_ended() -> None:
+def test_after_a_crash_nobody_gets_a_lease_until_those_of_before_have_ended_or_are_back() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster.later(T)
     theirs = owned(cluster, "n2")
@@ -57,7 +75,7 @@ def test_after_a_crash_nobody_gets_a_lease_until_the_longest_of_before_has_ended
     cluster.crash("n2")
     began = cluster.now - 0.6
     assert cluster.granted(others) == set(others)
-    while cluster.now < began + T - 0.01:
+    while cluster.now < began + LOCK_LEASE_S - 0.01:
         assert not cluster.granted(theirs)
         cluster.later(0.5)
     cluster.later(1.2)
@@ -89,14 +107,79 @@ def test_an_owner_that_nobody_asked_for_a_lock_has_nobody_wait_when_it_stops() -
     assert cluster.granted() == set(KEYS)
 
 
-def test_whoever_asks_for_less_waits_for_less() -> None:
+@pytest.mark.parametrize("ttl", [0.1, 3600.0])
+def test_the_wait_after_a_crash_is_one_lease_whatever_is_asked_for(ttl: float) -> None:
     cluster = Cluster("n1", "n2", "n3")
-    cluster.later(T)
     theirs = owned(cluster, "n2")
     cluster.crash("n2")
-    assert not cluster.granted(theirs, ttl=2.0)
-    cluster.later(2.0)
-    assert cluster.granted(theirs, ttl=2.0) == set(theirs)
+    assert not cluster.granted(theirs, ttl)
+    cluster.later(LOCK_LEASE_S - 1.0)
+    assert not cluster.granted(theirs, ttl)
+    assert cluster.look(theirs[0]) == IN_DOUBT
+    cluster.later(1.0)
+    assert cluster.granted(theirs, ttl) == set(theirs)
+
+
+def test_after_a_crash_holders_put_their_locks_back_for_one_lease() -> None:
+    cluster = Cluster("n1", "n2", "n3")
+    key, late = owned(cluster, "n2")[:2]
+    version, too_late = cluster.add(key, holder=7), cluster.add(late, holder=8)
+    assert version is not None
+    cluster.crash("n2")
+    assert cluster.renew(key, version, 7, may_put_back=False) == REFUSED
+    assert cluster.renew(key, version - 1, 6) == version - 1  # an earlier holder comes first
+    assert cluster.renew(key, version, 7) == version
+    assert cluster.renew(key, version - 1, 6) == REFUSED
+    cluster.later(LOCK_LEASE_S)
+    assert cluster.renew(late, too_late, 8) == REFUSED
+    assert cluster.granted([key, late]) == {late}
+
+
+def test_a_renewal_from_before_an_extension_does_not_undo_it() -> None:
+    cluster, key = Cluster("n1"), KEYS[0]
+    version = cluster.add(key, holder=7)
+    shortened = cluster.extend(key, version, 1.0)
+    assert cluster.renew(key, version, 7) == shortened
+    cluster.later(1.0)
+    assert cluster.look(key) == 0
+
+
+def test_a_report_that_comes_after_a_release_does_not_undo_it() -> None:
+    cluster = Cluster("n1", "n2", "n3")
+    key = owned(cluster, "n2")[0]
+    version = cluster.add(key, 600.0)
+    cluster.nodes["n2"].is_cut = True
+    cluster.lose("n2")
+    cluster.release(key, version)
+    cluster.nodes["n2"].is_cut = False
+    cluster.nodes["n2"].tell_all(cluster.now)
+    cluster.later(LOCK_LEASE_S)
+    assert cluster.granted([key]) == {key}
+
+
+@pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")])
+def test_restarts_of_the_whole_cluster_keep_the_locks_and_nobody_waits(
+    names: tuple[str, ...],
+) -> None:
+    cluster = Cluster(*names)
+    assert cluster.granted(KEYS[:30], 3600.0) == set(KEYS[:30])
+    for _ in range(2):
+        cluster.later(T)
+        cluster.stop(*names)
+        for name in reversed(names):
+            cluster.join(name)
+    assert cluster.granted() == set(KEYS[30:])
+
+
+def test_what_was_saved_before_a_crash_is_not_believed() -> None:
+    cluster = Cluster("n1")
+    cluster.stop("n1")
+    saved = dict(cluster.disks)
+    cluster.join("n1")
+    assert cluster.granted() == set(KEYS)
+    cluster.disks = saved
+    cluster.join("n1")
+    assert not cluster.granted()
 
 
 def test_a_node_that_stops_cleanly_tells_what_it_granted_and_nobody_waits() -> None:
@@ -134,27 +217,30 @@ def test_what_a_successor_does_not_know_its_own_successor_does_not_know_either()
     cluster = Cluster("n1", "n2", "n3")
     theirs = owned(cluster, "n2")
     cluster.crash("n2")
-    cluster.later(10.0)
+    cluster.later(3.0)
     cluster.join("n4")
     assert not cluster.granted(theirs)
-    cluster.later(T - 11.0)
-    assert not cluster.granted(theirs)
-    cluster.later(1.6)
+    cluster.later(LOCK_LEASE_S)
     assert cluster.granted(theirs) == set(theirs)
+
+
+def test_a_crash_of_long_ago_makes_nobody_wait_in_a_move() -> None:
+    cluster = Cluster("n1", "n2", "n3")
+    cluster.crash("n2")
+    cluster.later(T)
+    cluster.stop("n3")
+    assert cluster.granted() == set(KEYS)
 
 
 def test_a_last_owner_that_does_not_answer_is_asked_for_a_moment_and_then_waited_for() -> None:
     cluster = Cluster("n1")
     cluster.nodes["n1"].is_cut = True
     cluster.join("n2")
-    key = owned(cluster, "n2")[0]
-    node = cluster.owner(key)
-    assert node.add(key) is No.ASKING
-    cluster.later(PATIENCE_S + 0.1)
-    assert node.add(key) == HELD
+    key, began = owned(cluster, "n2")[0], cluster.now
+    assert cluster.add(key) == REFUSED
+    assert cluster.now - began == pytest.approx(PATIENCE_S, abs=0.05)
     cluster.nodes["n1"].is_cut = False
-    cluster.later(PATIENCE_S + 0.1)
-    assert node.add(key) == HELD  # asked again, and answered
+    cluster.later(lock_table.ASK_S)
     assert cluster.granted([key]) == {key}
 
 
@@ -167,26 +253,71 @@ def test_a_whole_cluster_that_crashed_waits_too() -> None:
     assert cluster.granted() == set(KEYS)
 
 
-def test_more_leases_than_there_is_room_for_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_table, "MAX_LOCKS", 2)
+@pytest.mark.parametrize("limit", ["MAX_LOCKS", "MAX_TOLD"])
+def test_more_locks_than_a_node_or_a_slot_has_room_for_are_refused(
+    monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(lock_table, limit, 2)
+    cluster, keys = Cluster("n1"), [key + b"{slot}" for key in KEYS[:3]]
+    assert [cluster.add(key) is None for key in keys] == [False, False, True]
+    for _ in range(SLOTS // lock_table.SWEEP_SLOTS):
+        cluster.later(T)
+    assert cluster.nodes["n1"].table.count == 0
+    assert cluster.add(keys[2])
+
+
+def test_more_locks_than_fit_a_message_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handover, "MAX_TOLD", 2)
     cluster = Cluster("n1")
-    assert [cluster.add(key) is No.FULL for key in KEYS[:3]] == [False, False, True]
-    cluster.later(T + lock_table.SWEEP_S)
-    assert cluster.add(KEYS[2]) is not No.FULL
+    assert cluster.granted(KEYS[:50]) == set(KEYS[:50])
+    cluster.join("n2")
+    assert len(cluster.nodes["n1"].table.report(cluster.now).keys) == 2
+    assert cluster.granted() == set(KEYS[50:])
 
 
-def test_expired_locks_go_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_table, "SWEEP_LOCKS", 2)
-    table = lock_table.LockTable("n1", lambda: 1, lambda *_: None)
-    for key in KEYS[:5]:
-        table._grant(key, 0, 1.0, 0.0)
-    table.tick(2.0)
-    assert table.count == 3
-    table._grant(KEYS[0], 0, 1.0, 2.0)  # anew, before the sweep has come to it
-    table.tick(2.0)
-    table.tick(2.0)
-    assert table.count == 1
-    assert table.look(KEYS[0], 2.0) == (1, 1.0)
+def test_a_report_that_there_is_no_room_for_counts_as_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handover, "MAX_KEPT", 2)
+    cluster = Cluster("n1")
+    cluster.granted(KEYS[:50])
+    cluster.join("n2")
+    assert not cluster.granted(owned(cluster, "n2"))
+
+
+def test_a_report_of_another_process_or_a_malformed_one_says_nothing() -> None:
+    cluster = Cluster("n1", "n2", "n3")
+    theirs, table = owned(cluster, "n2"), cluster.nodes["n2"].table
+    table.stop(cluster.now)
+    good = table.report(cluster.now)
+    for said in (
+        replace(good, incarnation="another#1"),
+        replace(good, versions=(7,)),
+        replace(good, slots=(*good.slots[1:], SLOTS)),
+    ):
+        for node in cluster.nodes.values():
+            node.table.hear(said, cluster.now)
+    cluster.crash("n2")
+    assert not cluster.granted(theirs)
+
+
+def test_a_report_says_nothing_of_what_went_to_another_before() -> None:
+    """n2 lost the key to a node that granted it, crashed and restarted at once."""
+    cluster = Cluster("n2")
+    cluster.join("n1")
+    key = owned(cluster, "n1")[0]
+    cluster.later(T)
+    assert cluster.granted([key]) == {key}
+    cluster.join("n1", "again")
+    cluster.stop("n2")
+    assert not cluster.granted([key])
+    cluster.later(T)
+    assert cluster.granted([key]) == {key}
+
+
+def test_a_time_that_a_member_tells_can_be_told_to_the_next() -> None:
+    records, slot = handover.Records(), slot_of(KEYS[0])
+    said = Locks("n", "i", 1, 0, (slot,), (1,), (1,), (0,), (KEYS[0],), (7,), (1,), (2**63 - 1,))
+    records.hear(said, 0.0)
+    assert 0 < records.report(Member("n", ""), 1, [slot], 0.0).left_ms[0] < 2**63
 
 
 @pytest.mark.parametrize("seed", seeds(8, 200))
@@ -203,17 +334,17 @@ def test_at_most_one_holder_whatever_members_do(seed: int) -> None:
         up = [name for name in cluster.nodes if cluster.members[name].state is NodeState.UP]
         if step == "ask":
             key, began = random.choice(KEYS[:6]), cluster.now
-            version = cluster.add(key, 5.0)
-            if isinstance(version, int) and version != HELD:
+            ttl = random.uniform(0.1, LOCK_LEASE_S)
+            if version := cluster.add(key, ttl):
                 until = held.get(key, (0.0, 0))[0]
                 assert began >= until, f"{key!r} is held until {until}, granted at {began}"
                 assert version > fences.get(key, 0)
-                held[key], fences[key] = (began + 5.0, version), version
+                held[key], fences[key] = (began + ttl, version), version
         elif step == "wait":
             cluster.later(random.choice([0.1, 1.0, 4.0]))
         elif step == "release" and held:
             key = random.choice(sorted(held))
-            if cluster.owner(key).table.release(key, held[key][1], cluster.now):
+            if cluster.release(key, held[key][1]):
                 del held[key]
         elif step == "cut":
             node = cluster.nodes[random.choice(up)]
