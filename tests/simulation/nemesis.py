@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 from tiercluster.node.tiers.injected_faults import FAULT_KINDS, FaultPlan
 
@@ -34,7 +35,7 @@ class Nemesis:
         self._nodes, self._clients, self._operators = nodes, clients, operators
         self._checkers = checkers
         self._hosts = [node.name for node in nodes] + [ETCD] * plan.is_on_etcd
-        self._is_on = True
+        self._is_on, self.is_restarting = True, False
         self._host = BusyHost(loop, nodes)
 
     def start(self) -> None:
@@ -80,6 +81,8 @@ class Nemesis:
 
     def _may_strike(self) -> bool:
         """A roomy world must lose nothing: no fault while a victim holds the only copy."""
+        if self.is_restarting:
+            return False
         if self._plan.faults is PLANNED:
             return True  # no safety check is needed
         return not self._plan.is_roomy or self._checkers.copies.are_kept_beside(self._plan.victims)
@@ -302,6 +305,26 @@ class Nemesis:
         if node.is_up and any(other.serves_on for other in self._nodes if other is not node):
             node.stop()
             self._start_when_over(node, node.boot)
+
+    def _restart_all(self) -> None:
+        """All are stopped at about the same time, and started together when the last has ended.
+        Operators do nothing else meanwhile, and every disk is in service."""
+        tiers = [tier for member in self._consensus.state.map.members for tier in member.tiers]
+        is_calm = all(n.serves_on and n.is_serving for n in self._nodes)
+        if not is_calm or not all(tier.is_usable for tier in tiers):
+            return
+        self.is_restarting = True
+        for node in self._nodes:
+            self._loop.after(self._loop.uniform(0.0, 0.05), self._stop_one, node, node.boot)
+        self._once(lambda: not any(node.is_up for node in self._nodes), self._start_all, inf)
+
+    def _start_all(self) -> None:
+        def end() -> None:
+            self.is_restarting = False
+
+        for node in self._nodes:
+            node.start()
+        self._once(lambda: all(node.is_serving for node in self._nodes), end, inf)
 
     def _start_when_over(self, node: SimNode, boot: int) -> None:
         if not node.is_up:

@@ -56,6 +56,7 @@ class SimNode:
         self.boot = 0
         self.direct_port = 0  # that it offers to clients
         self.has_redis = False
+        self.has_saved_always = True  # in its clean stops
         self.is_up = False
         self.is_running = False
         self.disk = Disk(evicted=checkers.excuses.evicted)
@@ -218,6 +219,7 @@ class SimNode:
     def ended(self) -> None:
         """The process is done with its clean stop."""
         self._loop.note(self.name, f"has stopped, marker {self.disk.marker}")
+        self.has_saved_always &= self.disk.marker is not None
         self._end()
 
     # --- threads --------------------------------------------------------------------------------

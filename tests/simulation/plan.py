@@ -47,6 +47,7 @@ OF_ONE_NODE = ("crash", "pause", "isolate", "stop", "cut_client", "kill")
 OF_A_BUSY_HOST = tuple(fault for fault in FAULTS if fault[0] in ("crash", "kill", "stop"))
 ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10))
+PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 10))
 RARE = (("alone", 10), ("doubt", 10))  # scenarios that take thousands of worlds to arise by chance
 # the methods of `trials.Trials`
 TRIALS = ("stuck", "walled_in", "most_die", "minority", "recovery", "recovery_after_a_cut")
@@ -97,6 +98,7 @@ class Plan:
     stock: int = 120  # the users' keys
     largest_bytes: int = 900  # of the users' values
     disk_bytes_per_s: float = math.inf
+    has_locks: bool = False  # clients take, extend and release locks (`lockers`)
     work: tuple[str, ...] = ()  # what operators do by the book, one thing after the other
 
     @property
@@ -238,6 +240,28 @@ def users_plan(plan: Plan) -> Plan:
     # Several times what memory and its buffers hold, so that a refill can outrun the disk.
     largest = random.choice((900, 900, 5000))
     return replace(plan, stock=420, memory_bytes=18_000, largest_bytes=largest, cold_bytes=2**23)
+
+
+def locks_plan(plan: Plan) -> Plan:
+    """Clients use locks, and little else. Worlds with odd seeds have planned work only. No minority
+    serves, because both sides would grant."""
+    random = Random(f"locks' plan {plan.seed}")
+    plan = replace(
+        rough_plan(plan.seed),
+        has_locks=True,
+        nodes=random.choice((1, 2, 3, 3, 3, 4)),
+        replicas=plan.replicas,
+        uses_wire=plan.uses_wire,
+        call_every_s=1.0,
+        fault_every_s=random.choice((0.5, 1.5)),
+        is_starved=False,
+        late=0,
+        ends_apart=False,
+    )
+    if plan.seed % 2 == 0:
+        return replace(plan, faults=(*ALL_STOP, ("kill_all", 4)))
+    late = int(plan.nodes == 4)
+    return replace(plan, faults=PLANNED_FOR_ALL, late=late, spikes=0.0, lags=0.0)
 
 
 def full_plan(plan: Plan) -> Plan:

@@ -34,6 +34,7 @@ from tiercluster.tiermap.machine import node_commands, tier_commands
 from .copies import OLDER
 from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
 from .planted_copies import COPY_BUGS
+from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
 from .planted_probes import PROBE_BUGS
 from .planted_voters import VOTER_BUGS
@@ -135,7 +136,7 @@ def _forgetful(original: Any) -> Any:
     return send
 
 
-BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | VOTER_BUGS | {
+BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | LOCK_BUGS | VOTER_BUGS | {
     "no settling": Bug(
         set_to(SlotOwnership, "_has_confirmed", lambda self, member: True), 1, only(OWNER),
         lags=0.3),

@@ -18,6 +18,7 @@ from .plan import (
     etcd_plan,
     full_plan,
     idle_plan,
+    locks_plan,
     many_plan,
     mixed_plan,
     plan_of,
@@ -52,12 +53,14 @@ def main() -> int:
     parser.add_argument("--users", action="store_true", help="all kinds of calls, work by the book")
     parser.add_argument("--mixed", action="store_true", help="all kinds of calls, and of faults")
     parser.add_argument("--idle", action="store_true", help="tiers fail while nobody calls")
+    parser.add_argument("--locks", action="store_true", help="clients take and extend locks")
     arguments = parser.parse_args()
     kinds = {arguments.starved: starved_plan, arguments.planned: planned_plan,
              arguments.direct: direct_plan, arguments.etcd: etcd_plan, arguments.many: many_plan,
              arguments.voters: voters_plan, arguments.rough: _rough,
              arguments.full: full_plan, arguments.users: users_plan,
-             arguments.mixed: mixed_plan, arguments.idle: idle_plan}  # fmt: skip
+             arguments.mixed: mixed_plan, arguments.idle: idle_plan,
+             arguments.locks: locks_plan}  # fmt: skip
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:
         return _run_many(arguments.seed, arguments.count, kind)

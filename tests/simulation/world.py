@@ -27,6 +27,7 @@ from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
 from .idle import IdleCluster
+from .lockers import Lockers, short_leases
 from .loop import Loop
 from .near_reader import NearReader
 from .nemesis import Nemesis
@@ -141,8 +142,10 @@ class World:
             workload = Workload(self.loop, self.plan, self.clients, self.checkers)
             users = self._users()
             rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
+            lockers = self._lockers()
             nemesis.start()
             self.loop.run(self.loop.now + self.plan.rough_s)
+            self._wait(lambda: not nemesis.is_restarting, BUSY_JOIN_S, "a restart of all")
             nemesis.stop()
             rota.stop()
             workload.stop()
@@ -151,6 +154,8 @@ class World:
             self._get_well(operators)
             if users is not None:
                 users.read_all()
+            if lockers is not None:
+                lockers.finish()
             self._prove()
             if self.plan.ends_apart:
                 self._prove_apart()
@@ -162,6 +167,8 @@ class World:
         with ExitStack() as stack:
             if self.plan.has_users:
                 stack.enter_context(small_caps(self.checkers.reached))
+            if self.plan.has_locks:
+                stack.enter_context(short_leases(self.loop))
             if self.plan.has_surges and not self.plan.is_spacious:
                 stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
             yield
@@ -174,6 +181,10 @@ class World:
             client, seeds = self.clients[0], self.plan.seeds
             users.read_near(NearReader(self.loop, self.network, self.checkers, client, seeds))
         return users
+
+    def _lockers(self) -> Lockers | None:
+        has_locks = self.plan.has_locks
+        return Lockers(self.loop, self.plan, self.clients, self.nodes) if has_locks else None
 
     def _join(self) -> None:
         self.consensus.start()
