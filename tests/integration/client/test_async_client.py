@@ -88,6 +88,43 @@ def test_a_cancelled_call_leaves_the_client_usable(fake: FakeCluster) -> None:
     run(fake, test)
 
 
+def test_a_call_that_is_cancelled_in_any_turn_raises_that_and_leaves_nothing(
+    single: FakeCluster,
+) -> None:
+    async def test(client: AsyncClient) -> None:
+        await client.set("k", 1)
+        connection = client._connection.current()
+        for is_answered in (False, True):
+            task = asyncio.create_task(client.get("k"))
+            while not connection._waiting:
+                await asyncio.sleep(0)
+            while is_answered and connection._waiting:
+                connection._pump_all_soon()
+                connection._pump()  # its task cannot run meanwhile
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            assert not connection._waiting
+            assert not connection.session._attempts
+
+    run(single, test)
+
+
+def test_a_value_that_cannot_be_read_does_not_swallow_a_cancellation(fake: FakeCluster) -> None:
+    async def test(client: AsyncClient) -> None:
+        fake["n1"].script(Kind.GET, lambda _: (Status.OK, Values((2,), b"\2"), b"\xff\xff"))
+        fake["n2"].script(Kind.GET, lambda _: None)
+        task = asyncio.create_task(client.get_many([fake.key_of("n1"), fake.key_of("n2")]))
+        waiting = client._connection.current()._waiting
+        while not any(any(attempt.operation.datas) for attempt in waiting):
+            await asyncio.sleep(0.001)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    run(fake, test, on_error="miss")
+
+
 def test_the_deadline_holds_beside_calls_that_are_answered(fake: FakeCluster) -> None:
     async def test(client: AsyncClient) -> None:
         good, bad = fake.key_of("n1"), fake.key_of("n2")

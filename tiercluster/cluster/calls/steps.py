@@ -10,6 +10,7 @@ helper could not contain those, and would add a call to each step of every reque
 from __future__ import annotations
 
 import inspect
+from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Generator
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -87,16 +88,22 @@ def run(
 
 
 async def run_async(script: Generator[S, Any, T], carry_out: Callable[[S], Awaitable[Any]]) -> T:
-    """Run a script in this task."""
+    """Run a script in this task. Once cancelled it raises CancelledError, however the script's
+    cleaning up ends."""
+    cancelled = None
     try:
         step = next(script)
         while True:
             try:
                 answer = await carry_out(step)
             except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
+                cancelled = error if isinstance(error, CancelledError) else cancelled
                 step = script.throw(error)
             else:
                 step = script.send(answer)
     except StopIteration as stop:
         result: T = stop.value
         return result
+    finally:
+        if cancelled is not None:
+            raise cancelled

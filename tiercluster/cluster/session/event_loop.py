@@ -83,9 +83,10 @@ class LoopSession:
             raise error
 
     def _leave(self, call: _Call) -> None:
-        """Abandon a cancelled call. Reads that were merged with it continue."""
+        """Abandon a cancelled call, unless it has ended in the same turn. Reads that were merged
+        with it continue."""
         attempt = call.attempt
-        if attempt is not None and attempt.operation is call.operation:
+        if attempt in self._waiting and attempt.operation is call.operation:
             self._end(attempt)
 
     def known_version(self) -> int:
