@@ -84,6 +84,9 @@ def test_all_keys_are_rotated_and_no_call_fails(
     pids = [p.pid for p in cluster.processes.values()]
     idle = opened(cluster.client(**web))
     idle.set("idle", 1)
+    unused = [opened(cluster.client(**web)) for _ in range(10)]  # as new threads and forks begin
+    asleep = [opened(cluster.client(**web)) for _ in range(5)]
+    assert all(client.exists("idle") for client in asleep)
     plan = Plan(threads=2, client={"on_error": "raise", **web})
     with Traffic(cluster.addresses, KEYS, plan) as traffic:
         rotate(cluster, keys, "start")
@@ -103,6 +106,7 @@ def test_all_keys_are_rotated_and_no_call_fails(
     assert traffic.errors == []
     assert traffic.oracle.is_kept
     assert idle.get("idle") == 1
+    assert all(client.exists("idle") for client in (*unused, *asleep))
     assert pids == [p.pid for p in cluster.processes.values()]
     with pytest.raises(TierclusterError):  # over its existing connection
         kept.get("kept")

@@ -40,6 +40,7 @@ GREETING_S = 0.3  # until a greeting is repeated
 SEARCH_S = 0.005  # between checks whether a name has resolved
 KEYS_S = 5.0  # between checks of the key directory for new keys
 KEYS_HURRIED_S = 0.1  # the same, when a member has rejected our key
+OLD_KEYS_S = 0.3  # after new keys were read, a failure may still be that of the old ones
 NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
 MAX_SPARE_LINKS = 8  # opened at once in search of a member that is alive
 
@@ -60,8 +61,9 @@ class Members:
     ) -> None:
         self._context = context
         self._seeds = seeds
-        self._keys = keys
+        self._keys = keys and renewed(keys)  # the client may be older than the last rotation
         self._keys_at = 0.0  # when they were read last
+        self._trusted_at = 0.0  # calls that began earlier do not give up before their deadline
         self._client = client
         self._opened, self._closing = opened, closing
         self.feed = MapFeed(router)
@@ -104,6 +106,7 @@ class Members:
         self._keys_at = now
         keys = renewed(self._keys)
         if keys is not self._keys:
+            self._trusted_at = now + OLD_KEYS_S
             self.use_keys(keys)
 
     def use_keys(self, keys: CurveKeys) -> None:
@@ -326,7 +329,7 @@ class Members:
 
     def nobody(self, since: float) -> TierclusterError | None:
         """The error if every known address has failed or refused since then; None otherwise."""
-        if not all(_is_hopeless(link, since) for link in self.links.values()):
+        if since < self._trusted_at or not all(_is_hopeless(k, since) for k in self.links.values()):
             return None
         if all(address in self.links for address in self._addresses()):
             return nobody(list(self.links.values()))
