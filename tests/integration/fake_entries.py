@@ -112,6 +112,8 @@ class FakeEntries:
         if entry.flags != INT:
             return Status.OK, Counter(True, False, 0, 0), b""
         value = int(entry.data) + fields.delta
+        if fields.most is not None and value > fields.most:
+            return Status.OK, Counter(True, True, value, 0), b""
         version = self._store_one(fields.key, b"%d" % value, INT, entry.left)
         return Status.OK, Counter(True, True, value, version), b""
 

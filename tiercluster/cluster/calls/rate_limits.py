@@ -42,8 +42,9 @@ def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Script[A
     failure allows the call, as an empty cache would."""
     limit, cost = integer("limit", limit, 1), integer("cost", cost, 1)
     per_s = number("per", seconds(per) or 0.0, MIN_WINDOW_S, MAX_TTL_S)
-    # A shared hash tag puts both counters on one node.
-    tagged = api.space.rates().prefix + b"{%s}" % xxh3_128_hexdigest(encode_key(name)).encode()
+    # Each window has two counters of its own. A shared hash tag puts both on one node.
+    digest = xxh3_128_hexdigest(b"%r:%s" % (float(per_s), encode_key(name)))
+    tagged = api.space.rates().prefix + b"{%s}" % digest.encode()
     asking = _asked(api, (tagged + b"0", tagged + b"1"), limit, per_s, cost)
     return (yield from api.soft(asking, Allowance(True, limit, 0)))
 
@@ -60,13 +61,13 @@ def _asked(
         earlier, this = this, WindowCount(earlier.wire, 0, 2 * per_s)
     before = _still_counting(earlier, limit, per_s)
     if before + this.calls + cost <= limit:
-        incr = IncrOp(Incr(this.wire, cost, 0, 2 * per_s))
+        incr = IncrOp(Incr(this.wire, cost, 0, 2 * per_s, most=limit - before))
         incr.until = until
         yield incr
         assert incr.counter is not None
-        this = this._replace(calls=incr.counter.value)
-        if before + this.calls <= limit:  # else others were faster
-            return Allowance(True, limit - before - this.calls, 0.0)
+        if incr.counter.version:
+            return Allowance(True, limit - before - incr.counter.value, 0.0)
+        this = this._replace(calls=incr.counter.value - cost)  # others were faster
     return Allowance(False, 0, _wait_s(earlier, this, limit, cost, per_s))
 
 

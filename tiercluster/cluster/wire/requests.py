@@ -56,13 +56,14 @@ class Delete(Fields):
 @message
 class Incr(Fields):
     """An absent counter starts at ``initial`` and lives for ``ttl``; an existing one keeps its
-    remaining time."""
+    remaining time. A sum above ``most`` is not stored, and answered with version 0."""
 
     key: bytes
     delta: int
     initial: int | None
     ttl: float | None
-    shape: ClassVar[str] = "k i i? t?"
+    most: int | None = None
+    shape: ClassVar[str] = "k i i? t? i?"
 
 
 @message

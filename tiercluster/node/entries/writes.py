@@ -305,6 +305,8 @@ class WriteVerbs:
             return _ABSENT
         if total not in INT64:
             return _OVERFLOW
+        if asked.most is not None and total > asked.most:
+            return OK, Counter(True, True, total, NOT_STORED), b""
 
         def answer(versions: list[int]) -> Answered:
             if versions[0]:

@@ -131,6 +131,8 @@ class Memory:
         if entry is None and fields.initial is None:
             return Counter(False, True, 0, 0)
         value = (int(entry.data) if entry else fields.initial or 0) + fields.delta
+        if fields.most is not None and value > fields.most:
+            return Counter(True, True, value, 0)
         ends = entry.ends if entry else self._end(fields.ttl)
         return Counter(True, True, value, self._put(fields.key, b"%d" % value, 0, ends))
 

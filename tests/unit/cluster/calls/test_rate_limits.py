@@ -79,6 +79,22 @@ def test_of_many_who_ask_at_once_no_more_than_the_limit_are_let_in(memory: Memor
     assert sum(bool(one.result) for one in everybody) == 3
 
 
+def test_a_call_that_loses_a_race_does_not_count(memory: Memory) -> None:
+    both = [Going(memory, rate_limit(memory.api, "ada", 3, 60, 2)) for _ in range(2)]
+    for one in both * 3:
+        one.step()
+    assert [bool(one.result) for one in both] == [True, False]
+    assert ask(memory) == Allowance(True, 0, 0.0)
+
+
+def test_two_windows_under_one_name_are_independent(memory: Memory) -> None:
+    for _ in range(12):
+        assert memory.run(rate_limit(memory.api, "ada", 12, 3600, 1))
+        assert memory.run(rate_limit(memory.api, "ada", 5, 1, 1))
+        memory.now += 0.5
+    assert not memory.run(rate_limit(memory.api, "ada", 12, 3600.0, 1))
+
+
 def test_a_cluster_that_fails_refuses_nobody_if_so_told(memory: Memory) -> None:
     lenient = Memory("miss")
     lenient.fails[IncrOp] = memory.fails[IncrOp] = Unavailable("away")

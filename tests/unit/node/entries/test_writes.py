@@ -246,3 +246,11 @@ def test_a_cas_that_keeps_the_ttl_does_not_undo_a_touch() -> None:
     world.ask(Store(int(Mode.CAS), (key("k"),), (1,), b"\0", (None,), (version,), True), b"2")
     assert world.ask(Peek((key("k"),))).ttls == (9.0,)  # type: ignore[union-attr]
     assert world.get("k") == b"2"
+
+
+def test_a_counter_is_not_raised_above_the_most_that_was_asked_for() -> None:
+    world = World()
+    world.incr("n", 2, initial=0)
+    assert world.ask(Incr(key("n"), 2, 0, None, most=3)) == Counter(True, True, 4, 0)
+    world.ask(Incr(key("n"), 1, 0, None, most=3))
+    assert world.get("n") == b"3"
