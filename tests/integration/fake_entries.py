@@ -119,9 +119,9 @@ class FakeEntries:
 
     def _touch(self, fields: Any, body: bytes) -> Answer:
         entries = [self._live(key) for key in fields.keys]
-        for entry in entries:
+        for entry, ttl in zip(entries, fields.ttls or [fields.ttl] * len(entries), strict=True):
             if entry is not None:
-                entry.expires = None if fields.ttl is None else time.monotonic() + fields.ttl
+                entry.expires = None if ttl is None else time.monotonic() + ttl
         return Status.OK, Flags(tuple(e is not None for e in entries)), b""
 
     def _peek(self, fields: Any, body: bytes) -> Answer:

@@ -73,6 +73,17 @@ def test_a_pipeline_sends_each_owner_one_message_for_each_kind_of_call(fake: Fak
             assert len(node.asked(Kind.GET)) == 2
 
 
+def test_a_pipeline_is_one_request_whatever_its_times_to_live(client: Any) -> None:
+    keys = [f"k{i}" for i in range(1, 13)]
+    for verb, value, hours in (("add", (1,), 1), ("set", (2,), 2), ("touch", (), 3)):
+        pipeline, before = client.pipeline(), client.stats().calls
+        for i, key in enumerate(keys, 1):
+            getattr(pipeline, verb)(key, *value, ttl=3600 * hours * i)
+        assert all(pipeline.execute())
+        assert client.stats().calls == before + 1
+        assert [round(client.ttl(key) / 3600 / hours) for key in keys] == list(range(1, 13))
+
+
 def test_a_rate_limit_refuses_what_is_above_it(client: Any) -> None:
     answers = [client.rate_limit("ada", 2, per=60) for _ in range(3)]
     assert [bool(answer) for answer in answers] == [True, True, False]

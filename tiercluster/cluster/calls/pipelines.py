@@ -145,7 +145,7 @@ def messages(calls: Sequence[Call]) -> list[list[int]]:
         else:
             stage = writable.get(call.wire, 0)
             readable[call.wire] = writable[call.wire] = stage + 1
-        group = index if call.script else (call.verb, call.ttl_s)
+        group = index if call.script else call.verb
         stages[stage].setdefault(group, []).append(index)
     return [indices for stage in stages for indices in stage.values()]
 
@@ -171,16 +171,16 @@ def _read(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
     read = GetOp([call.wire for call in calls])
     missed = yield from _missed(api, api.fetch(read))
     return [
-        _decoded(api, data, flags, call.wire) if data is not None else missed or call.default
+        _decoded(api, data, flags, call) if data is not None else missed or call.default
         for call, data, flags in zip(calls, read.datas, read.flags, strict=True)
     ]
 
 
-def _decoded(api: Api, data: bytes, flags: int, wire: bytes) -> Any:
+def _decoded(api: Api, data: bytes, flags: int, call: Call) -> Any:
     try:
-        return api.values.decode(data, flags, wire)
+        return api.values.decode(data, flags, call.wire)
     except SerializationError as error:
-        return Failed(error)
+        return call.default if api.swallows(error) else Failed(error)
 
 
 def _written(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
@@ -194,17 +194,20 @@ def _written(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
 
 
 def _write_of(calls: Sequence[Call]) -> StoreOp | TouchOp | DeleteOp:
-    wires, ttl_s = [call.wire for call in calls], calls[0].ttl_s
+    wires, ttls = [call.wire for call in calls], [call.ttl_s for call in calls]
     datas, flags = [call.data for call in calls], bytes([call.flags for call in calls])
+    write: StoreOp | TouchOp
     match calls[0].verb:
         case Verb.SET:
-            return StoreOp(Mode.SET, wires, datas, flags, ttl_s)
+            write = StoreOp(Mode.SET, wires, datas, flags, ttls[0])
         case Verb.ADD:
-            return OnceStoreOp(Mode.ADD, wires, datas, flags, ttl_s)
+            write = OnceStoreOp(Mode.ADD, wires, datas, flags, ttls[0])
         case Verb.TOUCH:
-            return TouchOp(wires, ttl_s)
+            write = TouchOp(wires, ttls[0])
         case _:
             return DeleteOp(wires)
+    write.ttls = ttls if len(set(ttls)) > 1 else ()
+    return write
 
 
 def _carried_out(operation: Operation) -> Script[None]:
@@ -217,7 +220,6 @@ def _missed(api: Api, script: Script[Any], always: bool = False) -> Script[Faile
     try:
         yield from script
     except TierclusterError as error:
-        if always or not api.options.swallows:
+        if always or not api.swallows(error):
             return Failed(error)
-        api.swallowed.note(error)
     return None

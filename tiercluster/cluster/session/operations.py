@@ -170,11 +170,13 @@ class WatchOp(GetOp):
 
 
 class StoreOp(Operation):
-    """``versions``: the version now stored for each key, 0 if the value was not stored."""
+    """``versions``: the version now stored for each key, 0 if the value was not stored. ``ttls``:
+    one for each key, in place of ``ttl``."""
 
     kind = Kind.STORE
     is_write = True
     keeps_ttl = False
+    ttls: Sequence[float | None] = ()
 
     def __init__(
         self,
@@ -203,8 +205,9 @@ class StoreOp(Operation):
             keys, datas = picked(keys, part), picked(datas, part)
             flags = bytes(picked(flags, part))
         expected = (self.expected,) if self.mode is _CAS else ()
+        ttls = picked(self.ttls, part) if self.ttls else (self.ttl,)
         fields = Store(
-            self.mode, keys, tuple(map(len, datas)), flags, (self.ttl,), expected, self.keeps_ttl
+            self.mode, keys, tuple(map(len, datas)), flags, ttls, expected, self.keeps_ttl
         )
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
@@ -293,14 +296,18 @@ class DeleteOp(_FlagsOp):
 
 
 class TouchOp(_FlagsOp):
+    """``ttls``: one for each key, in place of ``ttl``."""
+
     kind = Kind.TOUCH
+    ttls: Sequence[float | None] = ()
 
     def __init__(self, keys: Sequence[bytes], ttl: float | None) -> None:
         super().__init__(keys)
         self.ttl = ttl
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
-        return Touch(picked(self.keys, part), self.ttl), b""
+        ttls = picked(self.ttls, part) if self.ttls else ()
+        return Touch(picked(self.keys, part), self.ttl, ttls), b""
 
 
 class IncrOp(Operation):

@@ -51,6 +51,7 @@ from . import (
     Request,
     Status,
     Store,
+    Touch,
     WireError,
 )
 from .field_codes import builder, flattener
@@ -181,6 +182,8 @@ def decode_request(frames: Sequence[bytes]) -> Request:
         _check_store(asked, len(body))
     elif type(asked) is Replicate:
         _check_replicate(asked, len(body))
+    elif type(asked) is Touch and len(asked.ttls) not in (0, len(asked.keys)):
+        raise WireError("a touch whose lists differ in length")
     if type(retry) is bool:
         return Request(kind, rid, version, deadline, client, retry, asked, body)
     is_pair = type(retry) is tuple and len(retry) == 2 and retry[0]

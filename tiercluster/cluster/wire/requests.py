@@ -68,9 +68,12 @@ class Incr(Fields):
 
 @message
 class Touch(Fields):
+    """``ttls``: one for each key, in place of ``ttl``."""
+
     keys: tuple[bytes, ...]
     ttl: float | None
-    shape: ClassVar[str] = "K t?"
+    ttls: tuple[float | None, ...] = ()
+    shape: ClassVar[str] = "K t? t?*"
 
 
 @message

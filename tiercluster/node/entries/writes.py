@@ -267,8 +267,9 @@ class WriteVerbs:
         keys = list(zip(asked.keys, slots, strict=True))
 
         def change(found: list[Found | None], now: float) -> Answered:
-            expires = expires_at(asked.ttl, now)
-            for (key, slot), one in zip(keys, found, strict=True):
+            ttls = asked.ttls or (asked.ttl,) * len(keys)
+            for (key, slot), one, ttl in zip(keys, found, ttls, strict=True):
+                expires = expires_at(ttl, now)
                 if one is None or expires <= now:
                     self._remove(key, slot)
                     continue

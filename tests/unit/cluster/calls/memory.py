@@ -76,8 +76,9 @@ class Memory:
                 step.flags = bytearray(entry.flags if entry else 0 for entry in found)
             case TouchOp():
                 found = [self._live(key) for key in step.keys]
-                for entry in filter(None, found):
-                    entry.ends = self._end(step.ttl)
+                for at, entry in enumerate(found):
+                    if entry is not None:
+                        entry.ends = self._end(step.ttls[at] if step.ttls else step.ttl)
                 step.found = [entry is not None for entry in found]
             case _:
                 raise AssertionError(step)
@@ -101,7 +102,8 @@ class Memory:
             return 0
         if step.mode is Mode.CAS and (old is None or old.version != step.expected):
             return 0
-        return self._put(key, step.datas[at], step.flags[at], self._end(step.ttl))
+        ends = self._end(step.ttls[at] if step.ttls else step.ttl)
+        return self._put(key, step.datas[at], step.flags[at], ends)
 
     def _lock(self, step: LockOp) -> int:
         """Only takes and releases."""

@@ -69,6 +69,14 @@ def test_failures_are_misses_if_so_told() -> None:
     assert memory.api.swallowed.counts() == {"Unavailable": 2}
 
 
+def test_a_value_that_cannot_be_read_is_a_miss_if_so_told() -> None:
+    memory = Memory("miss")
+    memory.run(memory.api.set("k", [1], None))
+    memory.entries[b"\0k"].data = b"\xff\xff"
+    assert run(memory, Calls(memory.api).get("k", 5), raises=True) == [5]
+    assert memory.api.swallowed.counts() == {"SerializationError": 1}
+
+
 def test_wrong_arguments_are_named_when_the_call_is_collected(memory: Memory) -> None:
     calls = Calls(memory.api)
     with pytest.raises(InvalidKey):

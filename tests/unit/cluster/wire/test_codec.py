@@ -407,3 +407,10 @@ def test_a_store_has_no_more_bytes_than_the_largest_value() -> None:
     body = bytes(wire.MAX_VALUE_BYTES + 1)
     with pytest.raises(WireError, match="at most"):
         decode_request(encode_request(Request(Kind.STORE, 1, 1, 0, bytes(8), False, store, body)))
+
+
+def test_a_touch_has_one_time_to_live_or_one_for_each_key() -> None:
+    touch = wire.Touch((b"\0a", b"\0b"), None, (1.0,))
+    frames = encode_request(wire.Request(Kind.TOUCH, 1, 0, 0, bytes(8), False, touch))
+    with pytest.raises(WireError, match="differ in length"):
+        decode_request(frames)

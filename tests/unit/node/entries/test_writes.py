@@ -254,3 +254,13 @@ def test_a_counter_is_not_raised_above_the_most_that_was_asked_for() -> None:
     assert world.ask(Incr(key("n"), 2, 0, None, most=3)) == Counter(True, True, 4, 0)
     world.ask(Incr(key("n"), 1, 0, None, most=3))
     assert world.get("n") == b"3"
+
+
+def test_one_touch_gives_each_key_its_own_time_to_live() -> None:
+    world = World()
+    keys = (key("a"), key("b"), key("c"))
+    world.ask(Store(0, keys, (1, 1, 1), b"\1\1\1", (60.0,)), b"123")
+    assert world.ask(Touch(keys, None, (5.0, None, 0.0))) == Flags((True, True, True))
+    peeked = world.ask(Peek(keys))
+    assert isinstance(peeked, Peeked)
+    assert (peeked.ttls[:2], peeked.versions[2]) == ((5.0, None), 0)
