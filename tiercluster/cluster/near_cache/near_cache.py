@@ -20,7 +20,7 @@ from tiercluster.cluster.keys import Key
 from tiercluster.cluster.session.connection import CurveKeys
 from tiercluster.cluster.session.fork_lock import process
 from tiercluster.cluster.session.operation import Operation
-from tiercluster.cluster.session.operations import DeletePrefixOp, GetOp, WatchOp
+from tiercluster.cluster.session.operations import DeletePrefixOp, GetOp, ScanOp, WatchOp
 
 from .copies import ABSENT, FOREVER, Decoder, NearCache, Read
 from .feed import NearFeed
@@ -164,7 +164,9 @@ class Near:
         if isinstance(operation, WatchOp):
             if operation.kept:
                 self._alone(lambda own: _keep(own, operation))
-        elif isinstance(operation, DeletePrefixOp):
+        elif isinstance(operation, DeletePrefixOp) or (
+            isinstance(operation, ScanOp) and operation.to_delete
+        ):
             self._alone(lambda own: own.copies.wrote_all())
         elif operation.is_write:
             self._alone(lambda own: own.copies.wrote(operation.keys))

@@ -381,6 +381,7 @@ class ScanOp(NodeOp):
         self, node: str, prefix: bytes, cursor: int, limit: int, to_delete: bool = False
     ) -> None:
         super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, to_delete))
+        self.to_delete = to_delete
 
     @property
     def page(self) -> Page:

@@ -86,7 +86,7 @@ class Peek(Fields):
 class Scan(Fields):
     """A page of the keys with this wire prefix, which begins with a namespace. ``cursor`` is the
     same on all nodes: ``slot << 24 | hash``. ``to_delete``: also list keys that were evicted here,
-    if a replica still has them."""
+    if a replica still has them, and recall the near copies of all keys with the prefix."""
 
     prefix: bytes
     cursor: int

@@ -54,6 +54,11 @@ class ScanVerbs:
                 self._effects.answer(origin, NOT_NOW)
                 return
             keys, end = page
+            if asked.to_delete:
+                # A key that is read from a near cache looks unused here, and may be evicted. The
+                # page lacks it then, so no delete follows that would recall the copy.
+                covered = range(slot, min((end >> WORD_BITS) + 1, SLOTS))
+                self._store.invalidation.fire_prefix(asked.prefix, covered)
             after = end >> WORD_BITS << TAG_BITS | end % (1 << TAG_BITS)
             self._effects.answer(
                 origin, (OK, Page(tuple(keys), LAST if end == END else after), b"")

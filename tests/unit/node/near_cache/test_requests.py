@@ -22,6 +22,7 @@ from tiercluster.cluster.wire import (
     NearLease,
     Reply,
     Request,
+    Scan,
     Status,
     Store,
     Touch,
@@ -117,7 +118,8 @@ def test_every_write_is_told_before_it_is_answered(fields: Fields, body: bytes) 
 
 @pytest.mark.parametrize(
     "fields",
-    [Delete((key("k"),)), DeletePrefix(b"\0", 0),
+    [Delete((key("k"),)), DeletePrefix(b"\0", 0), Touch((key("k"),), 5.0),
+     Scan(b"\0", 0, 1000, to_delete=True),
      Store(int(Mode.ADD), (key("k"),), (1,), b"\0", (None,), ())],
     ids=lambda f: type(f).__name__,
 )  # fmt: skip
