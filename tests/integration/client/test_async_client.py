@@ -93,7 +93,7 @@ def test_a_call_that_is_cancelled_in_any_turn_raises_that_and_leaves_nothing(
 ) -> None:
     async def test(client: AsyncClient) -> None:
         await client.set("k", 1)
-        connection = client._connection.current()
+        connection = client._connection.own()
         for is_answered in (False, True):
             task = asyncio.create_task(client.get("k"))
             while not connection._waiting:
@@ -115,7 +115,7 @@ def test_a_value_that_cannot_be_read_does_not_swallow_a_cancellation(fake: FakeC
         fake["n1"].script(Kind.GET, lambda _: (Status.OK, Values((2,), b"\2"), b"\xff\xff"))
         fake["n2"].script(Kind.GET, lambda _: None)
         task = asyncio.create_task(client.get_many([fake.key_of("n1"), fake.key_of("n2")]))
-        waiting = client._connection.current()._waiting
+        waiting = client._connection.own()._waiting
         while not any(any(attempt.operation.datas) for attempt in waiting):
             await asyncio.sleep(0.001)
         task.cancel()

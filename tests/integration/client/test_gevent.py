@@ -22,10 +22,10 @@ from tiercluster import Client
 
 with Client(sys.argv[1], timeout=20) as cache:
     cache.ping()
-    reader = gevent.spawn(cache.get, "k")
+    readers = [gevent.spawn(cache.get, "k") for _ in range(30)]  # more than there are sessions
     writer = gevent.spawn(cache.set, "k", "written meanwhile")
-    gevent.joinall([reader, writer], raise_error=True)
-    print(reader.value)
+    gevent.joinall([*readers, writer], raise_error=True)
+    print(*{reader.value for reader in readers})
 """
 
 

@@ -153,7 +153,7 @@ class Admin:
         tier_map = self._look()[0]
         if tier_map.version > version:
             return tier_map
-        session = self._pool.take()
+        session = self._pool.open()
         try:
             watch(session, version, until)
             router = session.feed.router

@@ -154,7 +154,7 @@ class AsyncClient(AsyncValueCalls):
         seen = -1
         while True:
             try:
-                known = self._connection.current().known_version()
+                known = self._connection.own().known_version()
                 if known != seen:
                     events = await self._events(since)
                     since = max([since, *(event.version for event in events)])

@@ -12,14 +12,16 @@ from .attempt import Attempt
 from .fast_path import QuickSession
 from .operation import Operation
 from .pool import Pool
-from .waiting import is_shared, wait_for
-
-EVENTS_LOST_S = 0.5  # the longest wait, whatever the session says
+from .shared import SharedSession
+from .waiting import EVENTS_LOST_S, is_shared, wait_for
 
 
 def call(pool: Pool, operation: Operation, timeout: float) -> None:
     """Run the operation within ``timeout`` seconds; raises its error, if any."""
     session = pool.take()
+    if isinstance(session, SharedSession):
+        session.call(operation, timeout)
+        return
     try:
         error = outcome(session, operation, timeout)
     except BaseException:  # interrupted at an unknown point

@@ -10,12 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import time
 from collections.abc import Callable
 from typing import cast
-
-import zmq
 
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 
@@ -26,7 +25,9 @@ from .fork_lock import fork_lock
 from .merged_reads import MergedRead, groups, may_merge
 from .operation import Operation
 from .operations import GetOp
+from .pool import MAX_SESSIONS, Pool
 from .session import Session
+from .shared import SharedCall, SharedSession
 from .sockets import end_with, new_context
 
 LEAST_S = 0.002  # with less time left, a merged read is not retried alone
@@ -138,12 +139,7 @@ class LoopSession:
         if session.is_closed:
             return
         self._begin_all(now)
-        try:
-            session.pump(now, only_directly=only_directly)
-        except Unavailable as error:  # an address that no socket can connect to
-            session.fail_all(error)
-        except zmq.ZMQError as error:
-            session.fail_all(Unavailable(f"the connection failed: {error}"))
+        session.pump_or_fail(now, only_directly=only_directly)
         self._resolve()
         used = [link for link in session.links() if link.has_sent or not only_directly]
         if any(link.is_readable for link in used):
@@ -222,34 +218,72 @@ class LoopSession:
         return self._waiting.pop(attempt)
 
 
+class Guest:
+    """Makes the calls of a loop that has no session of its own."""
+
+    def __init__(self, shared: SharedSession) -> None:
+        self._shared = shared
+
+    async def call(self, operation: Operation, timeout: float) -> None:
+        """Run the operation within ``timeout`` seconds; raises its error, if any."""
+        loop = asyncio.get_running_loop()
+        ours = _Call(operation, loop)
+
+        def finish(error: TierclusterError | None) -> None:
+            with contextlib.suppress(RuntimeError):  # the loop has ended
+                loop.call_soon_threadsafe(ours.finish, error)
+
+        call = SharedCall(operation, finish)
+        try:
+            self._shared.submit(call, timeout)
+            error = await ours.done
+        except BaseException:
+            self._shared.withdraw(call)
+            raise
+        if error is not None:
+            raise error
+
+
 class Loops:
-    """One session per running loop. Sessions of stopped loops are closed; those inherited by a fork
-    are left alone. Safe to share between threads that run their own loops."""
+    """One session per loop; loops beyond MAX_SESSIONS share one more. Sessions of closed loops are
+    closed; those inherited by a fork are left alone. Safe to share between threads that run their
+    own loops."""
 
     def __init__(self, seeds: tuple[str, ...], keys: CurveKeys | None) -> None:
         self.seeds = seeds
         self.keys = keys
         self.is_closed = False
-        self.retired = Counts()
+        self._retired = Counts()
+        self._overflow = Pool(seeds, keys)  # only its shared session is used
         self._current: LoopSession | None = None  # the one used last
         self._sessions: dict[asyncio.AbstractEventLoop, LoopSession] = {}
         self._inherited: list[LoopSession] = []
 
-    def current(self) -> LoopSession:
-        """The session of the running loop. Unavailable once closed."""
+    def current(self) -> LoopSession | Guest:
+        """What makes the calls of the running loop. Unavailable once closed."""
         if self.is_closed:
             raise Unavailable("the client is closed")
         current, loop = self._current, asyncio.get_running_loop()
         if current is None or current.loop is not loop or current.pid != os.getpid():
-            current = self._current = self._of(loop)
-        return current
+            current = self._current = self._of(loop, MAX_SESSIONS)
+        return current or Guest(self._overflow.shared())
 
-    def _of(self, loop: asyncio.AbstractEventLoop) -> LoopSession:
-        for other in self._taken(lambda of: of.pid != os.getpid() or not of.loop.is_running()):
+    def own(self) -> LoopSession:
+        """The session of the running loop, whatever the limit. Unavailable once closed."""
+        if self.is_closed:
+            raise Unavailable("the client is closed")
+        own = self._of(asyncio.get_running_loop(), math.inf)
+        assert own is not None
+        return own
+
+    def _of(self, loop: asyncio.AbstractEventLoop, most: float) -> LoopSession | None:
+        # A loop that only is not running has not ended: its thread may be starting it again.
+        for other in self._taken(lambda of: of.pid != os.getpid() or of.loop.is_closed()):
             self._leave(other)
-        if loop not in self._sessions:
-            self._sessions[loop] = LoopSession(self.seeds, self.keys)
-        return self._sessions[loop]
+        with fork_lock():
+            if loop not in self._sessions and len(self._sessions) < most:
+                self._sessions[loop] = LoopSession(self.seeds, self.keys)
+            return self._sessions.get(loop)
 
     def _taken(self, is_over: Callable[[LoopSession], bool]) -> list[LoopSession]:
         """Remove the matching sessions and return them; each goes to one thread only."""
@@ -260,7 +294,13 @@ class Loops:
         return taken
 
     def sessions(self) -> list[Session]:
-        return [of_loop.session for of_loop in list(self._sessions.values())]
+        own = [of_loop.session for of_loop in list(self._sessions.values())]
+        return [*own, *self._overflow.sessions()]
+
+    @property
+    def retired(self) -> Counts:
+        """The counts of all closed sessions."""
+        return self._retired + self._overflow.retired
 
     def leave_loop(self) -> None:
         """Close the session of the running loop; a later call opens another."""
@@ -273,12 +313,14 @@ class Loops:
         for of_loop in self._taken(lambda of_loop: True):
             self._leave(of_loop)
         self._current = None
+        self._overflow.close()
 
     def _leave(self, of_loop: LoopSession) -> None:
         if of_loop.pid != os.getpid():
             self._inherited.append(of_loop)  # the parent's: must not be used or collected
             return
-        self.retired = self.retired + of_loop.session.counts
+        with fork_lock():
+            self._retired = self._retired + of_loop.session.counts
         if of_loop.loop.is_running() and of_loop.loop is not _running_loop():
             with contextlib.suppress(RuntimeError):  # the loop has ended: see `end_with`
                 of_loop.loop.call_soon_threadsafe(of_loop.close)

@@ -62,7 +62,7 @@ class EventWatcher:
 
     def _run(self) -> None:
         try:
-            session = self._pool.take()
+            session = self._pool.open()
         except TierclusterError:
             return  # the pool was closed meanwhile
         try:

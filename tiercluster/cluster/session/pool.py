@@ -1,4 +1,5 @@
 """The sessions of one client: one for each concurrent call, each used by one thread at a time.
+Calls beyond MAX_SESSIONS share one more (`shared`).
 
 A thread takes the idle session that was used last, and gives it back. Nothing here can deadlock:
 signal handlers and finalizers may call the client while their thread is in this code. An exception
@@ -20,9 +21,10 @@ from .counts import Counts
 from .fast_path import QuickSession
 from .fork_lock import fork_lock, process
 from .outages import Outages
+from .shared import SharedSession
 from .sockets import Context, close_all, new_context, share
 
-MAX_IDLE = 64  # sessions kept for the next call
+MAX_SESSIONS = 10  # each takes five file descriptors for each node
 
 
 class ProcessSockets:
@@ -56,6 +58,10 @@ class ProcessSockets:
         found = [known() for known in list(self._parts.values())]
         return [session for session in found if session is not None]
 
+    @property
+    def count(self) -> int:
+        return len(self._parts)
+
     def close(self, part: Context) -> None:
         """Close the sockets of one session. Does nothing in the child of a fork."""
         if os.getpid() == self._pid:
@@ -81,6 +87,7 @@ class _Own:
         self.process = process()
         self.idle: deque[QuickSession] = deque()
         self.router: Router | None = None
+        self.shared: dict[str, SharedSession] = {}  # one or none
         self.opened = ProcessSockets()
         # Runs when this object is collected, whether or not the client was closed.
         weakref.finalize(self, self.opened.end, everything=True).atexit = False
@@ -105,13 +112,36 @@ class Pool:
             own = self._own = self._owns.setdefault(process(), _Own())
         return own
 
-    def take(self) -> QuickSession:
-        """An idle session, or a new one. Unavailable once closed."""
+    def take(self) -> QuickSession | SharedSession:
+        """A session for one call: an idle one, a new one, or the shared one, which is not given
+        back. Unavailable once closed."""
+        own = self._ours()
+        try:
+            return own.idle.pop()
+        except IndexError:
+            pass
+        if own.opened.count < MAX_SESSIONS:
+            session = self._make(own)
+            if own.opened.count <= MAX_SESSIONS:  # else other threads have made theirs meanwhile
+                return session
+            self.discard(session)
+        shared = self.shared()
+        return self._make(own) if shared.thread.is_here else shared
+
+    def open(self) -> QuickSession:
+        """A session for longer than a call, whatever the limit. Unavailable once closed."""
         own = self._ours()
         try:
             return own.idle.pop()
         except IndexError:
             return self._make(own)
+
+    def shared(self) -> SharedSession:
+        """Unavailable once closed."""
+        if self.is_closed:
+            raise Unavailable("the client is closed")
+        known = self._ours().shared
+        return known.get("ours") or known.setdefault("ours", SharedSession(self))
 
     def _make(self, own: _Own) -> QuickSession:
         if not self.is_closed:
@@ -126,7 +156,7 @@ class Pool:
         own = self._ours()
         own.router = session.feed.router
         own.idle.append(session)
-        if self.is_closed or len(own.idle) > MAX_IDLE:
+        if self.is_closed:
             self._close_idle(own)
 
     def discard(self, session: QuickSession) -> None:
@@ -145,6 +175,8 @@ class Pool:
         own = self._own
         if own.process == process():
             self._close_idle(own)
+            if (shared := own.shared.pop("ours", None)) is not None:
+                shared.close()
             own.opened.end()
 
     def sessions(self) -> list[QuickSession]:
@@ -156,7 +188,7 @@ class Pool:
         return self._retired
 
     def _close_idle(self, own: _Own) -> None:
-        while len(own.idle) > (0 if self.is_closed else MAX_IDLE):
+        while True:
             try:
                 session = own.idle.popleft()
             except IndexError:

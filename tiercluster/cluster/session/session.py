@@ -12,6 +12,8 @@ import os
 import random
 from collections.abc import Callable, Iterator
 
+import zmq
+
 from tiercluster.cluster.errors import ProtocolError, TierclusterError, Unavailable
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.wire import (
@@ -64,13 +66,13 @@ class Session:
         self.counts = Counts()
         self._retries = Retries()
         self._outages = outages if outages is not None else Outages()
-        self._keeps_finished = opened is not None
+        self.keeps_finished = opened is not None
         self._attempts: dict[int, Attempt] = {}  # by id()
         self._asked: dict[int, tuple[Attempt, Asking]] = {}
         self._chores_at = 0.0
         self._step_at = 0.0
         self._fresh: list[Attempt] = []
-        self.finished: list[Attempt] = []  # since it was last emptied; only if `opened`
+        self.finished: list[Attempt] = []  # since it was last emptied; only if `keeps_finished`
         self.is_closed = False
 
     # --- calls ----------------------------------------------------------------------------------
@@ -141,6 +143,15 @@ class Session:
         members.follow(now, self._is_looking)
         self._step(now)
         self._chores_at = now + CHORES_S
+
+    def pump_or_fail(self, now: float, *, only_directly: bool = False) -> None:
+        """`pump` for a session of many callers: an error fails their calls, and is not raised."""
+        try:
+            self.pump(now, only_directly=only_directly)
+        except Unavailable as error:  # an address that no socket can connect to
+            self.fail_all(error)
+        except zmq.ZMQError as error:
+            self.fail_all(Unavailable(f"the connection failed: {error}"))
 
     def _is_looking(self) -> bool:
         return any(isinstance(a.operation, LookOp) for a in self._attempts.values())
@@ -249,7 +260,7 @@ class Session:
         for attempt in attempts:
             if not attempt.is_done:
                 self._step_one(attempt, now)
-            if attempt.is_done and self._keeps_finished:
+            if attempt.is_done and self.keeps_finished:
                 self.finished.append(attempt)
         self._step_at = max(self._step_at, now + 0.0005)
 

@@ -13,6 +13,7 @@ from types import BuiltinFunctionType
 from .connection import Link
 
 Descriptor = int
+EVENTS_LOST_S = 0.5  # the longest wait, whatever the session says
 
 
 def is_shared() -> bool:
