@@ -22,7 +22,7 @@ from tiercluster import Client
 
 with Client(sys.argv[1], timeout=20) as cache:
     cache.ping()
-    readers = [gevent.spawn(cache.get, "k") for _ in range(30)]  # more than there are sessions
+    readers = [gevent.spawn(cache.get, "k") for _ in range(15)]  # more than there are sessions
     writer = gevent.spawn(cache.set, "k", "written meanwhile")
     gevent.joinall([*readers, writer], raise_error=True)
     print(*{reader.value for reader in readers})

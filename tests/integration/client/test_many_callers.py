@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,9 +14,10 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.integration.fake_cluster import FakeCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.session import event_loop, pool, shared
+from tiercluster.cluster.session import connections, event_loop, pool, shared
+from tiercluster.cluster.session.connections import _is_silent
 from tiercluster.cluster.session.pool import MAX_SESSIONS
-from tiercluster.cluster.wire import Kind
+from tiercluster.cluster.wire import Kind, Refusal, Status
 
 from .interrupting import descriptors
 
@@ -68,6 +70,27 @@ def test_a_loop_that_pauses_keeps_its_connections(single: FakeCluster) -> None:
     asyncio.run(client.get("k"))
     assert session.is_closed
     asyncio.run(client.aclose())
+
+
+def test_a_new_loop_finds_the_cluster_when_its_seed_is_gone(fake: FakeCluster) -> None:
+    client = AsyncClient(fake["n1"].address, timeout=60)
+    asyncio.run(client.get("k"))
+    fake["n1"].stop()
+    fake.down("n1")
+    assert asyncio.run(client.set("k", 1))
+    asyncio.run(client.aclose())
+
+
+def test_a_node_that_refused_a_call_is_still_asked_for_the_map(single: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    single["n1"].script(Kind.DELETE, lambda _: (Status.READ_ONLY, Refusal("no quorum"), b""))
+    monkeypatch.setattr(connections, "RENEW_S", 3600.0)
+    with Client(single.address, timeout=60) as client:
+        client.ping()
+        for _ in range(10):  # so that some take the fast path
+            with pytest.raises(errors.NoQuorum):
+                client.delete("k")
+            (session,) = client._connection.sessions()
+            assert not any(_is_silent(link, math.inf) for link in session.links())
 
 
 def test_the_shared_session_keeps_deadlines_and_ends_when_idle(

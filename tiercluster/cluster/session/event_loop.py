@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import cast
 
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+from tiercluster.cluster.routing.router import Router
 
 from .attempt import Attempt
 from .connection import CurveKeys, Link
@@ -53,13 +54,13 @@ class _Call:
 class LoopSession:
     """A session within one running event loop."""
 
-    def __init__(self, seeds: tuple[str, ...], keys: CurveKeys | None) -> None:
+    def __init__(self, seeds: tuple[str, ...], keys: CurveKeys | None, router: Router | None) -> None:
         self.loop = asyncio.get_running_loop()
         self.pid = os.getpid()
         self._context = new_context()
         end_with(self, self._context)
         self.session = Session(
-            self._context, seeds, keys, opened=self._opened, closing=self._closing
+            self._context, seeds, keys, router, opened=self._opened, closing=self._closing
         )
         self._fresh: list[_Call] = []  # not begun yet
         self._waiting: dict[Attempt, list[_Call]] = {}
@@ -268,6 +269,13 @@ class Loops:
             current = self._current = self._of(loop, MAX_SESSIONS)
         return current or Guest(self._overflow.shared())
 
+    @property
+    def router(self) -> Router | None:
+        """The newest map of any loop, with which new sessions begin: the seeds may be gone."""
+        known = [session.feed.router for session in self.sessions()]
+        routers = filter(None, known)
+        return max(routers, key=lambda router: router.version, default=self._overflow.router)
+
     def own(self) -> LoopSession:
         """The session of the running loop, whatever the limit. Unavailable once closed."""
         if self.is_closed:
@@ -277,12 +285,13 @@ class Loops:
         return own
 
     def _of(self, loop: asyncio.AbstractEventLoop, most: float) -> LoopSession | None:
+        router = self._overflow.router = self.router
         # A loop that only is not running has not ended: its thread may be starting it again.
         for other in self._taken(lambda of: of.pid != os.getpid() or of.loop.is_closed()):
             self._leave(other)
         with fork_lock():
             if loop not in self._sessions and len(self._sessions) < most:
-                self._sessions[loop] = LoopSession(self.seeds, self.keys)
+                self._sessions[loop] = LoopSession(self.seeds, self.keys, router)
             return self._sessions.get(loop)
 
     def _taken(self, is_over: Callable[[LoopSession], bool]) -> list[LoopSession]:

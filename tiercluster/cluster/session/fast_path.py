@@ -132,6 +132,7 @@ class QuickSession(Session):
             self._asked[rid] = (attempt, asking)
         self._add(attempt)
         if answer.reply is not None:
+            waiting[0].link.silent_since = 0.0  # it has spoken; else it is never asked for the map
             self._dispatch(waiting[0].link, answer.reply, now)
         if answer.bad:
             self._bad_answer(waiting[0].link, answer.bad)

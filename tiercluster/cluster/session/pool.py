@@ -81,12 +81,11 @@ class ProcessSockets:
 
 
 class _Own:
-    """The sessions, the router and the context of one process."""
+    """The sessions and the context of one process."""
 
     def __init__(self) -> None:
         self.process = process()
         self.idle: deque[QuickSession] = deque()
-        self.router: Router | None = None
         self.shared: dict[str, SharedSession] = {}  # one or none
         self.opened = ProcessSockets()
         # Runs when this object is collected, whether or not the client was closed.
@@ -94,9 +93,13 @@ class _Own:
 
 
 class Pool:
-    """Safe to use from several threads, after a fork, and in signal handlers and finalizers."""
+    """Safe to use from several threads, after a fork, and in signal handlers and finalizers.
+    ``router``: the map that new sessions begin with, because the seeds may be gone by then."""
 
-    def __init__(self, seeds: tuple[str, ...], keys: CurveKeys | None) -> None:
+    def __init__(
+        self, seeds: tuple[str, ...], keys: CurveKeys | None, router: Router | None = None
+    ) -> None:
+        self.router = router
         self.seeds = seeds
         self.keys = keys
         self.is_closed = False
@@ -145,7 +148,7 @@ class Pool:
 
     def _make(self, own: _Own) -> QuickSession:
         if not self.is_closed:
-            session = own.opened.session(self.seeds, self.keys, own.router)
+            session = own.opened.session(self.seeds, self.keys, self.router)
             if not self.is_closed:
                 return session
             self.discard(session)
@@ -154,7 +157,7 @@ class Pool:
     def give(self, session: QuickSession) -> None:
         """Return a session to the pool."""
         own = self._ours()
-        own.router = session.feed.router
+        self.router = session.feed.router or self.router
         own.idle.append(session)
         if self.is_closed:
             self._close_idle(own)
