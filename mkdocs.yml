@@ -82,4 +82,5 @@ nav:
       - decisions/0028-one-judgement-of-health.md
       - decisions/0029-locks.md
       - decisions/0030-cached-functions.md
+      - decisions/0031-unconfirmed-invalidations.md
       - decisions/0032-adapters.md

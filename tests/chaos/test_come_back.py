@@ -225,9 +225,12 @@ def write_all(client: Client, oracle: Oracle, keys: list[str]) -> None:
     enough that compression cannot keep them in memory."""
     for start in range(0, len(keys), 100):
         numbers = {key: oracle.begin(key) for key in keys[start : start + 100]}
+        errors = client.stats().errors
         lost = client.set_many({k: value_of(k, n, filling(k, n)) for k, n in numbers.items()})
         for key in numbers.keys() - set(lost):
             oracle.acknowledge(key, numbers[key])
+        for key in lost if client.stats().errors > errors else ():
+            oracle.give_up(key, numbers[key])
 
 
 def filling(key: str, number: int) -> str:

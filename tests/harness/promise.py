@@ -55,6 +55,7 @@ class Oracle:
 
     counts: dict[Verdict, int] = field(default_factory=lambda: dict.fromkeys(Verdict, 0))
     breaches: list[Breach] = field(default_factory=list)
+    writing: set[str] = field(default_factory=set)  # keys whose write may yet be given up
     _begun: dict[str, int] = field(default_factory=dict)
     _acknowledged: dict[str, int] = field(default_factory=dict)
     _deleted: dict[str, int] = field(default_factory=dict)
@@ -69,6 +70,14 @@ class Oracle:
 
     def acknowledge(self, key: str, number: int) -> None:
         self._acknowledged[key] = number
+
+    def give_up(self, key: str, number: int) -> None:
+        """The write failed with ``on_error="miss"``, so its client goes on to delete the key."""
+        self._deleted[key] = number
+
+    def may_be_given_up(self, key: str, floor: int) -> bool:
+        """Whether a miss is a loss unless the write that is under way has failed."""
+        return key in self.writing and self._verdict(key, floor, None) is Verdict.LOST
 
     def floor(self, key: str) -> int:
         """The least number that a read which starts now may return; 0: no write is known."""

@@ -136,10 +136,17 @@ class Traffic(Crew):
 def write(client: Client, oracle: Oracle, key: str, size: int = 200) -> bool:
     """Write the key's next number; True if it was acknowledged."""
     number = oracle.begin(key)
-    if client.set(key, value_of(key, number, "x" * size)):
-        oracle.acknowledge(key, number)
-        return True
-    return False
+    errors = client._swallowed.counts()
+    oracle.writing.add(key)
+    try:
+        if client.set(key, value_of(key, number, "x" * size)):
+            oracle.acknowledge(key, number)
+            return True
+        if client._swallowed.counts() != errors:
+            oracle.give_up(key, number)
+        return False
+    finally:
+        oracle.writing.discard(key)
 
 
 def read(client: Client, oracle: Oracle, key: str) -> int | None:
@@ -148,6 +155,8 @@ def read(client: Client, oracle: Oracle, key: str) -> int | None:
     floor, errors = oracle.floor(key), client.stats().errors
     number = number_in(key, client.get(key))
     if number is not None or client.stats().errors == errors:
+        while number is None and oracle.may_be_given_up(key, floor):
+            time.sleep(0.001)
         oracle.judge(key, floor, number)
     return number
 

@@ -14,6 +14,11 @@ class Unavailable(TierclusterError, ConnectionError):
     that was already sent may or may not have been applied."""
 
 
+class NotRemembered(Unavailable):
+    """An invalidation failed, and the client cannot retry it later. Raised regardless of
+    ``on_error``."""
+
+
 class DeadlineExceeded(TierclusterError, TimeoutError):
     """The call's ``timeout`` ran out; a write may or may not have been applied."""
 
@@ -57,3 +62,7 @@ class LockLost(TierclusterError):
 
 class ProtocolError(TierclusterError):
     """A peer sent something that this version does not understand."""
+
+
+# Mistakes of the caller, and what would be lost in silence.
+NEVER_A_MISS = (ValueError, CannotWrite, NotRemembered)

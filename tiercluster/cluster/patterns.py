@@ -35,10 +35,10 @@ class Pattern:
             else:
                 segments[-1] += re.escape(literal) or _one_of(token)
         self.is_prefix = text.endswith("*") and segments == [re.escape(self.prefix), ""]
-        self._matches = re.compile(_joined(segments), re.DOTALL).fullmatch
+        self.expression = re.compile(_joined(segments), re.DOTALL)
 
     def matches(self, key: str) -> bool:
-        return self._matches(key) is not None
+        return self.expression.fullmatch(key) is not None
 
 
 def _one_of(token: re.Match[str]) -> str:

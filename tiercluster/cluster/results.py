@@ -88,7 +88,9 @@ class Stats:
     - ``near_invalidations``: copies dropped because their node reported a change
     - ``near_resets``: how often all copies of a node were dropped
     - ``near_audited``: copies that were compared with their node's version
-    - ``near_stale``: audited copies that were outdated; must be 0"""
+    - ``near_stale``: audited copies that were outdated; must be 0
+    - ``unconfirmed``: keys, tags, prefixes and patterns whose invalidation failed with
+      ``on_error="miss"`` and is being retried now; other clients may still read the old values"""
 
     calls: int
     hits: int
@@ -110,3 +112,4 @@ class Stats:
     near_resets: int = 0
     near_audited: int = 0
     near_stale: int = 0
+    unconfirmed: int = 0

@@ -8,6 +8,7 @@ import time
 import cbor2
 import pytest
 
+from tests.harness.cluster import wait_until
 from tests.integration.fake_cluster import Answer, FakeCluster
 from tiercluster import Client, errors
 from tiercluster.cluster.wire import (
@@ -148,6 +149,8 @@ def test_a_failing_cluster_is_a_miss_if_so_told(
         stats = client.stats()
         assert stats.swallowed == {"Unavailable": 12}
         assert stats.errors == 12
+        fake["n2"].script(Kind.DELETE, None)  # else the close logs what it could not delete
+        wait_until(lambda: client.stats().unconfirmed == 0, "the deletes are confirmed")
     assert len(caplog.records) == 1
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable
 from contextlib import suppress
+from itertools import filterfalse
 from typing import Any
 
 from tiercluster.cluster.errors import (
@@ -30,6 +30,7 @@ from tiercluster.cluster.wire.codec import decode_plain
 
 from .scripts import Api
 from .steps import Script, by
+from .unconfirmed import Sweep
 
 _FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses")
 _NOBODY = "no member serves in the newest map"
@@ -59,6 +60,8 @@ class Scanning:
     def page(self) -> Script[list[str]]:
         """The next keys; there may be none though the scan is not done."""
         wires = yield from self.wires()
+        if self._api.unconfirmed.debts:
+            wires = list(filterfalse(self._api.unconfirmed.hides, wires))
         return [self._api.space.text(wire) for wire in wires]
 
     def wires(self, *, to_delete: bool = False) -> Script[list[bytes]]:
@@ -124,6 +127,16 @@ def delete_prefix(api: Api, prefix: Key) -> Script[int]:
 
 
 def _delete_prefix(api: Api, wire: bytes) -> Script[int]:
+    try:
+        done = yield from _cleared(api, wire)
+    except TierclusterError as error:
+        sweep = Sweep(lambda key: key.startswith(wire), lambda: _cleared(api, wire))
+        api.unconfirmed.owe_sweep(error, (wire, None), sweep)
+        raise
+    return (yield from _count_deleted(done, wire))
+
+
+def _cleared(api: Api, wire: bytes) -> Script[list[DeletePrefixOp]]:
     router = yield from look(api)
     done: list[DeletePrefixOp] = []
     left = _owners(router)
@@ -134,7 +147,7 @@ def _delete_prefix(api: Api, wire: bytes) -> Script[int]:
         if not _has_same_owners(newest, router):
             # A member that is done may have taken over keys from one that was not.
             router, left = newest, _owners(newest)
-    return (yield from _count_deleted(done, wire))
+    return done
 
 
 def _owners(router: Router) -> list[str]:
@@ -162,23 +175,33 @@ def delete_pattern(api: Api, glob: Key) -> Script[int]:
     pattern = Pattern(glob)
     if pattern.is_prefix:
         return delete_prefix(api, pattern.prefix)
-    return by(api.end_of_call(), _delete_found(Scanning(api, "", glob, None)))
+    return by(api.end_of_call(), delete_matching(api, pattern.prefix, pattern.expression))
 
 
 def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[int]:
     """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
-    scanning = Scanning(api, prefix, None, None)
-    return _delete_found(scanning, lambda wire: pattern.fullmatch(api.space.text(wire)))
+    scanning, start = Scanning(api, prefix, None, None), api.space.starting_with(prefix)
+    found: list[bytes] = []  # listed, and not deleted yet: a retry goes on from there
 
+    def covers(wire: bytes) -> bool:
+        return wire.startswith(start) and pattern.fullmatch(api.space.text(wire)) is not None
 
-def _delete_found(scanning: Scanning, wants: Callable[[bytes], object] = bool) -> Script[int]:
-    deleted = 0
-    while not scanning.is_done:
-        if wires := list(filter(wants, (yield from scanning.wires(to_delete=True)))):
-            operation = DeleteOp(wires)
-            yield operation
-            deleted += sum(operation.found)
-    return deleted
+    def delete() -> Script[int]:
+        deleted = 0
+        while found or not scanning.is_done:
+            found[:] = found or filter(covers, (yield from scanning.wires(to_delete=True)))
+            if found:
+                operation = DeleteOp(tuple(found))
+                yield operation
+                found.clear()
+                deleted += sum(operation.found)
+        return deleted
+
+    try:
+        return (yield from delete())
+    except TierclusterError as error:
+        api.unconfirmed.owe_sweep(error, (start, pattern), Sweep(covers, delete))
+        raise
 
 
 def look(api: Api, until: float = FOREVER) -> Script[Router]:

@@ -9,15 +9,19 @@ from collections import Counter
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.session.fork_lock import fork_lock
 
+from .unconfirmed import Unconfirmed
+
 QUIET_S = 10.0  # a burst ends after this long without an error
 
 _log = logging.getLogger("tiercluster")
 
 
 class Swallowed:
-    """Shared by all threads of a client; only failing calls use it."""
+    """Shared by all threads of a client; only failing calls use it. ``unconfirmed``: the
+    invalidations among them."""
 
-    def __init__(self) -> None:
+    def __init__(self, unconfirmed: Unconfirmed | None = None) -> None:
+        self.unconfirmed = unconfirmed or Unconfirmed()
         self._counts: Counter[str] = Counter()
         self._last: dict[str, float] = {}  # by the error's name
 

@@ -17,7 +17,6 @@ from typing import Any, Self
 from tiercluster.cluster.errors import SerializationError, TierclusterError, Unavailable
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.serialization import DEFAULT, TTL, Default
-from tiercluster.cluster.session.operation import Operation
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, StoreOp, TouchOp
 from tiercluster.cluster.wire import UNSTORED, Mode
 
@@ -185,7 +184,8 @@ def _decoded(api: Api, data: bytes, flags: int, call: Call) -> Any:
 
 def _written(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
     write = _write_of(calls)
-    missed = yield from _missed(api, _carried_out(write), always=calls[0].verb is Verb.ADD)
+    writing = api.unconfirmed.invalidating(write)
+    missed = yield from _missed(api, writing, always=calls[0].verb is Verb.ADD)
     answers = write.versions if isinstance(write, StoreOp) else write.found
     return [
         Failed(Unavailable(NO_ROOM)) if answer == UNSTORED else bool(answer) or missed or False
@@ -208,10 +208,6 @@ def _write_of(calls: Sequence[Call]) -> StoreOp | TouchOp | DeleteOp:
             return DeleteOp(wires)
     write.ttls = ttls if len(set(ttls)) > 1 else ()
     return write
-
-
-def _carried_out(operation: Operation) -> Script[None]:
-    yield operation
 
 
 def _missed(api: Api, script: Script[Any], always: bool = False) -> Script[Failed | None]:

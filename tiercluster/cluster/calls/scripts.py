@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from tiercluster.cluster.envelopes import NO_NOTES, Notes, seal
 from tiercluster.cluster.errors import (
-    CannotWrite,
+    NEVER_A_MISS,
     ProtocolError,
     SerializationError,
     TierclusterError,
@@ -69,7 +69,8 @@ class Api:
         self.swallowed = swallowed
         self.near = near
         self.holds = Holds() if holds is None else holds
-        self.tags = Tags(space)
+        self.unconfirmed = swallowed.unconfirmed
+        self.tags = Tags(space, self.unconfirmed)
 
     def soft(self, script: Script[T], fallback: T) -> Script[T]:
         """With ``on_error="miss"``, return ``fallback`` if the cluster fails. Mistakes of the
@@ -83,7 +84,7 @@ class Api:
 
     def swallows(self, error: TierclusterError) -> bool:
         """Whether a call returns its fallback instead of raising this."""
-        if not self.options.swallows or isinstance(error, ValueError | CannotWrite):
+        if not self.options.swallows or isinstance(error, NEVER_A_MISS):
             return False
         self.swallowed.note(error)
         return True
@@ -213,17 +214,31 @@ class Api:
     def _set_tagged(
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
     ) -> Script[bool]:
-        until = self.end_of_call()
-        notes = yield from self.tags.notes(tags, until)
+        until, wire = self.end_of_call(), self.space.wire(key)
+        try:
+            notes = yield from self.tags.notes(tags, until)
+        except TierclusterError as error:
+            self.unconfirmed.owe(error, (wire,))
+            raise
+        if notes is None:  # as at a node: a value that cannot be stored ends the old one
+            yield from by(until, self.delete(key, None))
         return notes is not None and (yield from by(until, self.put(key, value, ttl, notes)))
 
-    def put(self, key: Key, value: Any, ttl: TTL | Default, notes: Notes) -> Script[bool]:
+    def put(
+        self, key: Key, value: Any, ttl: TTL | Default, notes: Notes, *, is_fill: bool = False
+    ) -> Script[bool]:
+        """``is_fill``: it follows a miss, so no old value remains if it fails."""
         wire = self.space.wire(key)
         data, flags = self.values.encode(value, wire)
         if notes is not NO_NOTES:
             data, flags = seal(data, flags, notes)
         operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), self.ttl_of(ttl))
-        yield operation
+        try:  # `Unconfirmed.invalidating` without its generator
+            yield operation
+        except TierclusterError as error:
+            if not is_fill:
+                self.unconfirmed.owe(error, operation.keys)
+            raise
         return operation.versions[0] != 0
 
     def set_many(self, items: Mapping[Any, Any], ttl: TTL | Default) -> Script[list[Any]]:
@@ -231,7 +246,7 @@ class Api:
         wires = self.space.wires(keys)
         datas, flags = self.values.encode_many(items.values(), wires)
         operation = StoreOp(Mode.SET, wires, datas, flags, self.ttl_of(ttl))
-        yield operation
+        yield from self.unconfirmed.invalidating(operation)
         if all(operation.versions):
             return []
         return [key for key, version in zip(keys, operation.versions, strict=True) if not version]
@@ -263,17 +278,17 @@ class Api:
 
     def delete(self, key: Key, version: int | None) -> Script[bool]:
         operation = DeleteOp((self.space.wire(key),), _version(version))
-        yield operation
+        yield from self.unconfirmed.invalidating(operation)
         return operation.found[0]
 
     def delete_many(self, keys: Iterable[Key]) -> Script[int]:
         operation = DeleteOp(tuple(dict.fromkeys(self.space.wires(tuple(keys)))))
-        yield operation
+        yield from self.unconfirmed.invalidating(operation)
         return sum(operation.found)
 
     def touch(self, key: Key, ttl: TTL | Default) -> Script[bool]:
         operation = TouchOp((self.space.wire(key),), self.ttl_of(ttl))
-        yield operation
+        yield from self.unconfirmed.invalidating(operation)
         return operation.found[0]
 
     def incr(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Script[int]:
@@ -324,7 +339,7 @@ class Api:
 
     def keep(self, key: Key, value: Any, ttl: TTL | Default, notes: Notes) -> Script[bool]:
         """Cache a value that was made; True if it is cached."""
-        put = self.put(key, value, ttl, notes)
+        put = self.put(key, value, ttl, notes, is_fill=True)
         return (yield from self.spared(put, False, "the value was returned but not cached"))
 
     def spared(self, script: Script[T], fallback: T, came_to: str) -> Script[T]:

@@ -18,6 +18,7 @@ from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp
 from tiercluster.cluster.wire import Mode
 
 from .steps import Script
+from .unconfirmed import Unconfirmed
 
 ATTEMPTS = 4  # to read or create an entry's tokens while others invalidate them
 
@@ -25,7 +26,8 @@ ATTEMPTS = 4  # to read or create an entry's tokens while others invalidate them
 class Tags:
     """The tags of one namespace. ``until``: a deadline in monotonic seconds."""
 
-    def __init__(self, space: Space) -> None:
+    def __init__(self, space: Space, unconfirmed: Unconfirmed) -> None:
+        self._unconfirmed = unconfirmed
         self._prefix = space.tags().prefix
 
     def notes(self, tags: Iterable[Key], until: float) -> Script[Notes | None]:
@@ -61,7 +63,7 @@ class Tags:
         return {one: token for one, token in pairs if token is not None}
 
     def invalidate(self, tag: Key) -> Script[int]:
-        yield DeleteOp(self._wires(tag_ids((tag,))))
+        yield from self._unconfirmed.invalidating(DeleteOp(self._wires(tag_ids((tag,)))))
         return 1
 
     # --- reads ----------------------------------------------------------------------------------

@@ -52,7 +52,9 @@ class AsyncClient(AsyncValueCalls):
         return Loops(options.seeds, curve)
 
     async def aclose(self) -> None:
-        """Close all connections; calls that are still waiting raise Unavailable."""
+        """Close all connections; calls that are still waiting raise Unavailable.
+
+        Invalidations that are not confirmed yet (see `stats`) get 2 s more."""
         followers, self._followers = self._followers, ()
         for task in followers:
             task.cancel()
@@ -62,6 +64,7 @@ class AsyncClient(AsyncValueCalls):
             if self._near is not None:
                 self._near.close()
             self._connection.close()
+            await self._run(self._retrying.closed())
 
     async def close(self) -> None:
         """Same as `aclose`."""
@@ -139,7 +142,7 @@ class AsyncClient(AsyncValueCalls):
         """Return the counters of this client and of those made from it by `namespaced`."""
         sessions = self._connection.sessions()
         counts = sum((s.counts for s in sessions), self._connection.retired)
-        return make_stats(counts, self._swallowed.counts(), sessions, self._near)
+        return make_stats(counts, self._swallowed, sessions, self._near)
 
     async def on_event(self, callback: Callable[[Event], object]) -> None:
         """Call ``callback`` for each new change of the tier map, until this client is closed.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import nullcontext
 from typing import Any, TypeVar
 
 from tiercluster.cluster.calls import members
@@ -180,18 +181,23 @@ class AsyncValueCalls(Handle[Loops]):
     async def _carry_out(self, step: Operation | Pause | Make) -> Any:
         match step:
             case Operation():
-                connection = self._connection.current()
-                if self._near is None:
-                    await connection.call(step, self._options.timeout)
-                else:
-                    with self._near.around(step):
-                        await connection.call(step, self._options.timeout)
-                return None
+                connection, timeout = self._connection.current(), self._options.timeout
+                if self._near is None and not self._debts:
+                    return await connection.call(step, timeout)
+                with nullcontext() if self._near is None else self._near.around(step):
+                    if not self._debts:
+                        return await connection.call(step, timeout)
+                    return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
             case Pause(seconds):
                 await asyncio.sleep(seconds)
                 return None
             case Make(function):
                 return await awaited(function())
+
+    async def _send(self, step: Operation | Pause | Make) -> Any:
+        if isinstance(step, Operation):
+            return await self._connection.current().call(step, self._options.timeout)
+        return await self._carry_out(step)
 
 
 async def awaited(value: Any) -> Any:

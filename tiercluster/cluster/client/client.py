@@ -12,6 +12,7 @@ from tiercluster.cluster.calls.cached_functions import Caching
 from tiercluster.cluster.calls.freshness import Freshness
 from tiercluster.cluster.calls.function_keys import KeyMaker, Version
 from tiercluster.cluster.calls.locks import LockState
+from tiercluster.cluster.calls.on_error import Swallowed
 from tiercluster.cluster.calls.rate_limits import rate_limit
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.near_cache.near_cache import Near, NearFigures
@@ -44,7 +45,7 @@ class Client(ValueCalls):
     - ``serializer``: "cbor", "json", "pickle", "bytes", or an object with ``dumps`` and ``loads``
     - ``timeout``: seconds for one call, including all retries
     - ``on_error``: "raise", or "miss": when the cluster fails, reads return their default and
-      writes False
+      writes False; a delete or overwrite that failed is retried as a delete until it is confirmed
     - ``near_cache``: how many values to keep in this process; nodes report when they change
     - ``keys``: a directory created by ``tiercluster keygen``
 
@@ -59,7 +60,8 @@ class Client(ValueCalls):
     def close(self) -> None:
         """Close all connections; later calls raise.
 
-        Calls that are still running in other threads finish first."""
+        Calls that are still running in other threads finish first. Invalidations that are not
+        confirmed yet (see `stats`) get 2 s more."""
         if self._watcher is not None:
             self._watcher.stop()
         if self._owns_connection:
@@ -67,6 +69,7 @@ class Client(ValueCalls):
             if self._near is not None:
                 self._near.close()
             self._connection.close()
+            self._run(self._retrying.closed())
 
     def __enter__(self) -> Self:
         return self
@@ -172,20 +175,21 @@ class Client(ValueCalls):
         """Return the counters of this client and of those made from it by `namespaced`."""
         sessions = self._connection.sessions()
         counts = sum((s.counts for s in sessions), self._connection.retired)
-        return make_stats(counts, self._swallowed.counts(), sessions, self._near)
+        return make_stats(counts, self._swallowed, sessions, self._near)
 
 
 def make_stats(
-    counts: Counts, swallowed: dict[str, int], sessions: Sequence[Session], near: Near | None
+    counts: Counts, swallowed: Swallowed, sessions: Sequence[Session], near: Near | None
 ) -> Stats:
     """Combine the counts of the sessions with the figures of the near cache."""
     near_cache = near.figures() if near is not None else NearFigures()
+    errors = swallowed.counts()
     return Stats(
         calls=counts.calls,
         hits=counts.hits,
         misses=counts.misses,
-        errors=sum(swallowed.values()),
-        swallowed=swallowed,
+        errors=sum(errors.values()),
+        swallowed=errors,
         retries=counts.retries,
         rerouted=counts.rerouted,
         retries_denied=counts.retries_denied,
@@ -201,4 +205,5 @@ def make_stats(
         near_resets=near_cache.resets,
         near_audited=near_cache.audited,
         near_stale=near_cache.stale,
+        unconfirmed=len(swallowed.unconfirmed.debts),
     )

@@ -21,10 +21,13 @@ from tiercluster.cluster.options import (
 from tiercluster.cluster.serialization import TTL, Serializer
 from tiercluster.cluster.session.connection import CurveKeys
 from tiercluster.cluster.session.curve_keys import load_client_keys
+from tiercluster.cluster.session.event_loop import Loops
+from tiercluster.cluster.session.pool import Pool
 
 from .lock_keeper import LockKeeper
+from .retrying import Retrying
 
-C = TypeVar("C")
+C = TypeVar("C", bound=Pool | Loops)
 
 
 class Handle(StandsFor, Generic[C]):
@@ -53,8 +56,9 @@ class Handle(StandsFor, Generic[C]):
             Near(options.near_cache, options.seeds, curve, options.values) if near_cache else None
         )
         self._keeper = LockKeeper(options.seeds, curve)
-        self._setup(options, Swallowed(), options.namespace, near)
         self._connection = self._connect(options, curve)
+        self._retrying = Retrying(options, self._connection, near)
+        self._setup(options, Swallowed(self._retrying), options.namespace, near)
         self._owns_connection = True
 
     def _connect(self, options: Options, curve: CurveKeys | None) -> C:
@@ -65,6 +69,7 @@ class Handle(StandsFor, Generic[C]):
     ) -> None:
         self._options = options
         self._swallowed = swallowed
+        self._debts = swallowed.unconfirmed.debts  # every call looks whether it is empty
         self._near = near
         self._api = Api(options, Space(name), swallowed, near, self._keeper.holds)
         self._owns_connection = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import nullcontext
 from typing import Any, TypeVar
 
 from tiercluster.cluster.calls import members
@@ -195,7 +196,14 @@ class ValueCalls(Handle[Pool]):
     def _carry_out(self, step: Operation | Pause | Make) -> Any:
         if not isinstance(step, Operation):
             return time.sleep(step.seconds) if isinstance(step, Pause) else step.function()
-        if self._near is None:
+        if self._near is None and not self._debts:
             return call(self._connection, step, self._options.timeout)
-        with self._near.around(step):
+        with nullcontext() if self._near is None else self._near.around(step):
+            if not self._debts:
+                return call(self._connection, step, self._options.timeout)
+            return run(self._api.unconfirmed.guarded(step, self._options.timeout), self._send)
+
+    def _send(self, step: Operation | Pause | Make) -> Any:
+        if isinstance(step, Operation):
             return call(self._connection, step, self._options.timeout)
+        return self._carry_out(step)

@@ -167,11 +167,15 @@ class Near:
         elif isinstance(operation, DeletePrefixOp) or (
             isinstance(operation, ScanOp) and operation.to_delete
         ):
-            self._alone(lambda own: own.copies.wrote_all())
+            self.forget(None)
         elif operation.is_write:
             self._alone(lambda own: own.copies.wrote(operation.keys))
         elif isinstance(operation, GetOp) and operation.meta:
             self._alone(lambda own: _saw(own, operation))
+
+    def forget(self, keys: Sequence[bytes] | None) -> None:
+        """Drop the copies of these keys (None: of all), and keep none from reads under way."""
+        self._alone(lambda own: own.copies.wrote_all() if keys is None else own.copies.wrote(keys))
 
     # --- inspection -----------------------------------------------------------------------------
 

@@ -88,6 +88,10 @@ class GetOp(Operation):
         meta, node = self._metas.get(index, (0, None, 0)), self._nodes.get(index, "")
         return Fetched(data, self.flags[index], *meta, node)
 
+    def hide(self, index: int) -> None:
+        """Make a miss of what was found."""
+        self.datas[index], self.flags[index] = None, 0
+
     def hits_and_misses(self) -> tuple[int, int]:
         misses = 0 if all(self.datas) else self.datas.count(None)
         return len(self.datas) - misses, misses
@@ -342,6 +346,10 @@ class PeekOp(Operation):
         self.versions = [0] * len(keys)
         self.ttls: list[float | None] = [None] * len(keys)
         self.flags = bytearray(len(keys))
+
+    def hide(self, index: int) -> None:
+        """Make a miss of what was found."""
+        self.versions[index], self.ttls[index], self.flags[index] = 0, None, 0
 
     def ask(self, part: Part) -> tuple[Fields, bytes]:
         return Peek(picked(self.keys, part)), b""
