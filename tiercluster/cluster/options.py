@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
@@ -42,6 +42,7 @@ class Options:
     timeout: float
     swallows: bool  # on_error="miss"
     near_cache: int = 0  # entries
+    serializer: str | Serializer = field(default="cbor", repr=False)  # as it was given
 
 
 def make_options(
@@ -64,6 +65,7 @@ def make_options(
         timeout=check_timeout(timeout),
         swallows=on_error == "miss",
         near_cache=integer("near_cache", near_cache, 0, MAX_ENTRIES),
+        serializer=serializer,
     )
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from typing import Generic, Self, TypeVar
+from importlib import import_module
+from types import ModuleType
+from typing import Any, Generic, Self, TypeVar
 
 from tiercluster.cluster.calls.on_error import Swallowed
 from tiercluster.cluster.calls.scripts import Api
@@ -74,6 +76,23 @@ class Handle(StandsFor, Generic[C]):
         self._api = Api(options, Space(name), swallowed, near, self._keeper.holds)
         self._owns_connection = False
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A client is pickled as its settings, with the directory of its keys but no key. The copy
+        is a new client."""
+        options, keys = self._options, self._connection.keys
+        serializer = options.serializer
+        arguments = {
+            "nodes": options.seeds,
+            "namespace": self.namespace,
+            "default_ttl": options.default_ttl,
+            "serializer": _Module(serializer) if isinstance(serializer, ModuleType) else serializer,
+            "timeout": options.timeout,
+            "on_error": "miss" if options.swallows else "raise",
+            "near_cache": options.near_cache,
+            "keys": keys and os.path.abspath(keys.directory),
+        }
+        return _unpickled, (type(self), arguments)
+
     @classmethod
     def from_url(cls, url: str) -> Self:
         """Create a client from ``tier://h:p,h:p/namespace?timeout=0.2&on_error=miss``.
@@ -110,3 +129,16 @@ class Handle(StandsFor, Generic[C]):
         other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
         other._connection = self._connection
         return other
+
+
+class _Module:
+    """Stands in a pickle for a serializer that is a module, such as ``msgpack``."""
+
+    def __init__(self, module: ModuleType) -> None:
+        self.name = module.__name__
+
+
+def _unpickled(kind: type[Handle[C]], arguments: dict[str, Any]) -> Handle[C]:
+    if isinstance(serializer := arguments["serializer"], _Module):
+        return kind(**{**arguments, "serializer": import_module(serializer.name)})
+    return kind(**arguments)

@@ -1,0 +1,53 @@
+"""A client is pickled as its settings, and without secrets."""
+
+from __future__ import annotations
+
+import marshal
+import pickle
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.integration.fake_cluster import FakeCluster
+from tiercluster import AsyncClient, Client
+from tiercluster.cluster.session.curve_keys import make_keys
+from tiercluster.contrib.settings import client_arguments
+
+from .client_world import Coherent
+
+
+def copied(client: Any) -> Any:
+    return pickle.loads(pickle.dumps(client))  # noqa: S301
+
+
+@pytest.mark.parametrize("serializer", ["json", marshal])
+def test_the_copy_of_a_used_client_works_by_itself(single: FakeCluster, serializer: Any) -> None:
+    Coherent(single)
+    with Client(single.address, timeout=60, near_cache=5, serializer=serializer) as client:
+        shop = client.namespaced("shop")
+        shop.set("k", [1])
+        shop.get("k")
+        copy = copied(shop)
+    with copy:
+        assert (copy.namespace, copy.get("k")) == ("shop", [1])
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_a_pickle_has_all_settings_and_no_key(kind: Any, tmp_path: Path) -> None:
+    for name in ("cluster", "client"):
+        make_keys(tmp_path, name)
+    settings = {"default_ttl": 5, "timeout": 2, "on_error": "miss", "near_cache": 3}
+    client = kind("a:1,b:2", namespace="shop", serializer="json", keys=tmp_path, **settings)
+    copy = copied(client)
+    assert type(copy) is kind
+    assert replace(copy._options, values=None) == replace(client._options, values=None)
+    assert copy._connection.keys == client._connection.keys
+    assert client._connection.keys.secret not in pickle.dumps(client)
+
+
+def test_a_client_that_signs_is_not_pickled() -> None:
+    client = Client(**client_arguments({"hmac_key": "a secret of the application"}, "shop"))
+    with pytest.raises(TypeError, match="secret"):
+        pickle.dumps(client)
