@@ -16,6 +16,7 @@ from tests.integration.both_clients import Blocking
 from tests.integration.fake_cluster import FakeCluster, FakeNode
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.client import retrying
+from tiercluster.cluster.client.async_client import twin_of
 from tiercluster.cluster.wire import Kind, Refusal, Status
 
 from .client_world import Coherent, once
@@ -109,12 +110,20 @@ def test_an_owner_that_fails_does_not_hold_up_the_others(fake: FakeCluster) -> N
         wait_until(lambda: client.stats().unconfirmed == 1, "only that of n1 is left")
 
 
-def test_a_delete_reaches_the_next_owner_when_the_only_seed_is_gone(fake: FakeCluster) -> None:
-    with Client(fake["n1"].address, timeout=0.3, on_error="miss") as client:
+@pytest.mark.parametrize("is_twin", [False, True])
+def test_a_delete_reaches_the_next_owner_when_the_only_seed_is_gone(
+    fake: FakeCluster, is_twin: bool
+) -> None:
+    first = Client(fake["n1"].address, timeout=0.3, on_error="miss")
+    with (
+        first,
+        closing(asyncio.new_event_loop()) as loop,
+        closing(Blocking(loop, twin_of(first) if is_twin else first)) as client,
+    ):
         wait_until(lambda: client.set_many(dict.fromkeys("abcdef", 1)) == [], "it knows the map")
         fake["n1"].stop()
         client.delete(fake.key_of("n1"))
-        assert client.stats().unconfirmed == 1
+        assert first.stats().unconfirmed == 1
         fake.down("n1")
         wait_until(lambda: client.stats().unconfirmed == 0, "it is confirmed")
 

@@ -38,17 +38,22 @@ class Retrying(Unconfirmed):
         super().__init__(near, remembers=options.swallows)
         self._seeds, self._keys = options.seeds, connection.keys
         self._router = connection.router
-        self._connection = weakref.ref(connection)  # the client has ended when it is collected
-        weakref.finalize(connection, self.leave).atexit = False
+        self._followed = [weakref.ref(connection)]
+        weakref.finalize(connection, self.leave).atexit = False  # the client was dropped
         self._timeout = max(options.timeout, LEAST_TIMEOUT_S)
         self._thread = OnDemand("tiercluster-deletes")
         self._ends_at = math.inf
         self._has_warned = False
 
+    def follow(self, connection: Pool | Loops) -> None:
+        """Learn the members from this connection, too: the seeds may be gone when we need one."""
+        self._followed.append(weakref.ref(connection))
+
     def retry_soon(self) -> None:
         _owing.add(self)
-        if (connection := self._connection()) is not None:
-            self._router = connection.router or self._router
+        connections = filter(None, [followed() for followed in self._followed])
+        routers = filter(None, [connection.router for connection in connections])
+        self._router = max(routers, key=lambda router: router.version, default=self._router)
         with suppress(RuntimeError):  # no thread can be started; the next call tries again
             self._thread.start(self._is_due, self._retry)
 

@@ -127,7 +127,7 @@ class Handle(StandsFor, Generic[C]):
         other = object.__new__(type(self))
         other._keeper = self._keeper
         other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
-        other._connection = self._connection
+        other._connection, other._retrying = self._connection, self._retrying
         return other
 
 
