@@ -185,6 +185,8 @@ class TierclusterBackend(Backend):
                 keys.clear()
         if keys:
             await self.delete_many(*keys)
+        # The keys were listed for the callbacks. Near caches and replicas may have evicted ones.
+        await _translated(self._client._read(KeyGlob(pattern).deleted(self._client._api), 0))
 
     async def clear(self) -> None:
         await _translated(self._client.clear())

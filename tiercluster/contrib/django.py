@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from functools import lru_cache
-from itertools import islice
 from math import inf
 from typing import Any
 
@@ -25,7 +24,6 @@ from .scripts import add, get_or_add, move, run, run_async
 from .settings import client_arguments, without
 
 MAX_CLIENTS = 64  # different settings, of which most projects have one or two
-BATCH = 1000  # keys deleted at once
 LOCK_S = 30.0
 NO_EFFECT = ("MAX_ENTRIES", "CULL_FREQUENCY")  # a cluster is limited in bytes
 
@@ -287,26 +285,12 @@ class TierclusterCache(BaseCache):
 
     def delete_pattern(self, pattern: str, version: int | None = None) -> int:
         """Delete the keys that match a glob pattern; return how many there were."""
-        start, glob = self._start(version), KeyGlob(pattern)
-        if glob.is_prefix:
-            return self.client.delete_prefix(start + glob.prefix)
-        found, deleted = self.iter_keys(pattern, version), 0
-        while names := [start + key for key in islice(found, BATCH)]:
-            deleted += self.client.delete_many(names)
-        return deleted
+        script = KeyGlob(pattern).deleted(self.client._api, self._start(version))
+        return self.client._read(script, 0)
 
     async def adelete_pattern(self, pattern: str, version: int | None = None) -> int:
-        start, glob = self._start(version), KeyGlob(pattern)
-        if glob.is_prefix:
-            return await self.aclient.delete_prefix(start + glob.prefix)
-        names: list[str] = []
-        deleted = 0
-        async for key in self.aiter_keys(pattern, version):
-            names.append(start + key)
-            if len(names) == BATCH:
-                deleted += await self.aclient.delete_many(names)
-                names.clear()
-        return deleted + await self.aclient.delete_many(names)
+        script = KeyGlob(pattern).deleted(self.aclient._api, self._start(version))
+        return await self.aclient._read(script, 0)
 
     def _start(self, version: int | None) -> str:
         """The prefix that the key function adds to each key."""

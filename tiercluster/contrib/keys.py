@@ -6,6 +6,9 @@ import re
 from fnmatch import translate
 from hashlib import sha256
 
+from tiercluster.cluster.calls.members import delete_matching, delete_prefix
+from tiercluster.cluster.calls.scripts import Api
+from tiercluster.cluster.calls.steps import Script
 from tiercluster.cluster.keys import decode_text, encode_text
 
 MAX_KEY_BYTES = 1024
@@ -35,7 +38,15 @@ class KeyGlob:
         wild = _WILD.search(pattern)
         self.prefix = pattern[: wild.start()] if wild else pattern
         self.is_prefix = pattern == f"{self.prefix}*"
-        self._matches = re.compile(translate(pattern)).match
+        self._expression = translate(pattern)
+        self._matches = re.compile(self._expression).match
 
     def matches(self, key: str) -> bool:
         return self._matches(key) is not None
+
+    def deleted(self, api: Api, start: str = "") -> Script[int]:
+        """Delete the keys that match after ``start``, and their near copies; return how many."""
+        if self.is_prefix:
+            return delete_prefix(api, start + self.prefix)
+        whole = re.compile(re.escape(start) + self._expression)
+        return delete_matching(api, start + self.prefix, whole)

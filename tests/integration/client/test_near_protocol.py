@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
 from tests.harness.cluster import wait_until
 from tests.harness.process import PATIENCE_S
+from tests.integration.both_clients import Blocking
 from tests.integration.fake_cluster import FakeCluster
 from tiercluster import Client
 from tiercluster.cluster.near_cache.feed import RENEW_S
@@ -142,3 +146,30 @@ def test_a_copy_that_outlived_a_write_is_found_out(single: FakeCluster, near: Cl
             return near.stats().near_stale > 0
 
         wait_until(is_found, "it is found")
+
+
+@pytest.mark.parametrize("how", ["client", "Django", "cashews"])
+def test_a_pattern_ends_the_copy_of_a_key_that_no_scan_finds(single: FakeCluster, how: str) -> None:
+    Coherent(single)
+    options = {"near_cache": 10, "timeout": PATIENCE_S, "namespace": "shop"}
+    if how == "Django":
+        django = pytest.importorskip("tiercluster.contrib.django")
+        cache = django.TierclusterCache(single.address, {"OPTIONS": options})
+        client, key, delete = cache.client, cache.make_key("key"), cache.delete_pattern
+    elif how == "cashews":
+        cashews = pytest.importorskip("tiercluster.contrib.cashews")
+        backend = cashews.TierclusterBackend(f"tier://{single.address}", **options)
+        client, key, delete = backend._client, "key", backend.delete_match
+    else:
+        client = Client(single.address, **options)
+        key, delete = "key", client.delete_pattern
+    with closing(asyncio.new_event_loop()) as loop:
+        calls = Blocking(loop, SimpleNamespace(delete=delete))
+        used = Blocking(loop, client)
+        used.set(key, 1)
+        wait_until(lambda: used.get(key) and used.stats().near_hits > 0, "it is near")
+        single["n1"].do(single["n1"].entries.clear)  # evicted
+        calls.delete("k?y")
+        assert used.get(key) is None
+        client._near.close()
+        client._connection.close()
