@@ -81,7 +81,9 @@ def test_a_new_loop_finds_the_cluster_when_its_seed_is_gone(fake: FakeCluster) -
     asyncio.run(client.aclose())
 
 
-def test_a_node_that_refused_a_call_is_still_asked_for_the_map(single: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_refused_a_call_is_still_asked_for_the_map(
+    single: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     single["n1"].script(Kind.DELETE, lambda _: (Status.READ_ONLY, Refusal("no quorum"), b""))
     monkeypatch.setattr(connections, "RENEW_S", 3600.0)
     with Client(single.address, timeout=60) as client:

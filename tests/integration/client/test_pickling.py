@@ -19,7 +19,7 @@ from .client_world import Coherent
 
 
 def copied(client: Any) -> Any:
-    return pickle.loads(pickle.dumps(client))  # noqa: S301
+    return pickle.loads(pickle.dumps(client))
 
 
 @pytest.mark.parametrize("serializer", ["json", marshal])

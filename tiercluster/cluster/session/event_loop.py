@@ -54,7 +54,9 @@ class _Call:
 class LoopSession:
     """A session within one running event loop."""
 
-    def __init__(self, seeds: tuple[str, ...], keys: CurveKeys | None, router: Router | None) -> None:
+    def __init__(
+        self, seeds: tuple[str, ...], keys: CurveKeys | None, router: Router | None
+    ) -> None:
         self.loop = asyncio.get_running_loop()
         self.pid = os.getpid()
         self._context = new_context()
