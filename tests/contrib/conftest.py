@@ -20,11 +20,12 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @pytest.fixture(autouse=True)
 def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Most frameworks never close a cache. Its sockets would be collected in some later test, with
-    a warning."""
-    made = []
+    a warning, and its threads would go on."""
+    made, clients = [], []
     for kind in (Client, AsyncClient):
 
         def connect(*arguments: Any, real: Any = kind._connect) -> Any:
+            clients.append(arguments[0])
             made.append(real(*arguments))
             return made[-1]
 
@@ -32,3 +33,7 @@ def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
     for connection in made:
         connection.close()
+    for client in clients:
+        client._debts.clear()
+        if client._near is not None:
+            client._near.close()
