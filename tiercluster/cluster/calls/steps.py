@@ -10,7 +10,6 @@ helper could not contain those, and would add a call to each step of every reque
 from __future__ import annotations
 
 import inspect
-from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Generator
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -97,7 +96,7 @@ async def run_async(script: Generator[S, Any, T], carry_out: Callable[[S], Await
             try:
                 answer = await carry_out(step)
             except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
-                cancelled = error if isinstance(error, CancelledError) else cancelled
+                cancelled = cancelled if isinstance(error, Exception) else error
                 step = script.throw(error)
             else:
                 step = script.send(answer)

@@ -9,14 +9,16 @@ import time
 import weakref
 from contextlib import closing, suppress
 from functools import partial
+from typing import Protocol
 
 from tiercluster.cluster.calls.steps import Pause, Script, Step, run
 from tiercluster.cluster.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.errors import TierclusterError, Unavailable
 from tiercluster.cluster.near_cache.near_cache import Near
 from tiercluster.cluster.options import Options
+from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.blocking import call
-from tiercluster.cluster.session.event_loop import Loops
+from tiercluster.cluster.session.connection import CurveKeys
 from tiercluster.cluster.session.on_demand import OnDemand
 from tiercluster.cluster.session.operation import Operation
 from tiercluster.cluster.session.pool import Pool
@@ -30,11 +32,20 @@ _log = logging.getLogger("tiercluster")
 _owing: weakref.WeakSet[Retrying] = weakref.WeakSet()
 
 
+class Connection(Protocol):
+    """What a client calls the cluster with."""
+
+    keys: CurveKeys | None
+
+    @property
+    def router(self) -> Router | None: ...
+
+
 class Retrying(Unconfirmed):
     """The thread has connections of its own, and both exist only while something is owed. So it
     works for a client that makes no more calls, and for one whose event loop stands still."""
 
-    def __init__(self, options: Options, connection: Pool | Loops, near: Near | None) -> None:
+    def __init__(self, options: Options, connection: Connection, near: Near | None) -> None:
         super().__init__(near, remembers=options.swallows)
         self._seeds, self._keys = options.seeds, connection.keys
         self._router = connection.router
@@ -45,7 +56,7 @@ class Retrying(Unconfirmed):
         self._ends_at = math.inf
         self._has_warned = False
 
-    def follow(self, connection: Pool | Loops) -> None:
+    def follow(self, connection: Connection) -> None:
         """Learn the members from this connection, too: the seeds may be gone when we need one."""
         self._followed.append(weakref.ref(connection))
 

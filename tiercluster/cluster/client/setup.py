@@ -23,13 +23,11 @@ from tiercluster.cluster.options import (
 from tiercluster.cluster.serialization import TTL, Serializer
 from tiercluster.cluster.session.connection import CurveKeys
 from tiercluster.cluster.session.curve_keys import load_client_keys
-from tiercluster.cluster.session.event_loop import Loops
-from tiercluster.cluster.session.pool import Pool
 
 from .lock_keeper import LockKeeper
-from .retrying import Retrying
+from .retrying import Connection, Retrying
 
-C = TypeVar("C", bound=Pool | Loops)
+C = TypeVar("C", bound=Connection)
 
 
 class Handle(StandsFor, Generic[C]):
