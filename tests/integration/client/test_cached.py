@@ -96,17 +96,17 @@ def test_a_cached_method_is_pickled_by_name_with_its_object() -> None:
 def test_a_clear_that_fails_is_no_miss() -> None:
     with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
         Shop.price.clear()
+    NOWHERE._debts.clear()  # else it is retried for as long as the tests run
 
 
 SCRIPT = """
-import copyreg, multiprocessing, os, subprocess, sys
+import multiprocessing, os, subprocess, sys
 from dataclasses import dataclass
 import cloudpickle
 from tiercluster import Client
 
 ADDRESS, NAMESPACE = sys.argv[1:]
 cache = Client(ADDRESS, namespace=NAMESPACE, timeout=30)
-copyreg.pickle(Client, lambda _: (Client.from_url, (f"tier://{ADDRESS}/{NAMESPACE}?timeout=30",)))
 
 @dataclass
 class Query:
