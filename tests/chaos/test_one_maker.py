@@ -166,3 +166,20 @@ def test_a_holder_keeps_its_lock_through_the_crash_of_the_only_node(tmp_path: Pa
         assert not second.lock("held", ttl=2).acquire(blocking=False)
         lock.release()
         assert second.lock("held", ttl=2).acquire(blocking=False)
+
+
+@pytest.mark.slow
+def test_a_holder_keeps_its_locks_through_the_crash_of_its_only_seed(tmp_path: Path) -> None:
+    names = [f"held{number}" for number in range(20)]
+    with (
+        ClusterUnderTest(tmp_path) as cluster,
+        cluster.client("n1") as first,
+        cluster.client() as second,
+    ):
+        cluster.settled()
+        locks = [first.lock(name, ttl=600) for name in names]
+        assert all(lock.acquire() for lock in locks)
+        cluster.kill("n1")
+        free = [second.lock(f"free{name}") for name in names]
+        wait_until(lambda: not any(lock.locked() for lock in free), "locks are granted again")
+        assert all(second.lock(name).locked() for name in names)

@@ -184,7 +184,7 @@ def twin_of(client: Client) -> AsyncClient:
     twin = object.__new__(AsyncClient)
     vars(twin).update(vars(client))
     twin._connection = twin._connect(client._options, client._connection.keys)
-    twin._retrying.follow(twin._connection)
+    twin._background.follow(twin._connection)
     return twin
 
 

@@ -7,21 +7,20 @@ import logging
 import math
 import time
 import weakref
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
-from typing import Protocol
 
 from tiercluster.cluster.calls.steps import Pause, Script, Step, run
 from tiercluster.cluster.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.errors import TierclusterError, Unavailable
 from tiercluster.cluster.near_cache.near_cache import Near
 from tiercluster.cluster.options import Options
-from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.blocking import call
-from tiercluster.cluster.session.connection import CurveKeys
 from tiercluster.cluster.session.on_demand import OnDemand
 from tiercluster.cluster.session.operation import Operation
 from tiercluster.cluster.session.pool import Pool
+
+from .background import Background
 
 AGAIN_S = 0.2  # between two rounds
 LEAST_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
@@ -32,39 +31,21 @@ _log = logging.getLogger("tiercluster")
 _owing: weakref.WeakSet[Retrying] = weakref.WeakSet()
 
 
-class Connection(Protocol):
-    """What a client calls the cluster with."""
-
-    keys: CurveKeys | None
-
-    @property
-    def router(self) -> Router | None: ...
-
-
 class Retrying(Unconfirmed):
     """The thread has connections of its own, and both exist only while something is owed. So it
     works for a client that makes no more calls, and for one whose event loop stands still."""
 
-    def __init__(self, options: Options, connection: Connection, near: Near | None) -> None:
+    def __init__(self, options: Options, background: Background, near: Near | None) -> None:
         super().__init__(near, remembers=options.swallows)
-        self._seeds, self._keys = options.seeds, connection.keys
-        self._router = connection.router
-        self._followed = [weakref.ref(connection)]
-        weakref.finalize(connection, self.leave).atexit = False  # the client was dropped
+        self._background = background
         self._timeout = max(options.timeout, LEAST_TIMEOUT_S)
         self._thread = OnDemand("tiercluster-deletes")
         self._ends_at = math.inf
         self._has_warned = False
 
-    def follow(self, connection: Connection) -> None:
-        """Learn the members from this connection, too: the seeds may be gone when we need one."""
-        self._followed.append(weakref.ref(connection))
-
     def retry_soon(self) -> None:
         _owing.add(self)
-        connections = filter(None, [followed() for followed in self._followed])
-        routers = filter(None, [connection.router for connection in connections])
-        self._router = max(routers, key=lambda router: router.version, default=self._router)
+        self._background.learn()
         with suppress(RuntimeError):  # no thread can be started; the next call tries again
             self._thread.start(self._is_due, self._retry)
 
@@ -74,11 +55,9 @@ class Retrying(Unconfirmed):
     def _retry(self) -> None:
         while self._is_due():
             # When no member answers we begin anew, so that no state of a connection can last.
-            pool = Pool(self._seeds, self._keys, self._router)
-            with closing(pool), suppress(TierclusterError):
+            with self._background.pool() as pool, suppress(TierclusterError):
                 while self._is_due():
                     run(self.retried(self._timeout), partial(self._carry_out, pool))
-                    self._router = pool.router
                     self._rest()
             self._rest()
         self._warn_if_lost()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Iterable
 from importlib import import_module
 from types import ModuleType
@@ -24,8 +25,9 @@ from tiercluster.cluster.serialization import TTL, Serializer
 from tiercluster.cluster.session.connection import CurveKeys
 from tiercluster.cluster.session.curve_keys import load_client_keys
 
+from .background import Background, Connection
 from .lock_keeper import LockKeeper
-from .retrying import Connection, Retrying
+from .retrying import Retrying
 
 C = TypeVar("C", bound=Connection)
 
@@ -55,9 +57,11 @@ class Handle(StandsFor, Generic[C]):
         near = (
             Near(options.near_cache, options.seeds, curve, options.values) if near_cache else None
         )
-        self._keeper = LockKeeper(options.seeds, curve)
         self._connection = self._connect(options, curve)
-        self._retrying = Retrying(options, self._connection, near)
+        self._background = Background(options.seeds, self._connection)
+        self._keeper = LockKeeper(self._background)
+        self._retrying = Retrying(options, self._background, near)
+        weakref.finalize(self._connection, self._retrying.leave).atexit = False  # never closed
         self._setup(options, Swallowed(self._retrying), options.namespace, near)
         self._owns_connection = True
 
@@ -123,7 +127,7 @@ class Handle(StandsFor, Generic[C]):
 
         Closing the new client leaves the connections open; closing this one closes them."""
         other = object.__new__(type(self))
-        other._keeper = self._keeper
+        other._background, other._keeper = self._background, self._keeper
         other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
         other._connection, other._retrying = self._connection, self._retrying
         return other
