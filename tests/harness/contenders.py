@@ -1,0 +1,274 @@
+"""A process whose threads and tasks take locks, call cached functions and invalidate.
+
+    python -m tests.harness.contenders ADDRESSES DIRECTORY NUMBER [FLAW]
+
+It works until its stdin is closed, and then prints what each did and saw: a `History`. Times are
+those of the host's monotonic clock, so the histories of several processes can be judged together.
+Each job is written once: a thread runs it with a `Client`, a task with an `AsyncClient`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+import json
+import sys
+import threading
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from random import Random
+from time import monotonic, sleep
+from typing import Any, NamedTuple
+
+from tiercluster import AsyncClient, Client
+from tiercluster.errors import TierclusterError
+
+LOCKS, ITEMS, SESSIONS = 24, 2, 12
+TTLS_S = (0.2, 1.0, 8.0, 30.0)
+LONG_HOLD_S = 6.0
+TIMEOUT_S = 0.4  # shorter than a freeze, so that calls fail
+FLAWS = ("private locks", "shared results", "no invalidation", "no delete")
+SHAPES = ((1, 2), [1, 2], {"a": 1, "b": 2}, {"b": 2, "a": 1}, 1, 1.0, True)
+
+
+class Hold(NamedTuple):
+    """A time in which the holder of a lock may rely on it."""
+
+    lock: str
+    since: float
+    until: float
+    fence: int
+
+
+class Change(NamedTuple):
+    """The source of an item has this version, and its invalidation was confirmed ``at``."""
+
+    item: str
+    version: int
+    at: float
+
+
+class Result(NamedTuple):
+    """A call of a cached function, begun ``at``; the call that it got the result of."""
+
+    item: str
+    version: int
+    at: float
+    call: str
+    result_of: str
+
+
+class Reading(NamedTuple):
+    """A read of a key that only the reader changes; values below ``least`` were invalidated."""
+
+    key: str
+    value: int
+    least: int
+
+
+@dataclass(slots=True)
+class History:
+    holds: list[Hold] = field(default_factory=list)
+    changes: list[Change] = field(default_factory=list)
+    results: list[Result] = field(default_factory=list)
+    readings: list[Reading] = field(default_factory=list)
+    least: dict[str, int] = field(default_factory=dict)  # by key, at the end
+
+    def add(self, printed: str) -> None:
+        other = json.loads(printed)
+        self.holds += map(Hold._make, other["holds"])
+        self.changes += map(Change._make, other["changes"])
+        self.results += map(Result._make, other["results"])
+        self.readings += map(Reading._make, other["readings"])
+        self.least |= other["least"]
+
+
+# --- the checkers -------------------------------------------------------------------------------
+
+
+def second_holders(history: History) -> list[tuple[Hold, Hold]]:
+    """Neighbours in time that overlap, or whose fences do not grow."""
+    holds = sorted(hold for hold in history.holds if hold.since < hold.until)
+    return [
+        (one, other)
+        for one, other in itertools.pairwise(holds)
+        if one.lock == other.lock and (other.since < one.until or other.fence <= one.fence)
+    ]
+
+
+def foreign_results(history: History) -> list[Result]:
+    return [result for result in history.results if result.call != result.result_of]
+
+
+def invalidated_results(history: History) -> list[Result]:
+    by_item = defaultdict[str, list[Change]](list)
+    for change in history.changes:
+        by_item[change.item].append(change)
+    return [
+        result
+        for result in history.results
+        if any(one.at < result.at and one.version > result.version for one in by_item[result.item])
+    ]
+
+
+def undone_deletes(history: History) -> list[Reading]:
+    return [reading for reading in history.readings if reading.value < reading.least]
+
+
+CHECKERS = (second_holders, foreign_results, invalidated_results, undone_deletes)  # one to a flaw
+
+
+# --- the jobs -----------------------------------------------------------------------------------
+
+
+async def _done(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
+
+
+def _version_of(source: str) -> int:
+    return Path(source).stat().st_size
+
+
+def _function(rate: int, is_async: bool) -> Callable[..., Any]:
+    """A closure, which takes a while after it has read its source."""
+
+    def compute(source: str, shape: object) -> tuple[int, str]:
+        version = _version_of(source)
+        sleep(0.02)
+        return version, repr((rate, shape))
+
+    async def compute_async(source: str, shape: object) -> tuple[int, str]:
+        version = _version_of(source)
+        await asyncio.sleep(0.02)
+        return version, repr((rate, shape))
+
+    return compute_async if is_async else compute
+
+
+class Contender:
+    """``strict`` raises errors; ``soft`` is the same kind of client with ``on_error="miss"``."""
+
+    def __init__(self, name: str, strict: Any, soft: Any, directory: Path, flaw: str) -> None:
+        self._name, self._strict, self._soft, self._flaw = name, strict, soft, flaw
+        self._directory, self._random = directory, Random(name)
+        self.history = History()
+        key = "{source}" if flaw == "shared results" else None
+        is_async = isinstance(strict, AsyncClient)
+        self._functions = {
+            rate: strict.cached(ttl=None, key=key)(_function(rate, is_async)) for rate in (1, 2)
+        }
+        self._values = itertools.count(1)
+
+    async def work(self, over: threading.Event) -> None:
+        jobs = [self._hold, self._call, self._change, self._log_out]
+        while not over.is_set():
+            with suppress(TierclusterError):
+                await self._random.choices(jobs, (2, 8, 2, 4))[0]()
+            await asyncio.sleep(0.005)
+
+    async def keep(self, over: threading.Event) -> None:
+        """Hold locks for so long that their nodes are drained or killed meanwhile."""
+        while not over.is_set():
+            with suppress(TierclusterError):
+                await self._hold(is_long=True)
+            await asyncio.sleep(0.05)
+
+    async def _hold(self, is_long: bool = False) -> None:
+        name, ttl_s = f"lock{self._random.randrange(LOCKS)}", self._random.choice(TTLS_S)
+        lock = self._strict.lock(name + self._name * (self._flaw == "private locks"), ttl_s)
+        until = monotonic() + ttl_s
+        if not await _done(lock.acquire(blocking=False)):
+            return
+        since, fence = monotonic(), lock.fence
+        try:
+            for _ in range(self._random.choice((1, 1, 1, 2, 12))):
+                await asyncio.sleep(0.1 * self._random.random())
+                ttl_s = self._random.choice(TTLS_S[-2:] if is_long else TTLS_S)
+                asked_until = monotonic() + ttl_s
+                until = min(until, asked_until)  # if its outcome is unknown
+                if not await _done(lock.extend(ttl_s)):
+                    break  # what was promised before holds all the same
+                until = asked_until
+            await asyncio.sleep(is_long * LONG_HOLD_S * self._random.random())
+        finally:
+            self.history.holds.append(Hold(name, since, min(until, monotonic()), fence))
+            await _done(lock.release())
+
+    def _pick(self) -> tuple[str, int, object, str]:
+        """A call, and the name of its result among those of this kind of client."""
+        number = self._random.randrange(ITEMS)
+        rate, shape = self._random.choice((1, 2)), self._random.choice(SHAPES)
+        item = repr((number, rate, shape, type(self._strict).__name__))
+        return str(self._directory / f"source{number}"), rate, shape, item
+
+    async def _call(self) -> None:
+        (source, rate, shape, item), began = self._pick(), monotonic()
+        version, result_of = await _done(self._functions[rate](source, shape))
+        self.history.results.append(Result(item, version, began, repr((rate, shape)), result_of))
+
+    async def _change(self) -> None:
+        source, rate, shape, item = self._pick()
+        with Path(source).open("ab", buffering=0) as file:
+            file.write(b".")
+            version = file.tell()
+        if self._flaw != "no invalidation":
+            await _done(self._functions[rate].invalidate(source, shape))
+        self.history.changes.append(Change(item, version, monotonic()))
+
+    async def _log_out(self) -> None:
+        """Read a session, and then end or replace it. Whether that succeeds is not looked at."""
+        client, least = self._soft, self.history.least
+        key, value = f"{self._name}:{self._random.randrange(SESSIONS)}", next(self._values)
+        if (found := await _done(client.get(key))) is not None:
+            self.history.readings.append(Reading(key, found, least[key]))
+        least[key] = value
+        match self._random.choice(("set", "set", "delete", "tag")):
+            case "set":
+                await _done(client.set(key, value, tags=[key]))
+            case "delete" if self._flaw != "no delete":
+                await _done(client.delete(key))
+            case "tag":
+                await _done(client.invalidate_tag(key))
+
+
+async def _contend(addresses: str, directory: Path, number: str, flaw: str) -> list[Contender]:
+    over = threading.Event()
+    options: dict[str, Any] = {"timeout": TIMEOUT_S, "near_cache": 100 * (int(number) % 2)}
+    with (
+        Client(addresses, **options) as strict,
+        Client(addresses, on_error="miss", **options) as soft,
+    ):
+        async with (
+            AsyncClient(addresses, **options) as async_strict,
+            AsyncClient(addresses, on_error="miss", **options) as async_soft,
+        ):
+            threads = [Contender(f"p{number}t{n}", strict, soft, directory, flaw) for n in range(2)]
+            tasks = [
+                Contender(f"p{number}a{n}", async_strict, async_soft, directory, flaw)
+                for n in range(4)
+            ]
+
+            def end() -> None:
+                sys.stdin.read()
+                over.set()
+
+            await asyncio.gather(
+                asyncio.to_thread(end),
+                *(asyncio.to_thread(asyncio.run, one.work(over)) for one in threads),
+                *(one.work(over) for one in tasks),
+                *(one.keep(over) for one in tasks),
+            )
+    return threads + tasks
+
+
+def main(addresses: str, directory: str, number: str, flaw: str = "") -> None:
+    for contender in asyncio.run(_contend(addresses, Path(directory), number, flaw)):
+        print(json.dumps(asdict(contender.history)))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
