@@ -141,7 +141,7 @@ class Terminal:
 class _SimAdmin(Admin):
     def __init__(self, client: SimClient, terminal: Terminal) -> None:
         self._timeout, self._terminal = admin_connection.CALL_S, terminal
-        pool: Any = SimpleNamespace(take=lambda: client.session, give=lambda session: None)
+        pool: Any = SimpleNamespace(open=lambda: client.session, give=lambda session: None)
         self._pool = pool
 
     def propose(self, command: Command) -> Decided:

@@ -108,9 +108,16 @@ def replicates(draw: st.DrawFn) -> tuple[Replicate, bytes]:
 
 
 @st.composite
+def touches(draw: st.DrawFn) -> tuple[wire.Touch, bytes]:
+    plain = draw(messages(wire.Touch))
+    ttls = st.tuples(*[field_values("t?")] * len(plain.keys))
+    return replace(plain, ttls=draw(st.just(()) | ttls)), b""
+
+
+@st.composite
 def requests(draw: st.DrawFn) -> Request:
     kind = draw(st.sampled_from(list(KINDS)))
-    whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates()}
+    whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates(), Kind.TOUCH: touches()}
     others = st.tuples(messages(KINDS[kind].request), st.binary(max_size=9))
     fields, body = draw(whole.get(kind, others))
     prior = draw(st.just(0) | COUNTS)

@@ -23,11 +23,13 @@ JUMPS = (1e9, 1e9 + 3600, 0.0, 4e9, -5.0, 1e9 - 86_400)
 PACKAGE = Path(tiercluster.__file__).parent
 # The uses of the wall clock: evidence in commands and events, the expiry of cold rows that outlive
 # the process, the numbers of Raft sessions (which grow even if it was set back, see
-# raft/test_links), times shown to people, and the windows of the limits library.
+# raft/test_links), times shown to people, the windows of the limits library, and when a tag of
+# cashews may forget a key that has expired (decision 0032).
 WALL_CLOCK = {
     "node/workers/control.py", "node/workers/page.py", "node/workers/shard.py",
     "tiermap/raft/learner.py", "tiermap/raft/replica.py",
     "cli/demo/show.py", "cli/tier.py", "cli/doctor.py", "cli/proposals.py", "contrib/limits.py",
+    "contrib/cashews.py",
 }  # fmt: skip
 
 
