@@ -100,6 +100,8 @@ class _Description:
             return self._function(value, levels)
         if kind is CodeType:
             return ["code", _read(value).fingerprint]
+        if value.__class__ is not kind:  # ``current_user`` holds the same for all users
+            raise TypeError(f"a {kind.__qualname__} only stands in for another object")
         if isinstance(value, type):
             return ["class", *_class(value)]
         return ["object", _class(kind), *self._each(_state(value), levels)]
@@ -122,6 +124,7 @@ class _Description:
         # Not ``__module__``: `functools.wraps` puts that of another function there.
         home = function.__globals__.get("__name__")
         where = self._script(function, levels) if home is None or home in SCRIPTS else home
+        held.append((own_attributes(function, function.__code__.co_qualname),))
         return ["function", where, code.fingerprint, defaults, *self._each(held, levels)]
 
     def _script(self, function: FunctionType, levels: int) -> list[Any]:
@@ -134,6 +137,19 @@ class _Description:
                 with suppress(TypeError):  # then it is like any other global: not in the key
                     described.append([name, self.of(known[name], levels)])
         return described
+
+
+def own_attributes(function: Any, qualname: str) -> dict[str, Any]:
+    """What a factory has set on a function that it made, apart from what `functools.wraps` copies.
+    The attributes of a function that exists only once are like globals."""
+    if "<locals>" not in qualname:
+        return {}
+    copied = getattr(getattr(function, "__wrapped__", None), "__dict__", {})
+    return {
+        name: value
+        for name, value in vars(function).items()
+        if not name.startswith("__") and not (name in copied and copied[name] is value)
+    }
 
 
 def _is_function(value: object) -> bool:
@@ -169,7 +185,11 @@ def _state(value: Any) -> tuple[Any, ...]:
         case StandsFor():
             return (value._stands_for(),)
         case Enum():
-            return (value._name_, value._value_ if isinstance(value, Flag) else None)
+            is_named = type(value).__members__.get(value._name_) is value  # not by ``_missing_``
+            return (
+                value._name_,
+                value._value_ if isinstance(value, Flag) or not is_named else None,
+            )
         case PurePath():  # its slots are caches
             return (str(value), getattr(value, "__dict__", None))
         case ModuleType():

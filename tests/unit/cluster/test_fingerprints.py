@@ -7,12 +7,14 @@ import re
 import threading
 from collections import deque
 from collections.abc import Callable
+from enum import IntEnum
 from types import SimpleNamespace
 from typing import Any
 
 import numpy
 import pytest
 
+from tiercluster import Client
 from tiercluster.cluster.calls.function_keys import FunctionKeys
 from tiercluster.cluster.errors import SerializationError
 from tiercluster.cluster.fingerprints import MAX_DEPTH, fingerprint
@@ -41,6 +43,22 @@ def counting(count: int) -> Callable[[], int]:
     return following
 
 
+def with_rate(rate: int, decorate: Callable[[Any], Any] = lambda function: function) -> Any:
+    tax = decorate(lambda price: price * tax.rate)
+    tax.rate = rate
+    return tax
+
+
+class Status(IntEnum):
+    OK = 0
+
+    @classmethod
+    def _missing_(cls, value: Any) -> Status:
+        unknown = int.__new__(cls, value)
+        unknown._name_, unknown._value_ = "UNKNOWN", value
+        return unknown
+
+
 class LastOnly(dict[str, list[int]]):
     """Hides values from `items` and pickle, much like the ``request.GET`` of Django."""
 
@@ -53,6 +71,10 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "closure of a closure": lambda n: times(times(n)),
     "list that is also read": lambda n: noting([n]),
     "counter that is also read": counting,
+    "attribute of a function": with_rate,
+    "attribute of a cached function": lambda n: with_rate(n, Client().cached()),
+    "decorator of a cached function": lambda n: functools.wraps(Client().cached()(abs))(times(n)),
+    "unknown value of an enum": Status,
     "constant": lambda n: defined(f"def f(x): return x * {n}"),
     "inner code": lambda n: defined(f"def f(x): return lambda: {n}"),
     "default": lambda n: defined("def f(x=n): return x", n=n),
@@ -120,3 +142,10 @@ def test_what_cannot_be_told_is_refused_with_advice(value: Any, why: str) -> Non
     for function, argument in ((times(1), value), (times(value), 1)):
         with pytest.raises(SerializationError, match=rf"{why}.*give cached\(\) a key"):
             FunctionKeys(function, None, (), None).key((argument,), {})
+
+
+@pytest.mark.parametrize("key", [None, "page:{x}"])
+def test_a_proxy_is_refused_as_it_is_the_same_for_all_users(key: str | None) -> None:
+    current_user = pytest.importorskip("werkzeug.local").LocalProxy(lambda: "ada")  # of Flask-Login
+    with pytest.raises(SerializationError, match="stands in for"):
+        FunctionKeys(times(1), key, (), None).key((current_user,), {})

@@ -11,12 +11,13 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Script
-from tiercluster.cluster.fingerprints import StandsFor
+from tiercluster.cluster.fingerprints import StandsFor, own_attributes
 from tiercluster.cluster.keys import Key
 
 T = TypeVar("T")
 P = ParamSpec("P")
 Q = ParamSpec("Q")
+_OURS = ("_run", "_calls", "_first", "_origin")  # the attributes of `_Cached`
 
 
 class _Client(Protocol):
@@ -55,7 +56,9 @@ class _Cached(StandsFor):
 
     def _stands_for(self) -> object:
         caching = self._origin()[2]
-        return self.__wrapped__, self._first, caching.key, caching.version
+        own = own_attributes(self, getattr(self, "__qualname__", ""))
+        given = {name: value for name, value in own.items() if name not in _OURS}
+        return self.__wrapped__, self._first, caching.key, caching.version, given
 
     def __getstate__(self) -> tuple[Any, tuple[Any, ...]]:
         # Pickle writes a function as its name, and that of a decorated one leads to this object.
