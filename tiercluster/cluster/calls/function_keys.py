@@ -68,7 +68,7 @@ class FunctionKeys:
         bound = _bound(self._signature, args, kwargs)
         try:
             if self.template is not None:
-                return self.template.filled(bound.args, bound.arguments) + self._suffix
+                return self.template.filled(bound.args, bound.arguments, self._suffix)
             arguments = fingerprint(list(bound.arguments.values()))
         except (TypeError, ValueError, LookupError, AttributeError) as error:
             raise self.refusal(f"its arguments make no key ({error})") from error

@@ -7,6 +7,8 @@
 | text that reads like the first row | ``%s`` before it: ``"12"`` is ``%s12`` |
 | with a format (``{id!s}``, ``{day:%Y}``) | that text, with punctuation as above |
 | anything else | ``%h`` and its fingerprint |
+
+If that is empty or too long for a key, each field is ``%k`` and the fingerprint of the whole.
 """
 
 from __future__ import annotations
@@ -17,6 +19,8 @@ from string import Formatter
 from typing import Any, NamedTuple
 
 from tiercluster.cluster.fingerprints import fingerprint
+from tiercluster.cluster.keys import encode_text
+from tiercluster.cluster.wire import MAX_KEY_BYTES
 
 _PRINTED = (int, float, bool, type(None))
 _AS_PRINTED = re.compile(r"None|True|False|nan|-?(inf|[0-9]+(\.[0-9]+)?(e[-+][0-9]+)?)")
@@ -50,8 +54,11 @@ class KeyTemplate(Formatter):
         """A regular expression for all keys that this template makes."""
         return f"[^{self._marks}]*".join(map(re.escape, self._texts))
 
-    def filled(self, args: Sequence[Any], named: Mapping[str, Any]) -> str:
-        return self.vformat(self._template, args, named)
+    def filled(self, args: Sequence[Any], named: Mapping[str, Any], suffix: str) -> str:
+        key = self.vformat(self._template, args, named)
+        if not 0 < len(encode_text(key + suffix)) <= MAX_KEY_BYTES:  # visitors choose arguments
+            key = f"%k{fingerprint(key)}".join(self._texts)
+        return key + suffix
 
     def convert_field(self, value: Any, conversion: str | None) -> Any:
         return _Converted(super().convert_field(value, conversion)) if conversion else value

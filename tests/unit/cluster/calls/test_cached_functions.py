@@ -14,9 +14,11 @@ from tests.unit.cluster.calls.memory import Going, Memory
 from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
 from tiercluster.cluster.calls.claims import CLAIM_S
 from tiercluster.cluster.calls.freshness import Freshness
+from tiercluster.cluster.calls.function_keys import FunctionKeys
 from tiercluster.cluster.calls.making import MAKER_LOCK_S
 from tiercluster.cluster.calls.steps import Make
 from tiercluster.cluster.errors import SerializationError, Unavailable
+from tiercluster.cluster.keys import encode_key
 from tiercluster.cluster.session.operations import GetOp, OnceStoreOp
 
 TTL_S = 60.0
@@ -162,6 +164,17 @@ def test_a_template_whose_fields_run_together_is_refused(memory: Memory) -> None
     for template in ("{a}{b}", "{a}x{b}", "{a}%{b}"):
         with pytest.raises(ValueError, match="between its fields"):
             keys(memory, lambda a, b: None, key=template)
+
+
+@pytest.mark.parametrize("template", ["find:{text}:{page}", "{text}"])
+@pytest.mark.parametrize("version", [None, 2])
+def test_a_template_takes_text_of_any_length(template: str, version: int | None) -> None:
+    made = FunctionKeys(lambda text, page: None, template, (), version)
+    texts = ["", ":" * 400, "ä" * 600, *("x" * size for size in range(1010, 1030))]
+    found = {encode_key(made.key((text, 1), {})).decode() for text in texts}
+    assert len(found) == len(texts)
+    assert made.template is not None
+    assert all(map(made.pattern(made.template).fullmatch, found)), "`clear` finds them"
 
 
 @pytest.mark.parametrize("key", [None, "k:{x}", lambda x: b"k"])
