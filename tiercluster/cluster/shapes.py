@@ -257,16 +257,18 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
     fields, a list of the fields follows, by which a reader sees whether the class has changed."""
     if native_base(kind) is not object:
         raise TypeError(f"{kind.__qualname__} has state besides its fields")
-    declared = set(names)
+    declared, listed = set(names), " ".join(names)
+    words = set(listed.split())  # a field of a pydantic model may have a space in its name
 
     def parts(item: Any) -> list[Any]:
         values = attributes(item)
-        return _flat(values) if values.keys() == declared else [*_flat(values), " ".join(names)]
+        return _flat(values) if values.keys() == declared else [*_flat(values), listed]
 
     def make(kind: type, *parts: Any) -> Any:
         has_list = len(parts) % 2
         values = _paired(parts[:-1] if has_list else parts)
-        if set(parts[-1].split() if has_list else values) != declared:
+        is_same = set(parts[-1].split()) == words if has_list else values.keys() == declared
+        if not is_same:
             raise _changed(kind)
         return with_attributes(kind, values)
 

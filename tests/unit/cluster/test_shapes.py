@@ -16,12 +16,15 @@ from typing import Any, NamedTuple
 
 import cbor2
 import pytest
+from pydantic import create_model
 
 from tiercluster.cluster.errors import SerializationError
 from tiercluster.cluster.serialization import Encoding, ValueCodec
 from tiercluster.cluster.shapes import MAX_DEPTH, NAMED
 
 Point = namedtuple("Point", "x y")
+columns: dict[str, Any] = {"first name": (str, ...)}
+Sheet = create_model("Sheet", **columns)
 CBOR = ValueCodec("cbor")
 
 
@@ -218,3 +221,8 @@ def test_a_field_that_is_gone_is_not_taken_for_an_attribute(
     for one in (stored, swapped):
         with pytest.raises(SerializationError, match="has changed"):
             CBOR.decode(*one)
+
+
+def test_the_name_of_a_field_may_have_a_space() -> None:
+    row = Sheet.model_validate({"first name": "Ada"})
+    assert CBOR.decode(*CBOR.encode(row)) == row
