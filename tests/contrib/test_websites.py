@@ -3,6 +3,7 @@
 # No `from __future__ import annotations`: FastAPI reads those of the endpoints below.
 
 import asyncio
+import gc
 import itertools
 import re
 import subprocess
@@ -176,3 +177,24 @@ def test_cached_endpoints_tell_users_apart_in_every_lifespan(nodes: str, namespa
     asyncio.run(twice())
     asyncio.run(serve())
     assert [thread is threading.current_thread() for thread in threads] == [True] * 2 + [False] * 2
+
+
+@pytest.mark.parametrize("url", [None, "", "tier://other:1/fastapi"])
+def test_nodes_count_before_a_url_in_fastapi(url: str | None) -> None:
+    from tiercluster.contrib.fastapi import TierclusterCache
+
+    assert "'given:1'" in repr(TierclusterCache("given:1", url=url).client)
+
+
+def test_endpoints_with_and_without_async_know_of_each_others_invalidations() -> None:
+    from tiercluster.contrib.fastapi import TierclusterCache
+
+    cache = TierclusterCache("127.0.0.1:1", timeout=0.01, on_error="miss")
+    client, report = cache.client, cache.cached(key="report")(lambda: 1)
+    unconfirmed = client._api.unconfirmed
+    report.invalidate()
+    assert asyncio.run(client.stats()).unconfirmed == 1
+    unconfirmed.debts.clear()
+    del cache, report
+    gc.collect()
+    assert not unconfirmed.is_closed, "the client is still in use"

@@ -8,19 +8,18 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from tiercluster import AsyncClient, Client
+from tiercluster.cluster.client.async_client import twin_of
 
 from .settings import client_arguments
 
 
 class TierclusterCache:
-    """``Depends(cache)`` is the client. ``options`` are arguments of `AsyncClient`, and
-    ``hmac_key``."""
+    """``Depends(cache)`` is the client. ``options`` are arguments of `AsyncClient`, ``url``
+    and ``hmac_key``."""
 
-    def __init__(self, nodes: str = "127.0.0.1:7701", **options: Any) -> None:
-        given = options if "url" in options else {"nodes": nodes, **options}
-        arguments = client_arguments(given, "fastapi", "cbor")
-        self.client = AsyncClient(**arguments)
-        self._blocking = Client(**arguments)
+    def __init__(self, nodes: str | None = None, **options: Any) -> None:
+        self._blocking = Client(**client_arguments({"nodes": nodes, **options}, "fastapi", "cbor"))
+        self.client = twin_of(self._blocking)
 
     async def __call__(self) -> AsyncClient:
         return self.client

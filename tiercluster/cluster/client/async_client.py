@@ -182,7 +182,8 @@ def twin_of(client: Client) -> AsyncClient:
     """An asyncio client that shares all but its connections with ``client``. So each sees the
     writes of the other at once, also with a near cache."""
     twin = object.__new__(AsyncClient)
-    vars(twin).update(vars(client))
+    # What they share ends with the connections of ``client``, so the twin keeps those alive.
+    vars(twin).update(vars(client), _twin=client)
     twin._connection = twin._connect(client._options, client._connection.keys)
     twin._background.follow(twin._connection)
     return twin
