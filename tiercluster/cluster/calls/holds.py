@@ -127,10 +127,15 @@ class Hold:
         # An extension that shortens the lock may be applied without our knowledge.
         self._term = fence, min(self.ends, began + ttl)
         self.sure_until = min(self.sure_until, self.ends)
+        may_go_out = False
         try:
             yield asked
+        except BaseException as error:
+            # The thread of a shared session may be about to send what its caller has just given up.
+            may_go_out = not isinstance(error, TierclusterError) and asked.until < inf
+            raise
         finally:
-            is_unknown = asked.sends > (asked.answers[0] is not None)
+            is_unknown = may_go_out or asked.sends > (asked.answers[0] is not None)
             if is_unknown:
                 self._lands_by = max(self._lands_by, asked.until)
             if is_unknown or asked.answers[0]:

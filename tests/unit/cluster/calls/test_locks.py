@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from asyncio import CancelledError
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -60,6 +61,19 @@ def fail(owner: Owner, script: Any, error: BaseException, *, is_applied: bool = 
 
 def test_a_cancelled_acquire_releases_what_it_may_have_got(owner: Owner) -> None:
     fail(owner, LockState(calls(), "x", 600).acquire(0), CancelledError())
+    assert not owner.held
+
+
+def test_a_request_that_is_sent_just_after_its_cancellation_leaves_no_lock(owner: Owner) -> None:
+    api = calls()
+    script = LockState(api, "x", 600).acquire(0)
+    step: Any = next(script)
+    step.until = owner.now + 1.0
+    with suppress(CancelledError):
+        owner.answer(script.throw(CancelledError()))
+        owner.run(script)
+    owner.answer(step)
+    owner.run(api.holds.tend())
     assert not owner.held
 
 
