@@ -61,6 +61,11 @@ class Hold:
     def ends(self) -> float:
         return self._term[1]
 
+    @property
+    def was_freed(self) -> bool:
+        """Whether a release was answered. A request that is late may still undo it."""
+        return self._freed_at > -inf
+
     def needs_care(self, now: float) -> bool:
         if self.is_wanted:
             return not self._is_refused and max(now, self.sure_until) < self.ends
@@ -218,7 +223,7 @@ class Holds:
             self._wake(False)
         elif hold not in self._given_up and len(self._given_up) < MAX_GIVEN_UP:
             self._given_up[hold] = process()
-            self._wake(True)
+            self._wake(not hold.was_freed)
 
     def tend(self) -> Script[None]:
         """One round. Raises nothing: what was not answered is sent again in the next."""

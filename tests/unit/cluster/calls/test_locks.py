@@ -149,6 +149,21 @@ def test_the_child_of_a_fork_leaves_the_locks_of_its_parent_alone(
     assert not api.holds
 
 
+def test_a_release_that_was_answered_is_repeated_without_hurry(owner: Owner) -> None:
+    """Else each of many releases would start a round for all the others."""
+    api, alarms = calls(), list[bool]()
+    api.holds = holds.Holds(alarms.append)
+    lock = LockState(api, "x", 600)
+    assert owner.run(lock.acquire(0))
+    owner.now += RENEW_S
+    owner.run(api.holds.tend())
+    assert owner.run(lock.release())
+    assert api.holds
+    assert not any(alarms)
+    fail(owner, lock.acquire(0), DeadlineExceeded())
+    assert alarms[-1]
+
+
 def test_only_so_many_locks_wait_to_be_released(
     owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
