@@ -21,12 +21,13 @@ from tiercluster.cluster.errors import SerializationError, TierclusterError
 from tiercluster.cluster.keys import Key
 from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.serialization import TTL, Default
-from tiercluster.cluster.session.operations import DeleteOp, GetOp
+from tiercluster.cluster.session.operations import GetOp
 
 from . import members
 from .claims import ClaimedMaking
 from .freshness import Freshness
 from .function_keys import FunctionKeys, KeyMaker, Version
+from .holds import Hold
 from .making import (
     MAKER_LOCK_S,
     Making,
@@ -35,7 +36,6 @@ from .making import (
     lock_seconds,
     made,
     prolonged,
-    try_lock,
 )
 from .scripts import Api
 from .steps import Script
@@ -114,17 +114,20 @@ class CachedCalls:
     def _renewed(self, aged: Aged, making: Making) -> Script[Any]:
         """Recompute the result, or return the cached one if another client is already doing so. If
         the function fails the lock is kept, so others retry only after it expires."""
-        name = lock_name(self._api, making.wire)
-        version = yield from self._api.spared(
-            try_lock(name, self._lock_s or MAKER_LOCK_S), 0, "the cached value was returned"
-        )
-        if not version:
+        hold = Hold(self._api.holds, lock_name(self._api, making.wire))
+        asked = hold.take(self._lock_s or MAKER_LOCK_S)
+        if not (yield from self._api.spared(asked, 0, "the cached value was returned")):
             return aged.value
-        now = yield from self._api.usable(self._aged(making.wire))
-        is_renewed = now is not None and now.left_s > aged.left_s
-        value = now.value if now is not None and is_renewed else (yield from making.value())
-        with suppress(TierclusterError):  # the lock will expire
-            yield DeleteOp((name,), version)
+        try:
+            now = yield from self._api.usable(self._aged(making.wire))
+            is_renewed = now is not None and now.left_s > aged.left_s
+            value = now.value if now is not None and is_renewed else (yield from making.value())
+        except BaseException as error:
+            if not isinstance(error, Exception):  # cancelled: nothing is wrong with the function
+                hold.give_up()
+            raise
+        with suppress(TierclusterError):  # it is released later
+            yield from hold.release()
         return value
 
     def _making(self, key: Key, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Making:

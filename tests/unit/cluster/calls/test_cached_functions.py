@@ -19,7 +19,7 @@ from tiercluster.cluster.calls.making import MAKER_LOCK_S
 from tiercluster.cluster.calls.steps import Make
 from tiercluster.cluster.errors import SerializationError, Unavailable
 from tiercluster.cluster.keys import encode_key
-from tiercluster.cluster.session.operations import GetOp, OnceStoreOp
+from tiercluster.cluster.session.operations import GetOp, LockOp, OnceStoreOp
 
 TTL_S = 60.0
 
@@ -89,11 +89,27 @@ def test_after_a_failure_the_others_keep_the_old_result_for_a_while(memory: Memo
     assert report() == 2
 
 
+def test_a_cancelled_renewal_leaves_no_lock(memory: Memory) -> None:
+    report = Report(memory, Freshness(stale_s=30.0))
+    report()
+    memory.now += TTL_S
+
+    def cancelled() -> int:
+        raise asyncio.CancelledError
+
+    report.calls._function = cancelled
+    with pytest.raises(asyncio.CancelledError):
+        report()
+    memory.run(memory.api.holds.tend())
+    report.calls._function = report.make
+    assert report() == 2
+
+
 def test_without_a_lease_the_old_result_will_do(memory: Memory) -> None:
     report = Report(memory, Freshness(stale_s=30.0))
     report()
     memory.now += TTL_S
-    memory.fails[OnceStoreOp] = Unavailable("the owner of the lease is away")
+    memory.fails[LockOp] = Unavailable("the owner of the lease is away")
     assert [report(), report.made] == [1, 1]
 
 
