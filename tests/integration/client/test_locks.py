@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gc
+import threading
 from typing import Any
 
 import pytest
 
 from tests.harness.cluster import wait_until
-from tiercluster import errors
+from tiercluster import Client, errors
 
 
 def test_a_lock_is_held_by_one(client: Any) -> None:
@@ -86,3 +88,20 @@ def test_a_lock_that_a_failed_call_left_is_released_in_the_background(client: An
     assert lock.acquire() is True
     lock._state._hold.give_up()
     wait_until(lambda: not lock.locked(), "the lock is released")
+
+
+def test_a_client_that_is_dropped_with_a_lock_leaves_no_thread(
+    cluster_address: str, namespace: str
+) -> None:
+    def is_taken() -> bool:
+        client = Client(cluster_address, namespace=namespace, timeout=30)
+        return client.lock("once", ttl=600).acquire(blocking=False)
+
+    def has_ended() -> bool:
+        gc.collect()
+        return set(threading.enumerate()) <= before
+
+    before = set(threading.enumerate())
+    assert is_taken()
+    wait_until(has_ended, "its thread has ended", 10)
+    assert not is_taken()

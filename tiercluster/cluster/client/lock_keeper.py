@@ -33,9 +33,13 @@ class LockKeeper:
         self._alarms = SimpleQueue[None]()
         self._is_closed = self._has_parted = False
 
-    def close(self) -> None:
+    def leave(self) -> None:
+        """Let the thread end after a last round. Does not wait, so a finalizer may call it."""
         self._is_closed = True
         self._alarms.put(None)
+
+    def close(self) -> None:
+        self.leave()
         self._thread.join(2 * PARTING_S)
 
     def _wake(self, is_urgent: bool) -> None:

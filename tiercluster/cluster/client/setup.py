@@ -61,7 +61,8 @@ class Handle(StandsFor, Generic[C]):
         self._background = Background(options.seeds, self._connection)
         self._keeper = LockKeeper(self._background)
         self._retrying = Retrying(options, self._background, near)
-        weakref.finalize(self._connection, self._retrying.leave).atexit = False  # never closed
+        for leave in (self._keeper.leave, self._retrying.leave):  # if it is never closed
+            weakref.finalize(self._connection, leave).atexit = False
         self._setup(options, Swallowed(self._retrying), options.namespace, near)
         self._owns_connection = True
 
