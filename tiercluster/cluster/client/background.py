@@ -37,7 +37,11 @@ class Background:
     def learn(self) -> None:
         """Remember the newest map: the client may be gone before the thread begins."""
         connections = filter(None, [followed() for followed in self._followed])
-        self._keep(*[connection.router for connection in connections])
+        routers = [*filter(None, [connection.router for connection in connections])]
+        clusters, known = {router.tier_map.identity for router in routers}, self._router
+        if clusters and known is not None and known.tier_map.identity not in clusters:
+            self._router = None  # the cluster was recreated, so its versions have begun anew
+        self._keep(*routers)
 
     def _keep(self, *routers: Router | None) -> None:
         known = filter(None, (*routers, self._router))
