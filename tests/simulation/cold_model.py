@@ -63,6 +63,10 @@ class Disk:
     def size_bytes(self) -> int:
         return sum(map(len, self.blocks.values()))
 
+    @property
+    def is_sick(self) -> bool:
+        return self.plan is not None or not self.is_mounted or self.room_bytes < math.inf
+
 
 class ColdModel:
     """``tell`` receives the answers; ``is_running`` is False while the process is stopped."""

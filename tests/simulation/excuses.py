@@ -245,7 +245,7 @@ class Excuses:
     def _is_faulty(self, node: SimNode) -> bool:
         name, now = node.name, self._loop.now
         member = self.map.member(name)
-        if node.disk.plan is not None or self._sick_tiers[name]:
+        if node.disk.is_sick or self._sick_tiers[name]:
             self._faulty_until[name] = now + AFTER_S
         if member is not None and _is_in_service(member) and not node.is_stopping:
             self._forced.discard(name)
