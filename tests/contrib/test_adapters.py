@@ -5,9 +5,11 @@ All on one node, and thus in one file: a worker of pytest-xdist starts it once."
 from __future__ import annotations
 
 import asyncio
+import importlib
 import pickle
 import threading
 import time
+import weakref
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
@@ -543,3 +545,69 @@ def test_many_threads_get_no_more_than_the_limit(nodes: str, namespace: str, str
     for thread in threads:
         thread.join()
     assert sum(allowed) == 7
+
+
+# --- closing ------------------------------------------------------------------------------------
+
+
+def _closable(kind: str, url: str) -> tuple[Any, Any, Callable[[], Awaitable[Any]]]:
+    """A cache for asyncio, its client, and how its framework closes it."""
+    pytest.importorskip(kind)
+    module = importlib.import_module(f"tiercluster.contrib.{kind}")
+    if kind == "fastapi":
+        owner = module.TierclusterCache(url)
+
+        async def live() -> None:
+            async with owner.lifespan(None):
+                pass
+
+        return owner.client, owner.client, live
+    is_cashews = kind == "cashews"
+    cache = module.TierclusterBackend(url) if is_cashews else module.TierclusterCache(url)
+    cache.timeout = None
+    return cache, cache._client, cache.close
+
+
+@pytest.mark.parametrize("kind", ["aiocache", "cashews", "fastapi"])
+def test_connections_are_closed_after_the_calls_of_other_tasks(
+    kind: str, nodes: str, namespace: str
+) -> None:
+    async def use() -> None:
+        cache, client, close = _closable(kind, f"tier://{nodes}/{namespace}?timeout={PATIENCE_S}")
+        await cache.set("k", 1)
+        (session,) = client._connection.sessions()
+        calls = [asyncio.create_task(cache.get("k")) for _ in range(3)]
+        await asyncio.sleep(0)
+        calls.pop().cancel()
+        await close()
+        assert await asyncio.gather(*calls) == [1, 1]
+        assert session.is_closed
+        assert client._connection.router is not None, "the seeds may be gone by the next call"
+
+    _run(use)
+
+
+@pytest.mark.parametrize("kind", ["aiocache", "cashews"])
+def test_a_closed_cache_remembers_its_unconfirmed_deletes(kind: str) -> None:
+    async def use() -> None:
+        cache, _, close = _closable(kind, f"tier://{NOBODY}?timeout=0.01&on_error=miss")
+        await cache.delete("k")
+        await close()
+        assert (await cache._client.stats()).unconfirmed == 1
+
+    _run(use)
+
+
+def test_a_closed_backend_remembers_its_unconfirmed_deletes_and_ends_its_near_cache() -> None:
+    pytest.importorskip("requests_cache")
+    from tiercluster.contrib.requests_cache import TierclusterCache
+
+    cache: Any = TierclusterCache(nodes=NOBODY, timeout=0.01, on_error="miss", near_cache=1)
+    assert cache.responses.get("k") is None
+    cache.responses.bulk_delete(["k"])
+    feed = weakref.ref(cache.responses._client._near._own.feed)
+    thread = cache.responses._client._near._own.feed._thread
+    cache.close()
+    assert cache.responses._client.stats().unconfirmed == 1
+    thread.join(PATIENCE_S)
+    assert feed() is None

@@ -13,6 +13,7 @@ from aiocache.base import BaseCache, _ensure_key
 from aiocache.serializers import BaseSerializer, JsonSerializer
 
 from tiercluster import AsyncClient
+from tiercluster.cluster.client.async_client import disconnect
 from tiercluster.errors import SerializationError
 
 from .keys import fit
@@ -40,8 +41,7 @@ class TierclusterCache(BaseCache):
         build: Callable[..., str] = theirs.get("key_builder") or self._build_key
         self.build_key = lambda *args, **kwargs: fit(build(*args, **kwargs))
         given = {"nodes": nodes, **ours, **(client or {})}
-        self._arguments = client_arguments(given, "aiocache", "bytes")
-        self._client = AsyncClient(**self._arguments)
+        self._client = AsyncClient(**client_arguments(given, "aiocache", "bytes"))
 
     def _build_key(self, key: Any, namespace: str | None = None) -> str:
         space = self.namespace if namespace is None else namespace
@@ -116,8 +116,7 @@ class TierclusterCache(BaseCache):
 
     async def _close(self, *args: Any, _conn: Any = None, **kwargs: Any) -> None:
         """Close the connections. aiocache allows further calls, which open new ones."""
-        closing, self._client = self._client, AsyncClient(**self._arguments)
-        await closing.aclose()
+        disconnect(self._client)
 
 
 def _written(value: Any) -> Any:

@@ -28,6 +28,7 @@ from tiercluster import AsyncClient
 from tiercluster.cluster.calls.on_error import Swallowed
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Script
+from tiercluster.cluster.client.async_client import disconnect
 from tiercluster.cluster.session.operations import PeekOp
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
 
@@ -59,9 +60,9 @@ class TierclusterBackend(Backend):
     ) -> None:
         super().__init__(serializer=serializer or DEFAULT_SERIALIZER)
         given = {"url": address, **without(options, *NO_EFFECT)}
-        self._arguments = client_arguments(given, "cashews", "cbor")
-        on_error = self._arguments.setdefault("on_error", "miss" if suppress else "raise")
-        self._client = AsyncClient(**self._arguments)
+        arguments = client_arguments(given, "cashews", "cbor")
+        on_error = arguments.setdefault("on_error", "miss" if suppress else "raise")
+        self._client = AsyncClient(**arguments)
         self._suppresses, self._swallowed = on_error == "miss", Swallowed()
         self._updates = Updates()
         self._is_init = False
@@ -75,9 +76,8 @@ class TierclusterBackend(Backend):
 
     async def close(self) -> None:
         """Close the connections; later calls open new ones."""
-        closing, self._client = self._client, AsyncClient(**self._arguments)
         self._is_init = False
-        await closing.aclose()
+        disconnect(self._client)
 
     async def _try(self, call: Awaitable[T], fallback: T) -> T:
         """For the calls that raise whatever the client's ``on_error`` is."""

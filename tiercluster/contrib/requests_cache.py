@@ -38,7 +38,8 @@ class TierclusterCache(BaseCache):
         ours, theirs = split(options)
         super().__init__(cache_name=cache_name, **theirs)
         given = {"nodes": nodes, **ours, **(client or {})}
-        self._arguments = client_arguments(given, str(cache_name), "cbor")
+        # It makes no calls, but keeps the unconfirmed invalidations from one `close` to the next.
+        self._lasting = Client(**client_arguments(given, str(cache_name), "cbor"))
         responses, redirects = self._clients()
         offset = ttl_offset if ttl else None
         self.responses = TierclusterDict(
@@ -48,11 +49,11 @@ class TierclusterCache(BaseCache):
 
     def _clients(self) -> tuple[Client, Client]:
         """Two clients on the same connections, which close once nothing refers to either."""
-        owner = Client(**self._arguments)
+        owner = self._lasting._twin_as(Client)
         responses = owner.namespaced(owner.namespace)
         redirects = owner.namespaced(f"{owner.namespace}-redirects")
         weakref.finalize(redirects, id, responses).atexit = False  # keeps `responses` until then
-        weakref.finalize(responses, owner.close).atexit = False
+        weakref.finalize(responses, _disconnect, owner).atexit = False
         return responses, redirects
 
     def close(self) -> None:
@@ -61,6 +62,12 @@ class TierclusterCache(BaseCache):
         Each session closes its backend, which sessions in other threads may be using. So the
         connections end with the last call that uses them."""
         self.responses._client, self.redirects._client = self._clients()
+        if self._lasting._near is not None:
+            self._lasting._near.disconnect()
+
+
+def _disconnect(client: Client) -> None:
+    client._connection.close()
 
 
 class TierclusterDict(BaseStorage[str, Any]):

@@ -181,12 +181,15 @@ class AsyncClient(AsyncValueCalls):
 def twin_of(client: Client) -> AsyncClient:
     """An asyncio client that shares all but its connections with ``client``. So each sees the
     writes of the other at once, also with a near cache."""
-    twin = object.__new__(AsyncClient)
-    # What they share ends with the connections of ``client``, so the twin keeps those alive.
-    vars(twin).update(vars(client), _twin=client)
-    twin._connection = twin._connect(client._options, client._connection.keys)
-    twin._background.follow(twin._connection)
-    return twin
+    return client._twin_as(AsyncClient)
+
+
+def disconnect(client: AsyncClient) -> None:
+    """Close the connections of the running loop once their calls have ended. The client keeps its
+    unconfirmed invalidations, and its next call connects again."""
+    client._connection.leave_loop()
+    if client._near is not None:
+        client._near.disconnect()
 
 
 async def _told(callback: Callable[[Event], object], event: Event) -> None:

@@ -32,7 +32,7 @@ class Background:
 
     def follow(self, connection: Connection) -> None:
         """Learn the members from this connection, too."""
-        self._followed.append(weakref.ref(connection))
+        self._followed = [*(one for one in self._followed if one()), weakref.ref(connection)]
 
     def learn(self) -> None:
         """Remember the newest map: the client may be gone before the thread begins."""

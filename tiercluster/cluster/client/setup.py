@@ -30,6 +30,7 @@ from .lock_keeper import LockKeeper
 from .retrying import Retrying
 
 C = TypeVar("C", bound=Connection)
+H = TypeVar("H", bound="Handle[Any]")
 
 
 class Handle(StandsFor, Generic[C]):
@@ -132,6 +133,15 @@ class Handle(StandsFor, Generic[C]):
         other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
         other._connection, other._retrying = self._connection, self._retrying
         return other
+
+    def _twin_as(self, kind: type[H]) -> H:
+        """A client that shares all but its connections with this one."""
+        twin = object.__new__(kind)
+        # What they share ends with our connections, so the twin keeps those alive.
+        vars(twin).update(vars(self), _twin=self)
+        twin._connection = twin._connect(self._options, self._connection.keys)
+        twin._background.follow(twin._connection)
+        return twin
 
 
 class _Module:

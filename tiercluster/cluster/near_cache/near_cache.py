@@ -46,11 +46,13 @@ class _Own:
         self.lock = threading.RLock()
         self.copies = NearCache(limit, decoder)
         self.feed: NearFeed | None = None
+        self.let_go: Callable[[], object] = lambda: None  # of the feed, by its finalizer
 
     def leave(self) -> None:
         """Tell the thread to end, without waiting for it."""
         if self.feed is not None and self.process == process():
             self.feed.leave()
+            self.let_go()
 
 
 class Near:
@@ -101,6 +103,10 @@ class Near:
     def copies(self) -> NearCache:
         return self._own.copies
 
+    def disconnect(self) -> None:
+        """Drop the copies and let the thread end. The next read starts another."""
+        self._restart()
+
     def close(self) -> None:
         """Stop the thread. Nothing is served from this cache any more."""
         self._is_closed = True
@@ -147,7 +153,7 @@ class Near:
             return
         own.feed = feed = NearFeed(self._seeds, self._keys, own.copies, own.lock)
         # The thread does not keep this object alive. It ends with it if nobody calls `close`.
-        weakref.finalize(self, _stop_in, own.process, feed)
+        own.let_go = weakref.finalize(self, _stop_in, own.process, feed).detach
         feed.start()
 
     # --- around calls ---------------------------------------------------------------------------

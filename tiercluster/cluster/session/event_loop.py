@@ -14,6 +14,7 @@ import math
 import os
 import time
 from collections.abc import Callable
+from itertools import chain
 from typing import cast
 
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError, Unavailable
@@ -69,6 +70,7 @@ class LoopSession:
         self._is_pump_due = False
         self._is_all_due = False  # check the ZeroMQ sockets too, not only direct connections
         self._timer: asyncio.TimerHandle | None = None
+        self._is_left = False  # it ends with its last call
 
     async def call(self, operation: Operation, timeout: float) -> None:
         """Run the operation within ``timeout`` seconds; raises its error, if any."""
@@ -83,6 +85,9 @@ class LoopSession:
         except asyncio.CancelledError:
             self._leave(call)
             raise
+        finally:
+            if self._is_left:
+                self.close_when_idle()
         if error is not None:
             raise error
 
@@ -100,6 +105,13 @@ class LoopSession:
         if time.monotonic() >= self.session.wake_at():
             self._pump_all_soon()
         return self.session.feed.version
+
+    def close_when_idle(self) -> None:
+        """Close the sockets as soon as no call waits."""
+        self._is_left = True
+        calls = chain(self._fresh, chain.from_iterable(self._waiting.values()))
+        if not self.session.is_closed and all(call.done.done() for call in calls):
+            self.close()
 
     def close(self) -> None:
         """Close the sockets; waiting calls raise Unavailable."""
@@ -287,14 +299,17 @@ class Loops:
         return own
 
     def _of(self, loop: asyncio.AbstractEventLoop, most: float) -> LoopSession | None:
-        router = self._overflow.router = self.router
+        self._leave_ended()
+        with fork_lock():
+            if loop not in self._sessions and len(self._sessions) < most:
+                self._sessions[loop] = LoopSession(self.seeds, self.keys, self._overflow.router)
+            return self._sessions.get(loop)
+
+    def _leave_ended(self) -> None:
+        self._overflow.router = self.router
         # A loop that only is not running has not ended: its thread may be starting it again.
         for other in self._taken(lambda of: of.pid != os.getpid() or of.loop.is_closed()):
             self._leave(other)
-        with fork_lock():
-            if loop not in self._sessions and len(self._sessions) < most:
-                self._sessions[loop] = LoopSession(self.seeds, self.keys, router)
-            return self._sessions.get(loop)
 
     def _taken(self, is_over: Callable[[LoopSession], bool]) -> list[LoopSession]:
         """Remove the matching sessions and return them; each goes to one thread only."""
@@ -314,10 +329,13 @@ class Loops:
         return self._retired + self._overflow.retired
 
     def leave_loop(self) -> None:
-        """Close the session of the running loop; a later call opens another."""
+        """Close the session of the running loop once its calls have ended, and those of closed
+        loops. A later call opens another."""
         self._current, loop = None, asyncio.get_running_loop()
+        self._leave_ended()
         for of_loop in self._taken(lambda of_loop: of_loop.loop is loop):
-            self._leave(of_loop)
+            self._retire(of_loop)
+            of_loop.close_when_idle()
 
     def close(self) -> None:
         self.is_closed = True
@@ -330,13 +348,16 @@ class Loops:
         if of_loop.pid != os.getpid():
             self._inherited.append(of_loop)  # the parent's: must not be used or collected
             return
-        with fork_lock():
-            self._retired = self._retired + of_loop.session.counts
+        self._retire(of_loop)
         if of_loop.loop.is_running() and of_loop.loop is not _running_loop():
             with contextlib.suppress(RuntimeError):  # the loop has ended: see `end_with`
                 of_loop.loop.call_soon_threadsafe(of_loop.close)
         else:
             of_loop.close()
+
+    def _retire(self, of_loop: LoopSession) -> None:
+        with fork_lock():
+            self._retired = self._retired + of_loop.session.counts
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:
