@@ -45,6 +45,19 @@ def test_clear_takes_all_results_of_a_function_and_nothing_else(cache: Client, k
     assert cache.get_many(OTHERS) == OTHERS
 
 
+def test_clear_reaches_what_was_made_while_the_function_closed_over_other_values(
+    cache: Client,
+) -> None:
+    rate = PRICES["tea"] = 1
+    gross = cache.cached()(lambda: PRICES["tea"] * rate)
+    net = cache.cached()(lambda: PRICES["tea"])
+    assert [gross(), net()] == [1, 1]
+    rate = PRICES["tea"] = 2
+    gross.clear()
+    rate = 1
+    assert [gross(), net()] == [2, 1]
+
+
 def test_a_cancelled_call_leaves_nothing(cluster_address: str, namespace: str) -> None:
     async def test() -> None:
         async with AsyncClient(cluster_address, namespace=namespace, timeout=PATIENCE_S) as client:

@@ -178,4 +178,4 @@ class CachedCalls:
             return api.tags.invalidate(keys.own_tag)
         if keys.template is not None:
             return members.delete_matching(api, keys.template.head, keys.pattern(keys.template))
-        return members.delete_prefix(api, keys.head())
+        return members.delete_prefix(api, keys.prefix)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from string import Formatter
+from types import CodeType
 from typing import Any
 
 from tiercluster.cluster.classes import module_of
@@ -27,6 +29,7 @@ class FunctionKeys:
     braces (``"user:{id}"``, ``"cart:{self.id}"``); or None: the function's name, its fingerprint
     and that of the arguments. ``tags``: templates, too.
 
+    ``prefix``: what its default keys begin with, whatever it closes over.
     ``own_tag``: a tag that all results have, if they cannot be found by their keys."""
 
     def __init__(
@@ -39,6 +42,7 @@ class FunctionKeys:
             raise TypeError(f"version must be an integer or text, not {version!r}")
         named = function if hasattr(function, "__qualname__") else type(function)
         self.name = f"{module_of(named)}.{named.__qualname__}"
+        self.prefix = f"{self.name}:{_code_mark(function)}"
         # A wrapper may have other defaults than the function within, and sees how they are spelt.
         self._signature = _signature(function, follow_wrapped=key is not None)
         self._inner_signature = _signature(function, follow_wrapped=True)
@@ -77,7 +81,7 @@ class FunctionKeys:
     def head(self) -> str:
         """What the default keys begin with now: what a function closes over can change."""
         try:
-            return f"{self.name}:{fingerprint(self._function, is_called=True)}:"
+            return f"{self.prefix}{fingerprint(self._function, is_called=True)}:"
         except TypeError as error:
             raise self.refusal(f"what it closes over makes no key ({error})") from error
 
@@ -109,6 +113,14 @@ class FunctionKeys:
 
     def _with_own(self, tags: Sequence[Key]) -> tuple[Key, ...]:
         return tuple(tags) if self.own_tag is None else (*tags, self.own_tag)
+
+
+def _code_mark(function: Callable[..., Any]) -> str:
+    """Tells apart functions of one name, such as lambdas."""
+    while isinstance(function, partial):
+        function = function.func
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return fingerprint(code if isinstance(code, CodeType) else None)[:8]
 
 
 def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
