@@ -131,18 +131,25 @@ class CachedCalls:
         return value
 
     def _making(self, key: Key, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Making:
-        caching = self._caching
+        caching, is_for_key = self._caching, False
+
+        def make() -> Any:
+            nonlocal is_for_key
+            # Other tasks and threads have run since the key was made, for seconds with a lock.
+            is_for_key = self._keys.still_makes(key, args, kwargs)
+            return self._function(*args, **kwargs)
+
         return ClaimedMaking(
             self._api,
             key,
-            lambda: self._function(*args, **kwargs),
+            make,
             caching.fresh.lifetime_s(self._ttl_s, random.random()),
             self._keys.tags(args, kwargs),
-            lambda value: self._allows(key, value),
+            lambda value: self._allows(key, value, is_for_key=is_for_key),
             caching.fresh.early > 0,
         )
 
-    def _allows(self, key: Key, value: Any) -> bool:
+    def _allows(self, key: Key, value: Any, *, is_for_key: bool) -> bool:
         if inspect.iscoroutine(value):
             value.close()
             raise SerializationError(
@@ -152,7 +159,7 @@ class CachedCalls:
             why = self._keys.refusal("what it closes over has changed while it ran")
             self._api.swallowed.note(why, "the value was returned but not cached")
             return False
-        return self._caching.allows(value)
+        return is_for_key and self._caching.allows(value)
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Script[Any]:
         """Call the function and cache its result. If that result is not cached, delete what is

@@ -85,6 +85,13 @@ class FunctionKeys:
         except TypeError as error:
             raise self.refusal(f"what it closes over makes no key ({error})") from error
 
+    def still_makes(self, key: Key, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        """Whether these arguments make this key now. A key function is not asked twice."""
+        try:
+            return callable(self._key) or self.key(args, kwargs) == key
+        except SerializationError:
+            return False
+
     def is_current(self, key: Key) -> bool:
         """Whether the function is still the one that this key was made for."""
         try:

@@ -215,6 +215,20 @@ def test_what_a_function_closes_over_counts_as_it_is_at_the_call(memory: Memory)
     assert memory.api.swallowed.counts() == {"SerializationError": 1}
 
 
+@pytest.mark.parametrize("key", [None, "rate:{rates[0]}"])
+def test_a_result_is_not_stored_if_its_arguments_changed_before_the_function_began(
+    memory: Memory, key: str | None
+) -> None:
+    rates, calls = [1], keys(memory, lambda rates: rates.pop(), key=key)
+    late = Going(memory, calls.call((rates,), {}))
+    late.step()
+    rates[0] = 2  # by another task, while this one waits for the cluster
+    assert finished(late) == 2
+    assert not memory.entries
+    assert memory.run(calls.call(([1],), {})) == 1
+    assert memory.entries, "the function itself may change them"
+
+
 def test_a_function_may_count_its_calls(memory: Memory) -> None:
     seen, count = [], 0
 
