@@ -76,10 +76,14 @@ def _packed(described: Any) -> bytes:
 
 
 class _Description:
-    """Turns a value into nested lists of leaves. Each list begins with what it describes."""
+    """Turns a value into nested lists of leaves. Each list begins with what it describes.
 
-    def __init__(self, functions: Sequence[FunctionType] = (), called: object = None) -> None:
-        self._called = called
+    ``is_rough``: of what functions close over, only other functions count."""
+
+    def __init__(
+        self, functions: Sequence[FunctionType] = (), called: object = None, is_rough: bool = False
+    ) -> None:
+        self._called, self._is_rough = called, is_rough
         self._functions = list(functions)  # those met so far: they may refer to each other
 
     def of(self, value: Any, levels: int) -> Any:
@@ -119,12 +123,14 @@ class _Description:
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         held = [_content(cell, code.notes.get(name)) for name, cell in cells]
         defaults = None
-        with suppress(TypeError) if function is self._called else nullcontext():
+        with suppress(TypeError) if function is self._called or self._is_rough else nullcontext():
             defaults = self.of((function.__defaults__, function.__kwdefaults__), levels)
         # Not ``__module__``: `functools.wraps` puts that of another function there.
         home = function.__globals__.get("__name__")
         where = self._script(function, levels) if home is None or home in SCRIPTS else home
         held.append((own_attributes(function, function.__code__.co_qualname),))
+        if self._is_rough:
+            held = [part for part in held if all(map(_is_function, part))]
         return ["function", where, code.fingerprint, defaults, *self._each(held, levels)]
 
     def _script(self, function: FunctionType, levels: int) -> list[Any]:
@@ -135,8 +141,19 @@ class _Description:
         for name in _read(function.__code__).globals:
             if name in known and (isinstance(known[name], _CONSTANTS) or _is_function(known[name])):
                 with suppress(TypeError):  # then it is like any other global: not in the key
-                    described.append([name, self.of(known[name], levels)])
+                    described.append([name, self._global(known[name], levels)])
         return described
+
+    def _global(self, value: Any, levels: int) -> Any:
+        """The code of a script's function counts even if its decorator holds a lock or a logger."""
+        met = list(self._functions)
+        try:
+            return self.of(value, levels)
+        except TypeError:
+            if self._is_rough:
+                raise
+            self._functions = met
+            return _Description(met, is_rough=True).of(value, levels)
 
 
 def own_attributes(function: Any, qualname: str) -> dict[str, Any]:

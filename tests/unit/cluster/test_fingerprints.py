@@ -49,6 +49,11 @@ def with_rate(rate: int, decorate: Callable[[Any], Any] = lambda function: funct
     return tax
 
 
+def locked(function: Callable[[], Any]) -> Callable[[], Any]:
+    lock, callers = threading.Lock(), [id(function)]
+    return lambda: (lock, callers, function())
+
+
 class Status(IntEnum):
     OK = 0
 
@@ -81,6 +86,12 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "script's path": lambda n: defined("def f(): return 1", __file__=f"/{n}/run.py"),
     "script's constant": lambda n: defined("def f(): return [N for _ in 'x']", N=n),
     "script's function": lambda n: defined(f"def g(): return f(), {n}\ndef f(): return g()"),
+    "script's function with a lock": lambda n: defined(
+        f"def g(lock=lock): return {n}\ndef f(): return g()", lock=threading.Lock()
+    ),
+    "script's decorated function": lambda n: defined(
+        f"@locked\ndef g(): return {n}\ndef f(): return g()", locked=locked
+    ),
     "module": lambda n: defined("def f(): return N", __name__=f"module{n}"),
     "partial": lambda n: functools.partial(pow, n),
     "lru_cache": lambda n: functools.cache(times(n)),
