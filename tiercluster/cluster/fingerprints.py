@@ -46,6 +46,7 @@ _CONSTANTS = (
     *(tuple, frozenset, Enum, Decimal, PurePath, date, time, timedelta, re.Pattern),
     *(type, ModuleType, BuiltinFunctionType),
 )
+_LABEL = "__tiercluster_class__"
 _LRU_CACHE = type(cache(len))
 
 
@@ -188,9 +189,27 @@ def _path(file: str | None) -> str | None:
 def _class(kind: type) -> list[str | None]:
     if native_base(kind) is kind:
         return [kind.__module__, kind.__qualname__]
-    if module_of(kind) == SCRIPT:
-        return [name_of(kind), _path(getattr(sys.modules[SCRIPT], "__file__", None))]
-    return [name_of(kind)]
+    if module_of(kind) != SCRIPT:
+        return [name_of(kind)]
+    here = _script_path()
+    name, path = vars(kind).get(_LABEL, (None, here))
+    return [name_of(kind) if path == here else name, path]
+
+
+def _script_path() -> str | None:
+    return _path(getattr(sys.modules[SCRIPT], "__file__", None))
+
+
+def label_script_classes(within: Any = None, outer: str = "") -> None:
+    """Note name and path in each class that the script has a name for. The workers of joblib get
+    copies of them, which cannot be looked up, and have lost even the ``<locals>`` in their name."""
+    for name, kind in list(vars(sys.modules[SCRIPT] if within is None else within).items()):
+        is_class = issubclass(type(kind), type)  # `isinstance` would run the code of a proxy
+        if is_class and module_of(kind) == SCRIPT and kind.__qualname__ == outer + name:
+            if not vars(kind).get("_is_protocol"):  # it would demand the label of its objects
+                with suppress(TypeError):  # not written in Python
+                    type.__setattr__(kind, _LABEL, (name_of(kind), _script_path()))
+            label_script_classes(kind, f"{kind.__qualname__}.")
 
 
 # --- objects ------------------------------------------------------------------------------------

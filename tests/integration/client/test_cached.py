@@ -115,6 +115,7 @@ def test_a_clear_that_fails_is_no_miss() -> None:
 SCRIPT = """
 import multiprocessing, os, subprocess, sys
 from dataclasses import dataclass
+from enum import Enum
 import cloudpickle
 from tiercluster import Client
 
@@ -129,6 +130,15 @@ class Query:
 def maker(query, depth=1):
     return maker(query, 0) if depth and "x" not in {"a", "b", "c"} else os.getpid()
 
+class Mode(Enum):
+    FAST = 1
+
+MODE = Mode.FAST
+
+@cache.cached()
+def searcher(query):
+    return MODE.value and isinstance(query, Query) and os.getpid()
+
 if __name__ == "__main__":
     words = set("abcdefgh")
     assert maker(words) == maker(Query(words)) == os.getpid()
@@ -138,6 +148,10 @@ if __name__ == "__main__":
     worker = "import pickle, sys; print(pickle.load(sys.stdin.buffer)(set('abcdefgh')))"
     said = subprocess.check_output([sys.executable, "-c", worker], input=cloudpickle.dumps(maker))
     assert int(said) == os.getpid()
+    worker = "import pickle, sys; f, query = pickle.load(sys.stdin.buffer); print(f(query))"
+    task = cloudpickle.dumps((searcher, Query(words)))
+    assert searcher(Query(words)) == os.getpid()
+    assert int(subprocess.check_output([sys.executable, "-c", worker], input=task)) == os.getpid()
 """
 
 

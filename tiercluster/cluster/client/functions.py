@@ -11,7 +11,8 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Script
-from tiercluster.cluster.fingerprints import StandsFor, own_attributes
+from tiercluster.cluster.classes import SCRIPT, module_of
+from tiercluster.cluster.fingerprints import StandsFor, label_script_classes, own_attributes
 from tiercluster.cluster.keys import Key
 
 T = TypeVar("T")
@@ -40,6 +41,8 @@ class _Cached(StandsFor):
         self._origin: Callable[[], tuple[Any, Any, Caching]] = lambda: (client, function, caching)
         self._origin.__module__ = self.__module__
         self._origin.__qualname__ = f"{getattr(self, '__qualname__', '')}._origin"
+        if module_of(self) == SCRIPT:  # its classes may be pickled before this function is
+            label_script_classes()
 
     @property
     def __globals__(self) -> dict[str, Any]:
@@ -61,6 +64,7 @@ class _Cached(StandsFor):
         return self.__wrapped__, self._first, caching.key, caching.version, given
 
     def __getstate__(self) -> tuple[Any, tuple[Any, ...]]:
+        label_script_classes()
         # Pickle writes a function as its name, and that of a decorated one leads to this object.
         # But `_origin` can be found by its own. If the other process could not import it, as with
         # the workers of joblib and a script, cloudpickle writes it with all that it closes over.
