@@ -6,7 +6,7 @@ the first request for one of its locks:
     gained --a record has all its locks (`handover`)--------------------------> open
            --a member that runs has not reported: it is asked, requests wait--> as above or below
            --a crash has taken them--> in doubt: nothing is granted, and holders put their locks
-                                       back --LOCK_LEASE_S after it was first served--> open
+                                       back --it has been served for LOCK_LEASE_S--> open
 
 That is enough for any TTL, because a holder renews a lock that would last longer than
 LOCK_LEASE_S (`cluster/calls/holds.py`). Versions grow across owners, and so does `fence`.
@@ -51,6 +51,8 @@ class LockTable:
         self._records = Records()
         self._gained: dict[int, int] = {}  # this node's slots, each with that ring version
         self._unserved: set[int] = set()
+        self._held_up_s, self._held_up_at = 0.0, -inf  # in all, and when last; see `held_up`
+        # These two are times of `_serving_time`.
         self._served = [inf] * SLOTS  # since when
         self._since = [inf] * SLOTS  # since when no change of a lock is unknown; see `prepare`
         self._open: dict[int, dict[bytes, Held]] = {}
@@ -108,7 +110,7 @@ class LockTable:
         if (held := self._find(key, slot, now)) is not None:
             return held.version, held.expires - now
         if self._is_in_doubt(slot, now):
-            return IN_DOUBT, self._since[slot] + LOCK_LEASE_S - now
+            return IN_DOUBT, self._since[slot] + LOCK_LEASE_S - self._serving_time(now)
         return 0, 0.0
 
     def _find(self, key: bytes, slot: int, now: float) -> Held | None:
@@ -120,7 +122,7 @@ class LockTable:
         return held.version
 
     def _is_in_doubt(self, slot: int, now: float) -> bool:
-        return now - self._since[slot] < LOCK_LEASE_S
+        return self._serving_time(now) - self._since[slot] < LOCK_LEASE_S
 
     def _is_full(self, slot: int) -> bool:
         return len(self._open.get(slot, ())) >= MAX_TOLD or self.count >= MAX_LOCKS
@@ -133,11 +135,12 @@ class LockTable:
         frozen may report them yet."""
         if slot in self._open:
             return True
-        self._served[slot] = min(self._served[slot], now)
+        self._served[slot] = min(self._served[slot], self._serving_time(now))
         record, needed = self._records.of[slot], self._needed(slot, now)
         if needed is None:
             return False
-        self._since[slot] = record.since if record.through >= needed else self._served[slot]
+        since = self._serving_time(record.since)
+        self._since[slot] = since if record.through >= needed else self._served[slot]
         if record.exact >= needed:
             self._open[slot] = dict(record.locks)
         return True
@@ -243,21 +246,32 @@ class LockTable:
         """Make the record of a slot in which only this node can have changed a lock, from the
         version ``gained`` up to ``version``."""
         record = self._records.of[slot]
+        since, served = self._since[slot] + self._held_up_s, self._served[slot] + self._held_up_s
         if slot in self._open:
-            record = Record(version, self._open.pop(slot), version, self._since[slot])
+            record = Record(version, self._open.pop(slot), version, since)
         if gained <= record.exact < version:
             record = record._replace(exact=version)
         if gained <= record.through < version:
             record = record._replace(through=version)
-        elif record.through < gained and now - self._served[slot] >= LOCK_LEASE_S:
-            record = record._replace(through=version, since=self._served[slot])
+        elif record.through < gained and now - served >= LOCK_LEASE_S:
+            record = record._replace(through=version, since=served)
         self._records.of[slot] = record
 
     def settled(self, now: float) -> None:
         """Every slot of this node is served, so no other node changes its locks."""
         while self._unserved:
             slot = self._unserved.pop()
-            self._served[slot] = min(self._served[slot], now)
+            self._served[slot] = min(self._served[slot], self._serving_time(now))
+
+    def held_up(self, since: float, now: float) -> None:
+        """This node was frozen, or refused writes. No holder could put its lock back meanwhile, so
+        that time does not count towards the end of a doubt."""
+        self._held_up_s += now - max(since, self._held_up_at)
+        self._held_up_at = now
+
+    def _serving_time(self, now: float) -> float:
+        """A clock that stands still while this node is `held_up`."""
+        return now - self._held_up_s
 
     def tick(self, now: float) -> None:
         self._ask_due(now)

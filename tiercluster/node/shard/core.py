@@ -137,6 +137,7 @@ class ShardCore:
         if gap_s > self._stall_s:
             self._lease.stalled(now)
             self._sender.stalled(now)
+            self._engine.locks.table.held_up(now - gap_s, now)
 
     def _end_turn(self, now: float, is_answered: bool) -> None:
         """Answers may let background work continue; requests alone leave little to do."""
@@ -153,6 +154,8 @@ class ShardCore:
 
     def _tick(self, now: float) -> None:
         """Run everything that is due: pings, expiries, reports, the shard's background work."""
+        if not self._gate.takes_writes(now):
+            self._engine.locks.table.held_up(self._ticked_at, now)
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)

@@ -85,6 +85,12 @@ class Gate:
             return PASS if self._ownership.is_settled else _SETTLING
         return self._check_slots(slots, request.map_version)
 
+    def takes_writes(self, now: float) -> bool:
+        """Whether a write of a served slot would pass."""
+        if not self.open or now < self._lease.held_until:
+            return self.open
+        return self._on_quorum_loss == "serve" and self._lease.state(now) is LeaseState.MINORITY
+
     def has_gained(self, slots: Sequence[int], version: int) -> bool:
         """True if this node gained one of these slots after the map of that version."""
         gained = self._ownership.gained

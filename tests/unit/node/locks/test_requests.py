@@ -1,11 +1,24 @@
-"""Requests about locks that are malformed."""
+"""Requests about locks: malformed ones, and those to an owner that could not serve."""
 
 from __future__ import annotations
 
+import pytest
+
+from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.locks.locks_world import KEYS
 from tests.unit.node.shard_world import World
 from tiercluster.cluster.keys import Space
-from tiercluster.cluster.wire import IN_DOUBT, Delete, Flags, Peek, Peeked, Status, Store
+from tiercluster.cluster.routing.router import Router
+from tiercluster.cluster.wire import (
+    IN_DOUBT,
+    LOCK_LEASE_S,
+    Delete,
+    Flags,
+    Peek,
+    Peeked,
+    Status,
+    Store,
+)
 from tiercluster.node.locks.lock_table import PATIENCE_S
 from tiercluster.node.locks.requests import is_lock
 
@@ -41,3 +54,23 @@ def test_a_request_about_locks_and_keys_at_once_is_refused() -> None:
     world = World()
     for asked in (Delete((KEYS[0], b"\0data")), Peek((KEYS[0], b"\0data"))):
         assert world.answers[world.send(asked)][0] is Status.BAD_REQUEST
+
+
+def serve(world: CoreWorld, seconds: float) -> None:
+    for _ in range(round(seconds * 10)):
+        world.pass_by(0.1)
+        world.granted()
+
+
+@pytest.mark.parametrize("how", ["frozen", "fence", "read_only"])
+def test_time_in_which_no_lock_can_be_put_back_does_not_end_the_doubt(how: str) -> None:
+    world = CoreWorld(on_quorum_loss="serve" if how == "frozen" else how)
+    key = next(key for key in KEYS if Router(world.map).owner_of(key) == "n1")
+    serve(world, 2.0)
+    for seconds in [LOCK_LEASE_S] if how == "frozen" else [0.1] * round(LOCK_LEASE_S * 10):
+        world.pass_by(seconds)
+    seen = []
+    for rid, seconds in enumerate((1.0, PATIENCE_S + 1, LOCK_LEASE_S - PATIENCE_S - 3), 1):
+        serve(world, seconds)
+        seen.append(world.ask(rid, Peek((key,))).fields)
+    assert [one.versions for one in seen[1:] if isinstance(one, Peeked)] == [(IN_DOUBT,), (0,)]
