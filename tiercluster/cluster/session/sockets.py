@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import weakref
+from contextlib import ExitStack
 
 import zmq
 
 from tiercluster.cluster.errors import Unavailable
+
+SPARE_DESCRIPTORS = 16  # twice what the threads of a context take
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
@@ -28,8 +31,9 @@ def new_context(*, has_many: bool = False) -> Context:
     """``has_many``: allow more than ZeroMQ's default of 1,023 sockets, which takes 0.8 MB.
     Unavailable if the process has run out of file descriptors."""
     try:
+        _check_descriptors()
         context: Context = zmq.Context()
-    except zmq.ZMQError as error:
+    except (OSError, zmq.ZMQError) as error:
         raise Unavailable(f"no connection can be made: {error}") from error
     # pyzmq holds sockets by weak references. If context and sockets are collected together, those
     # are dead before the context is finalized: it finds no socket to close, and waits for them
@@ -38,6 +42,14 @@ def new_context(*, has_many: bool = False) -> Context:
     if has_many:
         context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
     return context
+
+
+def _check_descriptors() -> None:
+    """OSError unless some are free. The first socket of a context starts its threads, and ZeroMQ
+    aborts the whole process if there are no descriptors for them."""
+    with ExitStack() as opened:
+        for _ in range(SPARE_DESCRIPTORS):
+            opened.enter_context(open(os.devnull, "rb", buffering=0))
 
 
 def share(context: Context) -> Context:

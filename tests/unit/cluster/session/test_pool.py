@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -66,6 +68,25 @@ def test_a_context_that_cannot_be_made_is_unavailable(
         with pytest.raises(Unavailable, match="Too many open files"):
             client.get("k")
     client.close()
+
+
+SHORT_OF_DESCRIPTORS = f"""
+import contextlib, os, resource
+from tiercluster import Client
+
+client, taken = Client({ADDRESS!r}, on_error="miss", timeout=0.01), []
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+with contextlib.suppress(OSError):
+    while True:
+        taken.append(os.dup(1))
+for descriptor in taken[:24]:
+    os.close(descriptor)
+    client.get("k")
+"""
+
+
+def test_a_process_that_is_short_of_descriptors_is_not_aborted() -> None:
+    subprocess.run([sys.executable, "-c", SHORT_OF_DESCRIPTORS], check=True, timeout=60)
 
 
 def test_a_near_cache_begins_once_descriptors_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
