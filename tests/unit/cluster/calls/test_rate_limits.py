@@ -103,7 +103,9 @@ def test_a_cluster_that_fails_refuses_nobody_if_so_told(memory: Memory) -> None:
         ask(memory)
 
 
-@pytest.mark.parametrize(("limit", "per", "cost"), [(0, 1, 1), (1, 0, 1), (1, None, 1), (1, 1, 0)])
+@pytest.mark.parametrize(
+    ("limit", "per", "cost"), [(0, 1, 1), (1, 0, 1), (1, None, 1), (1, 1, 0), (1, 10**15, 1)]
+)
 def test_a_limit_that_cannot_be_is_refused(
     memory: Memory, limit: int, per: float | None, cost: int
 ) -> None:
