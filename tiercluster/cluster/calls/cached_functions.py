@@ -31,11 +31,13 @@ from .holds import Hold
 from .making import (
     MAKER_LOCK_S,
     Making,
+    failure_name,
     last_wait,
     lock_name,
     lock_seconds,
     made,
     prolonged,
+    try_lock,
 )
 from .scripts import Api
 from .steps import Script
@@ -125,6 +127,10 @@ class CachedCalls:
         except BaseException as error:
             if not isinstance(error, Exception):  # cancelled: nothing is wrong with the function
                 hold.give_up()
+            elif self._lock_s:  # else callers would wait for it once the cached result is gone
+                with suppress(TierclusterError):
+                    failure = failure_name(self._api, making.wire, hold.fence)
+                    yield from try_lock(failure, self._lock_s)
             raise
         with suppress(TierclusterError):  # it is released later
             yield from hold.release()

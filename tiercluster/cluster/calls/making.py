@@ -127,6 +127,11 @@ def lock_name(api: Api, wire: bytes) -> bytes:
     return api.space.locks().prefix + MAKER_MARK + xxh3_128_digest(wire)
 
 
+def failure_name(api: Api, wire: bytes, fence: int) -> bytes:
+    """The name of the lock that says that this holder of `lock_name` left no value."""
+    return api.space.locks().prefix + FAILED_MARK + xxh3_128_digest(wire) + b"%d" % fence
+
+
 class _OneOfMany:
     """One of many callers, only one of which should compute the value. It stops waiting for the
     others at ``late`` (monotonic seconds)."""
@@ -159,13 +164,9 @@ class _OneOfMany:
     def _look(self, holder: int) -> Script[tuple[int, bool]]:
         """The version of the lock in force (0: it is free), and whether ``holder`` left no
         value."""
-        peek = PeekOp((self._lock, self._failure_of(holder)))
+        peek = PeekOp((self._lock, failure_name(self._api, self._wire, holder)))
         yield peek
         return peek.versions[0], peek.versions[1] > 0
-
-    def _failure_of(self, holder: int) -> bytes:
-        name = FAILED_MARK + xxh3_128_digest(self._wire) + b"%d" % holder
-        return self._api.space.locks().prefix + name
 
     def _under_lock(self) -> Script[Just | None]:
         """Make the value if we get the lock. None: another caller has it, or may have it by
@@ -201,7 +202,8 @@ class _OneOfMany:
         try:
             with suppress(TierclusterError):
                 if has_failed:
-                    yield from by(end, try_lock(self._failure_of(hold.fence), FAILED_S))
+                    failure = failure_name(self._api, self._wire, hold.fence)
+                    yield from by(end, try_lock(failure, FAILED_S))
                 yield from by(end, hold.release())
         finally:
             hold.give_up()

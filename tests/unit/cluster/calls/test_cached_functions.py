@@ -89,6 +89,20 @@ def test_after_a_failure_the_others_keep_the_old_result_for_a_while(memory: Memo
     assert report() == 2
 
 
+def test_nobody_waits_for_the_lock_of_a_renewal_that_has_failed(memory: Memory) -> None:
+    report = Report(memory, Freshness(stale_s=30.0), lock=600.0)
+    report()
+    memory.now += TTL_S
+    report.calls._function = lambda: 1 // 0
+    with pytest.raises(ZeroDivisionError):
+        report()
+    report.calls._function = report.make
+    memory.now += 30.0
+    began = memory.now
+    assert report() == 2
+    assert memory.now < began + 2.0
+
+
 def test_a_cancelled_renewal_leaves_no_lock(memory: Memory) -> None:
     report = Report(memory, Freshness(stale_s=30.0))
     report()
