@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import re
 from contextlib import suppress
+from copy import copy
 from itertools import filterfalse
+from time import monotonic
 from typing import Any
 
 from tiercluster.cluster.errors import (
@@ -52,6 +54,12 @@ class Scanning:
         self._wire, self._needed = wire, api.space.starting_with(prefix)
         self._cursors = {slot: slot << POSITION_BITS for slot in range(SLOTS)}  # unfinished ones
         self._router: Router | None = None
+
+    def branch(self) -> Scanning:
+        """A scan that goes on from here, and leaves this one where it is."""
+        other = copy(self)
+        other._cursors = dict(self._cursors)
+        return other
 
     @property
     def is_done(self) -> bool:
@@ -180,27 +188,28 @@ def delete_pattern(api: Api, glob: Key) -> Script[int]:
 
 def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[int]:
     """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
-    scanning, start = Scanning(api, prefix, None, None), api.space.starting_with(prefix)
-    found: list[bytes] = []  # listed, and not deleted yet: a retry goes on from there
+    began, start = monotonic(), api.space.starting_with(prefix)
+    reached = Scanning(api, prefix, None, None)  # all that it has listed is deleted
 
     def covers(wire: bytes) -> bool:
         return wire.startswith(start) and pattern.fullmatch(api.space.text(wire)) is not None
 
     def delete() -> Script[int]:
-        deleted = 0
-        while found or not scanning.is_done:
-            found[:] = found or filter(covers, (yield from scanning.wires(to_delete=True)))
-            if found:
-                operation = DeleteOp(tuple(found))
+        """A retry goes on from ``reached``, perhaps beside another that has stood still."""
+        nonlocal reached
+        deleted, scanning = 0, reached.branch()
+        while not scanning.is_done:
+            if found := tuple(filter(covers, (yield from scanning.wires(to_delete=True)))):
+                operation = DeleteOp(found)
                 yield operation
-                found.clear()
                 deleted += sum(operation.found)
+            reached = scanning.branch()
         return deleted
 
     try:
         return (yield from delete())
     except TierclusterError as error:
-        api.unconfirmed.owe_sweep(error, (start, pattern), Sweep(covers, delete))
+        api.unconfirmed.owe_sweep(error, (start, pattern), Sweep(covers, delete, began))
         raise
 
 

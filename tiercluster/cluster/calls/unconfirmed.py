@@ -14,6 +14,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import compress
+from math import inf
 from time import monotonic
 from typing import NamedTuple, TypeVar
 
@@ -40,10 +41,11 @@ PAUSE_S = 0.002  # between checks whether another caller's delete has ended
 
 class Sweep(NamedTuple):
     """The delete of a prefix or a pattern. ``covers``: whether it concerns a wire key; ``script``
-    does it, or goes on with it."""
+    does it, or goes on with it; ``began``: keys that were stored since then may be passed over."""
 
     covers: Callable[[bytes], bool]
     script: Callable[[], Script[object]]
+    began: float = inf
 
 
 @dataclass(slots=True)
@@ -99,7 +101,7 @@ class Unconfirmed:
             return
         with fork_lock():
             self._check_room(error, len({name, *self._sweeps}), MAX_SWEEPS, "prefixes and patterns")
-            self._sweeps[name] = sweep
+            self._sweeps[name] = max(sweep, self._sweeps.get(name, sweep), key=lambda s: s.began)
             self._note(name, None)
         self._hide_near(None)
 

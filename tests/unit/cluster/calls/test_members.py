@@ -10,7 +10,8 @@ from tiercluster.cluster.calls.members import POSITION_BITS, Scanning, delete_pa
 from tiercluster.cluster.calls.on_error import Swallowed
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Script, run
-from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+from tiercluster.cluster.calls.unconfirmed import Unconfirmed
+from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
 from tiercluster.cluster.keys import Space
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.routing.ring import slot_of
@@ -175,6 +176,45 @@ def test_a_pattern_is_deleted_whenever_the_owners_change(change: str) -> None:
     for page in range(len(KEYS) // PAGE + 3):
         owners = Owners(THREE, CHANGES[change], page)
         assert run(delete_pattern(api(), "*0"), owners.carry_out) == len(KEYS) // 10, page
+
+
+def owing_api() -> Api:
+    return Api(api().options, api().space, Swallowed(Unconfirmed(remembers=True)))
+
+
+def go_on(script: Script[object], owners: Owners, steps: int) -> None:
+    for _ in range(steps):
+        owners.carry_out(next(script))
+
+
+def fail(script: Script[object]) -> None:
+    with pytest.raises(NoQuorum):
+        script.throw(NoQuorum("away"))
+
+
+def test_of_two_failed_deletes_of_a_pattern_the_one_that_began_later_is_continued() -> None:
+    owing, owners = owing_api(), Owners(THREE, THREE, 0)
+    earlier, stored_again = delete_pattern(owing, "*[0-9]"), dict(owners.keys)
+    go_on(earlier, owners, 6)
+    owners.keys = stored_again
+    later = delete_pattern(owing, "*[0-9]")
+    go_on(later, owners, 1)
+    fail(later)
+    fail(earlier)
+    run(owing.unconfirmed.retried(60.0), owners.carry_out)
+    assert not owners.keys
+
+
+def test_a_retry_of_a_pattern_may_stand_still_while_another_takes_over() -> None:
+    owing, owners = owing_api(), Owners(THREE, THREE, 0)
+    failed = delete_pattern(owing, "*[0-9]")
+    go_on(failed, owners, 1)
+    fail(failed)
+    late = owing.unconfirmed.retried(0.0)
+    go_on(late, owners, 3)
+    run(owing.unconfirmed.retried(60.0), owners.carry_out)
+    run(late, owners.carry_out)
+    assert not owners.keys
 
 
 def test_only_a_scan_that_deletes_asks_for_the_keys_that_were_evicted_at_their_owner() -> None:
