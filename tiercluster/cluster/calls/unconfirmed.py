@@ -199,7 +199,8 @@ class Unconfirmed:
     @contextmanager
     def _claimed(self, names: Iterable[N], until: float) -> Iterator[dict[N, int]]:
         """The debts that nobody else is settling, with how often each was noted. A claim also ends
-        by itself, because its holder may be interrupted, or left behind by a fork."""
+        by itself, because its holder may be left behind by a fork. That of a holder that is
+        cancelled ends only so: its delete may be on its way, and could arrive after a write."""
         with fork_lock():
             now, found = monotonic(), ((name, self.debts.get(name)) for name in names)
             free = {name: debt for name, debt in found if debt and debt.claimed_until <= now}
@@ -208,10 +209,10 @@ class Unconfirmed:
             claims = {name: debt.noted for name, debt in free.items()}
         try:
             yield claims
-        finally:
-            with fork_lock():
-                for debt in free.values():
-                    debt.claimed_until = 0.0 if debt.claimed_until == until else debt.claimed_until
+        except TierclusterError:
+            _unclaim(free.values(), until)
+            raise
+        _unclaim(free.values(), until)
 
     def _confirm(self, claims: dict[N, int]) -> None:
         """A debt that was noted again stays: that call may have begun after our delete was done."""
@@ -220,6 +221,12 @@ class Unconfirmed:
                 if name in self.debts and self.debts[name].noted == noted:
                     self._sweeps.pop(name, None)
                     del self.debts[name]
+
+
+def _unclaim(debts: Iterable[_Debt], until: float) -> None:
+    with fork_lock():
+        for debt in debts:
+            debt.claimed_until = 0.0 if debt.claimed_until == until else debt.claimed_until
 
 
 def _not_ended(write: StoreOp | DeleteOp | TouchOp) -> list[bytes]:

@@ -92,6 +92,25 @@ def test_a_write_waits_for_a_delete_of_its_key_that_is_under_way() -> None:
     assert list(map(type, memory.steps)) == [DeleteOp, Pause, StoreOp, StoreOp]
 
 
+def test_a_write_waits_for_a_delete_that_was_cancelled_and_may_still_arrive() -> None:
+    memory = Owing()
+    memory.failing(memory.api.delete("k", None))
+    cancelled = memory.owed.guarded(TouchOp([K], 60), LONG_S)
+    assert isinstance(next(cancelled), DeleteOp)
+    with pytest.raises(KeyboardInterrupt):
+        cancelled.throw(KeyboardInterrupt())
+    memory.writing().step()
+    assert isinstance(memory.steps[-1], Pause)
+
+
+def test_a_write_does_not_wait_for_a_delete_that_has_failed() -> None:
+    memory = Owing()
+    memory.failing(memory.api.delete("k", None))
+    memory.failing(memory.owed.guarded(TouchOp([K], 60), LONG_S))
+    memory.writing().step()
+    assert K not in memory.entries
+
+
 def test_a_delete_confirms_nothing_that_failed_after_it_was_sent() -> None:
     memory = Owing()
     memory.failing(memory.api.delete("k", None))
