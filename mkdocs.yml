@@ -71,7 +71,7 @@ nav:
       - decisions/0017-names-and-addresses.md
       - decisions/0018-direct-connections.md
       - decisions/0019-voters.md
-      - decisions/0020-foreseeing-a-drain.md
+      - decisions/0020-no-forecast-of-a-drain.md
       - decisions/0021-map-on-etcd.md
       - decisions/0022-bulk-loads.md
       - decisions/0023-full-disk.md

@@ -93,7 +93,6 @@ class FakeCluster:
     said: dict[str, dict[str, Any]] = field(default_factory=dict)
     faults: list[tuple[Any, ...]] = field(default_factory=list)
     allows_faults: bool = True
-    read_sample: dict[str, Any] = field(default_factory=lambda: {"room": (9, 9, 9)})
     probe_answer: dict[str, Any] = field(default_factory=lambda: {"ok": True, "took_ms": 2.0})
     broken: set[str] = field(default_factory=set)  # tiers whose probes fail
     lagging: list[TierMap] = field(default_factory=list)  # reported first by the members
@@ -209,10 +208,6 @@ class FakeAdmin:
         if f"{node}/{tier}" in self._cluster.broken:
             return {"ok": False, "failure": "io_error", "detail": "EIO", "took_ms": 1.0}
         return dict(self._cluster.probe_answer)
-
-    def read_sample(self, node: str) -> dict[str, Any]:
-        self._check()
-        return self._cluster.read_sample
 
     def watch(self, version: int, timeout: float) -> TierMap:
         self._check()

@@ -160,6 +160,39 @@ def test_a_dry_run_changes_nothing_and_exits_as_the_drain_would(
     assert refused.json != forced.json
 
 
+def test_a_dry_run_shows_what_would_move_and_the_share_of_hits(
+    run: Run, cluster: FakeCluster
+) -> None:
+    cluster.said["n2"] = {"counters": {"remote_hits": 30, "misses": 500}}  # and 30 hits a tier
+    assert run("tier", "drain", "n2/warm", "--dry-run").out.splitlines() == [
+        "nothing was done. n2/warm has 10 entries (2.0 KiB); they would go to n2/cold",
+        "it has answered 25.0% of the hits of n2 since that node started",
+    ]
+    assert run("tier", "drain", "n2/cold", "--dry-run", "--json").json == {
+        "ref": "n2/cold",
+        "refused": None,
+        "entries": 10,
+        "bytes": 2048,
+        "goes_to": "other nodes, which have copies",
+        "share_of_hits": 0.25,
+    }
+
+
+def test_a_dry_run_invents_no_figures(run: Run, cluster: FakeCluster) -> None:
+    cluster.said["n1"], cluster.silent = {"tiers": []}, {"n2"}
+    for ref, said in (("n1/hot", "n1 has had no hits"), ("n2/hot", "n2 does not answer")):
+        assert said in run("tier", "drain", ref, "--dry-run").out
+        assert run("tier", "drain", ref, "--dry-run", "--json").json["share_of_hits"] is None
+
+
+def test_a_dry_run_says_that_it_would_be_refused(run: Run) -> None:
+    run("tier", "drain", "n1/cold")
+    ran = run("tier", "drain", "n2/cold", "--dry-run")
+    assert ran.code == 6
+    assert "would refuse it: refused by the guard" in ran.out
+    assert run("tier", "drain", "n2/*", "--dry-run").code == 2
+
+
 def test_a_node_that_only_an_old_map_knows_is_not_found(run: Run, cluster: FakeCluster) -> None:
     assert run("node", "restore", "n9").err.startswith("error: no node n9")
     cluster.lagging = [apply(cluster.state, joined("n9")).map]

@@ -169,8 +169,6 @@ class FakeNode(FakeEntries):
                 return Status.OK, snapshot, b""
             case Kind.STATUS:
                 return Status.OK, Report(cbor2.dumps(self._status())), b""
-            case Kind.READ_SAMPLE:
-                return Status.OK, Report(cbor2.dumps({"room": (9, 9, 9)})), b""
             case Kind.PROBE:
                 return Status.OK, Report(cbor2.dumps({"ok": True})), b""
             case Kind.EVENTS:

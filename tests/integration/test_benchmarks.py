@@ -21,7 +21,6 @@ LOST_POINTS = 1.5
 SHORT: dict[str, tuple[str, ...]] = {
     "busy_host": ("--busy", "0", "--seconds", "9"),
     "cpu_cost": ("--rounds", "1"),
-    "drains": (str(TRACES),),
     "floor": (),
     "heaps": ("--minutes", "0.05"),
     "idle": ("--seconds", "1"),

@@ -169,7 +169,6 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.HELLO: lambda: plain(wire.Hello()),
     Kind.STATUS: lambda: plain(wire.StatusQuery()),
     Kind.EVENTS: lambda: plain(wire.EventsQuery(0)),
-    Kind.READ_SAMPLE: lambda: plain(wire.SampleQuery()),
     Kind.PROPOSE: lambda: plain(wire.Propose(TEXT.encode())),
     Kind.PROBE: lambda: plain(wire.Probe(TEXT)),
     Kind.FAULT: lambda: plain(wire.Fault("hot", TEXT, 0.0, 0.0)),

@@ -6,7 +6,7 @@ import getpass
 import socket
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,7 +30,6 @@ from tiercluster.tiermap import (
 from .admin_connection import not_found, open_admin
 from .cluster_view import state_of
 from .exit_codes import Code, Stop
-from .forecast.preview import facts, foreseen
 from .goals import Goal, Step, Wish, judge
 from .readiness import wait_until_none
 from .rendering import print_json
@@ -166,34 +165,26 @@ def drain(
     session: Invocation, target: Target, *, force: bool, wait_s: float | None, as_json: bool
 ) -> None:
     """`tier drain` and `node drain`."""
-
-    def make(admin: AdminLike) -> Drain:
-        return drain_of(admin, target, force=force)
-
     wish = Wish.DRAIN if wait_s is None else Wish.DRAIN_AND_WAIT
-    _carry_out(session, target, make, wish, wait_s, as_json)
+    _carry_out(session, target, drain_of(target, force=force), wish, wait_s, as_json)
 
 
-def drain_of(admin: AdminLike, target: Target, *, force: bool = False) -> Drain:
-    """The command to drain these tiers, with a forecast as evidence if there is only one."""
-    tier_map = admin.hello()
-    member = find_target(tier_map, target)
-    is_single = len(target.tiers) == 1 and member.tier(target.tiers[0]).is_usable
-    known = facts(foreseen(admin, tier_map, target.refs[0])) if is_single else ()
-    return Drain(node=target.node, tiers=target.tiers, force=force, evidence=known, **envelope())  # type: ignore[arg-type]
+def drain_of(target: Target, *, force: bool = False) -> Drain:
+    """The command to drain these tiers."""
+    return Drain(node=target.node, tiers=target.tiers, force=force, **envelope())  # type: ignore[arg-type]
 
 
 def restore(session: Invocation, target: Target, *, wait_s: float | None, as_json: bool) -> None:
     """`tier restore` and `node restore`."""
     command = Restore(node=target.node, tiers=target.tiers, **envelope())  # type: ignore[arg-type]
     wish = Wish.RESTORE if wait_s is None else Wish.RESTORE_AND_WAIT
-    _carry_out(session, target, lambda _: command, wish, wait_s, as_json)
+    _carry_out(session, target, command, wish, wait_s, as_json)
 
 
 def _carry_out(
     session: Invocation,
     target: Target,
-    make: Callable[[AdminLike], Command],
+    command: Command,
     wish: Wish,
     wait_s: float | None,
     as_json: bool,
@@ -202,7 +193,7 @@ def _carry_out(
     with open_admin(session) as admin:
         find_target(admin.hello(), target)
         timeout_s = CONFIRM_S if wait_s is None else wait_s
-        decided, tier_map = achieve(admin, make(admin), target, wish, timeout_s)
+        decided, tier_map = achieve(admin, command, target, wish, timeout_s)
     _print_result(tier_map, target, decided, as_json)
     for ref in target.refs:
         record = tier_map.record(ref)

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import click
 
-from tiercluster.tiermap import Drain, Event, Member, TierMap, TierRef, TierState, event_to_json
+from tiercluster.tiermap import Event, Member, TierMap, TierRef, event_to_json
 from tiercluster.units import short_size
 
 from . import proposals
-from .admin_connection import look, open_admin
+from .admin_connection import look, look_through, open_admin
 from .cluster_view import hit_ratio, reason_of, state_of, tier_list_document
+from .drain_preview import preview
 from .events import print_events
 from .exit_codes import Code
-from .forecast.outcome import line, outcome
-from .forecast.preview import preview, show
 from .options import json_flag, reach_cluster, wait_flags
 from .proposals import Target, parse_target
 from .rendering import print_json, print_table
-from .session import AdminLike, session_of
+from .session import session_of
 
 
 @click.group()
@@ -71,7 +69,7 @@ def _row(tier: dict[str, Any]) -> tuple[object, ...]:
 
 @tier.command()
 @click.argument("ref")
-@click.option("--dry-run", is_flag=True, help="Only show the expected effects.")
+@click.option("--dry-run", is_flag=True, help="Only show what would move.")
 @click.option("--force", is_flag=True, help="Even if it is unsafe; do not wait for copies.")
 @wait_flags
 @reach_cluster
@@ -94,8 +92,7 @@ def drain(
     left. --force overrides both. Draining a drained tier does nothing (exit 0). With --wait it says
     what it waits for and what was left behind, and returns once DRAINED; a disk may then be pulled.
 
-    With --dry-run it shows what would move where, and predicts the hit ratio and the load on the
-    other tiers from a sample of the node's reads. `tier why` compares that with the outcome.
+    With --dry-run it shows what would move where, and the tier's share of its node's hits.
 
     \b
     Example:
@@ -105,19 +102,22 @@ def drain(
     wait_s = timeout if wait else None
     target = parse_target(ref)
     if dry_run:
-        _foresee(ctx, target, force, as_json)
+        _dry_run(ctx, target, force, as_json)
         return
     proposals.drain(session_of(ctx), target, force=force, wait_s=wait_s, as_json=as_json)
 
 
-def _foresee(ctx: click.Context, target: Target, force: bool, as_json: bool) -> None:
+def _dry_run(ctx: click.Context, target: Target, force: bool, as_json: bool) -> None:
     if len(target.tiers) > 1:
         raise click.UsageError("--dry-run takes one tier at a time, such as n2/cold")
     with open_admin(session_of(ctx)) as admin:
-        member = proposals.find_target(admin.hello(), target)
-        wish = Drain(node=target.node, tiers=target.tiers, force=force, **proposals.envelope())  # type: ignore[arg-type]
-        found = preview(admin, member, wish)
-    show(found, as_json=as_json)
+        view = look_through(admin)
+    member = proposals.find_target(view.map, target)
+    found = preview(view, member, proposals.drain_of(target, force=force))
+    if as_json:
+        print_json(found.document())
+    else:
+        click.echo("\n".join(found.lines()))
     ctx.exit(Code.REFUSED if found.refused else Code.DONE)
 
 
@@ -199,7 +199,6 @@ def why(ctx: click.Context, ref: str, as_json: bool) -> None:
         proposals.find_target(tier_map, target)
         history = admin.events(0)
         found = [explained(tier_map, one, history) for one in target.refs]
-        _compare(admin, tier_map, found)
     if as_json:
         documents = [_why_document(one) for one in found]
         print_json(documents if len(documents) > 1 else documents[0])
@@ -225,15 +224,6 @@ def explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str
     }
 
 
-def _compare(admin: AdminLike, tier_map: TierMap, found: list[dict[str, Any]]) -> None:
-    """Add the predicted and actual hit ratios to each drained tier."""
-    for one in found:
-        member = tier_map.member(one["ref"].partition("/")[0])
-        is_drained = one["state"] == TierState.DRAINED and member is not None
-        said = admin.status_of(member.address) if is_drained and member else None
-        one["hit_ratio"] = outcome(one["history"], said, time.time()) if said else None
-
-
 def _why_document(found: dict[str, Any]) -> dict[str, Any]:
     return {**found, "history": [event_to_json(event) for event in found["history"]]}
 
@@ -243,8 +233,7 @@ def summary(found: dict[str, Any]) -> list[str]:
     suspect = "   SUSPECT: its failover was refused by the guard" if found["suspect"] else ""
     state = f"{found['ref']}   {found['state']}   generation {found['generation']}{suspect}"
     reason = f"since version {found['since_version']}: {found['reason']}"
-    lines = [state, reason] if found["reason"] else [state]
-    return [*lines, line(found["hit_ratio"])] if found.get("hit_ratio") else lines
+    return [state, reason] if found["reason"] else [state]
 
 
 def _print_why(found: dict[str, Any]) -> None:

@@ -172,8 +172,7 @@ class TierRecovered(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drain(CommandHeader):
-    """An operator takes tiers of one node out of service. Guarded unless ``force``. ``evidence``
-    holds the forecast."""
+    """An operator takes tiers of one node out of service. Guarded unless ``force``."""
 
     node: str
     tiers: tuple[Tier, ...]

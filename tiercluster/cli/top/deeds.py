@@ -30,7 +30,7 @@ Deed = Callable[[AdminLike, TierRef], Done]
 
 def drain(admin: AdminLike, ref: TierRef) -> Done:
     target = proposals.Target(ref.node, (ref.tier,))
-    decided, _ = proposals.achieve(admin, proposals.drain_of(admin, target), target, Wish.DRAIN)
+    decided, _ = proposals.achieve(admin, proposals.drain_of(target), target, Wish.DRAIN)
     if decided.code == OutcomeCode.NOOP:
         return Done(f"{ref} is drained already")
     return Done(f"{ref} is being drained (map version {decided.version})")

@@ -27,7 +27,6 @@ from tiercluster.cluster.wire import (
     Probe,
     Propose,
     Result,
-    SampleQuery,
     StatusQuery,
 )
 from tiercluster.tiermap import (
@@ -139,12 +138,6 @@ class Admin:
         """Probe a tier now; return the node's report."""
         self._known(node)
         return report_of(self._ask(node, Kind.PROBE, Probe(tier)))
-
-    def read_sample(self, node: str) -> dict[str, Any]:
-        """A sample of the node's latest reads, and how much its tiers hold."""
-        self._known(node)
-        timeout = min(self._timeout, STATUS_TIMEOUT_S)  # a drain waits for it
-        return report_of(self._ask(node, Kind.READ_SAMPLE, SampleQuery(), timeout))
 
     def watch(self, version: int, timeout: float) -> TierMap:
         """Wait up to ``timeout`` seconds for a map newer than ``version``. Return the newest known

@@ -61,7 +61,6 @@ KINDS = {
     Kind.EVENTS: Spec(requests.EventsQuery, replies.EventList, Role.CLIENT, Route.REPORTS),
     Kind.PROPOSE: Spec(requests.Propose, replies.Decided, Role.ADMIN, Route.CONTROL),
     Kind.PROBE: Spec(requests.Probe, replies.Report, Role.ADMIN, Route.CONTROL),
-    Kind.READ_SAMPLE: Spec(requests.SampleQuery, replies.Report, Role.ADMIN, Route.ENGINE),
     Kind.FAULT: Spec(requests.Fault, replies.Ack, Role.ADMIN, Route.ENGINE),
     Kind.NODE_FAULT: Spec(requests.NodeFault, replies.Ack, Role.ADMIN, Route.PROCESS),
     Kind.PEER_PING: Spec(requests.Ping, replies.Pong, Role.NODE, Route.HEARTBEATS),

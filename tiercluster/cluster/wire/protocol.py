@@ -66,7 +66,6 @@ class Kind(IntEnum):
     NODE_FAULT = 28
     NEAR_LEASE = 29
     INVALIDATE = 30  # a reply without a request: rid 0
-    READ_SAMPLE = 31
     PEER_PING = 40
     REPLICA_GET = 42  # from an owner that lacks entries
     REPLICA_KEYS = 43

@@ -173,8 +173,7 @@ class Decided(Result):
 
 @message
 class Report(Result):
-    """A cbor2 map of plain values: the `status` of this node, the result of one probe, or a sample
-    of its reads."""
+    """A cbor2 map of plain values: the `status` of this node, or the result of one probe."""
 
     data: bytes
     shape: ClassVar[str] = "y"

@@ -151,13 +151,6 @@ class StatusQuery(Fields):
 
 
 @message
-class SampleQuery(Fields):
-    """Ask for the node's sample of its reads."""
-
-    shape: ClassVar[str] = ""
-
-
-@message
 class EventsQuery(Fields):
     since: int
     shape: ClassVar[str] = "i"

@@ -11,7 +11,6 @@ from tiercluster.node.tiers.entry import COLD, HOT, NEVER, REMOTE, Entry
 from tiercluster.node.tiers.eviction import MOST_FREQ
 
 from .lookup import LOOKS, NOT_NOW, Looking, Lookup, Outcome, until_of
-from .read_sample import ReadSample
 from .sight import LATER, Found
 from .store import EntryStore
 from .tiering import Tiering
@@ -66,7 +65,6 @@ class ReadVerbs:
         self._lookup = lookup
         self.hits = [0, 0, 0, 0]
         self.misses = self._cold_bytes = 0
-        self.sample = ReadSample(lambda: (*self.hits, self.misses), lambda: store.held)
 
     def count(self) -> tuple[int, int]:
         """Keys read so far, and how many were found."""
@@ -89,8 +87,6 @@ class ReadVerbs:
         entry = hot.entry(row)
         if not store.is_visible(entry, slot, now):
             return None
-        if self.sample.is_on:
-            self.sample.note((key,), now)
         hot.policy.hit(row)
         self.hits[HOT] += 1
         store.tier_health.succeeded(HOT, now)
@@ -99,8 +95,6 @@ class ReadVerbs:
     def get(self, asked: Get, slots: Sequence[int], origin: Origin, now: float) -> Answered | None:
         """Answer a GET, with a fast path for values in hot; None if some must be waited for."""
         store, count = self._store, len(asked.keys)
-        if self.sample.is_on:
-            self.sample.note(asked.keys, now)
         if asked.meta or store.hot.faults.is_on or store.clears.may_hide(asked.keys):
             gathering = Gathering(asked.meta, [MISS] * count, [0] * count, [b""] * count)
             return self._gather(gathering, asked, slots, range(count), origin, now)
@@ -145,7 +139,6 @@ class ReadVerbs:
     ) -> Answered | None:  # fmt: skip
         """Look up the keys at these indices, then answer the whole request. Those that are not read
         within half of its time, or for ``at_once`` without a wait, are left out."""
-        self.sample.go_on()  # a new sample is useless while all reads hit hot
         wanted = [(asked.keys[index], slots[index]) for index in holes]
         retention = self._tiering.retention
 

@@ -18,7 +18,6 @@ from tiercluster.cluster.wire import (
     Fill,
     Get,
     Incr,
-    Kind,
     Locks,
     LocksAsked,
     Peek,
@@ -76,7 +75,7 @@ from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import MapState, Tier
 
 from .fault_injection import inject
-from .tier_stats import sampled, shard_stats
+from .tier_stats import shard_stats
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
@@ -230,8 +229,6 @@ class ShardEngine:
             case Fault():
                 is_allowed = self._settings.allow_faults
                 return inject(asked, self._store, self._effects, now) if is_allowed else _NO_FAULTS
-            case _ if request.kind is Kind.READ_SAMPLE:
-                return sampled(self._read.sample, self._store, self._tiering, self.sender.is_on)
             case _:
                 return _NOT_OURS
 

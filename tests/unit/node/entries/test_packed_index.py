@@ -24,7 +24,6 @@ from tiercluster.node.entries.packed_index import (
 )
 from tiercluster.node.entries.tiering import FREE_INDEX_BYTES
 from tiercluster.node.settings import MiB
-from tiercluster.node.shard.tier_stats import _room
 from tiercluster.node.tiers.blocks import MOST_ENTRIES
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.tiers.warm import Block, Numbers
@@ -94,9 +93,6 @@ def test_the_index_takes_its_room_from_the_tiers(index_mib: float, excess_mib: f
     excess = dict(world.shard.stats().counters)["index_excess_bytes"]
     assert excess / MiB == pytest.approx(excess_mib, abs=0.05)
     assert all(world.get(number) == noise(number) for number in range(100))
-    hot, warm, _ = _room(store, *world.shard._tiering.room_bytes)  # as a drain's forecast has it
-    assert hot == pytest.approx(store.hot.policy.count, abs=1)
-    assert 0 <= warm - store.packed.warm.blocks.count < 10
 
 
 @pytest.mark.parametrize("tiers", [(Tier.WARM, Tier.COLD), (Tier.WARM,)])
