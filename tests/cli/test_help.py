@@ -88,6 +88,15 @@ load(PLACES[{name!r}])
     assert not modules_after(script) & {"rich", "pysyncobj", "prometheus_client", "structlog"}
 
 
+def test_no_command_imports_an_interface_library_before_it_needs_it() -> None:
+    script = """
+from tiercluster.cli.lazy import load
+from tiercluster.cli.main import PLACES
+list(map(load, PLACES.values()))
+"""
+    assert not modules_after(script) & {"matplotlib"}
+
+
 def test_help_imports_no_client() -> None:
     imported = modules_after("import tiercluster.cli.main")
     assert not imported & {"zmq", "asyncio", "cbor2", "xxhash"}

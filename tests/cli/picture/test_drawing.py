@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import sys
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -11,7 +13,8 @@ from tests.cli.conftest import Run
 from tests.cli.fakes import FakeCluster, failed, session
 from tests.harness.cluster import wait_until
 from tiercluster.cli.observer import Observer
-from tiercluster.cli.picture.drawing import draw, flag_rows
+from tiercluster.cli.picture.drawing import IN_THE_DARK, INK, MAX_BANDS, PAPER, draw, flag_rows
+from tiercluster.cli.picture.saving import save
 from tiercluster.cli.picture.scene import Mark, Scene
 from tiercluster.cli.picture.timeline import MAX_SLOTS, SLOT_S, Timeline
 
@@ -46,47 +49,50 @@ def texts(drawn: str) -> list[str]:
     return [element.text or "" for element in ElementTree.fromstring(drawn).iter(f"{SVG}text")]
 
 
-def classes(drawn: str) -> list[str]:
-    return [element.get("class", "") for element in ElementTree.fromstring(drawn).iter()]
-
-
 def test_it_shows_reads_errors_latency_states_and_moments() -> None:
     drawn = draw([scene(reads=played(failures=3))])
     assert {"reads per second", "failed reads per second (3 in all)", "latency of reads"} < set(
         texts(drawn)
     )
     assert {"first error", "committed +100 ms", "in service +3 s"} < set(texts(drawn))
-    assert {"reads", "errors", "median", "p99"} < set(classes(drawn))
-    bands = [kind for kind in classes(drawn) if kind.startswith("state ")]
-    assert bands == ["state UP", "state DOWN", "state RECOVERING", "state UP"]
+    assert {"median", "p99", "n2/cold", "UP", "DOWN", "RECOVERING"} < set(texts(drawn))
+    assert not {"n1/cold", "DRAINED"} & set(texts(drawn))
     assert "tiers that were not always UP: 1 of 2" in texts(drawn)
 
 
 def test_it_needs_nothing_else_and_has_colours_for_the_dark() -> None:
     drawn = draw([scene(), scene()])
-    assert drawn.count("http") == 1  # the name of the format
+    assert not re.search(r"""(href="|url\()[^#]""", drawn)
     assert "prefers-color-scheme:dark" in drawn
+    used = set(re.findall(r'style="[^"]*?fill: (#\w+)', drawn))
+    assert {PAPER, INK} < used <= set(IN_THE_DARK)
     assert texts(drawn).count("n2/cold <fails> & comes back") == 2
 
 
 def test_everything_stands_inside() -> None:
     root = ElementTree.fromstring(draw([scene(), scene(marks=(), tiers={})]))
-    height = float(root.get("height", "0"))
-    groups = list(root.iter(f"{SVG}g"))
-    top = float(groups[1].get("transform", "").split()[1].rstrip(")"))
-    for offset, group in zip((0, top), groups, strict=True):
-        ys = [offset + float(e.get("y", 0)) for e in group.iter()]
-        assert max(ys) < height
-    assert all(0 <= float(e.get("x", 0)) <= 960 for e in root.iter())
+    _, _, width, height = map(float, root.get("viewBox", "").split())
+    placed = [e for e in root.iter(f"{SVG}text") if e.get("x")]
+    assert len(placed) > 30
+    assert all(0 < float(e.attrib["x"]) < width for e in placed)
+    assert all(0 < float(e.attrib["y"]) < height for e in placed)
+
+
+def test_tiers_beyond_the_limit_are_only_counted() -> None:
+    tiers = {f"n{n}/cold": [(99.0, "DOWN")] for n in range(MAX_BANDS + 1)}
+    found = texts(draw([scene(tiers=tiers)]))
+    assert len(set(found) & set(tiers)) == MAX_BANDS
+    assert any(f"{MAX_BANDS + 1} of {MAX_BANDS + 1} (the first" in text for text in found)
 
 
 def test_a_run_without_a_single_read_is_drawn_too() -> None:
     assert "failed reads: none" in texts(draw([scene(reads=Timeline(100.0), ended=100.0)]))
+    assert texts(draw([])) == []  # a game day that was interrupted at once
 
 
-def test_no_line_of_a_moment_crosses_the_name_of_an_earlier_one() -> None:
+def test_no_flag_covers_an_earlier_one() -> None:
     marks = [Mark(at, "x" * 10) for at in (0, 1, 2, 100, 101, 300)]
-    assert flag_rows(marks, lambda at: at) == [0, 1, 2, 0, 1, 0]
+    assert flag_rows(marks, letter_s=6.4) == [0, 1, 2, 0, 1, 0]
 
 
 def test_a_long_run_takes_no_more_space_and_loses_no_read() -> None:
@@ -131,3 +137,28 @@ def test_a_picture_that_cannot_be_written_is_refused_at_once(
     ran = run(*command, "--picture", str(tmp_path / "nowhere" / "it.svg"))
     assert ran.code == 2
     assert "nowhere" in ran.err
+
+
+@pytest.fixture
+def _no_matplotlib(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    monkeypatch.delitem(sys.modules, "tiercluster.cli.picture.drawing")
+
+
+@pytest.mark.usefixtures("_no_matplotlib")
+@pytest.mark.parametrize("command", [("bench",), ("gameday", "--dry-run"), ("demo",)])
+def test_a_picture_without_matplotlib_is_refused_at_once(
+    run: Run, tmp_path: Path, command: tuple[str, ...]
+) -> None:
+    ran = run(*command, "--picture", str(tmp_path / "it.svg"))
+    assert ran.code == 2
+    assert "pip install 'tiercluster[picture]'" in ran.err
+
+
+@pytest.mark.usefixtures("_no_matplotlib")
+def test_the_demo_without_matplotlib_only_says_how_to_get_its_picture(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert not save(tmp_path / "it.svg", [scene()])
+    assert "pip install 'tiercluster[picture]'" in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())

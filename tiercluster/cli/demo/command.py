@@ -50,6 +50,7 @@ def demo(
     Everything runs in a temporary directory, on free ports of this machine, and is cleaned up.
     Exits 0 if no read failed, none was stale, and the tier failed over and came back. On a terminal
     it leaves a picture of the failover, tiercluster-demo.svg, unless --picture names another file.
+    That needs the extra `picture`.
 
     With --play you see the cluster live, as in `top`, and cause the faults: b breaks a tier, x
     kills a node.

@@ -43,6 +43,11 @@ class Scene:
         return self.reads.began
 
     @property
+    def seconds(self) -> float:
+        """How long it lasts; never 0, so that it can be drawn."""
+        return max(self.ended - self.began, self.reads.slot_s)
+
+    @property
     def changed(self) -> dict[str, list[Band]]:
         """The bands of the tiers that were not UP all the time."""
         bands = {ref: self._bands(changes) for ref, changes in self.tiers.items()}
