@@ -94,7 +94,7 @@ from tiercluster.cli.lazy import load
 from tiercluster.cli.main import PLACES
 list(map(load, PLACES.values()))
 """
-    assert not modules_after(script) & {"matplotlib"}
+    assert not modules_after(script) & {"matplotlib", "textual"}
 
 
 def test_help_imports_no_client() -> None:

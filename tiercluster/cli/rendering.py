@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -12,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-_STYLES = {
+STYLES = {
     "UP": "green",
     "DOWN": "bold red",
     "LEFT": "dim",
@@ -31,6 +32,12 @@ GAP = 2  # between two columns
 def print_json(document: Any, *, one_line: bool = False) -> None:
     """One JSON document; ``one_line`` for streams."""
     click.echo(json.dumps(document, indent=None if one_line else 2, default=str))
+
+
+def has_full_screen() -> bool:
+    """Whether a terminal can be taken over. Textual reads stdin, and draws on stderr."""
+    is_there = all(stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+    return is_there and os.environ.get("TERM", "dumb") not in ("dumb", "unknown", "")
 
 
 def console() -> Console:
@@ -91,7 +98,7 @@ def records(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
 def styled(value: object) -> Text:
     """The value as text; states and results have their colour."""
     text = str(value)
-    return Text(text, style=_STYLES.get(text, ""))
+    return Text(text, style=STYLES.get(text, ""))
 
 
 def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

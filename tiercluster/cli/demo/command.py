@@ -19,8 +19,7 @@ from tiercluster.cli.options import json_flag
 from tiercluster.cli.picture.saving import picture_flag, save
 from tiercluster.cli.ports import port_problem
 from tiercluster.cli.processes import Ended, NodePlan, Nodes, Ready, how_it_ended, last_line
-from tiercluster.cli.rendering import print_json
-from tiercluster.cli.top.terminal import is_able
+from tiercluster.cli.rendering import has_full_screen, print_json
 
 from .disk import real_disk
 from .play import Play, story
@@ -61,7 +60,7 @@ def demo(
       tiercluster demo --play
       tiercluster demo --json
     """
-    if is_played and (as_json or not is_able()):
+    if is_played and (as_json or not has_full_screen()):
         raise click.UsageError("--play needs a terminal, and prints no JSON")
     teller = Teller(to_stderr=as_json)
     with ExitStack() as stack:

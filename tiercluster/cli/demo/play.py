@@ -13,9 +13,6 @@ from tiercluster.cli.picture.scene import Mark, Scene
 from tiercluster.cli.processes import NodePlan, Nodes
 from tiercluster.cli.session import AdminLike, Invocation
 from tiercluster.cli.top.deeds import DEEDS, Done
-from tiercluster.cli.top.model import BINDINGS, Binding, orders
-from tiercluster.cli.top.screen import Screen
-from tiercluster.cli.top.terminal import Terminal
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.tiermap import TierRef
 
@@ -27,8 +24,8 @@ from .traffic import DemoClient, Stage, crowd, merged, playing
 LOOK_S = 0.5
 MAX_MARKS = 200  # the newest
 KEYS = (
-    Binding(("b",), "break", "break this tier, or heal it", orders("break")),
-    Binding(("x",), "kill", "kill the process of this node, or start it again", orders("kill")),
+    ("b", "break", "break this tier, or heal it"),
+    ("x", "kill", "kill the process of this node, or start it again"),
 )
 
 
@@ -49,14 +46,16 @@ class Play:
 
     def run(self) -> Scene:
         """Play until the user quits; return the scene to draw."""
+        from tiercluster.cli.top.screen import Top  # noqa: PLC0415 - Textual is slow to import
+
         addresses = ",".join(plan.listen for plan in self.cluster)
         deeds = {**DEEDS, "break": self._break, "kill": self._kill}
         with Admin(addresses) as admin, observed(Invocation(addresses)) as observer:
             self.stage.began = time.monotonic()
             self.workers = crowd(addresses, self.database, self.stage, trace()[:REQUESTS])
-            screen = Screen(admin, Terminal(), LOOK_S, (*KEYS, *BINDINGS), deeds, self._facts)
+            screen = Top(admin, LOOK_S, keys=KEYS, deeds=deeds, facts=self._facts)
             with playing(self.stage, self.workers), suppress(KeyboardInterrupt):
-                screen.run()
+                screen.show()
         return self._scene(observer)
 
     @property

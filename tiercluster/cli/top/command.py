@@ -15,15 +15,13 @@ from tiercluster.cli.cluster_view import cluster_document
 from tiercluster.cli.exit_codes import tell
 from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.parameters import Seconds
-from tiercluster.cli.rendering import console, print_json, table
+from tiercluster.cli.rendering import console, has_full_screen, print_json, table
 from tiercluster.cli.session import AdminLike, session_of
 from tiercluster.cli.status import TIER_COLUMNS, headline, notes, tier_rows
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.health.view import View
 
 from .rows import lookups_per_s
-from .screen import Screen
-from .terminal import Terminal, is_able
 
 MAX_INTERVAL_S = 86_400
 
@@ -50,9 +48,11 @@ def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -
         try:
             if as_json:
                 _stream(admin, interval, count)
-            elif is_able():
+            elif has_full_screen():
+                from .screen import Top  # noqa: PLC0415 - Textual is slow to import
+
                 admin.hello()  # an unreachable cluster is reported at once
-                Screen(admin, Terminal(), interval).run(count)
+                Top(admin, interval, count).show()
             else:
                 _print_frames(admin, interval, count)
         except KeyboardInterrupt:

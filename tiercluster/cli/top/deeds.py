@@ -13,13 +13,14 @@ from tiercluster.cli.session import AdminLike
 from tiercluster.cli.tier import explained, summary
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.tiermap import OutcomeCode, Restore, TierRef
+from tiercluster.units import short_size
 
-from .model import Order
+from .rows import Row
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The result of an order: one line, or a page of text."""
+    """The result of a deed: one line, or a page of text."""
 
     said: str
     page: tuple[str, ...] = ()
@@ -34,6 +35,13 @@ def drain(admin: AdminLike, ref: TierRef) -> Done:
     if decided.code == OutcomeCode.NOOP:
         return Done(f"{ref} is drained already")
     return Done(f"{ref} is being drained (map version {decided.version})")
+
+
+def drain_question(row: Row) -> str:
+    entries = f"{row.entries:,} entries ({short_size(row.bytes)}) are"
+    held = entries if row.is_known else "data is"
+    then = "nothing new is placed there until it is restored"
+    return f"Drain {row.ref}? Its {held} moved, and {then}."
 
 
 def restore(admin: AdminLike, ref: TierRef) -> Done:
@@ -61,11 +69,11 @@ def why(admin: AdminLike, ref: TierRef) -> Done:
 DEEDS: Mapping[str, Deed] = {"drain": drain, "restore": restore, "probe": probe, "why": why}
 
 
-def carry_out(admin: AdminLike, order: Order, deeds: Mapping[str, Deed]) -> Done:
-    """Run the order; an error becomes its result message."""
+def carry_out(admin: AdminLike, deed: Deed, ref: str) -> Done:
+    """Do the deed; an error becomes its result message."""
     try:
-        return deeds[order.kind](admin, TierRef.parse(order.ref))
+        return deed(admin, TierRef.parse(ref))
     except Stop as refused:
         return Done(one_line(refused.format_message()))
     except TierclusterError as error:
-        return Done(one_line(f"{order.ref}: {error}{advice_on(error)}"))
+        return Done(one_line(f"{ref}: {error}{advice_on(error)}"))

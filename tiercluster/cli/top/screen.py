@@ -1,145 +1,293 @@
-"""The shell of `top`: key presses, refreshes and results arrive in one inbox."""
+"""The screen of `top`, on Textual: the cluster live, and keys to act on it.
+
+    LIST -- / --> FILTER -- enter, esc --> LIST        typed letters narrow the list
+    LIST -- d --> CONFIRM -- any key --> LIST          only y drains
+    LIST -- w, ? --> PAGE -- other keys --> LIST       arrows move the text
+
+Calls to the cluster run in threads, so a hung node never blocks the keyboard.
+"""
 
 from __future__ import annotations
 
-import threading
+import asyncio
+import signal
+import textwrap
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from typing import Any, assert_never
+
+from rich.text import Text
+from textual.app import App, ComposeResult
+from textual.binding import Binding
+from textual.containers import VerticalScroll
+from textual.events import Key
+from textual.widgets import Static
+from textual.worker import Worker
 
 from tiercluster.cli.admin_connection import look_through
 from tiercluster.cli.session import AdminLike
 from tiercluster.cli.status import headline, notes
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.node.health.view import View
-from tiercluster.node.inbox import Inbox
 
-from .deeds import DEEDS, Deed, Done, carry_out
-from .model import BINDINGS, QUIT, Binding, InputMode, Model, Order, press
-from .painting import paint
+from .deeds import DEEDS, Deed, carry_out, drain_question
 from .rows import lookups_per_s, rows_of
-from .terminal import Terminal
+from .table import Table, printable
 
-MAX_NEWS = 1000
-MAX_DEEDS = 8  # at the same time
-LEAVE_S = 2.0  # grace period on exit for a pending refresh or order
+MAX_DEEDS = 4  # at once; asyncio has at least five threads, which leaves one for refreshes
+MAX_FILTER = 40  # letters
+MOVES = (
+    ("up,k", -1, "the tier above"),
+    ("down,j", 1, "the tier below"),
+    ("pageup", -10, "ten tiers up"),
+    ("space,pagedown", 10, "ten tiers down"),
+    ("home,g", -(10**6), "the first tier"),
+    ("end,G", 10**6, "the last tier"),
+)
+STEPS = {key: step for keys, step, _ in MOVES for key in keys.split(",")}
+# A binding's description appears in the last line of the screen, its tooltip on the help page.
+KEYS = (
+    *(Binding(keys, f"move({step})", tooltip=text) for keys, step, text in MOVES),
+    Binding("d", "confirm", "drain", tooltip="take the tier out of service; asks first"),
+    Binding("r", "do('restore')", "restore", tooltip="put it back, through probes"),
+    Binding("p", "do('probe')", "probe", tooltip="write, read and delete an entry there now"),
+    Binding("w,enter", "do('why')", "why", tooltip="the decisions about it, with their evidence"),
+    Binding("s,right", "sort(1)", "sort", tooltip="sort by the next column"),
+    Binding("left", "sort(-1)", tooltip="sort by the previous column"),
+    Binding("i", "reverse", tooltip="reverse the sort order"),
+    Binding("/", "filter", "filter", tooltip="filter by tier or state"),
+    Binding("?,h,f1", "help", "help", tooltip="this page"),
+    Binding("q", "quit", "quit", tooltip="quit (or ctrl-c)"),
+)
 
 
-@dataclass(frozen=True, slots=True)
-class Pressed:
-    key: str
+class Mode(Enum):
+    LIST = auto()
+    FILTER = auto()
+    CONFIRM = auto()
+    PAGE = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class Resized:
-    """The terminal was resized."""
+class Top(App[Exception]):
+    """Refreshes every ``interval_s``, at most ``count`` times. ``facts``: extra lines above the
+    table. ``keys``: further keys, each with the name of its deed and its help."""
 
+    CSS = """
+    Screen, #page { overflow: hidden hidden; }
+    #headline { height: 1; text-style: bold; text-wrap: nowrap; text-overflow: clip; }
+    #notes { max-height: 25%; color: ansi_yellow; }
+    Table, #page { height: 1fr; margin-top: 1; text-wrap: nowrap; text-overflow: clip; }
+    #text { text-wrap: wrap; text-overflow: fold; }
+    #reason { max-height: 2; text-style: dim; }
+    """
+    ENABLE_COMMAND_PALETTE = False
+    # No widget takes the focus. Textual would send keys that were typed ahead to the widget that
+    # had it before: the r of a quick "/warm" would restore a tier.
+    AUTO_FOCUS = None
+    BINDINGS = [Binding("ctrl+c", "quit", priority=True)]
 
-@dataclass(frozen=True, slots=True)
-class Looked:
-    """The result of one refresh; ``trouble`` is set if no member answered."""
+    def __init__(
+        self,
+        admin: AdminLike,
+        interval_s: float,
+        count: int | None = None,
+        keys: Sequence[tuple[str, str, str]] = (),
+        deeds: Mapping[str, Deed] = DEEDS,
+        facts: Callable[[], Sequence[str]] = tuple,
+    ) -> None:
+        super().__init__(ansi_color=True)  # or NO_COLOR would give black on black
+        self.theme = "ansi-dark"  # the terminal's own colours, light or dark
+        self.admin, self.interval_s, self.count = admin, interval_s, count
+        more = (Binding(key, f"do('{deed}')", deed, tooltip=text) for key, deed, text in keys)
+        self.keys, self.deeds, self.facts = (*more, *KEYS), deeds, facts
+        for binding in Binding.make_bindings(self.keys):
+            self.bind(binding.key, binding.action)
+        self.table = Table()
+        self.page = VerticalScroll(Static(id="text"), id="page", can_focus=False)
+        self.mode = Mode.LIST
+        self.said = ""  # the result of the last deed
+        self.to_drain = ""
+        self.pending = 0  # deeds
+        self.is_outdated = asyncio.Event()
 
-    at: float
-    view: View | None = None
-    trouble: str = ""
+    def show(self) -> None:
+        """Return when the user quits; SystemExit after SIGTERM or SIGHUP. The terminal is restored
+        first, and calls to the cluster that have begun are waited for."""
 
+        async def until_ended() -> Exception | None:
+            loop = asyncio.get_running_loop()
+            loop.add_signal_handler(signal.SIGINT, self.exit)
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                loop.add_signal_handler(number, self.exit, None, 128 + number)
+            return await self.run_async(mouse=False)
 
-News = Pressed | Resized | Looked | Done
+        error = asyncio.run(until_ended())
+        for number in (signal.SIGTSTP, signal.SIGCONT):  # Textual's handlers outlive its screen
+            signal.signal(number, signal.SIG_DFL)
+        if error:
+            raise error
+        if self.return_code:
+            raise SystemExit(self.return_code)
 
+    # --- what is shown --------------------------------------------------------------------------
 
-@dataclass(slots=True)
-class Screen:
-    """Shows the cluster until the user quits. Refreshes and orders run in background threads, so a
-    hung node never blocks the keyboard. ``facts``: extra lines above the table."""
+    def compose(self) -> ComposeResult:
+        yield Static("asking the cluster ...", id="headline")
+        yield Static(id="notes")
+        yield self.table
+        yield self.page
+        yield Static(id="reason")
+        yield Static(id="prompt")
+        yield Static(id="keys")
 
-    admin: AdminLike
-    terminal: Terminal
-    interval_s: float
-    bindings: Sequence[Binding] = BINDINGS
-    deeds: Mapping[str, Deed] = field(default_factory=lambda: DEEDS)
-    facts: Callable[[], Sequence[str]] = tuple
-    _news: Inbox[News] = field(default_factory=lambda: Inbox(MAX_NEWS))
-    _stopped: threading.Event = field(default_factory=threading.Event)
-    _wanted: threading.Event = field(default_factory=threading.Event)
-    _threads: list[threading.Thread] = field(default_factory=list)
-    _last: Looked | None = None
+    def on_mount(self) -> None:
+        self._redraw()
+        self._start(self._watch)
 
-    def run(self, looks: int | None = None) -> None:
-        """Return when the user quits, or after ``looks`` refreshes."""
-        tell = self._news.tell
-        try:
-            with (
-                self._news.woken_by_signals(),
-                self.terminal.taken_over(lambda k: tell(Pressed(k)), lambda: tell(Resized())),
-            ):
-                self._start(self._look)
-                self._loop(looks)
-        finally:
-            self._stopped.set()
-            self._wanted.set()
-            until = time.monotonic() + LEAVE_S
-            for thread in self._threads:
-                thread.join(max(0.0, until - time.monotonic()))
+    def on_resize(self) -> None:
+        self.call_after_refresh(self._redraw)
 
-    def _loop(self, looks: int | None) -> None:
-        model = Model(self.bindings)
-        while True:
-            self.terminal.show(paint(model, *self.terminal.size))
-            match self._news.take():
-                case Pressed(key):
-                    model, order = press(model, key)
-                    if order == QUIT:
-                        return
-                    model = self._ordered(model, order)
-                case Looked() as looked:
-                    looks = None if looks is None else looks - 1
-                    if looks == 0:
-                        return
-                    model = self._seen(model, looked)
-                case Done(said, page):
-                    self._wanted.set()
-                    model = replace(model, said=said)
-                    if page and model.mode is InputMode.LIST:
-                        model = replace(model, mode=InputMode.PAGE, page=page, top=0)
+    def _write(self, name: str, *lines: str, style: str = "") -> None:
+        widget = self.query_one(f"#{name}", Static)
+        widget.update(Text("\n".join(map(printable, lines)), style))
+        widget.display = bool(lines)
 
-    # --- the threads ----------------------------------------------------------------------------
+    def _redraw(self) -> None:
+        self.page.display, self.table.display = self.mode is Mode.PAGE, self.mode is not Mode.PAGE
+        self.table.refresh()
+        row = self.table.row if self.mode is Mode.LIST else None
+        self._write("reason", f"{row.ref}: {row.reason}" if row and row.reason else "")
+        match self.mode:
+            case Mode.LIST:
+                self._write("prompt", self.said or self.table.summary)
+                self.query_one("#keys", Static).update(self._key_line())
+            case Mode.FILTER:
+                self._write("prompt", f"filter: {self.table.wanted}_", style="bold")
+                self._write("keys", "enter: keep   esc: clear")
+            case Mode.CONFIRM:
+                self._write("keys", "y: do it   any other key: no")
+            case Mode.PAGE:
+                self._write("prompt")
+                self._write("keys", "up, down: move   q: back to the list")
+            case _:
+                assert_never(self.mode)
 
-    def _start(self, work: Callable[[], None]) -> None:
-        thread = threading.Thread(target=work, daemon=True)
-        self._threads = [*(t for t in self._threads if t.is_alive()), thread]
-        thread.start()
+    def _key_line(self) -> Text:
+        """The keys with a description. No line ends between a key and its word."""
+        pairs = "  ".join(f"{b.key[0]}_{b.description}" for b in self.keys if b.description)
+        line = Text(textwrap.fill(pairs, max(1, self.size.width)).replace("_", " "))
+        line.highlight_regex(r"(?<!\S)\S(?= )", "bold")
+        return line
 
-    def _look(self) -> None:
-        while not self._stopped.is_set():
-            self._wanted.clear()
+    def _open_page(self, lines: Sequence[str]) -> None:
+        self.mode = Mode.PAGE
+        self._write("text", *lines)
+        self.page.scroll_home(animate=False)
+
+    def _scroll(self, lines: int) -> None:
+        self.page.scroll_relative(y=lines, animate=False, force=True, immediate=True)
+
+    # --- the keys -------------------------------------------------------------------------------
+
+    def on_key(self, event: Key) -> None:
+        """Runs before the bindings, which apply only to the list."""
+        if event.key.startswith(("left_", "right_")):
+            return  # some terminals report shift and its kind as keys of their own
+        self.said = ""
+        if self.mode is not Mode.LIST:
+            event.prevent_default()
+        match self.mode, event.key:
+            case Mode.FILTER, "backspace":
+                self.table.wanted = self.table.wanted[:-1]
+            case Mode.FILTER, "escape":
+                self.mode, self.table.wanted = Mode.LIST, ""
+            case Mode.FILTER, key if key != "enter":
+                if event.character and event.is_printable:
+                    self.table.wanted = (self.table.wanted + event.character)[:MAX_FILTER]
+            case Mode.CONFIRM, "y" | "Y":
+                self.mode = Mode.LIST
+                self._do("drain", self.to_drain)
+            case Mode.CONFIRM, _:
+                self.mode, self.said = Mode.LIST, "not done"
+            case Mode.PAGE, key if key in STEPS:
+                self.call_after_refresh(self._scroll, STEPS[key])  # a new page has no size yet
+            case _:
+                self.mode = Mode.LIST
+        self.call_next(self._redraw)
+
+    def action_move(self, step: int) -> None:
+        self.table.move(step)
+
+    def action_sort(self, step: int) -> None:
+        self.table.sort_by_next(step)
+
+    def action_reverse(self) -> None:
+        self.table.is_reversed = not self.table.is_reversed
+
+    def action_filter(self) -> None:
+        self.mode, self.table.wanted = Mode.FILTER, ""
+
+    def action_help(self) -> None:
+        self._open_page([f"{b.key.replace(',', ', '):<20} {b.tooltip}" for b in self.keys])
+
+    def action_confirm(self) -> None:
+        # A refresh may sort another tier under the cursor before the answer, so this one is kept.
+        if row := self.table.row:
+            self.mode, self.to_drain = Mode.CONFIRM, row.ref
+            self._write("prompt", drain_question(row), style="bold")
+
+    def action_do(self, deed: str) -> None:
+        if row := self.table.row:
+            self._do(deed, row.ref)
+
+    # --- the cluster ----------------------------------------------------------------------------
+
+    def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        async def guarded() -> None:
             try:
-                view = look_through(self.admin)
-                self._news.tell(Looked(time.monotonic(), view))
+                await work()
+            except Exception as error:  # noqa: BLE001 - `show` raises it
+                self.exit(error)
+
+        _: Worker[None] = self.run_worker(guarded)
+
+    def _do(self, deed: str, ref: str) -> None:
+        async def do() -> None:
+            done = await asyncio.to_thread(carry_out, self.admin, self.deeds[deed], ref)
+            self.pending -= 1
+            self.said = done.said
+            if done.page and self.mode is Mode.LIST:
+                self._open_page(done.page)
+            self.is_outdated.set()
+            self._redraw()
+
+        if self.pending == MAX_DEEDS:
+            self.said = "too much at once: wait for the earlier commands"
+            return
+        self.pending += 1
+        self.said = f"{deed} {ref} ..."
+        self._start(do)
+
+    async def _watch(self) -> None:
+        before: View | None = None
+        before_at, looks = 0.0, 0
+        while True:
+            self.is_outdated.clear()
+            try:
+                view = await asyncio.to_thread(look_through, self.admin)
             except TierclusterError as error:
-                self._news.tell(Looked(time.monotonic(), trouble=f"no member answers: {error}"))
-            self._wanted.wait(self.interval_s)
-
-    def _ordered(self, model: Model, order: Order | None) -> Model:
-        if order is None:
-            return model
-        if sum(thread.is_alive() for thread in self._threads) > MAX_DEEDS:
-            return replace(model, said="too much at once: wait for the earlier commands")
-        self._start(lambda: self._carry_out(order))
-        return model
-
-    def _carry_out(self, order: Order) -> None:
-        self._news.tell(carry_out(self.admin, order, self.deeds))
-
-    def _seen(self, model: Model, looked: Looked) -> Model:
-        if looked.view is None:
-            return replace(model, notes=(looked.trouble, *self.facts()))
-        last, self._last = self._last, looked
-        rates: dict[str, float] = {}
-        if last is not None and last.view is not None:
-            rates = lookups_per_s(last.view, looked.view, looked.at - last.at)
-        return replace(
-            model,
-            headline=headline(looked.view),
-            notes=(*self.facts(), *notes(looked.view)),
-            rows=rows_of(looked.view, rates),
-        )
+                self._write("notes", f"no member answers: {error}", *self.facts())
+            else:
+                now = time.monotonic()
+                rates = lookups_per_s(before, view, now - before_at) if before else {}
+                self.table.rows, before, before_at = rows_of(view, rates), view, now
+                self._write("headline", headline(view))
+                self._write("notes", *self.facts(), *notes(view))
+                self._redraw()
+            looks += 1
+            if looks == self.count:
+                return self.exit()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.is_outdated.wait(), self.interval_s)

@@ -1,0 +1,231 @@
+"""The keys of `top`: what each does, what the screen then shows, and one real terminal."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import pty
+import re
+import signal
+import struct
+import subprocess
+import sys
+import termios
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import pytest
+from textual.events import Key
+
+from tests.cli.fakes import NODES, FakeAdmin, FakeCluster, failed
+from tests.harness.cluster import wait_until
+from tests.harness.process import environment
+from tiercluster.cli.top.deeds import DEEDS, Deed, Done, carry_out
+from tiercluster.cli.top.rows import SILENT
+from tiercluster.cli.top.screen import KEYS, MAX_DEEDS, MAX_FILTER, Top
+
+GIVE_BACK = "\x1b[?1049l"
+NAMES = {"/": "slash", "?": "question_mark", "esc": "escape"}
+
+
+class Seen(NamedTuple):
+    chosen: str | None
+    orders: list[str]
+    lines: list[str]
+
+
+def troubled(*, silent: Sequence[str] = ()) -> FakeCluster:
+    cluster = FakeCluster()
+    cluster.apply(failed("n2/cold"))
+    cluster.said = {node: cluster.status_dict(node) for node in NODES}
+    cluster.said["n3"]["tiers"][0]["entries"] = 5000
+    cluster.silent = set(silent)
+    return cluster
+
+
+def pressed(
+    keys: str,
+    cluster: FakeCluster | None = None,
+    size: tuple[int, int] = (80, 24),
+    facts: Sequence[str] = (),
+) -> Seen:
+    """Key names, separated by spaces. They arrive all at once, as over a slow connection."""
+    orders: list[str] = []
+
+    def recorded(name: str) -> Deed:
+        return lambda _, ref: orders.append(f"{name} {ref}") or Done("")
+
+    async def drive() -> Seen:
+        deeds = {name: recorded(name) for name in DEEDS}
+        top = Top(FakeAdmin(cluster or troubled()), 3600, deeds=deeds, facts=lambda: facts)
+        top.action_quit = lambda: orders.append("quit")  # type: ignore[method-assign]
+        async with top.run_test(size=size) as pilot:
+            while not top.table.rows and top.return_code is None:
+                await pilot.pause(0)
+            for key in keys.split():
+                top.post_message(Key(NAMES.get(key, key), key if len(key) == 1 else None))
+            for _ in ("to the screen", "back to the app", "to the layout"):
+                await pilot.pause(0)
+            await pilot.pause()
+            while top.pending:
+                await pilot.pause()
+            lines = [strip.text.rstrip() for strip in top.screen._compositor.render_strips()]
+            return Seen(top.table.row and top.table.row.ref, orders, lines)
+
+    return asyncio.run(drive())
+
+
+@pytest.mark.parametrize(
+    ("keys", "chosen"),
+    [
+        ("", "n1/hot"), ("j", "n1/warm"), ("down down k", "n1/warm"), ("up", "n1/hot"),
+        ("G", "n3/cold"), ("end down", "n3/cold"), ("G g", "n1/hot"),
+        ("s s", "n3/hot"), ("s s i", "n1/hot"), ("s left j", "n1/warm"), ("s", "n2/cold"),
+        ("/ w a r m enter j", "n2/warm"), ("/ d o w n enter", "n2/cold"),
+        ("/ x x backspace backspace esc", "n1/hot"),
+    ],
+)  # fmt: skip
+def test_keys_move_sort_and_filter(keys: str, chosen: str) -> None:
+    assert pressed(keys)[:2] == (chosen, [])
+
+
+@pytest.mark.parametrize(
+    ("keys", "orders"),
+    [
+        ("d", []), ("d n", []), ("d enter", []), ("d d", []), ("d y", ["drain n1/hot"]),
+        ("j d j y", []), ("j r", ["restore n1/warm"]),
+        ("G p", ["probe n3/cold"]),
+        ("w", ["why n1/hot"]), ("q", ["quit"]), ("? q", []), ("? q q", ["quit"]),
+        ("/ q enter d y r p", []), ("/ d y", []), ("z", []),
+    ],
+)  # fmt: skip
+def test_what_takes_a_tier_out_of_service_needs_a_yes(keys: str, orders: list[str]) -> None:
+    assert pressed(keys)[1] == orders
+
+
+def test_the_question_says_what_will_happen() -> None:
+    assert "Drain n3/cold? Its 10 entries (2.0 KiB) are moved" in " ".join(pressed("G d").lines)
+
+
+@pytest.mark.parametrize("size", [(200, 60), (40, 12), (20, 3), (1, 1)])
+def test_the_keys_work_in_a_terminal_of_any_size(size: tuple[int, int]) -> None:
+    seen = pressed("? j q / x esc G d y", size=size, facts=("a long note " * 9,) * 5)
+    assert seen.orders == ["drain n3/cold"]
+    assert size[1] < 12 or any(line.startswith("> n3/cold") for line in seen.lines)
+
+
+def test_all_tiers_and_keys_of_three_nodes_fit_into_80_by_24() -> None:
+    shown = "\n".join(pressed("", facts=("a long note " * 9,) * 5).lines)
+    assert all(f"{node}/{tier}" in shown for node in NODES for tier in ("hot", "warm", "cold"))
+    assert all(f"{b.key[0]} {b.description}" in shown for b in KEYS if b.description)
+
+
+def test_a_page_moves_to_its_end() -> None:
+    assert "quit (or ctrl-c)" not in "".join(pressed("?", size=(80, 12)).lines)
+    assert "quit (or ctrl-c)" in "".join(pressed("? left_shift G", size=(80, 12)).lines)
+
+
+def test_a_node_that_does_not_answer_is_shown_as_such() -> None:
+    (row,) = [line for line in pressed("", troubled(silent=["n3"])).lines if "  n3/hot" in line]
+    assert SILENT in row
+    assert "5,000" not in row
+
+
+def test_nothing_that_a_node_says_moves_the_cursor_or_is_markup() -> None:
+    assert "?[2J?? [bold]x[/b]" in pressed("", facts=["\x1b[2J\x07\n [bold]x[/b]"]).lines
+
+
+def test_the_filter_has_a_limit() -> None:
+    assert f"filter: {'x' * MAX_FILTER}_" in pressed("/" + " x" * (MAX_FILTER + 1)).lines
+
+
+def test_deeds_beyond_the_limit_are_refused() -> None:
+    async def drive() -> str:
+        top = Top(FakeAdmin(troubled()), 3600)
+        async with top.run_test() as pilot:
+            while not top.table.rows:
+                await pilot.pause(0)
+            for _ in range(MAX_DEEDS + 1):
+                top.action_do("probe")
+            return top.said
+
+    assert asyncio.run(drive()).startswith("too much at once")
+
+
+def test_an_unexpected_error_ends_the_screen_and_is_its_result() -> None:
+    top = Top(FakeAdmin(troubled()), 3600, facts=lambda: [str(1 / 0)])
+    assert isinstance(asyncio.run(top.run_async(headless=True)), ZeroDivisionError)
+
+
+def test_orders_reach_the_cluster_and_errors_are_told() -> None:
+    cluster = FakeCluster()
+    admin = FakeAdmin(cluster)
+
+    def done(kind: str, ref: str) -> str:
+        found = carry_out(admin, DEEDS[kind], ref)
+        return found.said or "\n".join(found.page)
+
+    assert done("drain", "n2/cold").startswith("n2/cold is being drained")
+    assert done("drain", "n2/cold") == "n2/cold is drained already"
+    assert "UP -> DRAINING" in done("why", "n2/cold")
+    assert done("restore", "n2/cold").startswith("n2/cold comes back")
+    assert done("probe", "n1/hot") == "n1/hot works: probed in 2.0 ms"
+    assert "n9" in done("probe", "n9/hot")
+    done("drain", "n1/cold")
+    assert done("drain", "n3/cold").startswith("n3/cold: ")  # the guard's reason
+
+
+SCRIPT = """
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in tests started with &
+from tests.cli.fakes import session
+from tiercluster.cli.main import cli
+cli(["top"], obj=session(), prog_name="tiercluster")
+"""
+
+
+@pytest.mark.parametrize(("ending", "colours"), [("ctrl-c", {}), ("SIGTERM", {"NO_COLOR": "1"})])
+def test_a_terminal_is_painted_on_obeyed_and_given_back(
+    ending: str, colours: dict[str, str]
+) -> None:
+    ours, theirs = pty.openpty()
+    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
+    before = termios.tcgetattr(theirs)
+    process = subprocess.Popen(
+        [sys.executable, "-c", SCRIPT], stdin=theirs, stdout=theirs, stderr=theirs,
+        env=environment(TERM="xterm-256color", **colours), start_new_session=True,
+        preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
+    )  # fmt: skip
+    os.set_blocking(ours, False)
+    seen = ""
+
+    def shows(text: str) -> bool:
+        nonlocal seen
+        with suppress(BlockingIOError):
+            seen += os.read(ours, 65536).decode()
+        return text in seen
+
+    try:
+        wait_until(lambda: shows("n3/cold"), "the tiers are shown")
+        os.write(ours, b"Gd")
+        wait_until(lambda: shows("Drain n3/cold?"), "it asks")
+        os.write(ours, b"y")
+        wait_until(lambda: shows("DRAINING"), "it drains")
+        if ending == "ctrl-c":
+            os.write(ours, b"\x03")
+        else:
+            process.send_signal(signal.SIGTERM)
+        wait_until(lambda: shows(GIVE_BACK), "the screen is given back")
+        assert process.wait(30) == (0 if ending == "ctrl-c" else 128 + signal.SIGTERM)
+        assert termios.tcgetattr(theirs) == before
+        assert "Traceback" not in seen
+        assert re.search(r"\x1b\[7[;\d]*m> ", seen), "the chosen row is reversed"
+        assert not re.search(r"[\[;][34]8;[25];", seen), "only the terminal's own colours are used"
+        assert bool(re.search(r"\x1b\[32[;\d]*mUP", seen)) is not bool(colours)
+    finally:
+        process.kill()
+        process.wait()
+        os.close(ours)
+        os.close(theirs)
