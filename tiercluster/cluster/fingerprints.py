@@ -14,7 +14,7 @@ import os
 import re
 import sys
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import is_dataclass
 from datetime import date, time, timedelta
@@ -138,7 +138,7 @@ class _Description:
         """All scripts have one name. In its place stand the path, and those of the script's
         constants and functions that this function names."""
         known = function.__globals__
-        described: list[Any] = [_path(known.get("__file__"))]
+        described: list[Any] = [_path(known)]
         for name in _read(function.__code__).globals:
             if name in known and (isinstance(known[name], _CONSTANTS) or _is_function(known[name])):
                 with suppress(TypeError):  # then it is like any other global: not in the key
@@ -182,7 +182,9 @@ def _content(cell: CellType, noted_in: type | None) -> tuple[Any, ...]:
     return () if type(content) is noted_in else (content,)
 
 
-def _path(file: str | None) -> str | None:
+def _path(script: Mapping[str, Any]) -> str | None:
+    """Python deletes ``__file__`` after the last line, while threads and exit handlers go on."""
+    file: str | None = script.get("__file__") or getattr(script.get("__loader__"), "path", None)
     return file and os.path.normpath(file)
 
 
@@ -197,7 +199,7 @@ def _class(kind: type) -> list[str | None]:
 
 
 def _script_path() -> str | None:
-    return _path(getattr(sys.modules[SCRIPT], "__file__", None))
+    return _path(vars(sys.modules[SCRIPT]))
 
 
 def label_script_classes(within: Any = None, outer: str = "") -> None:
@@ -292,6 +294,7 @@ def _read(code: CodeType) -> _Code:
     steps = list(_steps(code))
     assigned = {step.argval for step in steps if step.opname == "STORE_GLOBAL"}
     read = {step.argval for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
+    read -= {"__name__", "__file__"}  # the path stands for both, and is the same in every process
     notes = {name: kind for name in code.co_freevars if (kind := _noted_in(name, steps))}
     return _Code(fingerprint((arguments, names, body)), tuple(sorted(read - assigned)), notes)
 

@@ -8,6 +8,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
+from importlib.machinery import SourceFileLoader
 from types import SimpleNamespace
 from typing import Any
 
@@ -120,6 +121,13 @@ def test_lines_and_the_variables_of_a_script_do_not_count() -> None:
     one = defined(source, n=1, rows=[1], lock=threading.Lock())
     other = defined("\n\n" + source, n=2, rows=[2], lock=threading.Lock())
     assert fingerprint(one) == fingerprint(other)
+
+
+def test_a_script_is_the_same_in_a_worker_and_after_its_last_line() -> None:
+    source, loader = "def f(): return log(__name__, __file__)", SourceFileLoader("", "/run.py")
+    running = fingerprint(defined(source, __file__="/run.py"))
+    assert fingerprint(defined(source, __file__="/run.py", __name__="__mp_main__")) == running
+    assert fingerprint(defined(source, __loader__=loader)) == running
 
 
 def test_a_wrapper_has_its_own_defaults() -> None:
