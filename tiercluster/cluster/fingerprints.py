@@ -79,7 +79,7 @@ def _packed(described: Any) -> bytes:
 class _Description:
     """Turns a value into nested lists of leaves. Each list begins with what it describes.
 
-    ``is_rough``: of what functions close over, only other functions count."""
+    ``is_rough``: of what functions hold, only other functions and constants count."""
 
     def __init__(
         self, functions: Sequence[FunctionType] = (), called: object = None, is_rough: bool = False
@@ -105,6 +105,8 @@ class _Description:
             return self._function(value, levels)
         if kind is CodeType:
             return ["code", _read(value).fingerprint]
+        if kind is partial and self._is_rough:
+            return ["partial", *self._fixed((value.func, *value.args), value.keywords, levels)]
         if value.__class__ is not kind:  # ``current_user`` holds the same for all users
             raise TypeError(f"a {kind.__qualname__} only stands in for another object")
         if isinstance(value, type):
@@ -122,27 +124,35 @@ class _Description:
         self._functions.append(function)
         code = _read(function.__code__)
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        held = [_content(cell, code.notes.get(name)) for name, cell in cells]
-        defaults = None
-        with suppress(TypeError) if function is self._called or self._is_rough else nullcontext():
-            defaults = self.of((function.__defaults__, function.__kwdefaults__), levels)
+        held = {name: _content(cell, code.notes.get(name)) for name, cell in cells}
         # Not ``__module__``: `functools.wraps` puts that of another function there.
         home = function.__globals__.get("__name__")
         where = self._script(function, levels) if home is None or home in SCRIPTS else home
-        held.append((own_attributes(function, function.__code__.co_qualname),))
+        head = ["function", where, code.fingerprint]
         if self._is_rough:
-            held = [part for part in held if all(map(_is_function, part))]
-        return ["function", where, code.fingerprint, defaults, *self._each(held, levels)]
+            named = {name: part[0] for name, part in held.items() if part and name not in code.sets}
+            named |= function.__kwdefaults__ or {}
+            return [*head, *self._fixed(function.__defaults__ or (), named, levels)]
+        defaults = None
+        with suppress(TypeError) if function is self._called else nullcontext():
+            defaults = self.of((function.__defaults__, function.__kwdefaults__), levels)
+        own = own_attributes(function, function.__code__.co_qualname)
+        return [*head, defaults, *self._each([*held.values(), own], levels)]
 
     def _script(self, function: FunctionType, levels: int) -> list[Any]:
         """All scripts have one name. In its place stand the path, and those of the script's
         constants and functions that this function names."""
         known = function.__globals__
-        described: list[Any] = [_path(known)]
-        for name in _read(function.__code__).globals:
-            if name in known and (isinstance(known[name], _CONSTANTS) or _is_function(known[name])):
+        named = {name: known[name] for name in _read(function.__code__).globals if name in known}
+        return [_path(known), *self._fixed((), named, levels)]
+
+    def _fixed(self, values: Sequence[Any], named: Mapping[str, Any], levels: int) -> list[Any]:
+        """The constants and functions among these, each with its place or name."""
+        described = []
+        for name, value in (*enumerate(values), *named.items()):
+            if isinstance(value, _CONSTANTS) or _is_function(value):
                 with suppress(TypeError):  # then it is like any other global: not in the key
-                    described.append([name, self._global(known[name], levels)])
+                    described.append([name, self._global(value, levels)])
         return described
 
     def _global(self, value: Any, levels: int) -> Any:
@@ -278,11 +288,13 @@ _CONTENTS: dict[type, Callable[[Any], Any]] = {
 
 class _Code(NamedTuple):
     """``globals``: those that it reads and does not assign. ``notes``: the variables that it closes
-    over only to take notes, each with the type of which that is true."""
+    over only to take notes, each with the type of which that is true. ``sets``: the
+    variables of closures that it assigns."""
 
     fingerprint: str
     globals: tuple[str, ...]
     notes: dict[str, type]
+    sets: frozenset[str]
 
 
 @lru_cache(MAX_CODES)
@@ -296,7 +308,9 @@ def _read(code: CodeType) -> _Code:
     read = {step.argval for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
     read -= {"__name__", "__file__"}  # the path stands for both, and is the same in every process
     notes = {name: kind for name in code.co_freevars if (kind := _noted_in(name, steps))}
-    return _Code(fingerprint((arguments, names, body)), tuple(sorted(read - assigned)), notes)
+    sets = frozenset(step.argval for step in steps if step.opname == "STORE_DEREF")
+    described = fingerprint((arguments, names, body))
+    return _Code(described, tuple(sorted(read - assigned)), notes, sets)
 
 
 def _steps(code: CodeType) -> Iterator[dis.Instruction]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import re
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
@@ -55,6 +56,17 @@ def locked(function: Callable[[], Any]) -> Callable[[], Any]:
     return lambda: (lock, callers, function())
 
 
+def throttled(rate: int) -> Callable[[], Any]:
+    lock, last = threading.Lock(), time.monotonic_ns()
+
+    def call() -> Any:
+        nonlocal last
+        before, last = last, time.monotonic_ns()
+        return lock, rate, before
+
+    return call
+
+
 class Status(IntEnum):
     OK = 0
 
@@ -92,6 +104,13 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     ),
     "script's decorated function": lambda n: defined(
         f"@locked\ndef g(): return {n}\ndef f(): return g()", locked=locked
+    ),
+    "default beside a lock": lambda n: defined(
+        f"def g(rate={n}, *, lock=lock): return rate\ndef f(): return g()", lock=threading.Lock()
+    ),
+    "closure beside a lock": lambda n: defined("def f(): return g()", g=throttled(n)),
+    "partial with a lock": lambda n: defined(
+        "def f(): return g()", g=functools.partial(times(n), threading.Lock())
     ),
     "module": lambda n: defined("def f(): return N", __name__=f"module{n}"),
     "partial": lambda n: functools.partial(pow, n),
