@@ -113,7 +113,7 @@ def test_a_clear_that_fails_is_no_miss() -> None:
 
 
 SCRIPT = """
-import multiprocessing, os, subprocess, sys
+import functools, multiprocessing, os, subprocess, sys
 from dataclasses import dataclass
 from enum import Enum
 import cloudpickle
@@ -139,6 +139,10 @@ MODE = Mode.FAST
 def searcher(query):
     return MODE.value and isinstance(query, Query) and os.getpid()
 
+@functools.wraps(searcher)
+def decorated(query):
+    return searcher(query)
+
 if __name__ == "__main__":
     words = set("abcdefgh")
     assert maker(words) == maker(Query(words)) == os.getpid()
@@ -151,6 +155,8 @@ if __name__ == "__main__":
     worker = "import pickle, sys; f, query = pickle.load(sys.stdin.buffer); print(f(query))"
     task = cloudpickle.dumps((searcher, Query(words)))
     assert searcher(Query(words)) == os.getpid()
+    assert int(subprocess.check_output([sys.executable, "-c", worker], input=task)) == os.getpid()
+    task = cloudpickle.dumps((decorated, Query(words)))
     assert int(subprocess.check_output([sys.executable, "-c", worker], input=task)) == os.getpid()
 """
 

@@ -18,7 +18,6 @@ from tiercluster.cluster.keys import Key
 T = TypeVar("T")
 P = ParamSpec("P")
 Q = ParamSpec("Q")
-_OURS = ("_run", "_calls", "_first", "_origin")  # the attributes of `_Cached`
 
 
 class _Client(Protocol):
@@ -30,17 +29,20 @@ class _Client(Protocol):
 class _Cached(StandsFor):
     """What the functions of both clients share."""
 
+    # `functools.wraps` copies ``__dict__`` into a decorator above, which may be pickled by value.
+    __slots__ = ("_calls", "_first", "_run")
     __wrapped__: Callable[..., Any]
     __qualname__: str
+    __made_of__: Callable[[], tuple[Any, Any, Caching]]  # so named that fingerprints pass it over
 
     def __init__(self, client: _Client, function: Callable[..., Any], caching: Caching) -> None:
         # First, as it copies the attributes of the function, which may be a cached one itself.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
         self._run, self._calls = client._run, CachedCalls(client._api, function, caching)
         self._first: tuple[Any, ...] = ()  # the instance of a method
-        self._origin: Callable[[], tuple[Any, Any, Caching]] = lambda: (client, function, caching)
-        self._origin.__module__ = self.__module__
-        self._origin.__qualname__ = f"{getattr(self, '__qualname__', '')}._origin"
+        self.__made_of__ = lambda: (client, function, caching)
+        self.__made_of__.__module__ = self.__module__
+        self.__made_of__.__qualname__ = f"{getattr(self, '__qualname__', '')}.__made_of__"
         if module_of(self) == SCRIPT:  # its classes may be pickled before this function is
             label_script_classes()
 
@@ -54,29 +56,30 @@ class _Cached(StandsFor):
             return self
         method = object.__new__(type(self))
         method.__dict__.update(self.__dict__)
-        method._first = (instance,)
+        method._run, method._calls, method._first = self._run, self._calls, (instance,)
         return method
 
     def _stands_for(self) -> object:
-        caching = self._origin()[2]
+        caching = self.__made_of__()[2]
         own = own_attributes(self, getattr(self, "__qualname__", ""))
-        given = {name: value for name, value in own.items() if name not in _OURS}
-        return self.__wrapped__, self._first, caching.key, caching.version, given
+        return self.__wrapped__, self._first, caching.key, caching.version, own
 
     def __getstate__(self) -> tuple[Any, tuple[Any, ...]]:
         label_script_classes()
         # Pickle writes a function as its name, and that of a decorated one leads to this object.
-        # But `_origin` can be found by its own. If the other process could not import it, as with
-        # the workers of joblib and a script, cloudpickle writes it with all that it closes over.
-        found: Any = sys.modules.get(self._origin.__module__)
-        for name in self._origin.__qualname__.split("."):
+        # But `__made_of__` can be found by its own. If the other process could not import it, as
+        # with the workers of joblib and a script, cloudpickle writes it with what it closes over.
+        found: Any = sys.modules.get(self.__made_of__.__module__)
+        for name in self.__made_of__.__qualname__.split("."):
             found = getattr(found, name, None)
-        return (self._origin if found is self._origin else self._origin()), self._first
+        return (self.__made_of__ if found is self.__made_of__ else self.__made_of__()), self._first
 
     def __setstate__(self, state: tuple[Any, tuple[Any, ...]]) -> None:
         origin, first = state
         _Cached.__init__(self, *(origin() if callable(origin) else origin))
-        self._origin, self._first = origin if callable(origin) else self._origin, first
+        self._first = first
+        if callable(origin):
+            self.__made_of__ = origin
 
 
 class CachedFunction(_Cached, Generic[P, T]):
