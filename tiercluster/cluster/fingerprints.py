@@ -218,10 +218,15 @@ def label_script_classes(within: Any = None, outer: str = "") -> None:
     for name, kind in list(vars(sys.modules[SCRIPT] if within is None else within).items()):
         is_class = issubclass(type(kind), type)  # `isinstance` would run the code of a proxy
         if is_class and module_of(kind) == SCRIPT and kind.__qualname__ == outer + name:
-            if not vars(kind).get("_is_protocol"):  # it would demand the label of its objects
-                with suppress(TypeError):  # not written in Python
-                    type.__setattr__(kind, _LABEL, (name_of(kind), _script_path()))
+            label_script_class(kind)
             label_script_classes(kind, f"{kind.__qualname__}.")
+
+
+def label_script_class(kind: type) -> None:
+    """For a class that the script has, or is about to have, under its own name."""
+    if not vars(kind).get("_is_protocol"):  # it would demand the label of its objects
+        with suppress(TypeError):  # not written in Python
+            type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", _script_path()))
 
 
 # --- objects ------------------------------------------------------------------------------------

@@ -143,7 +143,14 @@ def searcher(query):
 def decorated(query):
     return searcher(query)
 
+@dataclass
+class Shop:
+    @cache.cached()
+    def price(self):
+        return os.getpid()
+
 if __name__ == "__main__":
+    first = cloudpickle.dumps((lambda shop: shop.price(), Shop()))  # the class before its method
     words = set("abcdefgh")
     assert maker(words) == maker(Query(words)) == os.getpid()
     os.environ["PYTHONHASHSEED"] = "2"
@@ -156,6 +163,8 @@ if __name__ == "__main__":
     task = cloudpickle.dumps((searcher, Query(words)))
     assert searcher(Query(words)) == os.getpid()
     assert int(subprocess.check_output([sys.executable, "-c", worker], input=task)) == os.getpid()
+    assert Shop().price() == os.getpid()
+    assert int(subprocess.check_output([sys.executable, "-c", worker], input=first)) == os.getpid()
     task = cloudpickle.dumps((decorated, Query(words)))
     assert int(subprocess.check_output([sys.executable, "-c", worker], input=task)) == os.getpid()
 """

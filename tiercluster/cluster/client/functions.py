@@ -12,7 +12,12 @@ from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
 from tiercluster.cluster.calls.scripts import Api
 from tiercluster.cluster.calls.steps import Script
 from tiercluster.cluster.classes import SCRIPT, module_of
-from tiercluster.cluster.fingerprints import StandsFor, label_script_classes, own_attributes
+from tiercluster.cluster.fingerprints import (
+    StandsFor,
+    label_script_class,
+    label_script_classes,
+    own_attributes,
+)
 from tiercluster.cluster.keys import Key
 
 T = TypeVar("T")
@@ -45,6 +50,13 @@ class _Cached(StandsFor):
         self.__made_of__.__qualname__ = f"{getattr(self, '__qualname__', '')}.__made_of__"
         if module_of(self) == SCRIPT:  # its classes may be pickled before this function is
             label_script_classes()
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        """A class is copied for a worker before its methods are, too early for `__getstate__`."""
+        path = f"{owner.__qualname__}.{name}"
+        is_written_there = getattr(self, "__qualname__", "") == path and "<locals>" not in path
+        if is_written_there and module_of(owner) == SCRIPT:
+            label_script_class(owner)
 
     @property
     def __globals__(self) -> dict[str, Any]:
