@@ -547,6 +547,20 @@ def test_many_threads_get_no_more_than_the_limit(nodes: str, namespace: str, str
     assert sum(allowed) == 7
 
 
+def test_hundreds_of_tasks_share_a_moving_window(nodes: str, namespace: str) -> None:
+    limits = pytest.importorskip("limits")
+    from limits.aio.strategies import MovingWindowRateLimiter
+
+    from tiercluster.contrib.limits import AsyncTierclusterStorage
+
+    async def use() -> None:
+        storage = AsyncTierclusterStorage(f"async+tier://{nodes}/{namespace}", timeout=PATIENCE_S)
+        limiter, limit = MovingWindowRateLimiter(storage), limits.parse("280/day")
+        assert sum(await asyncio.gather(*(limiter.hit(limit, "ada") for _ in range(300)))) == 280
+
+    asyncio.run(use())
+
+
 # --- closing ------------------------------------------------------------------------------------
 
 

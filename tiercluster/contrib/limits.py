@@ -6,6 +6,7 @@ All strategies work, in threads (``tier://``) and in asyncio (``async+tier://``)
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from math import floor
 from typing import Any
@@ -22,6 +23,7 @@ from tiercluster.errors import TierclusterError
 from .keys import fit
 from .scripts import Draft, run, run_async, update
 from .settings import client_arguments, without
+from .updates import Updates
 
 Windows = tuple[int, float, int, float]  # count and seconds left of the previous and current window
 Hits = list[tuple[float, int]]
@@ -66,7 +68,7 @@ class TierclusterStorage(
         self._client.delete(fit(key))
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return run(self._client, _acquire, key, limit, expiry, amount)
+        return run(self._client, update, fit(key), _hit(limit, expiry, amount))
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         return run(self._client, _get_moving, key, expiry)
@@ -96,6 +98,7 @@ class AsyncTierclusterStorage(
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         self._client = AsyncClient(**_arguments(uri, options))
+        self._updates = Updates()
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -120,7 +123,7 @@ class AsyncTierclusterStorage(
         await self._client.delete(fit(key))
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return await run_async(self._client, _acquire, key, limit, expiry, amount)
+        return await self._updates.apply(self._client, fit(key), _hit(limit, expiry, amount))
 
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         return await run_async(self._client, _get_moving, key, expiry)
@@ -173,7 +176,7 @@ def _check(api: Api) -> Script[bool]:
 # --- moving window: the times of hits, the newest first, and how many there were -----------------
 
 
-def _acquire(api: Api, key: str, limit: int, expiry: int, amount: int) -> Script[bool]:
+def _hit(limit: int, expiry: int, amount: int) -> Callable[[Draft], bool]:
     def hit(draft: Draft) -> bool:
         now = time.time()
         hits = _within(draft.value, now - expiry)
@@ -182,7 +185,7 @@ def _acquire(api: Api, key: str, limit: int, expiry: int, amount: int) -> Script
         draft.put([(now, amount), *hits], expiry)
         return True
 
-    return (yield from update(api, fit(key), hit))
+    return hit
 
 
 def _get_moving(api: Api, key: str, expiry: int) -> Script[tuple[float, int]]:
