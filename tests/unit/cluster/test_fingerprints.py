@@ -182,6 +182,15 @@ def test_what_cannot_be_told_is_refused_with_advice(value: Any, why: str) -> Non
             FunctionKeys(function, None, (), None).key((argument,), {})
 
 
+def test_the_key_that_a_refusal_suggests_names_all_arguments() -> None:
+    def price(self: object, item: str, *, size: int = 1) -> None: ...
+
+    with pytest.raises(SerializationError, match=re.escape('"price:{self.id}:{item}:{size}"')):
+        FunctionKeys(price, None, (), None).key((object(), "tea"), {})
+    with pytest.raises(SerializationError, match=re.escape(':{x}"')):
+        FunctionKeys(times(object()), None, (), None).key((1,), {})
+
+
 @pytest.mark.parametrize("key", [None, "page:{x}"])
 def test_a_proxy_is_refused_as_it_is_the_same_for_all_users(key: str | None) -> None:
     current_user = pytest.importorskip("werkzeug.local").LocalProxy(lambda: "ada")  # of Flask-Login

@@ -75,7 +75,8 @@ class FunctionKeys:
                 return self.template.filled(bound.args, bound.arguments, self._suffix)
             arguments = fingerprint(list(bound.arguments.values()))
         except (TypeError, ValueError, LookupError, AttributeError) as error:
-            raise self.refusal(f"its arguments make no key ({error})") from error
+            unfit = [name for name, value in bound.arguments.items() if not _has_fingerprint(value)]
+            raise self.refusal(f"its arguments make no key ({error})", unfit) from error
         return self.head() + arguments + self._suffix
 
     def head(self) -> str:
@@ -102,9 +103,11 @@ class FunctionKeys:
     def pattern(self, template: KeyTemplate) -> re.Pattern[str]:
         return re.compile(template.pattern() + re.escape(self._suffix))
 
-    def refusal(self, why: str) -> SerializationError:
-        first = next(iter(self._inner_signature.parameters), None)
-        example = self.name.rpartition(".")[2] + (f":{{{first}.id}}" if first else "")
+    def refusal(self, why: str, unfit: Sequence[str] = ()) -> SerializationError:
+        """``unfit``: the arguments that have no fingerprint."""
+        names = self._inner_signature.parameters
+        fields = [f"{{{name}.id}}" if name in unfit else f"{{{name}}}" for name in names]
+        example = ":".join((self.name.rpartition(".")[2], *fields))
         return SerializationError(
             f"{self.name} cannot be cached: {why}; give cached() a key that names all that the "
             f'result depends on, such as "{example}"'
@@ -120,6 +123,13 @@ class FunctionKeys:
 
     def _with_own(self, tags: Sequence[Key]) -> tuple[Key, ...]:
         return tuple(tags) if self.own_tag is None else (*tags, self.own_tag)
+
+
+def _has_fingerprint(value: Any) -> bool:
+    try:
+        return bool(fingerprint(value))
+    except TypeError:
+        return False
 
 
 def _code_mark(function: Callable[..., Any]) -> str:

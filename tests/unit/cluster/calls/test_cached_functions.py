@@ -186,7 +186,7 @@ def test_a_template_takes_the_arguments_by_name_place_and_attribute(memory: Memo
 def test_a_method_of_what_makes_no_key_says_what_to_do(memory: Memory) -> None:
     def find(self: object, user: int) -> None: ...
 
-    with pytest.raises(SerializationError, match=r'such as "find:\{self\.id\}"'):
+    with pytest.raises(SerializationError, match=r'such as "find:\{self\.id\}:\{user\}"'):
         keys(memory, find).key_for((object(), 1), {})
 
 
