@@ -245,9 +245,9 @@ class LocksAsked(Fields):
 @message
 class Locks(Fields, Result):
     """A node's records of the locks in ``slots`` (`node/locks/handover.py`), as of the map
-    ``version``; EVER if it has stopped. ``exact``, ``through`` and ``clear_ms`` (the age of
-    ``since``) have a number for each slot; the other tuples one for each lock. This answers
-    LocksAsked. A node that has lost slots, or stops, also sends it to all members."""
+    ``version``; EVER if it has stopped. ``exact``, ``through`` and ``clear_ms`` have a number for
+    each slot; the other tuples one for each lock. This answers LocksAsked. A node that has lost
+    slots, or stops, also sends it to all members."""
 
     node: str
     incarnation: str

@@ -36,13 +36,14 @@ class Held:
 
 class Record(NamedTuple):
     """Of the changes made under maps before version ``exact``, ``locks`` lacks none. Of those made
-    before version ``through``, no record lacks one that came after the time ``since``. The two
-    versions differ once an owner that had no record has served for a whole lease."""
+    before version ``through``, no record lacks one of the last ``clear_s`` seconds in which the
+    slot was served. The two versions differ once an owner that had no record has served for a whole
+    lease."""
 
     exact: int
     locks: Mapping[bytes, Held]
     through: int
-    since: float
+    clear_s: float
 
 
 class _Report(NamedTuple):
@@ -57,7 +58,7 @@ class Records:
     remember. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self.of = [Record(0, {}, 0, inf)] * SLOTS
+        self.of = [Record(0, {}, 0, 0.0)] * SLOTS
         self.forgot = EVER
         self._reports: dict[str, _Report] = {}
 
@@ -77,21 +78,20 @@ class Records:
         """Take a member's report."""
         kept = sum([len(record.locks) for record in self.of])
         if kept + len(said.keys) <= MAX_KEPT and _is_whole(said):
-            self.merge(said, now, now)
+            self.merge(said, now)
             process, slots = process_of(said.incarnation), frozenset(said.slots)
             self._reports[said.node] = _Report(process, said.version, said.forgot, slots)
 
-    def merge(self, said: Locks, said_at: float, now: float) -> None:
-        """Keep the newer records. The time since ``said_at`` counts against the locks, but not as
-        time in which their holders could have put them back."""
+    def merge(self, said: Locks, said_at: float) -> None:
+        """Keep the newer records. The time since ``said_at`` counts against the locks."""
         locks = _by_slot(said, said_at)
         rows = zip(said.slots, said.exact, said.through, said.clear_ms, strict=True)
         for slot, exact, through, clear_ms in rows:
             if exact > self.of[slot].exact:
                 self.of[slot] = self.of[slot]._replace(exact=exact, locks=locks.get(slot, {}))
             if through > self.of[slot].through:
-                since = -inf if clear_ms >= EVER else now - clear_ms / 1000
-                self.of[slot] = self.of[slot]._replace(through=through, since=since)
+                clear_s = inf if clear_ms >= EVER else clear_ms / 1000
+                self.of[slot] = self.of[slot]._replace(through=through, clear_s=clear_s)
 
     def that_fit(self, slots: Iterable[int], first: int) -> list[int]:
         """Those of the slots that one message has room for: ``first``, then the newest records."""
@@ -114,7 +114,7 @@ class Records:
             slots=slots,
             exact=tuple([record.exact for record in records]),
             through=tuple([record.through for record in records]),
-            clear_ms=tuple([_ms(now - record.since) for record in records]),
+            clear_ms=tuple([_ms(record.clear_s) for record in records]),
             keys=tuple([key for key, _ in locks]),
             versions=tuple([held.version for _, held in locks]),
             holders=tuple([held.holder for _, held in locks]),

@@ -139,8 +139,8 @@ class LockTable:
         record, needed = self._records.of[slot], self._needed(slot, now)
         if needed is None:
             return False
-        since = self._serving_time(record.since)
-        self._since[slot] = since if record.through >= needed else self._served[slot]
+        clear_s = record.clear_s if record.through >= needed else 0.0
+        self._since[slot] = self._served[slot] - clear_s
         if record.exact >= needed:
             self._open[slot] = dict(record.locks)
         return True
@@ -202,12 +202,12 @@ class LockTable:
         was the last one of this node, so it counts once this process has joined."""
         self._left = said, min(said_at, now)
         if self._me.incarnation:
-            self._inherit(now)
+            self._inherit()
 
-    def _inherit(self, now: float) -> None:
+    def _inherit(self) -> None:
         left, self._left = self._left, None
         if left is not None and process_of(left[0].incarnation) == self._view.predecessor != "":
-            self._records.merge(*left, now)
+            self._records.merge(*left)
             self._records.forgot = left[0].forgot
 
     # --- the map and time -----------------------------------------------------------------------
@@ -219,7 +219,7 @@ class LockTable:
         me, before, shown = self._view.me, self._gained, self._shown
         self._shown = me.incarnation if me is not None else ""
         if me is not None and me.incarnation == ownership.incarnation != "":
-            self._joined(me, now)
+            self._joined(me)
         self._gained = _gained(ownership.slots, ownership.gained)
         for slot, gained in before.items() - self._gained.items():
             # Not the new version: maps may have been skipped, in which another served the slot.
@@ -231,7 +231,7 @@ class LockTable:
         self._asked.clear()
         return bool(before.keys() - self._gained.keys()) or shown not in ("", self._shown)
 
-    def _joined(self, me: Member, now: float) -> None:
+    def _joined(self, me: Member) -> None:
         is_first, self._me = not self._me.incarnation, me
         if not is_first:
             return
@@ -239,22 +239,22 @@ class LockTable:
         is_newcomer = new.follows(old) and old.member(me.id) is None
         self._records.forgot = 0 if is_newcomer else me.since_version
         if new.founded == me.incarnation:
-            self._records.of = [Record(me.since_version, {}, me.since_version, -inf)] * SLOTS
-        self._inherit(now)
+            self._records.of = [Record(me.since_version, {}, me.since_version, inf)] * SLOTS
+        self._inherit()
 
     def _close(self, slot: int, gained: int, version: int, now: float) -> None:
         """Make the record of a slot in which only this node can have changed a lock, from the
         version ``gained`` up to ``version``."""
-        record = self._records.of[slot]
-        since, served = self._since[slot] + self._held_up_s, self._served[slot] + self._held_up_s
+        record, at = self._records.of[slot], self._serving_time(now)
+        served_s, self._served[slot] = max(at - self._served[slot], 0.0), inf
         if slot in self._open:
-            record = Record(version, self._open.pop(slot), version, since)
+            record = Record(version, self._open.pop(slot), version, at - self._since[slot])
         if gained <= record.exact < version:
             record = record._replace(exact=version)
         if gained <= record.through < version:
-            record = record._replace(through=version)
-        elif record.through < gained and now - served >= LOCK_LEASE_S:
-            record = record._replace(through=version, since=served)
+            record = record._replace(through=version, clear_s=record.clear_s + served_s)
+        elif record.through < gained and served_s >= LOCK_LEASE_S:
+            record = record._replace(through=version, clear_s=served_s)
         self._records.of[slot] = record
 
     def settled(self, now: float) -> None:

@@ -224,6 +224,21 @@ def test_what_a_successor_does_not_know_its_own_successor_does_not_know_either()
     assert cluster.granted(theirs) == set(theirs)
 
 
+def test_a_doubt_that_is_handed_on_ends_only_by_time_that_is_served() -> None:
+    cluster = Cluster("n1", "n2", "n3")
+    key = owned(cluster, "n2")[0]
+    cluster.crash("n2")
+    cluster.release(key, 1)
+    cluster.later(4.0)
+    cluster.stop(cluster.owner(key).name)
+    cluster.now += T
+    cluster.owner(key).table.held_up(cluster.now - T, cluster.now)
+    cluster.later(3.0)
+    assert cluster.look(key) == IN_DOUBT
+    cluster.later(3.0)
+    assert cluster.look(key) == 0
+
+
 def test_a_crash_of_long_ago_makes_nobody_wait_in_a_move() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster.crash("n2")
