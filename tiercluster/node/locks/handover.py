@@ -12,7 +12,7 @@ cleanly leaves its report to the next one, so only a crash makes a node forget.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
@@ -93,14 +93,19 @@ class Records:
                 clear_s = inf if clear_ms >= EVER else clear_ms / 1000
                 self.of[slot] = self.of[slot]._replace(through=through, clear_s=clear_s)
 
-    def that_fit(self, slots: Iterable[int], first: int) -> list[int]:
-        """Those of the slots that one message has room for: ``first``, then the newest records."""
-        fitting, room = [], MAX_TOLD
-        for slot in sorted(slots, key=lambda slot: (slot != first, -self.of[slot].exact)):
-            if len(self.of[slot].locks) <= room:
-                fitting.append(slot)
-                room -= len(self.of[slot].locks)
-        return fitting
+    def page(self, slots: Sequence[int], wanted: int | None) -> list[int]:
+        """Those of the slots that share a message with ``wanted``, else with the newest record. No
+        two pages have a lock in common, so few questions fetch them all."""
+        pages: list[list[int]] = [[]]
+        room = MAX_TOLD
+        for slot in sorted(slots, key=lambda slot: -self.of[slot].exact):
+            if (count := len(self.of[slot].locks)) > room:
+                pages.append([])
+                room = MAX_TOLD
+            pages[-1].append(slot)
+            room -= count
+        chosen = set(next((page for page in pages if wanted in page), pages[0]))
+        return [slot for slot in slots if slot in chosen or not self.of[slot].locks]
 
     def report(self, me: Member, version: int, slots: Iterable[int], now: float) -> Locks:
         slots = tuple(slots)

@@ -180,9 +180,9 @@ class LockTable:
             if gained is None or self._records.forgotten_by(member, asked[0], gained) is not None:
                 del self._asked[member.id]
 
-    def report(self, now: float, first: int = 0) -> Locks:
-        """The records that fit into a message, with that of the slot ``first``."""
-        slots = self._records.that_fit((s for s in range(SLOTS) if s not in self._open), first)
+    def report(self, now: float, wanted: int | None = None) -> Locks:
+        """The records that fit into a message, with that of the slot ``wanted``."""
+        slots = self._records.page([s for s in range(SLOTS) if s not in self._open], wanted)
         version = EVER if self._is_stopped else self._view.version
         return self._records.report(self._me, version, slots, now)
 

@@ -290,6 +290,16 @@ def test_more_locks_than_fit_a_message_are_asked_for(monkeypatch: pytest.MonkeyP
     assert cluster.granted() == set(KEYS[50:])
 
 
+def test_each_message_that_is_asked_for_brings_other_locks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handover, "MAX_TOLD", 10)
+    cluster = Cluster("n1", "n2")
+    cluster.granted()
+    theirs, table = owned(cluster, "n2"), cluster.nodes["n2"].table
+    table.stop(cluster.now)
+    messages = {table.report(cluster.now, slot_of(key)).keys for key in theirs}
+    assert sorted(key for keys in messages for key in keys) == sorted(theirs)
+
+
 def test_a_report_that_there_is_no_room_for_counts_as_none(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handover, "MAX_KEPT", 2)
     cluster = Cluster("n1")
