@@ -80,6 +80,9 @@ class Records:
         if kept + len(said.keys) <= MAX_KEPT and _is_whole(said):
             self.merge(said, now)
             process, slots = process_of(said.incarnation), frozenset(said.slots)
+            known = self._reports.get(said.node)
+            if known is not None and (known.process, known.version) == (process, said.version):
+                slots |= known.slots  # another page: one request may need several at once
             self._reports[said.node] = _Report(process, said.version, said.forgot, slots)
 
     def merge(self, said: Locks, said_at: float) -> None:

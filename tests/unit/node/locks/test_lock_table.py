@@ -300,6 +300,23 @@ def test_each_message_that_is_asked_for_brings_other_locks(monkeypatch: pytest.M
     assert sorted(key for keys in messages for key in keys) == sorted(theirs)
 
 
+def test_a_request_about_slots_in_doubt_gets_on_if_their_old_records_fill_several_messages(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(handover, "MAX_TOLD", 2)
+    cluster = Cluster("n1")
+    cluster.granted()
+    cluster.join("n2")
+    slots = [slot_of(key) for key in owned(cluster, "n2")]
+    cluster.join("n2", "again")
+
+    def is_answered() -> bool:
+        cluster.later(0.02)
+        return all(cluster.nodes["n2"].table.prepare(slot, cluster.now) for slot in slots)
+
+    assert any(is_answered() for _ in KEYS)
+
+
 def test_a_report_that_there_is_no_room_for_counts_as_none(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handover, "MAX_KEPT", 2)
     cluster = Cluster("n1")
