@@ -36,6 +36,7 @@ from .unreachable import no_map, nobody
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
 HURRIED_RENEW_S = 0.1  # while an answer is overdue
+ELSEWHERE_S = 0.5  # between questions to other members, while one refuses calls
 GREETING_S = 0.3  # until a greeting is repeated
 SEARCH_S = 0.005  # between checks whether a name has resolved
 KEYS_S = 5.0  # between checks of the key directory for new keys
@@ -76,6 +77,7 @@ class Members:
         self._strangers: set[str] = set()  # addresses where another cluster answered last
         self._subscribed: Link | None = None
         self.renew_at = 0.0
+        self._elsewhere_at, self._elsewhere_turn = 0.0, 0
 
     def __iter__(self) -> Iterator[Link]:
         return iter(tuple(self.links.values()))
@@ -188,6 +190,17 @@ class Members:
         """Ask this member for its newer map, unless a request of ours to it is pending."""
         if link not in self._own.values():
             self._tell(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
+
+    def look_elsewhere(self, refusing: Link, now: float) -> None:
+        """Ask the other members for the map, in turn. One that refuses calls may be cut off from
+        the majority, as may the one that we follow: then neither hears who has its keys now."""
+        if now < self._elsewhere_at:
+            return
+        self._elsewhere_at, self._elsewhere_turn = now + ELSEWHERE_S, self._elsewhere_turn + 1
+        others = [member.id for member in self._up() if member.id != refusing.node]
+        link = self._connect(others[self._elsewhere_turn % len(others)]) if others else None
+        if link is not None and link.is_ready:  # else its welcome brings the map
+            self.want_map(link)
 
     def follow(self, now: float, is_looking: Callable[[], bool]) -> None:
         """Keep a subscription at a member that answers; renew it sooner if a call waits for the

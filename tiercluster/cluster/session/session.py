@@ -208,6 +208,8 @@ class Session:
             self._take_map(link, reply)
         elif reply.status is Status.DEADLINE:
             link.offset_ms = reply.clock_ms - now * 1000
+        elif reply.status in (Status.RETRY, Status.READ_ONLY):
+            self._members.look_elsewhere(link, now)
         if self._outages:
             self._heard(link)
         operation = attempt.operation

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+import pytest
+
 from tiercluster.cluster.routing.router import Router
 from tiercluster.cluster.session.operation import LookOp
 from tiercluster.cluster.session.operations import IncrOp
 from tiercluster.cluster.session.session import Session
-from tiercluster.cluster.wire import Incr, Kind, MapUpdate, Reply, Status, Welcome
+from tiercluster.cluster.wire import Incr, Kind, MapUpdate, Refusal, Reply, Status, Welcome
 from tiercluster.tiermap import Member, TierMap, encode_map
 
 from .fake_connection import FakeConnection
@@ -98,3 +100,22 @@ def test_a_call_that_was_given_up_before_it_was_sent_is_not_sent() -> None:
     session.end(attempt)
     session._step(10.01)
     assert not link.sent
+
+
+@pytest.mark.parametrize("status", [Status.RETRY, Status.READ_ONLY])
+def test_while_a_member_refuses_calls_the_others_are_asked_for_the_map(status: Status) -> None:
+    """It is cut off from them, so its own map stays the one in which it owns the key."""
+    members = tuple(Member(f"n{i}", f"a:{i}", incarnation="x#1") for i in (1, 2, 3))
+    router = Router(TierMap("c", 5, 5, members))
+    session = Session(cast(Any, None), (), None, router)
+    links = {member.id: FakeConnection(member.id, member.address) for member in members}
+    session._members.links = {link.address: cast(Any, link) for link in links.values()}
+    owner = links.pop(router.owner_of(b"\0k") or "")
+    for now, asked in ((10.0, 1), (10.01, 1), (11.0, 2)):
+        attempt = session.begin(IncrOp(Incr(b"\0k", 1, None, None)), now, 15.0, pumps=False)
+        session._step(now)
+        refusal = Reply(Kind.INCR, owner.sent[-1].rid, 5, 0, status, Refusal("no quorum"))
+        session._dispatch(cast(Any, owner), refusal, now)
+        session.end(attempt)
+        kinds = [request.kind for link in links.values() for request in link.sent]
+        assert kinds == [Kind.SUBSCRIBE] * asked
