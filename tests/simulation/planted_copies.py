@@ -141,7 +141,7 @@ COPY_BUGS: dict[str, Bug] = {
         set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True,
         mute=(COMPLETE,)),
     "whole from the start": Bug(
-        set_to(ReplicaState, "is_whole", property(lambda self: True)), 7, only(LOST),
+        set_to(ReplicaState, "is_whole", property(lambda self: True)), 101, only(LOST),
         is_roomy=True),
     "keys move before their new owners have them": Bug(
         set_to(replica_commands, "_old_ring", lambda before, after, members: ()), 2, only(LOST),
