@@ -41,7 +41,7 @@ from tiercluster.node.entries.placement import Placer
 from tiercluster.node.entries.reads import Gathering
 from tiercluster.node.entries.replicas import Listed
 from tiercluster.node.entries.sight import FAILED, LATER, Found, Keys, Told
-from tiercluster.node.entries.walk import END, Listing, Walk
+from tiercluster.node.entries.walk import END, Listing, Walk, position_of
 from tiercluster.node.peers.requests import PeerRequests
 from tiercluster.node.tiers.entry import NEVER, REMOTE
 
@@ -122,12 +122,17 @@ class ReplicaReads:
             for node in self._sender.replicas_of(slot):
                 by_node[node].append(slot)
         pages: list[ReplicaPage | None] = []
+        # A refill, which has no prefix, also looks up the keys that are on their way. Otherwise:
+        # 1. The owner stores a key and sends it on. Then its tier fails.
+        # 2. The replica lists its keys before it has that one, and the slot counts as complete.
+        # 3. The replica confirms the write, the client is told that it is done, and reads miss.
+        late = [] if prefix else self._sender.unconfirmed_puts(set(slots))
 
         def finish(reply: Reply | None, now: float) -> None:
             fields = reply.fields if reply else None
             pages.append(fields if isinstance(fields, ReplicaPage) else None)
             if len(pages) == len(by_node):
-                then(_joined(pages), now)
+                then(_joined(pages, late, first), now)
 
         for node, its in by_node.items():
             asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS))
@@ -156,12 +161,16 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
     ]
 
 
-def _joined(pages: list[ReplicaPage | None]) -> tuple[list[bytes], int] | None:
+def _joined(
+    pages: list[ReplicaPage | None], late: list[bytes], first: int
+) -> tuple[list[bytes], int] | None:
     given = [page for page in pages if page is not None]
     if len(given) < len(pages):
         return None
     end = min(END if page.slot < 0 else page.slot << WORD_BITS | page.word for page in given)
-    return [*{key: None for page in given for key in page.keys}], end
+    keys = [key for page in given for key in page.keys]
+    keys += [key for key in late if first <= position_of(key) < end]
+    return [*dict.fromkeys(keys)], end
 
 
 class ReplicaAnswers:

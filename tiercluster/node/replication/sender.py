@@ -20,7 +20,7 @@ A pure core. Times are monotonic seconds.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from functools import partial
 from itertools import repeat
 
@@ -189,6 +189,11 @@ class ReplicationSender:
                 told[key] = None
         if told:
             self._answers.watches[id(told)] = told
+
+    def unconfirmed_puts(self, slots: Container[int]) -> list[bytes]:
+        """The keys in these slots whose new values some replica may not have yet."""
+        messages = [message for stream in self._streams.values() for message in stream.unconfirmed]
+        return [op.key for m in messages for op in m.ops if op.kind == _PUT and op.slot in slots]
 
     def unwatch(self, told: Told) -> None:
         self._answers.watches.pop(id(told), None)

@@ -389,3 +389,17 @@ def test_an_owners_refill_does_not_wait_for_ever() -> None:
     cluster.tick(OUTAGE_S)
     cluster.settle()
     assert "n1" not in cluster.incomplete
+
+
+def test_an_owner_gets_back_a_write_that_it_lost_before_its_replica_had_it() -> None:
+    cluster = Cluster()
+    (name,) = cluster.keys_of("n1", "n2")
+    cluster.holds = lambda message: message.kind is Kind.REPLICATE
+    written = cluster.store(name, b"new")
+    cluster.fail("n1", Tier.HOT)
+    cluster.recover("n1", Tier.HOT)
+    cluster.tick(0.05, 3)
+    cluster.release()
+    cluster.settle()
+    assert cluster.answers[written][0] is Status.OK
+    assert (cluster.lacking({name: b"new"}), cluster.incomplete) == ([], {})
