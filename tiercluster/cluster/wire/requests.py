@@ -231,7 +231,7 @@ class Recovered(Fields, Result):
     recovered_in: int
     recovery: str
     version: int
-    shape: ClassVar[str] = "s s i s i"
+    shape: ClassVar[str] = "s s u s u"
 
 
 @message
