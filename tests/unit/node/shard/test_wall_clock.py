@@ -28,7 +28,7 @@ PACKAGE = Path(tiercluster.__file__).parent
 WALL_CLOCK = {
     "node/workers/control.py", "node/workers/page.py", "node/workers/shard.py",
     "tiermap/raft/learner.py", "tiermap/raft/replica.py",
-    "cli/demo/show.py", "cli/tier.py", "cli/doctor.py", "cli/proposals.py", "contrib/limits.py",
+    "cli/demo/show.py", "cli/doctor.py", "cli/proposals.py", "contrib/limits.py",
     "contrib/cashews.py",
 }  # fmt: skip
 
