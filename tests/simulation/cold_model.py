@@ -226,8 +226,11 @@ class ColdModel:
 
     def _write(self, write: ColdWrite, took_s: float) -> ColdAnswer:
         failure = self._failure(writes=True) or self._closed()
+        more_bytes = sum(len(block) for _, block in write.blocks)
+        if more_bytes > write.capacity_bytes:
+            failure = Failure(FailureKind.TOO_LARGE, "more at once than the store may hold")
         if write.blocks and self._disk.room_bytes < math.inf:
-            size_bytes = self._disk.size_bytes + sum(len(block) for _, block in write.blocks)
+            size_bytes = self._disk.size_bytes + more_bytes
             failure = failure or self._no_room(min(size_bytes, write.capacity_bytes))
         if failure is not None:
             return ColdFailed(write.token, failure, took_s)
