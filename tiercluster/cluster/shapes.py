@@ -189,6 +189,7 @@ _SHAPES: dict[type, Shape] = {
     **dict.fromkeys((datetime, time), Shape(_clock_parts, _of_clock)),
     timedelta: Shape(lambda item: [item.days, item.seconds, item.microseconds], _called),
     timezone: Shape(lambda zone: zone.__getinitargs__(), _called),
+    cbor2.CBORTag: Shape(lambda tag: [tag.tag, tag.value], _called),  # so no reader interprets it
     ZoneInfo: Shape(_zone_parts, _of_text),
     **dict.fromkeys((Decimal, PosixPath, PurePosixPath), _AS_TEXT),
     **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _AS_TEXT),

@@ -124,7 +124,7 @@ def local_class() -> Any:
         (lambda: range(3), "pickle"), (lambda: SimpleNamespace(a=1), "pickle"),
         (lambda: Text("x"), "something else"), (lambda: re.compile("a"), "pickle"),
         (lambda: memoryview(b"x"), "something else"), (clock.gmtime, "something else"),
-        (lambda: defaultdict(lambda: 1), "factory"), (lambda: cbor2.CBORTag(1, 5), "pickle"),
+        (lambda: defaultdict(lambda: 1), "factory"),
         (lambda: -(2**9000), "1024 bytes"), (lambda: 2**600_000, "1024 bytes"),
         (lambda: Failure("x"), "besides its fields"), (local_class, "looked up by name"),
     ],
@@ -226,3 +226,9 @@ def test_a_field_that_is_gone_is_not_taken_for_an_attribute(
 def test_the_name_of_a_field_may_have_a_space() -> None:
     row = Sheet.model_validate({"first name": "Ada"})
     assert CBOR.decode(*CBOR.encode(row)) == row
+
+
+@pytest.mark.parametrize("tag", [1, 2, 35, NAMED, 99_999])
+def test_a_tag_of_cbor_comes_back_as_that_tag(tag: int) -> None:
+    value = cbor2.CBORTag(tag, cbor2.CBORTag(35, ["a", 5]))
+    assert CBOR.decode(*CBOR.encode(value)) == value
