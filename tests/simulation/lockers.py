@@ -235,14 +235,15 @@ class Lockers:
 
     def _judge_answers(self, asked: LockOp, sent: float) -> None:
         """A renewal that comes within the lease must be accepted, whatever has crashed."""
-        for key, claim, fence in zip(asked.keys, asked.claims, asked.answers, strict=True):
+        columns = asked.keys, asked.claims, asked.ttls, asked.answers
+        for key, claim, ttl, fence in zip(*columns, strict=True):
             if (tenure := self._tenures.get(key)) is None:
                 continue
             if fence == tenure.fence:
                 tenure.heard = max(tenure.heard, sent)
             is_its = asked.mode is Mode.REPLACE and CLAIM.unpack(claim)[1] == tenure.fence
             is_timely = asked.until < min(tenure.until, tenure.heard + LEASE_S) - DRIFT_S
-            if fence == 0 and is_its and is_timely:
+            if fence == 0 and ttl and is_its and is_timely:  # no time left: a release
                 raise Violation(ONE, f"a renewal at {sent:.4f} is refused: {tenure}")
 
     # --- running scripts ------------------------------------------------------------------------
