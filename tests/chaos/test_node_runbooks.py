@@ -152,6 +152,7 @@ def test_a_fenced_node_serves_once_a_majority_runs(tmp_path: Path) -> None:
 
 
 def test_a_node_that_starts_alone_waits_for_the_others(cluster: ClusterUnderTest) -> None:
+    cluster.settled()  # killed in its first second, a node comes back without a map to show
     cluster.kill("n1", "n2", "n3")
     cluster.launch("n1")
     serves_no_keys(cluster, "n1", "waiting for the other voters")
