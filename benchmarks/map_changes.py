@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tiercluster.cluster.routing.replica_sets import prepare
+from tiercluster.cluster.protocol.routing import prepare
 from tiercluster.node.messages import UseMap, Withhold
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore

@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
 
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.node.entries.directory import Directory
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.entries.store import Directory
 from tiercluster.node.settings import TierSettings
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.tiers.eviction import S3Fifo

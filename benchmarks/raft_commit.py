@@ -24,13 +24,13 @@ from pathlib import Path
 
 from servers import free_port
 
+from tiercluster.node.workers.raft_member import Replica
 from tiercluster.tiermap.raft import (
     Applied,
     BarrierDone,
     LeaderStatus,
     Machine,
     RaftKeys,
-    Replica,
     ReplicaSettings,
 )
 

@@ -15,12 +15,12 @@ import click
 from tests import ROOT
 
 WORK = ROOT / "build" / "mutation"
-COMMANDS = "tier node voter fault status check proposals goals readiness admin_connection"
+COMMANDS = "tier node voter fault status check proposals goals connections"
 PARTS = {
     "node/control": ["tiercluster/node/control/*.py"],
     "node/failover": ["tiercluster/node/failover/*.py"],
-    "tiermap/machine": ["tiercluster/tiermap/machine/*.py"],
-    "cli": [f"tiercluster/cli/{name}.py" for name in COMMANDS.split()],
+    "tiermap/machine": ["tiercluster/tiermap/machine.py"],
+    "cli": [f"tiercluster/cli/**/{name}.py" for name in COMMANDS.split()],
 }
 MUTATED = [pattern for patterns in PARTS.values() for pattern in patterns]
 CLI_TESTS = "check doctor exit_codes goals readiness status tier voter"
@@ -93,7 +93,9 @@ def main(percent: int, jobs: int) -> None:
     """Tries the mutants that no earlier run has caught; remove build/mutation to begin anew."""
     copy_project()
     run = "run", f"--max-children={jobs}"
-    mutmut(*run, "tiercluster.cli.proposals.x_whole_node__mutmut_1")  # any run makes all mutants
+    mutmut(
+        *run, "tiercluster.cli.admin.proposals.x_whole_node__mutmut_1"
+    )  # any run makes all mutants
     if left := [name for name, result in results(percent).items() if result not in CAUGHT]:
         mutmut(*run, *left)
     found = results(percent)

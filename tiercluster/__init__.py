@@ -10,8 +10,8 @@ from tiercluster import errors
 if TYPE_CHECKING:
     from tiercluster.cluster.client.async_client import AsyncClient
     from tiercluster.cluster.client.client import Client
-    from tiercluster.cluster.results import Allowance, Item, Placement, Stats, TierStatus
-    from tiercluster.cluster.serialization import DEFAULT
+    from tiercluster.cluster.client.results import Allowance, Item, Placement, Stats, TierStatus
+    from tiercluster.cluster.protocol.serialization import DEFAULT
 
 __version__ = "0.1.0"
 __all__ = [
@@ -30,14 +30,14 @@ __all__ = [
 # Loaded on first use: `tiercluster --help` needs neither sockets nor asyncio, and a program without
 # AsyncClient needs no asyncio.
 _HOMES = {
-    "Allowance": "results",
+    "Allowance": "client.results",
     "AsyncClient": "client.async_client",
     "Client": "client.client",
-    "DEFAULT": "serialization",
-    "Item": "results",
-    "Placement": "results",
-    "Stats": "results",
-    "TierStatus": "results",
+    "DEFAULT": "protocol.serialization",
+    "Item": "client.results",
+    "Placement": "client.results",
+    "Stats": "client.results",
+    "TierStatus": "client.results",
 }
 
 

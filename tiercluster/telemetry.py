@@ -17,14 +17,12 @@ from typing import Any
 from opentelemetry import metrics, trace
 
 from tiercluster import __version__
-from tiercluster.cluster.calls.scripts import PLACES
-from tiercluster.cluster.calls.steps import Step
 from tiercluster.cluster.client import async_client, client
-from tiercluster.cluster.routing.ring import slots_of
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.session.operation import LookOp, Operation
-from tiercluster.cluster.session.operations import GetOp
-from tiercluster.cluster.wire import Place
+from tiercluster.cluster.client.calls.scripts import PLACES
+from tiercluster.cluster.client.calls.steps import Step
+from tiercluster.cluster.client.session.operations import GetOp, LookOp, Operation
+from tiercluster.cluster.protocol.messages import Place
+from tiercluster.cluster.protocol.routing import Router, slots_of
 
 __all__ = ["AsyncClient", "Client"]
 

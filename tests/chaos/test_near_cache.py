@@ -25,8 +25,8 @@ from tests.harness.figures import percentile, report
 from tests.harness.process import NodeProcess, environment
 from tests.harness.promise import FOREIGN, number_in, value_of
 from tiercluster import Client
-from tiercluster.cluster.results import Stats
-from tiercluster.node.near_cache.requests import NEAR_LEASE_S
+from tiercluster.cluster.client.results import Stats
+from tiercluster.node.near_cache import NEAR_LEASE_S
 
 KEYS = [f"near{i}" for i in range(30)]
 PAUSE_S = 0.002

@@ -16,8 +16,8 @@ from tests.harness.crew import Crew
 from tests.harness.figures import report
 from tests.harness.traffic import owned_by
 from tiercluster import Client
-from tiercluster.cluster.calls.locks import LockState
-from tiercluster.cluster.calls.members import look
+from tiercluster.cluster.client.calls.locks import LockState
+from tiercluster.cluster.client.calls.members import look
 from tiercluster.errors import TierclusterError
 
 LEASE_S = 3.0  # of makers and locks here

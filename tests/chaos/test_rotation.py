@@ -18,8 +18,8 @@ from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S, NodeProcess, environment
 from tests.harness.traffic import Plan, Traffic
 from tiercluster import Client
-from tiercluster.cluster.session import connections
-from tiercluster.cluster.session.connections import Members
+from tiercluster.cluster.client.session import members
+from tiercluster.cluster.client.session.members import Members
 from tiercluster.errors import TierclusterError, Unauthorized
 
 KEYS = [f"k{i}" for i in range(100)]
@@ -120,7 +120,7 @@ def test_a_key_that_is_taken_back_loses_its_open_connections(
 ) -> None:
     gone = taken_back(keys, "gone", tmp_path)
     # No call waits for the subscription to be renewed, which would show it, too.
-    monkeypatch.setattr(connections, "RENEW_S", 3600.0)
+    monkeypatch.setattr(members, "RENEW_S", 3600.0)
     with cluster.client(keys=gone) as client:
         client.set_many(dict.fromkeys(KEYS, 1))
         for node in cluster.ids:

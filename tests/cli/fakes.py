@@ -13,11 +13,11 @@ import cbor2
 
 from tests.harness.voters import with_voters_ready
 from tiercluster import Item, Placement
-from tiercluster.cli.admin_connection import look_through
+from tiercluster.cli.connections import look_through
 from tiercluster.cli.session import Invocation
 from tiercluster.cluster.errors import Refused, TierclusterError, Unavailable, UnknownRef
-from tiercluster.cluster.node_status import NodeStatus, decode_status
-from tiercluster.cluster.wire import Decided, Report
+from tiercluster.cluster.protocol.messages import Decided, Report
+from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     Command,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests import ROOT
-from tiercluster.cli.node_settings import SETTINGS, ConfigError, exposed, from_env, from_toml, load
+from tiercluster.cli.run.config import SETTINGS, ConfigError, exposed, from_env, from_toml, load
 from tiercluster.node.settings import NodeSettings
 
 from .conftest import Run

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from tiercluster.cluster.wire import MAX_VALUE_BYTES
+from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 
 from .conftest import Run
 from .fakes import FakeClient

@@ -10,12 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tiercluster.cli import dev, processes
-from tiercluster.cli.demo.command import HIGHEST_PORT
-from tiercluster.cli.dev import plans
 from tiercluster.cli.exit_codes import Stop
-from tiercluster.cli.processes import Ended, Nodes, Ready, StopAsked
-from tiercluster.cluster.options import DEFAULT_PORT
+from tiercluster.cli.lab.demo.command import HIGHEST_PORT
+from tiercluster.cli.run import dev
+from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopAsked, plans
+from tiercluster.cluster.client.options import DEFAULT_PORT
 from tiercluster.node.settings import NodeSettings
 
 # A node as its parent sees it: ready, then running until its input ends or it is told to stop.
@@ -91,7 +90,7 @@ def test_a_node_ends_when_our_end_of_its_input_is_closed(nodes: Nodes, tmp_path:
 def test_a_node_that_does_not_stop_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(processes, "STOP_S", 0.2)
+    monkeypatch.setattr(dev, "STOP_S", 0.2)
     deaf = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {NODE}"
     nodes = Nodes(command=(sys.executable, "-c", deaf))
     [plan] = plans(1, 7701, tmp_path)
@@ -105,7 +104,7 @@ def test_a_node_that_ends_before_it_is_ready_ends_it_all_with_its_last_words(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(dev, "port_problem", lambda _: "")
-    monkeypatch.setattr(processes, "COMMAND", (sys.executable, "-c", SICK))
+    monkeypatch.setattr(dev, "COMMAND", (sys.executable, "-c", SICK))
     with pytest.raises(Stop) as caught:
         dev.run(plans(1, 7701, tmp_path), is_kept=True)
     assert caught.value.message == "n1 ended with code 3: no such disk"
@@ -116,7 +115,7 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(dev, "port_problem", lambda _: "")
-    monkeypatch.setattr(processes, "COMMAND", (sys.executable, "-c", NODE))
+    monkeypatch.setattr(dev, "COMMAND", (sys.executable, "-c", NODE))
     told: list[str] = []
     words = dev._words
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.cli import diagnosis
+from tiercluster.cli.admin import doctor
 from tiercluster.tiermap import Drain, Event, Tier
 
 from .conftest import Run
@@ -16,7 +16,7 @@ from .fakes import UNREACHABLE, FakeCluster, drained, failed, stopped
 
 
 def found(cluster: FakeCluster, now: float = 5000.0) -> dict[str, tuple[str, str]]:
-    lines = diagnosis.cluster(cluster.view(), cluster.state.events, now)
+    lines = doctor.cluster(cluster.view(), cluster.state.events, now)
     return {line.check: (line.level, line.text) for line in lines}
 
 
@@ -92,10 +92,10 @@ def test_each_trouble_is_found(
 
 def test_without_a_quorum_the_silent_voters_are_named(cluster: FakeCluster) -> None:
     cluster.silent, cluster.said = {"n2", "n3"}, {"n1": {"quorum": False}}
-    advice = {f.check: f.advice for f in diagnosis.cluster(cluster.view(), [], 0.0)}
+    advice = {f.check: f.advice for f in doctor.cluster(cluster.view(), [], 0.0)}
     assert advice["quorum"].startswith("start n2, n3, ")
     cluster.silent, cluster.said = set(), {node: {"quorum": False} for node in ("n1", "n2", "n3")}
-    advice = {f.check: f.advice for f in diagnosis.cluster(cluster.view(), [], 0.0)}
+    advice = {f.check: f.advice for f in doctor.cluster(cluster.view(), [], 0.0)}
     assert advice["quorum"].startswith("all voters are running")
 
 
@@ -118,13 +118,13 @@ def test_events_from_the_future_mean_that_clocks_differ() -> None:
 
 def test_a_clock_that_no_event_tells_about_is_ok() -> None:
     nothing: list[Event] = []
-    levels = [f.level for f in diagnosis.cluster(FakeCluster().view(), nothing, 0.0)]
+    levels = [f.level for f in doctor.cluster(FakeCluster().view(), nothing, 0.0)]
     assert set(levels) == {"ok"}
 
 
 @pytest.mark.parametrize(("limit", "level"), [(256, "fail"), (1024, "warn"), (65536, "ok")])
 def test_the_file_limit_is_judged(limit: int, level: str) -> None:
-    assert diagnosis.file_limit(limit).level == level
+    assert doctor.file_limit(limit).level == level
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.cli import events
+from tiercluster.cli.admin import events
 from tiercluster.cluster.errors import Unavailable
 
 from .conftest import Run
@@ -52,7 +52,7 @@ def test_follow_outlives_a_moment_in_which_nobody_answers(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits: list[float] = []
-    monkeypatch.setattr("tiercluster.cli.events.time.sleep", waits.append)
+    monkeypatch.setattr("tiercluster.cli.admin.events.time.sleep", waits.append)
     troubles = iter([Unavailable("nobody home"), None, KeyboardInterrupt()])
 
     def watch() -> None:

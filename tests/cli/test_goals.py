@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tiercluster.cli import goals, proposals, readiness
+from tiercluster.cli.admin import goals, proposals
 from tiercluster.cluster.errors import NoQuorum
 from tiercluster.tiermap import (
     ChangeVoters,
@@ -124,7 +124,7 @@ def clock(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> SimpleNamesp
         let_n2_work(cluster)
 
     cluster.on_watch = on_watch
-    monkeypatch.setattr(readiness, "time", clock)
+    monkeypatch.setattr(proposals, "time", clock)
     return clock
 
 

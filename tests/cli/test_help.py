@@ -9,8 +9,7 @@ import pytest
 from tests import ROOT
 from tests.harness.process import python_output
 from tiercluster.cli.docs_reference import commands, markdown
-from tiercluster.cli.lazy import load
-from tiercluster.cli.main import PLACES
+from tiercluster.cli.main import PLACES, load
 
 from .conftest import Run
 

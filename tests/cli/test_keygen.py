@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tiercluster.cluster.session.curve_keys import load_client_keys
-from tiercluster.node.security.keys import load_node_keys
+from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.node.security import load_node_keys
 
 from .conftest import Run
 

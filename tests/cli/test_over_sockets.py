@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from tests.integration.fake_cluster import FakeCluster
 from tiercluster.cli.main import cli
-from tiercluster.cluster.wire import Decided, Kind, Refusal, Status
+from tiercluster.cluster.protocol.messages import Decided, Kind, Refusal, Status
 
 
 @dataclass(frozen=True)

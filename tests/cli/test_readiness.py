@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.cli import readiness
+from tiercluster.cli.admin import proposals
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.tiermap import Drain, Member, Tier
 
@@ -196,9 +196,9 @@ def test_a_member_that_restarts_during_the_wait_is_asked_again_after_a_pause(
         pauses.append(pause_s)
         cluster.trouble, cluster.said = None, {}
 
-    monkeypatch.setattr(readiness, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=come_back))
+    monkeypatch.setattr(proposals, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=come_back))
     cluster.said, cluster.on_watch = {"n2": {"serving": False}}, go_away
-    assert (run("status", "--wait").code, pauses) == (0, [readiness.AGAIN_S])
+    assert (run("status", "--wait").code, pauses) == (0, [proposals.AGAIN_S])
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ import pytest
 from rich.console import Console, RenderableType
 
 from tiercluster.cli import rendering
-from tiercluster.cli.events import pictures
-from tiercluster.cli.gameday.report import COLUMNS
-from tiercluster.cli.top.command import frame
+from tiercluster.cli.admin.events import pictures
+from tiercluster.cli.admin.top.command import frame
+from tiercluster.cli.lab.gameday.report import COLUMNS
 
 from .fakes import FakeCluster, failed
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tiercluster.cli import start
+from tiercluster.cli.run import start
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.raft import lock_directory
 

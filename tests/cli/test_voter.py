@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tiercluster.cli import voter
+from tiercluster.cli.admin import voter
 from tiercluster.cluster.errors import NoQuorum
 from tiercluster.tiermap import ChangeVoters, Command, apply
 

@@ -18,7 +18,7 @@ import pytest
 
 from tests.harness.process import PATIENCE_S
 from tiercluster import Client
-from tiercluster.cluster.wire import MAX_VALUE_BYTES
+from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.errors import SerializationError, Unavailable, ValueTooLarge
 
 KEY = "a secret of the application"
@@ -432,7 +432,7 @@ def test_a_value_that_its_tag_cannot_take_is_deleted(
 ) -> None:
     async def use() -> None:
         cache = tagged()
-        monkeypatch.setattr("tiercluster.cluster.serialization.MAX_VALUE_BYTES", 1000)
+        monkeypatch.setattr("tiercluster.cluster.protocol.serialization.MAX_VALUE_BYTES", 1000)
         await cache.set_add("_tag:full", "x" * 900)
         with pytest.raises(ValueTooLarge):
             await cache.set("a" * 100, "old", tags=["full"])

@@ -18,8 +18,10 @@ import zmq
 
 from tests.harness.process import PATIENCE_S
 from tests.harness.redis_cluster import RedisClusterUnderTest
-from tiercluster.cluster.session.curve_keys import load_client_keys
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.cluster.protocol.codec import decode_reply, encode_request
+from tiercluster.cluster.protocol.framing import joined
+from tiercluster.cluster.protocol.messages import (
     KINDS,
     Fields,
     Hello,
@@ -30,8 +32,6 @@ from tiercluster.cluster.wire import (
     Store,
     Welcome,
 )
-from tiercluster.cluster.wire.codec import decode_reply, encode_request
-from tiercluster.cluster.wire.framing import joined
 from tiercluster.node.redis.table import TABLE
 
 from . import seeds

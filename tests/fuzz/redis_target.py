@@ -5,7 +5,7 @@ from __future__ import annotations
 import hiredis
 
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.node.redis.requests import NoRequest, RequestReader
+from tiercluster.node.redis.resp import NoRequest, RequestReader
 
 SEEDS = tuple(
     b"\x09" + b"".join(

@@ -13,9 +13,9 @@ from typing import Any
 import cbor2
 import zstandard
 
-from tiercluster.cluster.serialization import Encoding, ValueCodec
-from tiercluster.cluster.session.curve_keys import make_keys
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.net.curve_keys import make_keys
+from tiercluster.cluster.protocol.codec import encode_reply, encode_request
+from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     KINDS,
     REPLIES,
@@ -28,8 +28,8 @@ from tiercluster.cluster.wire import (
     Status,
     Store,
 )
-from tiercluster.cluster.wire.codec import encode_reply, encode_request
-from tiercluster.node.cold import clean
+from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
+from tiercluster.node.cold import place
 from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.messages import LeaderKnown, ShardStats, TierStats
@@ -69,7 +69,7 @@ from tiercluster.tiermap.encoding import cbor
 from tiercluster.tiermap.raft import snapshot
 from tiercluster.tiermap.raft.journal import _record
 from tiercluster.tiermap.raft.messages import PeerHello, encode_hello, encode_raft
-from tiercluster.tiermap.raft.unpickle import dumps
+from tiercluster.tiermap.raft.pysyncobj_setup import dumps
 
 _ONE: dict[str, Any] = {
     "i": 1, "u": 2, "f": 1.5, "b": True, "s": "text", "y": b"\x01", "k": b"\x00key",
@@ -260,7 +260,7 @@ def cold_markers() -> tuple[bytes, ...]:
         store.open(wipe=True)
         store.write([(number, b"value" * number) for number in range(20)], 2**20)
         store.close(("i1", 1), b"index")
-        return ((Path(directory) / clean.NAME).read_bytes(),)
+        return ((Path(directory) / place.MARKER_NAME).read_bytes(),)
 
 
 def blocks() -> tuple[bytes, ...]:

@@ -15,30 +15,28 @@ from typing import Any
 
 from xxhash import xxh3_64_digest
 
-from tiercluster.cli.node_settings import ConfigError, combine, from_env, from_toml
-from tiercluster.cluster.calls.members import report_of
+from tiercluster.cli.run.config import ConfigError, combine, from_env, from_toml
+from tiercluster.cluster.client.calls.members import report_of
+from tiercluster.cluster.client.options import arguments_of_url
+from tiercluster.cluster.client.session.members import MapFeed
 from tiercluster.cluster.errors import InvalidKey, ProtocolError, SerializationError
-from tiercluster.cluster.keys import decode_text, encode_text
-from tiercluster.cluster.node_status import decode_status, encode_status
-from tiercluster.cluster.options import arguments_of_url
-from tiercluster.cluster.serialization import ValueCodec
-from tiercluster.cluster.session.curve_keys import read_pair, read_public
-from tiercluster.cluster.session.map_feed import MapFeed
-from tiercluster.cluster.wire import MapUpdate, Report, WireError
-from tiercluster.cluster.wire.codec import (
+from tiercluster.cluster.net.curve_keys import read_pair, read_public
+from tiercluster.cluster.protocol.codec import (
     decode_plain,
     decode_reply,
     decode_request,
     encode_reply,
     encode_request,
 )
-from tiercluster.node.cold import clean
+from tiercluster.cluster.protocol.keys import decode_text, encode_text
+from tiercluster.cluster.protocol.messages import MapUpdate, Report, WireError
+from tiercluster.cluster.protocol.node_status import decode_status, encode_status
+from tiercluster.cluster.protocol.serialization import ValueCodec
+from tiercluster.node.cold import place
 from tiercluster.node.cold.blocks import Damaged
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
-from tiercluster.node.workers.http import HEADERS, _handler
-from tiercluster.node.workers.member_reports import MemberReports
-from tiercluster.node.workers.page import StatusPage
+from tiercluster.node.workers.http import HEADERS, MemberReports, StatusPage, _handler
 from tiercluster.tiermap import (
     TierMap,
     apply,
@@ -57,12 +55,9 @@ from tiercluster.tiermap.raft import DamagedError, JournalError, snapshot
 from tiercluster.tiermap.raft.data_directory import MAGIC as MARKER_MAGIC
 from tiercluster.tiermap.raft.data_directory import read_marker
 from tiercluster.tiermap.raft.files import seal
-from tiercluster.tiermap.raft.journal import _scan
+from tiercluster.tiermap.raft.journal import VOTE_MAGIC, _scan, read_vote
 from tiercluster.tiermap.raft.messages import PeerHello, decode, encode_hello, encode_raft
-from tiercluster.tiermap.raft.pysyncobj_setup import is_append
-from tiercluster.tiermap.raft.unpickle import loads
-from tiercluster.tiermap.raft.vote import MAGIC as VOTE_MAGIC
-from tiercluster.tiermap.raft.vote import read_vote
+from tiercluster.tiermap.raft.pysyncobj_setup import is_append, loads
 
 from . import seeds
 from .redis_target import SEEDS, redis_port
@@ -209,14 +204,14 @@ def key_file(data: bytes) -> None:
 
 def cold_marker(data: bytes) -> None:
     """The cold store's clean marker, as given and with a correct checksum."""
-    head, rest = clean.HEAD, data[clean.HEAD.size :]
+    head, rest = place.HEAD, data[place.HEAD.size :]
     split = int.from_bytes(data[16:18], "little") % (len(rest) + 1)
-    total = clean.checksum(rest[:split], rest[split:])
+    total = place.checksum(rest[:split], rest[split:])
     with tempfile.TemporaryDirectory(dir=_directory()) as directory:
-        for whole in (data, head.pack(clean.MAGIC, total, split, len(rest) - split) + rest):
-            (Path(directory) / clean.NAME).write_bytes(whole)
+        for whole in (data, head.pack(place.MARKER_MAGIC, total, split, len(rest) - split) + rest):
+            (Path(directory) / place.MARKER_NAME).write_bytes(whole)
             with contextlib.suppress(Damaged):
-                clean.load(directory)
+                place.load(directory)
 
 
 _PACKER = Packer()

@@ -12,8 +12,8 @@ import pytest
 from tests.harness import zmtp
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.redis_cluster import RedisClusterUnderTest
-from tiercluster.cluster.wire import KINDS, Hello, Kind, Request, Role
-from tiercluster.cluster.wire.codec import encode_request
+from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.messages import KINDS, Hello, Kind, Request, Role
 
 from .doors import PASSWORD, Doors
 

@@ -24,7 +24,7 @@ KILLED_WITH_PARENT = 1  # PR_SET_PDEATHSIG
 MOST_FILES = 256
 
 _server = multiprocessing.get_context("forkserver")
-_server.set_forkserver_preload(["__main__", "tiercluster.cli.start"])
+_server.set_forkserver_preload(["__main__", "tiercluster.cli.run.start"])
 
 
 def can_be_forked(command: Sequence[str], env: Mapping[str, str]) -> bool:

@@ -16,8 +16,8 @@ from typing import Any
 import cbor2
 import zmq
 
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.codec import decode_request, encode_reply
+from tiercluster.cluster.protocol.messages import (
     Decided,
     EventList,
     Kind,
@@ -29,7 +29,7 @@ from tiercluster.cluster.wire import (
     Status,
     Welcome,
 )
-from tiercluster.cluster.wire.codec import decode_request, encode_reply
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.tiermap import (
     Event,
     Member,

@@ -5,10 +5,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from tiercluster.cluster.calls.members import POSITION_BITS
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.serialization import INT
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.client.calls.members import POSITION_BITS
+from tiercluster.cluster.protocol.messages import (
     Count,
     Counter,
     DeletePrefix,
@@ -24,6 +22,8 @@ from tiercluster.cluster.wire import (
     Stored,
     Values,
 )
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.cluster.protocol.serialization import INT
 from tiercluster.tiermap import TierMap
 
 Answer = tuple[Status, Result, bytes]

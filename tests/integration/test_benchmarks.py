@@ -16,7 +16,7 @@ from tests import ROOT
 from tests.harness.process import python_output
 
 BENCHMARKS = ROOT / "benchmarks"
-TRACES = ROOT / "tiercluster" / "cli" / "demo" / "traces"
+TRACES = ROOT / "tiercluster" / "cli" / "lab" / "demo" / "traces"
 LOST_POINTS = 1.5
 SHORT: dict[str, tuple[str, ...]] = {
     "busy_host": ("--busy", "0", "--seconds", "9"),

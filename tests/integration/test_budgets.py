@@ -21,9 +21,10 @@ from tests.harness.cluster import wait_until
 from tests.harness.figures import report
 from tests.harness.process import PATIENCE_S
 from tests.harness.redis_cluster import RedisClusterUnderTest
-from tiercluster.cluster import wire
-from tiercluster.cluster.serialization import Encoding
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol import messages as wire
+from tiercluster.cluster.protocol.codec import decode_reply, encode_request
+from tiercluster.cluster.protocol.framing import FrameReader, joined
+from tiercluster.cluster.protocol.messages import (
     KINDS,
     MAX_KEY_BYTES,
     MAX_KEYS,
@@ -35,11 +36,9 @@ from tiercluster.cluster.wire import (
     Request,
     Status,
 )
-from tiercluster.cluster.wire.codec import decode_reply, encode_request
-from tiercluster.cluster.wire.framing import FrameReader, joined
-from tiercluster.node.redis.batches import MAX_QUEUED
-from tiercluster.node.redis.requests import MAX_ARGUMENT_BYTES, MAX_ARGUMENTS
-from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, TABLE
+from tiercluster.cluster.protocol.serialization import Encoding
+from tiercluster.node.redis.resp import MAX_ARGUMENT_BYTES, MAX_ARGUMENTS
+from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, MAX_QUEUED, TABLE
 from tiercluster.node.workers.unread_requests import MOST_BYTES
 
 from .redis_port.examples import Wire

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests import ROOT
-from tiercluster.cli.node_settings import load
+from tiercluster.cli.run.config import load
 
 yaml = pytest.importorskip("yaml")
 COMPOSE = ROOT / "compose"

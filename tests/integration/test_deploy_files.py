@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests import ROOT
-from tiercluster.cli.node_settings import load
+from tiercluster.cli.run.config import load
 
 DEPLOY = ROOT / "deploy"
 UNIT = (DEPLOY / "systemd" / "tiercluster.service").read_text()

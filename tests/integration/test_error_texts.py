@@ -11,8 +11,8 @@ import pytest
 import zmq
 
 from tiercluster import Client, errors
-from tiercluster.cluster.session.curve_keys import make_keys
-from tiercluster.cluster.wire import Kind, MapUpdate, Refusal, Status, Welcome
+from tiercluster.cluster.net.curve_keys import make_keys
+from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Refusal, Status, Welcome
 from tiercluster.tiermap import TierMap, encode_map
 
 from .fake_cluster import FakeCluster

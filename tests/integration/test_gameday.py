@@ -17,7 +17,7 @@ import pytest
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.process import environment
 from tiercluster import Client
-from tiercluster.cli.gameday.plan import SCENARIOS
+from tiercluster.cli.lab.gameday.plan import SCENARIOS
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.errors import Refused
 

@@ -15,9 +15,9 @@ import pytest
 
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
-from tiercluster.cluster.wire import Status
+from tiercluster.cluster.protocol.messages import Status
 from tiercluster.node.health import findings
-from tiercluster.node.health.findings import Kind, Level
+from tiercluster.node.health.findings import FindingKind, Level
 
 COMPOSE = ROOT / "compose"
 RULES = (COMPOSE / "alerts.yaml").read_text()
@@ -52,9 +52,11 @@ def test_every_metric_that_is_asked_for_is_told_by_a_node(tmp_path: Path) -> Non
 
 def test_every_grave_finding_that_a_node_can_make_has_an_alert() -> None:
     patterns = re.findall(r'tiercluster_finding{kind=~?"(.+?)"', RULES)
-    alerted = {Kind(name) for pattern in patterns for name in pattern.split("|")}
+    alerted = {FindingKind(name) for pattern in patterns for name in pattern.split("|")}
     grave = {kind for kind, rule in findings.RULES.items() if rule.level >= Level.FAILURE}
-    assert grave - alerted == {Kind.SILENT}  # Prometheus sees that itself: TierclusterNoMetrics
+    assert grave - alerted == {
+        FindingKind.SILENT
+    }  # Prometheus sees that itself: TierclusterNoMetrics
 
 
 def test_every_alert_says_what_to_do_and_is_tested() -> None:

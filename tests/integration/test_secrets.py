@@ -17,15 +17,15 @@ from tests.harness.cluster import ClusterUnderTest, wait_until, with_keys
 from tests.harness.forked import PROGRAM
 from tiercluster.cli.main import cli
 from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.options import arguments_of_url, parse_nodes
-from tiercluster.cluster.session.curve_keys import load_client_keys, read_pair
+from tiercluster.cluster.client.options import arguments_of_url, parse_nodes
+from tiercluster.cluster.net.curve_keys import load_client_keys, read_pair
 from tiercluster.errors import Unauthorized
-from tiercluster.node.logs import log_to_stderr
 from tiercluster.node.messages import UseKeys
-from tiercluster.node.peers.sockets import own_curve, server_curve
-from tiercluster.node.security.keys import load_node_keys
+from tiercluster.node.security import load_node_keys
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.replicas import raft_keys_of
+from tiercluster.node.workers.logs import log_to_stderr
+from tiercluster.node.workers.peer_links import own_curve, server_curve
+from tiercluster.node.workers.raft_groups import raft_keys_of
 from tiercluster.tiermap import Drain, Tier
 
 SECRET = "JTKVSB%%)wK0E.X)V>+}o?pNmC{O&4W4b!Ni{Lh6"  # of the documentation of Z85's own library
@@ -157,7 +157,7 @@ def test_a_crash_in_a_worker_prints_no_local_variables(
 
     before = structlog.get_config()
     monkeypatch.setattr("sys.stderr.isatty", lambda: is_terminal)
-    monkeypatch.setattr("tiercluster.node.logs.PATIENCE_S", 60.0)
+    monkeypatch.setattr("tiercluster.node.workers.logs.PATIENCE_S", 60.0)
     try:
         log_to_stderr()
         try:

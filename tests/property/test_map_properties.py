@@ -31,7 +31,7 @@ from tiercluster.tiermap import (
     encode_state,
     patch,
 )
-from tiercluster.tiermap.machine.guard import Guard, unavailable
+from tiercluster.tiermap.machine import Guard, unavailable
 
 from .map_plans import STARTS, Plan, applied, history, plans
 

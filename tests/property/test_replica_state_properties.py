@@ -9,9 +9,8 @@ from itertools import pairwise
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import Choices
-from tiercluster.node.entries.directory import NOBODYS
+from tiercluster.cluster.protocol.routing import Choices, holders
+from tiercluster.node.entries.store import NOBODYS
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.tiermap import TierMap
 

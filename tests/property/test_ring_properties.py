@@ -8,8 +8,7 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.cluster.routing.ring import SLOTS, Ring, ring_of
-from tiercluster.cluster.routing.router import route
+from tiercluster.cluster.protocol.routing import SLOTS, Ring, ring_of, route
 from tiercluster.tiermap import (
     TIERS,
     AdminState,

@@ -15,7 +15,7 @@ import pytest
 
 from tests.unit.node.fake_replica import OTHER
 from tests.unit.node.shard_world import World, key
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     UNSTORED,
     DeletePrefix,
     Get,

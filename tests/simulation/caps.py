@@ -17,8 +17,8 @@ KIB = 1024
 
 # By module below `tiercluster.node`. A name that the module does not have is an error.
 CAPS = {
-    "entries.backpressure.LENT_WHILE_OUT_BYTES": 16 * KIB,
-    "entries.backpressure.MOST_LENT_BYTES": 128 * KIB,
+    "entries.tiering.LENT_WHILE_OUT_BYTES": 16 * KIB,
+    "entries.tiering.MOST_LENT_BYTES": 128 * KIB,
     "entries.block_reads.MAX_HELD_BYTES": 32 * KIB,
     "entries.block_reads.PORTION": 8,
     "entries.block_reads.PORTION_BYTES": 8 * KIB,

@@ -8,16 +8,32 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.merged_reads import MergedRead
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
-from tiercluster.cluster.wire import UNSTORED, Fault, Get, Kind, Replicate, Reply, Request, Status
+from tiercluster.cluster.client.session.attempt import Attempt
+from tiercluster.cluster.client.session.event_loop import MergedRead
+from tiercluster.cluster.client.session.operations import (
+    DeleteOp,
+    GetOp,
+    IncrOp,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+)
+from tiercluster.cluster.protocol.messages import (
+    UNSTORED,
+    Fault,
+    Get,
+    Kind,
+    Replicate,
+    Reply,
+    Request,
+    Status,
+)
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdCommand, ColdRead, ColdWrite
+from tiercluster.node.membership.serving_lease import RELINK_S, LeaseState
+from tiercluster.node.membership.slots import SlotState
 from tiercluster.node.messages import TierTripped
-from tiercluster.node.ownership.serving_lease import RELINK_S, LeaseState
-from tiercluster.node.ownership.slots import SlotState
-from tiercluster.node.shard.gate import DATA, WRITES
+from tiercluster.node.shard.requests import DATA, WRITES
 from tiercluster.node.tiers.entry import REMOTE
 from tiercluster.tiermap import (
     TIERS,

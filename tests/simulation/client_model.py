@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
-from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.operation import Operation
-from tiercluster.cluster.session.session import Session
-from tiercluster.cluster.session.sockets import Context
+from tiercluster.cluster.client.session.attempt import Attempt
+from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.client.session.session import Session
+from tiercluster.cluster.net.sockets import Context
 
 from .checkers import Call, Checkers
 from .fake_stream import FakeStream

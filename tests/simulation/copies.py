@@ -13,8 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     Count,
     Counter,
     Delete,
@@ -29,6 +28,7 @@ from tiercluster.cluster.wire import (
     Stored,
     Values,
 )
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.entries.sight import Found
 from tiercluster.tiermap import NodeState, TierMap
 

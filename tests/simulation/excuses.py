@@ -24,9 +24,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Fault
+from tiercluster.cluster.protocol.messages import Fault
+from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.tiermap import (
     AdminState,
     Command,

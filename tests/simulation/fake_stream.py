@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import errno
 
-from tiercluster.cluster.wire.framing import FrameReader, joined
+from tiercluster.cluster.protocol.framing import FrameReader, joined
 
 from .fake_zmq import FakeContext
 from .network import Connection

@@ -15,7 +15,7 @@ from random import Random
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from tiercluster.node.maintenance import probe
+from tiercluster.node.failover import probes
 from tiercluster.node.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import AdminState, Tier, TierRecord, TierRef, TierState
 
@@ -80,7 +80,7 @@ class IdleCluster:
         self._workload = Workload(self._loop, world.plan, world.clients, world.checkers)
         self._loop.run(self._loop.now + FILL_S)
         self._workload.stop()
-        with patch.object(probe, "GIVE_BACK_AFTER_S", GIVE_BACK_AFTER_S):
+        with patch.object(probes, "GIVE_BACK_AFTER_S", GIVE_BACK_AFTER_S):
             for _ in range(ROUNDS):
                 self._round()
                 self._world.wait_until_well(BACK_S)

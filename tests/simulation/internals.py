@@ -7,8 +7,8 @@ from functools import lru_cache
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Get
+from tiercluster.cluster.protocol.messages import Get
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries.sight import GONE, Found
 from tiercluster.node.entries.store import EntryStore

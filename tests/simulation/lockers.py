@@ -16,17 +16,16 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from tiercluster.cluster.calls import holds, locks, scripts
-from tiercluster.cluster.calls.locks import LockState
-from tiercluster.cluster.calls.on_error import Swallowed
-from tiercluster.cluster.calls.steps import Pause, Script
+from tiercluster.cluster.client.calls import holds, locks, scripts
+from tiercluster.cluster.client.calls.locks import LockState
+from tiercluster.cluster.client.calls.on_error import Swallowed
+from tiercluster.cluster.client.calls.steps import Pause, Script
+from tiercluster.cluster.client.options import make_options
+from tiercluster.cluster.client.session.operations import LockOp, Operation
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.keys import Space
-from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.operation import Operation
-from tiercluster.cluster.session.operations import LockOp
-from tiercluster.cluster.wire import CLAIM, Mode
-from tiercluster.node.locks import lock_table
+from tiercluster.cluster.protocol.keys import Space
+from tiercluster.cluster.protocol.messages import CLAIM, Mode
+from tiercluster.node import locks as lock_table
 
 from .client_model import SimClient
 from .loop import Loop

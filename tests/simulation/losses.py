@@ -6,8 +6,7 @@ if nobody else, and no other process, has become the owner of the key since the 
 
 from __future__ import annotations
 
-from tiercluster.cluster.routing.ring import ring_of, slot_of
-from tiercluster.cluster.routing.router import serving_nodes
+from tiercluster.cluster.protocol.routing import ring_of, serving_nodes, slot_of
 from tiercluster.tiermap import TierMap
 
 from .promises import Promises

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.cluster.near_cache.copies import ABSENT
-from tiercluster.cluster.near_cache.feed import NearFeed
-from tiercluster.cluster.near_cache.near_cache import _keep, _Own
-from tiercluster.cluster.session.connections import Members
-from tiercluster.cluster.session.operations import WatchOp
-from tiercluster.node.near_cache.requests import NEAR_LEASE_S
+from tiercluster.cluster.client.near_cache.copies import ABSENT
+from tiercluster.cluster.client.near_cache.feed import NearFeed
+from tiercluster.cluster.client.near_cache.near_cache import _keep, _Own
+from tiercluster.cluster.client.session.members import Members
+from tiercluster.cluster.client.session.operations import WatchOp
+from tiercluster.node.near_cache import NEAR_LEASE_S
 
 from .checkers import MOST_DRIFT, Checkers
 from .client_model import SHORTEST_SLEEP_S, SimClient

@@ -16,14 +16,11 @@ from random import Random
 from typing import Any
 
 from tiercluster.node.control.peer_health import may_wait
-from tiercluster.node.events import (
-    Started,
-    TurnBegan,
-)
+from tiercluster.node.membership.serving_lease import RELINK_S
 from tiercluster.node.messages import ShardOrder, ShardReport
-from tiercluster.node.ownership.serving_lease import RELINK_S
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
+from tiercluster.node.shard.events import Started, TurnBegan
 from tiercluster.tiermap import MapState, NodeState
 from tiercluster.tiermap.raft.events import ReplicaEvent
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import cycle
 from random import Random
 
-from tiercluster.cluster.wire import wire_key
+from tiercluster.cluster.protocol.messages import wire_key
 from tiercluster.node.settings import (
     DetectorSettings,
     NodeSettings,

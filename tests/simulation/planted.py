@@ -12,24 +12,24 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
 
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.session import session
-from tiercluster.node.control import prober, quorum
-from tiercluster.node.entries import writes
+from tiercluster.cluster.client.session import session
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.control import quorum, tier_failover
+from tiercluster.node.entries import verbs
 from tiercluster.node.entries.packed import PackedEntries
-from tiercluster.node.entries.second_chance import SecondChance
+from tiercluster.node.entries.tiering import SecondChance
 from tiercluster.node.failover.breaker import Breaker
 from tiercluster.node.failover.tier_health import LocalTier
 from tiercluster.node.failures import Failure
-from tiercluster.node.ownership import serving_lease
-from tiercluster.node.ownership.serving_lease import ServingLease
-from tiercluster.node.ownership.slots import SlotOwnership
-from tiercluster.node.shard.dedup import RequestDedup
-from tiercluster.node.shard.gate import Gate
-from tiercluster.node.shard.heartbeats import Heartbeats
+from tiercluster.node.membership import serving_lease
+from tiercluster.node.membership.heartbeats import Heartbeats
+from tiercluster.node.membership.serving_lease import ServingLease
+from tiercluster.node.membership.slots import SlotOwnership
+from tiercluster.node.shard.requests import Gate
+from tiercluster.node.shard.retries import RequestDedup
 from tiercluster.node.tiers.blocks import record_of
 from tiercluster.node.tiers.entry import NEVER
-from tiercluster.tiermap.machine import node_commands, tier_commands
+from tiercluster.tiermap import machine
 
 from .copies import OLDER
 from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
@@ -146,7 +146,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | LOCK_BU
     "late requests served": Bug(wrapped(Gate, "check", _no_deadline), 3, only(STALE),
                                 ("cut_client",)),
     "one report is a majority": Bug(
-        set_to(node_commands, "_is_voted_out",
+        set_to(machine, "_is_voted_out",
                lambda member, others, is_room: bool(member.unreachable_by)),
         23, only(OWNER)),
     "writes applied twice": Bug(
@@ -154,10 +154,10 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | LOCK_BU
     "a client that forgets its ids": Bug(
         wrapped(session.Session, "_send", _forgetful), 3, only(COUNTED)),
     "cas without a look": Bug(
-        set_to(writes, "_is_allowed", lambda asked, index, found: True), 1, only(CAS)),
+        set_to(verbs, "_is_allowed", lambda asked, index, found: True), 1, only(CAS)),
     "versions start anew": Bug(SAME_VERSIONS, 0, only(OLDER)),
     "times to live ignored": Bug(
-        set_to(writes, "expires_at", lambda ttl, now: NEVER), 3, only(EXPIRED),
+        set_to(verbs, "expires_at", lambda ttl, now: NEVER), 3, only(EXPIRED),
         ("pause_client",), every_s=3.0, touches=True),
     "requests under an old map served": Bug(
         wrapped(Gate, "_check_slots", _any_map), 1, only(STALE, COUNTED), ("past",), ("n2",), 2.0),
@@ -168,7 +168,7 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | LOCK_BU
         wrapped(SecondChance, "_arrived", _takes_the_dead), 8, only(OLDER), ("disk",),
         is_full=True),
     "reports about an earlier incarnation count": Bug(
-        wrapped(node_commands, "report_unreachable", _any_incarnation), 5,
+        wrapped(machine, "report_unreachable", _any_incarnation), 5,
         only("votes of this incarnation"), lags=0.3),
     "no floors": Bug(NO_FLOORS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
     "a lease without voters": Bug(
@@ -185,8 +185,8 @@ BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | LOCK_BU
         set_to(ServingLease, "stalled", lambda self, now: None), 12,
         only("alone is who hears nobody"), ("pause",), on_quorum_loss="serve"),
     "generation kept": Bug(
-        wrapped(tier_commands, "tier_recovered", _keeps_generation), 2, only("generations grow")),
-    "no hold-down": Bug(wrapped(prober.Prober, "_hold", _no_hold_down), 2, only("hold-down"),
+        wrapped(machine, "tier_recovered", _keeps_generation), 2, only("generations grow")),
+    "no hold-down": Bug(wrapped(tier_failover.Prober, "_hold", _no_hold_down), 2, only("hold-down"),
                         ("disk", "operator")),
     "tiers used without a commit": Bug(
         set_to(LocalTier, "is_readable", property(lambda self: self.record is not None)), 9,

@@ -6,17 +6,15 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
 
-from tiercluster.cluster.wire import Values
+from tiercluster.cluster.protocol.messages import Values
 from tiercluster.node.control.actions import ProposeFrame, TellShard
 from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.entries.directory import Directory
-from tiercluster.node.entries.reads import Gathering, ReadVerbs
-from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.store import Directory, EntryStore
+from tiercluster.node.entries.verbs import Gathering, ReadVerbs
 from tiercluster.node.messages import UseMap
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.gate import Gate
-from tiercluster.node.shard.hot_reads import HotReads
+from tiercluster.node.shard.requests import Gate, HotReads
 from tiercluster.tiermap import apply, decode_command
 
 from .copies import AGREE, KEPT, OLDER

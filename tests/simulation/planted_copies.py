@@ -5,13 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from tiercluster.node.control.replica_health import ReplicaHealth
-from tiercluster.node.entries.writes import WriteVerbs
+from tiercluster.node.entries.verbs import WriteVerbs
 from tiercluster.node.replication.receiver import _OLD_MAP, ReplicationReceiver, _Source
 from tiercluster.node.replication.refill import Refill
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.tiermap import CopiesApart
-from tiercluster.tiermap.machine import replica_commands
+from tiercluster.tiermap import CopiesApart, machine
 
 from .copies import OLDER
 from .misses import COMPLETE, LOST
@@ -144,7 +143,7 @@ COPY_BUGS: dict[str, Bug] = {
         set_to(ReplicaState, "is_whole", property(lambda self: True)), 101, only(LOST),
         is_roomy=True),
     "keys move before their new owners have them": Bug(
-        set_to(replica_commands, "_old_ring", lambda before, after, members: ()), 2, only(LOST),
+        set_to(machine, "_old_ring", lambda before, after, members: ()), 2, only(LOST),
         is_roomy=True, late=1, mute=(COMPLETE,)),
     "nobody is ever called apart": Bug(
         wrapped(ReplicaHealth, "desires", _never_called_apart), 5, only(WELL),

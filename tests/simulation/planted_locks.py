@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.cluster.calls.holds import Hold
-from tiercluster.node.locks.lock_table import LockTable
+from tiercluster.cluster.client.calls.holds import Hold
+from tiercluster.node.locks import LockTable
 
 from .lockers import FREE, ONE
 from .planting import Bug, only, set_to, wrapped

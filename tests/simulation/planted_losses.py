@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.cluster.wire import OK, Flags
+from tiercluster.cluster.protocol.messages import OK, Flags
 from tiercluster.node.entries.placement import Placer
-from tiercluster.node.entries.purge import Purge
 from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.sweep import Purge
 from tiercluster.node.entries.tiering import Tiering
+from tiercluster.node.entries.verbs import WriteVerbs
 from tiercluster.node.entries.walk import Walk
-from tiercluster.node.entries.writes import WriteVerbs
-from tiercluster.node.near_cache.invalidation_table import InvalidationTable
+from tiercluster.node.near_cache import InvalidationTable
 from tiercluster.node.replication import replica_reads
 from tiercluster.node.tiers.entry import COLD
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from tiercluster.node.failover import probes
+from tiercluster.node.failover.probes import RoutineProbes
 from tiercluster.node.failover.tier_health import TierHealth
-from tiercluster.node.maintenance import probe
-from tiercluster.node.maintenance.routine_probes import RoutineProbes
-from tiercluster.tiermap import AdminState, Health
-from tiercluster.tiermap.machine import tier_commands
+from tiercluster.tiermap import AdminState, Health, machine
 
 from .idle import BACK, CLOSED, OUT
 from .planting import Bug, all_of, only, set_to, wrapped
@@ -27,16 +26,16 @@ PROBE_BUGS = {
     "a tier in use is never probed": Bug(
         set_to(RoutineProbes, "tick", lambda self, now: None), 0, only(OUT), is_idle=True
     ),
-    "a probe has no time to sync": Bug(set_to(probe, "SYNC_S", 0.0), 1, only(BACK), is_idle=True),
+    "a probe has no time to sync": Bug(set_to(probes, "SYNC_S", 0.0), 1, only(BACK), is_idle=True),
     "a full disk keeps its blocks": Bug(
-        set_to(probe, "trim", lambda *arguments: None),
+        set_to(probes, "trim", lambda *arguments: None),
         8,
         only(BACK),
         is_idle=True,
     ),
     "a failed tier is drained without its node": Bug(
         all_of(
-            wrapped(tier_commands, "_drain", _out_at_once),
+            wrapped(machine, "_drain", _out_at_once),
             set_to(TierHealth, "is_drained", lambda self, place: False),
         ),
         0,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from tiercluster.node.control.failure_detector import FailureDetector
-from tiercluster.node.control.next_voters import NextVoters
+from tiercluster.node.control.peer_health import FailureDetector
+from tiercluster.node.control.quorum import NextVoters
 from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.tiermap.machine import node_commands, voter_commands
+from tiercluster.tiermap import machine
 
 from .copies import OLDER
 from .planting import WELL, Bug, all_of, only, set_to, wrapped
@@ -25,11 +25,11 @@ def _gives_up_all(original: Any) -> Any:
 
 STAYS_UP = set_to(FailureDetector, "has_map", lambda self, node, version, is_behind, at: None)
 COUNTS_AT_ONCE = all_of(
-    set_to(voter_commands, "_are_enough_ready", lambda waiting: True),
+    set_to(machine, "_are_enough_ready", lambda waiting: True),
     set_to(NextVoters, "lack", lambda self, tier_map: ""),
 )
-ONLY_MOST = set_to(node_commands, "_is_lost_by_voters", lambda member, tier_map: False)
-REMEMBERS = wrapped(voter_commands, "recover_voters", _all_survive)
+ONLY_MOST = set_to(machine, "_is_lost_by_voters", lambda member, tier_map: False)
+REMEMBERS = wrapped(machine, "recover_voters", _all_survive)
 
 VOTER_BUGS: dict[str, Bug] = {
     "who answers pings stays UP": Bug(STAYS_UP, 0, only(WELL), voters=3, trial="stuck"),

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import hiredis
 
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.wire import Reply, Request
+from tiercluster.cluster.protocol.messages import Reply, Request
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.redis.lane import Lane
 from tiercluster.node.redis.talk import Here, Talk
 from tiercluster.node.redis.tracking import Tracker

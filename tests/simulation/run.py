@@ -9,7 +9,7 @@ import time
 import traceback
 from collections.abc import Callable
 
-from tiercluster.cluster.wire import Kind as RequestKind
+from tiercluster.cluster.protocol.messages import Kind as RequestKind
 
 from .caps import CAPS
 from .plan import (

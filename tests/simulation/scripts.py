@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tiercluster.cluster.calls.members import Scanning, delete_prefix
-from tiercluster.cluster.calls.on_error import Swallowed
-from tiercluster.cluster.calls.scripts import Api
-from tiercluster.cluster.calls.steps import Script, Step
+from tiercluster.cluster.client.calls.members import Scanning, delete_prefix
+from tiercluster.cluster.client.calls.on_error import Swallowed
+from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.steps import Script, Step
+from tiercluster.cluster.client.options import make_options
+from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.keys import Space
-from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.operation import Operation
+from tiercluster.cluster.protocol.keys import Space
 
 from .checkers import Call, Checkers
 from .client_model import SimClient

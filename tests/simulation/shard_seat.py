@@ -5,30 +5,17 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any
 
-from tiercluster.cluster.wire import (
-    CLIENT_ID_BYTES,
-    Fields,
-    Kind,
-    Reply,
-    Request,
-)
-from tiercluster.cluster.wire.codec import (
+from tiercluster.cluster.protocol.codec import (
     decode_reply,
     decode_request,
     encode_reply,
     encode_request,
 )
+from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Fields, Kind, Reply, Request
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand
-from tiercluster.node.events import (
-    Event,
-    PeerReplied,
-    Requested,
-    TurnBegan,
-    TurnEnded,
-)
 from tiercluster.node.messages import ShardOrder, ShardReport, ShardStopped, UseMap
-from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.driver import drive
+from tiercluster.node.shard.core import ShardCore, drive
+from tiercluster.node.shard.events import Event, PeerReplied, Requested, TurnBegan, TurnEnded
 from tiercluster.tiermap import TierMap
 
 from .checkers import Checkers
@@ -40,7 +27,7 @@ if TYPE_CHECKING:
     from .node_model import SimNode
 
 REQUEST_TURN = 64
-PEER_TIMEOUT_S = 1.0  # HEARTBEAT_TIMEOUT_MS of node/peers/sockets.py
+PEER_TIMEOUT_S = 1.0  # HEARTBEAT_TIMEOUT_MS of node/workers/peer_links.py
 TURN_S = 0.001  # of the processor, for a slice of background work
 RING_S = 0.003  # of the processor, for a map by which keys have other owners
 _NOBODY = bytes(CLIENT_ID_BYTES)

@@ -8,10 +8,16 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from tiercluster.cluster.keys import Space
-from tiercluster.cluster.session.merged_reads import MergedRead
-from tiercluster.cluster.session.operations import GetOp, OnceStoreOp, PeekOp, StoreOp, TouchOp
-from tiercluster.cluster.wire import Mode
+from tiercluster.cluster.client.session.event_loop import MergedRead
+from tiercluster.cluster.client.session.operations import (
+    GetOp,
+    OnceStoreOp,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+)
+from tiercluster.cluster.protocol.keys import Space
+from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.node.redis.values import PREFIX
 from tiercluster.node.workers.redis_operations import CALL_S
 

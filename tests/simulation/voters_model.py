@@ -198,7 +198,7 @@ class ConsensusOfGroups(Consensus):
                 self._learn(name, part)
 
     def _learn(self, name: str, part: Part) -> None:
-        """As `raft/learner.py` does: voters that know of the learner answer its hellos."""
+        """As in `workers/raft_learner.py`, voters that know of the learner answer its hellos."""
         voters = () if name in self.walled_in else self._logs[part.group].voters
         knowing = (
             other

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tiercluster.cluster.keys import Space
-from tiercluster.cluster.session.operation import Operation
-from tiercluster.cluster.session.operations import (
+from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     GetOp,
     IncrOp,
     NodeOp,
     OnceStoreOp,
+    Operation,
     StoreOp,
     TouchOp,
 )
-from tiercluster.cluster.wire import Fault, Incr, Kind, Mode, Propose
+from tiercluster.cluster.protocol.keys import Space
+from tiercluster.cluster.protocol.messages import Fault, Incr, Kind, Mode, Propose
 from tiercluster.node.control.admin_requests import DECIDE_S
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.tiers.injected_faults import FAULT_KINDS

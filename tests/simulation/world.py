@@ -12,11 +12,11 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-import tiercluster.cluster.session.session
+import tiercluster.cluster.client.session.session
 import tiercluster.node.replication.replica_state
-from tiercluster.cluster.routing import replica_sets, ring
-from tiercluster.cluster.session.operations import GetOp, StoreOp
-from tiercluster.cluster.wire import Mode
+from tiercluster.cluster.client.session.operations import GetOp, StoreOp
+from tiercluster.cluster.protocol import routing
+from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.entries import store
 from tiercluster.tiermap import NodeState, TierState
@@ -68,7 +68,7 @@ def small_ring(seed: int) -> Iterator[None]:
     replica_state: Any = tiercluster.node.replication.replica_state
     changed.append((replica_state, "NEW_S", replica_state.NEW_S))
     replica_state.NEW_S = max(TIMEOUTS_S) + 0.5
-    session: Any = tiercluster.cluster.session.session
+    session: Any = tiercluster.cluster.client.session.session
     changed.append((session, "random", session.random))
     session.random = Random(f"jitter {seed}")
     try:
@@ -81,7 +81,7 @@ def small_ring(seed: int) -> Iterator[None]:
 
 def _forget_rings() -> None:
     """Clear the results cached for another number of slots."""
-    for computed in (ring._choices, ring._leaders, ring._owners, replica_sets._holders):
+    for computed in (routing._choices, routing._leaders, routing._owners, routing._holders):
         computed.cache_clear()
 
 

@@ -5,55 +5,127 @@ Nothing else is imported here, so that `tiercluster --help` is fast.
 
 from __future__ import annotations
 
+import difflib
+import importlib
 import os
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Never
+from typing import Any, NamedTuple, Never
 
 import click
 
 from tiercluster import __version__
 
 from .exit_codes import INTERRUPTED, Code, Stop, advice_on, code_of, drop_output, one_line, tell
-from .lazy import LazyCommand, LazyGroup
-from .parameters import Location, members
+from .options import Location, members
 from .session import Invocation
+
+# --- Lazy -----------------------------------------------------------------------------------------
+# A command group that imports a command only when it runs.
+
+
+class LazyCommand(NamedTuple):
+    """A command's location, as ``module:attribute``, and its line in the group's help. The line is
+    kept here so that ``--help`` imports no commands."""
+
+    path: str
+    short_help: str
+
+
+class LazyGroup(click.Group):
+    """``places`` has the commands by name, in the order of the help. ``elsewhere`` maps the names
+    that other programs use to ours, for suggestions."""
+
+    def __init__(
+        self,
+        *args: Any,
+        places: Mapping[str, LazyCommand],
+        elsewhere: Mapping[str, str],
+        **kwargs: Any,
+    ) -> None:
+        super().__init__(*args, **kwargs)
+        self.places = places
+        self.elsewhere = elsewhere
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(self.places)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        place = self.places.get(cmd_name)
+        return load(place) if place else None
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name = args[0]
+        if not name.startswith("-") and self.get_command(ctx, name) is None:
+            ctx.fail(f"No such command {name!r}." + self._suggestion(name))
+        return super().resolve_command(ctx, args)
+
+    def _suggestion(self, name: str) -> str:
+        close = [self.elsewhere[name]] if name in self.elsewhere else []
+        close = close or difflib.get_close_matches(name, self.places, n=1)
+        return f" Did you mean {close[0]!r}?" if close else ""
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, place.short_help) for name, place in self.places.items()])
+
+
+def load(place: LazyCommand) -> click.Command:
+    """Import the command; TypeError if the path leads to anything else."""
+    module, _, attribute = place.path.partition(":")
+    command = getattr(importlib.import_module(module), attribute)
+    if not isinstance(command, click.Command):
+        raise TypeError(f"{place.path} is not a command")
+    return command
+
+
+# --- Main -----------------------------------------------------------------------------------------
 
 _HERE = "tiercluster.cli."
 
 PLACES: dict[str, LazyCommand] = {
     name: LazyCommand(_HERE + path, short_help)
     for name, path, short_help in (
-        ("start", "start:start", "Run one node in the foreground."),
-        ("dev", "dev:dev", "Run a whole local cluster in one command."),
-        ("demo", "demo.command:demo", "Watch a tier fail over and recover on a real cluster."),
-        ("status", "status:status", "Nodes, tiers, states, sizes, hit ratios, leader, quorum."),
-        ("top", "top.command:top", "The same, live."),
-        ("tier", "tier:tier", "List, drain, restore, probe and explain tiers."),
-        ("node", "node:node", "List, drain, restore and remove nodes."),
-        ("voter", "voter:voter", "Add, remove and replace voting nodes."),
-        ("events", "events:events", "Committed changes of the tier map, oldest first."),
+        ("start", "run.start:start", "Run one node in the foreground."),
+        ("dev", "run.dev:dev", "Run a whole local cluster in one command."),
+        ("demo", "lab.demo.command:demo", "Watch a tier fail over and recover on a real cluster."),
+        (
+            "status",
+            "admin.status:status",
+            "Nodes, tiers, states, sizes, hit ratios, leader, quorum.",
+        ),
+        ("top", "admin.top.command:top", "The same, live."),
+        ("tier", "admin.tier:tier", "List, drain, restore, probe and explain tiers."),
+        ("node", "admin.node:node", "List, drain, restore and remove nodes."),
+        ("voter", "admin.voter:voter", "Add, remove and replace voting nodes."),
+        ("events", "admin.events:events", "Committed changes of the tier map, oldest first."),
         ("get", "data:get", "Print the value of a key."),
         ("set", "data:set_", "Store a value."),
         ("delete", "data:delete", "Delete a key."),
         ("ttl", "data:ttl", "Seconds that a key has left."),
         ("incr", "data:incr", "Add to a counter."),
         ("scan", "data:scan", "List keys."),
-        ("locate", "locate:locate", "Where a key lives now, and why."),
+        ("locate", "data:locate", "Where a key lives now, and why."),
         ("ping", "data:ping", "How long a member takes to answer."),
         (
             "bench",
-            "bench.command:bench",
+            "lab.bench:bench",
             "Generate load; measure throughput, latency and hit ratio.",
         ),
-        ("fault", "fault:fault", "Inject faults into a tier's own I/O, for game days."),
-        ("gameday", "gameday.command:gameday", "Break something on purpose; check every promise."),
-        ("config", "config:config", "Check a configuration file."),
-        ("doctor", "doctor:doctor", "Diagnose this machine and the cluster."),
-        ("check", "check:check", "One line and an exit code for monitors such as Nagios."),
+        ("fault", "admin.fault:fault", "Inject faults into a tier's own I/O, for game days."),
+        (
+            "gameday",
+            "lab.gameday.command:gameday",
+            "Break something on purpose; check every promise.",
+        ),
+        ("config", "run.config:config", "Check a configuration file."),
+        ("doctor", "admin.doctor:doctor", "Diagnose this machine and the cluster."),
+        ("check", "admin.check:check", "One line and an exit code for monitors such as Nagios."),
         ("keygen", "keygen:keygen", "Make keys for nodes, clients and operators."),
     )
 }

@@ -2,13 +2,120 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
-from .parameters import Location, Seconds, members
+from tiercluster.units import exact_size, parse_seconds, parse_size
+
+from .addresses import split_list
 from .session import CLUSTER_META, KEYS_META
+
+# --- Parameters -----------------------------------------------------------------------------------
+# The types of options and arguments; an invalid value is a usage error.
+
+MAX_NAME_BYTES = 64  # the same limit as for node ids
+
+
+class Number(click.FloatRange):
+    """A number within a range; NaN is rejected."""
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        number = float(super().convert(value, param, ctx))
+        if math.isnan(number):
+            self.fail(f"{value!r} is not a number.", param, ctx)
+        return number
+
+
+class Seconds(Number):
+    """Seconds, or a number and its unit: ``90``, ``500ms``, ``10m``, ``2h``, ``7d``."""
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        try:
+            seconds = parse_seconds(value) if isinstance(value, str) else value
+        except ValueError as error:
+            self.fail(f"{error}.", param, ctx)
+        return super().convert(seconds, param, ctx)
+
+
+class Location(click.Path):
+    """A file or directory. An empty path, as from an unset variable, is rejected: it would mean the
+    current directory."""
+
+    def __init__(self, **rules: Any) -> None:
+        super().__init__(path_type=Path, **rules)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value == "":
+            self.fail("it is empty.", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+def size(most: int | None = None) -> Callable[[str], int]:
+    """Bytes, or a number and its unit: ``4096``, ``64MiB``."""
+
+    def read(text: str) -> int:
+        try:
+            found = parse_size(text)
+        except ValueError as error:
+            raise click.BadParameter(f"{error}.") from error
+        if most is not None and found > most:
+            raise click.BadParameter(f"{text} is more than {exact_size(most)}.")
+        return found
+
+    return read
+
+
+def lifetime(text: str) -> float:
+    """Seconds to live, written like `Seconds`; an entry with 0 expires at once."""
+    try:
+        seconds = parse_seconds(text)
+    except ValueError as error:
+        raise click.BadParameter(f"{error}.") from error
+    if math.isnan(seconds):
+        raise click.BadParameter(f"{text!r} is not a number.")
+    return seconds
+
+
+def integer(text: str) -> int:
+    """A signed 64-bit integer, like a counter."""
+    try:
+        found = int(text)
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not a whole number.") from None
+    if not -(2**63) <= found < 2**63:
+        raise click.BadParameter(f"{text} has more than 64 bits.")
+    return found
+
+
+def file_name(text: str) -> str:
+    """The name of a node or an application, which is also the name of its key files."""
+    if not text or text.startswith(".") or not all(c.isalnum() or c in "-_." for c in text):
+        raise click.BadParameter(
+            f"{text!r} is not a valid name: use letters, digits, '-', '_' or '.'."
+        )
+    if len(text.encode()) > MAX_NAME_BYTES:
+        raise click.BadParameter(f"a name has at most {MAX_NAME_BYTES} bytes.")
+    return text
+
+
+def members(text: str) -> str:
+    """Check a list of member addresses and return it unchanged."""
+    try:
+        split_list(text)
+    except ValueError as error:
+        raise click.BadParameter(f"{error}.") from error
+    return text
+
+
+# --- Options --------------------------------------------------------------------------------------
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import click
 
-from .address import DEFAULT_CLUSTER, split_list
+from .addresses import DEFAULT_CLUSTER, split_list
 
 if TYPE_CHECKING:
-    from tiercluster.cluster.node_status import NodeStatus
-    from tiercluster.cluster.wire import Decided
+    from tiercluster.cluster.protocol.messages import Decided
+    from tiercluster.cluster.protocol.node_status import NodeStatus
     from tiercluster.tiermap import Command, Event, TierMap
 
 

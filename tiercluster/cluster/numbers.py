@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 
-from .serialization import MAX_INT, MIN_INT
+from tiercluster.cluster.protocol.serialization import MAX_INT, MIN_INT
 
 _LARGEST = sys.float_info.max
 

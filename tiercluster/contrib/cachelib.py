@@ -14,7 +14,7 @@ from cachelib.serializers import SimpleSerializer
 
 from tiercluster import Client
 from tiercluster.cluster.errors import CannotWrite, TierclusterError
-from tiercluster.cluster.serialization import MAX_INT, MIN_INT
+from tiercluster.cluster.protocol.serialization import MAX_INT, MIN_INT
 
 from .keys import fit
 from .settings import client_arguments

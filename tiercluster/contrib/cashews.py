@@ -25,11 +25,11 @@ from cashews.serialize import DEFAULT_SERIALIZER
 from cashews.utils import Bitarray
 
 from tiercluster import AsyncClient
-from tiercluster.cluster.calls.on_error import Swallowed
-from tiercluster.cluster.calls.scripts import Api
-from tiercluster.cluster.calls.steps import Script
 from tiercluster.cluster.client.async_client import disconnect
-from tiercluster.cluster.session.operations import PeekOp
+from tiercluster.cluster.client.calls.on_error import Swallowed
+from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.steps import Script
+from tiercluster.cluster.client.session.operations import PeekOp
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
 
 from .keys import KeyGlob, fit

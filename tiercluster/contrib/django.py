@@ -14,10 +14,9 @@ from typing import Any
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.async_client import twin_of
-from tiercluster.cluster.client.async_objects import AsyncLock
-from tiercluster.cluster.client.objects import Lock
-from tiercluster.cluster.session.fork_lock import fork_lock
+from tiercluster.cluster.client.async_client import AsyncLock, twin_of
+from tiercluster.cluster.client.client import Lock
+from tiercluster.cluster.net.threads import fork_lock
 
 from .keys import KeyGlob, fit
 from .scripts import add, get_or_add, move, run, run_async

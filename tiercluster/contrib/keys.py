@@ -6,10 +6,10 @@ import re
 from fnmatch import translate
 from hashlib import sha256
 
-from tiercluster.cluster.calls.members import delete_matching, delete_prefix
-from tiercluster.cluster.calls.scripts import Api
-from tiercluster.cluster.calls.steps import Script
-from tiercluster.cluster.keys import decode_text, encode_text
+from tiercluster.cluster.client.calls.members import delete_matching, delete_prefix
+from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.steps import Script
+from tiercluster.cluster.protocol.keys import decode_text, encode_text
 
 MAX_KEY_BYTES = 1024
 _WILD = re.compile(r"[*?\[]")

@@ -15,9 +15,9 @@ from limits.aio.storage import base as aio
 from limits.storage import base
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.calls import members
-from tiercluster.cluster.calls.scripts import Api
-from tiercluster.cluster.calls.steps import Script
+from tiercluster.cluster.client.calls import members
+from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.steps import Script
 from tiercluster.errors import TierclusterError
 
 from .keys import fit

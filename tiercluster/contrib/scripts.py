@@ -8,19 +8,18 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.calls.scripts import Api
-from tiercluster.cluster.calls.steps import Make, Pause, Script, by
-from tiercluster.cluster.envelopes import NO_NOTES, Notes, checked_tags
+from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.steps import Make, Pause, Script, by
+from tiercluster.cluster.client.session.operations import GetOp
 from tiercluster.cluster.errors import (
     CannotWrite,
     SerializationError,
     TierclusterError,
     Unavailable,
 )
-from tiercluster.cluster.keys import Key
-from tiercluster.cluster.serialization import TTL
-from tiercluster.cluster.session.operations import GetOp
-from tiercluster.cluster.wire import Mode
+from tiercluster.cluster.protocol.keys import Key
+from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.protocol.serialization import NO_NOTES, TTL, Notes, checked_tags
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -14,8 +14,8 @@ import hmac
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NoReturn, TypeVar
 
-from tiercluster.cluster.serialization import INT, Encoding, Serializer, ValueCodec
-from tiercluster.cluster.wire import MAX_VALUE_BYTES
+from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
+from tiercluster.cluster.protocol.serialization import INT, Encoding, Serializer, ValueCodec
 from tiercluster.errors import SerializationError, ValueTooLarge
 
 K = TypeVar("K")

@@ -3,10 +3,61 @@ in their near cache (`invalidation_table`)."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from struct import Struct, iter_unpack
 from typing import NamedTuple, Protocol
 
-from .write_names import NO_NAME
+from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, NAME_BYTES, Kind, Replicate
+
+from .effects import Origin, SetKeys
+
+# --- Write names ----------------------------------------------------------------------------------
+# The name that a write carries to the replicas, so that the next owner recognizes its retry.
+#
+# client id | flags (1 byte), request id (7) | milliseconds until its deadline (4)
+
+NO_NAME = bytes(NAME_BYTES)  # for writes whose retries need not be recognized
+COUNTED = 0x80  # flag: the write was an INCR
+BY_KEY = 0x40  # flag: a SET whose name other keys may share
+MOST_MS = 2**32 - 1
+
+_INCR = Kind.INCR
+_NAME = Struct(f">{CLIENT_ID_BYTES}sQI")
+_COUNTED, _BY_KEY = COUNTED << 56, BY_KEY << 56
+
+
+def name_of(origin: Origin, now: float) -> bytes:
+    """All attempts of a SET are named after the first, however its keys are split among owners.
+    Other writes have a name only if they have one key."""
+    if origin.prior or (len(origin.keys) > 1 and origin.kind is Kind.STORE):
+        rid = (origin.prior or origin.rid) | _BY_KEY
+    elif len(origin.keys) == 1:
+        rid = origin.rid | (_COUNTED if origin.kind is _INCR else 0)
+    else:
+        return NO_NAME
+    left_ms = min(max(int((origin.deadline - now) * 1000), 0), MOST_MS)
+    return _NAME.pack(origin.client, rid, left_ms) if origin.client else NO_NAME
+
+
+def read_name(name: bytes) -> tuple[bytes, int, float, bool]:
+    """The client, the request id, the seconds left, and whether the write was an INCR."""
+    client, rid, left_ms = _NAME.unpack(name)
+    return client, rid & ~_COUNTED, left_ms / 1000, bool(rid & _COUNTED)
+
+
+def sets_in(message: Replicate) -> Iterator[SetKeys]:
+    """The SETs in this message whose names have the BY_KEY flag."""
+    end = 0
+    for (name,), run in groupby(iter_unpack(f"{NAME_BYTES}s", message.names)):
+        client, rid, left_ms = _NAME.unpack(name)
+        start, end = end, end + len(list(run))
+        if rid & _BY_KEY:
+            keys, versions = message.keys[start:end], message.versions[start:end]
+            yield SetKeys(client, rid ^ _BY_KEY, left_ms / 1000, keys, versions)
+
+
+# --- Changes --------------------------------------------------------------------------------------
 
 
 class Batch(NamedTuple):

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tiercluster.cluster.wire import Fields, Invalidated, Kind, Reply, Result, Status
+from tiercluster.cluster.protocol.messages import Fields, Invalidated, Kind, Reply, Result, Status
 from tiercluster.tiermap import TierMap
 
 from .cold_messages import ColdCommand

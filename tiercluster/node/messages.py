@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tiercluster.cluster.wire import Request, Result, Status
+from tiercluster.cluster.protocol.messages import Request, Result, Status
 from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
 
 from .failures import Failure, FailureKind
 from .latency import IDLE, Pace
-from .security.keys import NodeKeys
-from .security.redis_secrets import RedisSecrets
+from .security import NodeKeys, RedisSecrets
 
 # --- shard -> control ---------------------------------------------------------------------------
 

@@ -45,15 +45,18 @@ from .encoding.codec import (
     encode_state,
     event_to_json,
 )
-from .limits import MAX_EVENTS, MAX_MEMBERS, MAX_OUTCOMES, MAX_REPLICAS, MAX_VOTERS, brief, evidence
-from .machine.guard import Guard, refusal_of_slow
-from .machine.machine import apply, outcome_of
+from .machine import Guard, apply, outcome_of, refusal_of_slow
 from .protocol import PROTOCOL, other_protocol
 from .types import (
     DEFAULT_MAX_UNAVAILABLE,
     DEFAULT_REPLICAS,
     FORCED,
     LEAST_FOR_COPIES,
+    MAX_EVENTS,
+    MAX_MEMBERS,
+    MAX_OUTCOMES,
+    MAX_REPLICAS,
+    MAX_VOTERS,
     ON_ETCD,
     STOPPED,
     TIERS,
@@ -75,6 +78,8 @@ from .types import (
     VoterChange,
     Voters,
     are_strangers,
+    brief,
+    evidence,
     process_of,
 )
 

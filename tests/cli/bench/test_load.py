@@ -13,16 +13,17 @@ from hypothesis import strategies as st
 
 from tests.cli.conftest import Run
 from tests.cli.fakes import UNREACHABLE, FakeClient
-from tiercluster.cli.bench.load import Work, play
-from tiercluster.cli.bench.workload import (
+from tiercluster.cli.lab.bench import (
+    Work,
     batches,
+    play,
     share,
     trace_keys,
     value_of,
     zipf_keys,
     zipf_weights,
 )
-from tiercluster.cli.latencies import GROWTH, Latencies
+from tiercluster.cli.lab.measuring import GROWTH, Latencies
 
 
 @given(st.lists(st.floats(min_value=1e-6, max_value=100), min_size=1, max_size=200))

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tiercluster.cli.demo.ledger import (
+from tiercluster.cli.lab.demo.show import trace
+from tiercluster.cli.lab.demo.traffic import (
     PHASES,
     Database,
     DemoTimes,
@@ -16,7 +17,6 @@ from tiercluster.cli.demo.ledger import (
     shares,
     text_of,
 )
-from tiercluster.cli.demo.show import trace
 
 GOOD = Findings(
     fault="pulled",

@@ -10,11 +10,10 @@ import pytest
 
 from tests.cli.conftest import Run
 from tests.cli.fakes import FakeAdmin, FakeCluster
-from tiercluster.cli.demo.play import Play, story
-from tiercluster.cli.demo.show import REF
-from tiercluster.cli.dev import plans
-from tiercluster.cli.picture.scene import Mark, Scene
-from tiercluster.cli.picture.timeline import Timeline
+from tiercluster.cli.lab.demo.play import Play, story
+from tiercluster.cli.lab.demo.show import REF
+from tiercluster.cli.lab.picture.scene import Mark, Scene, Timeline
+from tiercluster.cli.run.dev import plans
 from tiercluster.tiermap import TierRef
 
 HOT = TierRef.parse("n2/hot")

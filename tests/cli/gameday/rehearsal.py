@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.cli.fakes import FakeAdmin, FakeCluster, failed, joined, stopped
-from tiercluster.cli.gameday.plan import Spot, Wish
+from tiercluster.cli.lab.gameday.plan import Spot, Wish
 from tiercluster.cli.session import Invocation
 from tiercluster.cluster.errors import Unavailable
 from tiercluster.tiermap import Command, TierMap, TierRecovered, TierRef

@@ -10,10 +10,10 @@ import pytest
 from tests import ROOT
 from tests.cli.conftest import Run
 from tests.cli.fakes import NODES, UNREACHABLE, FakeCluster, failed, stopped
-from tiercluster.cli.gameday.keys import keys_on, mixed_keys
-from tiercluster.cli.gameday.plan import SCENARIOS, make_plan
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.wire import wire_key
+from tiercluster.cli.lab.gameday.plan import SCENARIOS, make_plan
+from tiercluster.cli.lab.gameday.traffic import keys_on, mixed_keys
+from tiercluster.cluster.protocol.messages import wire_key
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.health.view import View
 
 from .rehearsal import wish

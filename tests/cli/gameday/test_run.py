@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from tiercluster.checks import INF, HistoryOp
-from tiercluster.cli.demo.view import Teller
-from tiercluster.cli.gameday.plan import Plan, make_plan
-from tiercluster.cli.gameday.report import DayReport, longest_refusal
-from tiercluster.cli.gameday.run import GameDay
+from tiercluster.cli.lab.checks import INF, HistoryOp
+from tiercluster.cli.lab.demo.view import Teller
+from tiercluster.cli.lab.gameday.plan import Plan, make_plan
+from tiercluster.cli.lab.gameday.report import DayReport, longest_refusal
+from tiercluster.cli.lab.gameday.run import GameDay
 from tiercluster.cli.main import cli
 
 from .rehearsal import DURATION_S, Rehearsal, wish

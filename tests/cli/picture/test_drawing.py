@@ -12,11 +12,10 @@ import pytest
 from tests.cli.conftest import Run
 from tests.cli.fakes import FakeCluster, failed, session
 from tests.harness.cluster import wait_until
-from tiercluster.cli.observer import Observer
-from tiercluster.cli.picture.drawing import IN_THE_DARK, INK, MAX_BANDS, PAPER, draw, flag_rows
-from tiercluster.cli.picture.saving import save
-from tiercluster.cli.picture.scene import Mark, Scene
-from tiercluster.cli.picture.timeline import MAX_SLOTS, SLOT_S, Timeline
+from tiercluster.cli.lab.measuring import Observer
+from tiercluster.cli.lab.picture.drawing import IN_THE_DARK, INK, MAX_BANDS, PAPER, draw, flag_rows
+from tiercluster.cli.lab.picture.saving import save
+from tiercluster.cli.lab.picture.scene import MAX_SLOTS, SLOT_S, Mark, Scene, Timeline
 
 SVG = "{http://www.w3.org/2000/svg}"
 
@@ -142,7 +141,7 @@ def test_a_picture_that_cannot_be_written_is_refused_at_once(
 @pytest.fixture
 def _no_matplotlib(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    monkeypatch.delitem(sys.modules, "tiercluster.cli.picture.drawing")
+    monkeypatch.delitem(sys.modules, "tiercluster.cli.lab.picture.drawing")
 
 
 @pytest.mark.usefixtures("_no_matplotlib")

@@ -6,13 +6,13 @@ import pytest
 
 from tests.cli.conftest import Run
 from tests.cli.fakes import UNREACHABLE, FakeCluster, failed, status_from
-from tiercluster.cli.top import rows
+from tiercluster.cli.admin.top import rows
 from tiercluster.node.health.view import View
 
 
 @pytest.fixture(autouse=True)
 def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tiercluster.cli.top.command.time.sleep", lambda _: None)
+    monkeypatch.setattr("tiercluster.cli.admin.top.command.time.sleep", lambda _: None)
 
 
 def test_top_shows_what_status_shows(run: Run, cluster: FakeCluster) -> None:
@@ -37,7 +37,7 @@ def test_the_stream_goes_on_after_a_moment_in_which_nobody_answers(
     def sleep(seconds: float) -> None:
         cluster.trouble = next(troubles)
 
-    monkeypatch.setattr("tiercluster.cli.top.command.time.sleep", sleep)
+    monkeypatch.setattr("tiercluster.cli.admin.top.command.time.sleep", sleep)
     ran = run("top", "--count", "3", "--json")
     assert ran.code == 0
     assert len(ran.lines) == 2

@@ -22,9 +22,17 @@ from textual.events import Key
 from tests.cli.fakes import NODES, FakeAdmin, FakeCluster, failed
 from tests.harness.cluster import wait_until
 from tests.harness.process import environment
-from tiercluster.cli.top.deeds import DEEDS, Deed, Done, carry_out
-from tiercluster.cli.top.rows import SILENT
-from tiercluster.cli.top.screen import KEYS, MAX_DEEDS, MAX_FILTER, Top
+from tiercluster.cli.admin.top.rows import SILENT
+from tiercluster.cli.admin.top.screen import (
+    DEEDS,
+    KEYS,
+    MAX_DEEDS,
+    MAX_FILTER,
+    Deed,
+    Done,
+    Top,
+    carry_out,
+)
 
 GIVE_BACK = "\x1b[?1049l"
 NAMES = {"/": "slash", "?": "question_mark", "esc": "escape"}

@@ -16,7 +16,7 @@ from typing import Any
 
 from tests.harness.promise import number_in, value_of
 from tiercluster import Client
-from tiercluster.checks.lincheck import INF, HistoryOp
+from tiercluster.cli.lab.checks import INF, HistoryOp
 from tiercluster.errors import TierclusterError
 
 from .records import Call, ClientHistory, ClientPlan

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import cbor2
 
-from tiercluster.checks.lincheck import HistoryOp
+from tiercluster.cli.lab.checks import HistoryOp
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.process import python_output
-from tiercluster.checks.lincheck import INF, HistoryOp
+from tiercluster.cli.lab.checks import INF, HistoryOp
 
 from .emulator import Emulator, Link
 from .preload import Call as DiskCall

@@ -2,7 +2,7 @@
 
 Keys with one writer: a read that started after write k was acknowledged returns k or more, or
 misses; after an acknowledged delete, more than its number. Keys that all write: one order of all
-calls explains the answers (`tiercluster.checks.lincheck`).
+calls explains the answers (`tiercluster.cli.lab.checks`).
 
 The documentation makes one exception (docs/operations.md, "Quorum lost"): clients on the side that
 has lost its quorum, with `on_quorum_loss = "serve"`. Their reads are not judged while a `CutOff`
@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from tests.harness.figures import report
 from tests.harness.promise import MAX_KEPT_BREACHES
-from tiercluster.checks.lincheck import INF, HistoryOp, TooConcurrent, check
+from tiercluster.cli.lab.checks import INF, HistoryOp, TooConcurrent, check
 
 from .records import Call, ClientHistory
 

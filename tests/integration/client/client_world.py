@@ -7,8 +7,16 @@ from typing import Any
 
 from tests.integration.fake_cluster import Answer, FakeCluster
 from tiercluster import Client
-from tiercluster.cluster.wire import Kind, NearGrant, Request, Status, Values, Watched, WatchGet
-from tiercluster.node.near_cache.requests import NEAR_LEASE_S
+from tiercluster.cluster.protocol.messages import (
+    Kind,
+    NearGrant,
+    Request,
+    Status,
+    Values,
+    Watched,
+    WatchGet,
+)
+from tiercluster.node.near_cache import NEAR_LEASE_S
 
 
 def connect_to_all(fake: FakeCluster, client: Client) -> None:

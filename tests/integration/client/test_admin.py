@@ -11,7 +11,7 @@ import pytest
 from tests.integration.fake_cluster import Answer, FakeCluster
 from tiercluster import errors
 from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.wire import Ack, Decided, Kind, Refusal, Status
+from tiercluster.cluster.protocol.messages import Ack, Decided, Kind, Refusal, Status
 from tiercluster.tiermap import Barrier, Event, decode_command
 
 COMMAND = Barrier(id="c1", by="test")

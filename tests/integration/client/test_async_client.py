@@ -13,8 +13,8 @@ import pytest
 from tests.integration.fake_cluster import FakeCluster
 from tests.integration.fake_entries import Answer
 from tiercluster import AsyncClient, errors
-from tiercluster.cluster.session import connections
-from tiercluster.cluster.wire import LEFT_OUT, Get, Kind, Request, Status, Values
+from tiercluster.cluster.client.session import members
+from tiercluster.cluster.protocol.messages import LEFT_OUT, Get, Kind, Request, Status, Values
 from tiercluster.tiermap import Event
 
 
@@ -264,7 +264,7 @@ def test_a_client_that_waits_for_events_and_calls_nothing_stays_subscribed(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node drops a subscription that has not been renewed for a while."""
-    monkeypatch.setattr(connections, "RENEW_S", 0.1)
+    monkeypatch.setattr(members, "RENEW_S", 0.1)
 
     def subscriptions() -> int:
         return sum(len(node.asked(Kind.SUBSCRIBE)) for node in fake.nodes.values())

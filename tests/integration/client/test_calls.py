@@ -10,7 +10,7 @@ import pytest
 from tests.integration.both_clients import Make
 from tests.integration.fake_cluster import FakeCluster
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.wire import Kind
+from tiercluster.cluster.protocol.messages import Kind
 
 
 def test_invalidate_tag_reaches_all_values_with_it(make: Make) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.fake_cluster import FakeCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.session import blocking, outages
+from tiercluster.cluster.client.session import members, pool
 
 CALLS = 50
 LONG_S = 3600.0  # long enough to hang a test whose call waits for it
@@ -19,7 +19,7 @@ LONG_S = 3600.0  # long enough to hang a test whose call waits for it
 
 @pytest.fixture(autouse=True)
 def no_second_look(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outages, "LOOK_EVERY_S", LONG_S)
+    monkeypatch.setattr(members, "LOOK_EVERY_S", LONG_S)
 
 
 @pytest.fixture(params=["refuses", "is silent"])
@@ -36,8 +36,8 @@ def nobody(request: pytest.FixtureRequest) -> Iterator[str]:
 def waits(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Of blocking calls."""
     seen: list[object] = []
-    wait = blocking.wait
-    monkeypatch.setattr(blocking, "wait", lambda *args: (seen.append(args), wait(*args))[1])
+    wait = pool.wait
+    monkeypatch.setattr(pool, "wait", lambda *args: (seen.append(args), wait(*args))[1])
     return seen
 
 
@@ -69,7 +69,7 @@ def test_a_node_that_nobody_follows_is_not_waited_for_by_each_call(
     fake: FakeCluster, waits: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when the quorum is lost: the map keeps showing the node as up."""
-    monkeypatch.setattr(outages, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(members, "PATIENCE_S", 0.0)
     good, bad = fake.key_of("n1"), fake.key_of("n2")
     with Client(fake.address, timeout=0.3) as client:
         client.set_many({good: 1, bad: 2})

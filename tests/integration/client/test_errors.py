@@ -11,7 +11,7 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.integration.fake_cluster import Answer, FakeCluster
 from tiercluster import Client, errors
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     UNSTORED,
     Counter,
     Kind,

@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.fake_cluster import Answer, FakeCluster
 from tiercluster import Client
-from tiercluster.cluster.wire import Kind, Request
+from tiercluster.cluster.protocol.messages import Kind, Request
 
 PROGRAM = """
 from gevent import monkey

@@ -14,10 +14,10 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.integration.fake_cluster import FakeCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.session import connections, event_loop, pool, shared
-from tiercluster.cluster.session.connections import _is_silent
-from tiercluster.cluster.session.pool import MAX_SESSIONS
-from tiercluster.cluster.wire import Kind, Refusal, Status
+from tiercluster.cluster.client.session import event_loop, members, pool
+from tiercluster.cluster.client.session.members import _is_silent
+from tiercluster.cluster.client.session.pool import MAX_SESSIONS
+from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
 from .interrupting import descriptors
 
@@ -85,7 +85,7 @@ def test_a_node_that_refused_a_call_is_still_asked_for_the_map(
     single: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     single["n1"].script(Kind.DELETE, lambda _: (Status.READ_ONLY, Refusal("no quorum"), b""))
-    monkeypatch.setattr(connections, "RENEW_S", 3600.0)
+    monkeypatch.setattr(members, "RENEW_S", 3600.0)
     with Client(single.address, timeout=60) as client:
         client.ping()
         for _ in range(10):  # so that some take the fast path
@@ -99,7 +99,7 @@ def test_the_shared_session_keeps_deadlines_and_ends_when_idle(
     single: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "MAX_SESSIONS", 0)
-    monkeypatch.setattr(shared, "IDLE_S", 0.0)
+    monkeypatch.setattr(pool, "IDLE_S", 0.0)
     single["n1"].script(Kind.GET, lambda _: None)
     with Client(single.address, timeout=0.2) as client:
         for _ in range(2):

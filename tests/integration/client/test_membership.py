@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.fake_cluster import FakeCluster, FakeNode
 from tiercluster import Client, errors
-from tiercluster.cluster.wire import Kind, MapUpdate, Status
+from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Status
 from tiercluster.tiermap import Event, Health, NodeState, TierMap, TierRecord, encode_map
 
 from .client_world import connect_to_all, once

@@ -15,13 +15,9 @@ from tests.harness.process import PATIENCE_S
 from tests.integration.both_clients import Blocking
 from tests.integration.fake_cluster import FakeCluster
 from tiercluster import Client
-from tiercluster.cluster.near_cache.feed import RENEW_S
-from tiercluster.cluster.wire import (
-    Kind,
-    Refusal,
-    Status,
-)
-from tiercluster.node.near_cache.requests import NEAR_LEASE_S
+from tiercluster.cluster.client.near_cache.feed import RENEW_S
+from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
+from tiercluster.node.near_cache import NEAR_LEASE_S
 
 from .client_world import Coherent
 
@@ -116,7 +112,7 @@ def test_a_lost_connection_ends_the_copies(single: FakeCluster, near: Client) ->
 def test_a_client_that_does_not_read_asks_for_no_lease(
     single: FakeCluster, near: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tiercluster.cluster.near_cache.feed.IDLE_S", 0.3)
+    monkeypatch.setattr("tiercluster.cluster.client.near_cache.feed.IDLE_S", 0.3)
     Coherent(single)
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")

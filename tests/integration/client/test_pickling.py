@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.fake_cluster import FakeCluster
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.session.curve_keys import make_keys
+from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.contrib.settings import client_arguments
 
 from .client_world import Coherent

@@ -14,7 +14,7 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.integration.fake_cluster import Answer, FakeCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.wire import Count, Kind, Refusal, Request, Status, Values
+from tiercluster.cluster.protocol.messages import Count, Kind, Refusal, Request, Status, Values
 
 from .client_world import connect_to_all, once
 

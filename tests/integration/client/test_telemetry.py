@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from tests.integration.fake_cluster import FakeCluster
-from tiercluster.cluster.wire import Kind, Refusal, Status
+from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 from tiercluster.errors import Unavailable
 from tiercluster.telemetry import AsyncClient, Client
 

@@ -15,9 +15,9 @@ from tests.harness.process import python_output
 from tests.integration.both_clients import Blocking
 from tests.integration.fake_cluster import FakeCluster, FakeNode
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.client import retrying
+from tiercluster.cluster.client import background
 from tiercluster.cluster.client.async_client import twin_of
-from tiercluster.cluster.wire import Kind, Refusal, Status
+from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
 from .client_world import Coherent, once
 
@@ -39,7 +39,7 @@ INVALIDATIONS: dict[str, Callable[[Any], object]] = {
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retrying, "AGAIN_S", 0.01)
+    monkeypatch.setattr(background, "AGAIN_S", 0.01)
 
 
 @pytest.fixture(params=["Client", "AsyncClient"])
@@ -88,7 +88,7 @@ def test_it_reads_as_a_miss_and_is_deleted_without_another_call(
 def test_a_later_write_does_not_see_the_old_value_and_is_not_undone(
     single: FakeCluster, lax: Any, other: Client, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retrying.Retrying, "retry_soon", lambda _: None)
+    monkeypatch.setattr(background.Retrying, "retry_soon", lambda _: None)
     other.set("key", 100)
     with refusing(single["n1"]):
         INVALIDATIONS[how](lax)
@@ -141,7 +141,7 @@ def test_the_near_cache_neither_serves_nor_keeps_the_old_value(single: FakeClust
 def test_a_close_gives_up_in_the_end_and_says_so(
     single: FakeCluster, lax: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(retrying, "LAST_S", 0.05)
+    monkeypatch.setattr(background, "LAST_S", 0.05)
     with refusing(single["n1"]):
         lax.delete("key")
         lax.close()

@@ -1,9 +1,9 @@
 """Voters that change while they work, under the same random faults.
 
 Every node runs, whether it votes or not, and hears of newer states from others now and then. A node
-handles a change of voters in `take_up`, as in `node/workers/replicas.py`. The invariants are those
-of `raft_world`, across all groups of voters: one sequence of commands for ever, one leader in each
-term, one vote in it.
+handles a change of voters in `take_up`, as in `node/workers/raft_groups.py`. The invariants are
+those of `raft_world`, across all groups of voters: one sequence of commands for ever, one leader in
+each term, one vote in it.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.simulation.consensus_model import Etcd, Seat
 from tests.simulation.voters_model import ConsensusOfGroups
-from tiercluster.cluster.node_status import decode_status
+from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.tiermap.raft import Healed, LeaderStatus, Sick
 
 RENEW_S = 0.3

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from tests.simulation.planting import Plant, set_to, wrapped
-from tiercluster.cli import goals
-from tiercluster.cli.goals import Standing, Step, Wish
-from tiercluster.cluster.node_status import TierReport
+from tiercluster.cli.admin import goals
+from tiercluster.cli.admin.goals import Standing, Step, Wish
+from tiercluster.cluster.protocol.node_status import TierReport
 from tiercluster.node.health import findings
 from tiercluster.node.shard import status
 

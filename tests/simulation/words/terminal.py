@@ -20,13 +20,14 @@ from click.testing import CliRunner
 from tests.simulation.checkers import Call
 from tests.simulation.client_model import SimClient
 from tests.simulation.world import World
-from tiercluster.cli import admin_connection, proposals
+from tiercluster.cli import connections
+from tiercluster.cli.admin import proposals
 from tiercluster.cli.main import cli
 from tiercluster.cli.session import Invocation
 from tiercluster.cluster.client import admin as admin_module
 from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.session.operation import Operation
-from tiercluster.cluster.wire import Decided
+from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import Command
 
@@ -35,7 +36,7 @@ STEP_S = 0.005  # between two checks whether a wait is over
 
 # They are loaded on demand, which must not happen while a world has changed the number of slots.
 for _name in ("check", "fault", "node", "status", "tier", "voter"):
-    importlib.import_module(f"tiercluster.cli.{_name}")
+    importlib.import_module(f"tiercluster.cli.admin.{_name}")
 
 
 class Ran(NamedTuple):
@@ -71,7 +72,7 @@ class Terminal:
 
     def look(self, seeds: tuple[str, ...]) -> View:
         with self._process(seeds) as admin:
-            return admin_connection.look_through(admin)
+            return connections.look_through(admin)
 
     @contextmanager
     def _process(self, seeds: tuple[str, ...]) -> Iterator[Admin]:
@@ -97,7 +98,7 @@ class Terminal:
             (admin_module, "call", self._call),
             (admin_module, "watch", self._watch),
             (admin_module, "time", clock),
-            (admin_connection, "ThreadPoolExecutor", _one_after_the_other),
+            (connections, "ThreadPoolExecutor", _one_after_the_other),
             (proposals, "envelope", self._envelope),
         ]
         for name, module in sorted(sys.modules.items()):
@@ -140,7 +141,7 @@ class Terminal:
 
 class _SimAdmin(Admin):
     def __init__(self, client: SimClient, terminal: Terminal) -> None:
-        self._timeout, self._terminal = admin_connection.CALL_S, terminal
+        self._timeout, self._terminal = connections.CALL_S, terminal
         pool: Any = SimpleNamespace(open=lambda: client.session, give=lambda session: None)
         self._pool = pool
 

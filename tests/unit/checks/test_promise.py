@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tiercluster.checks import INF, HistoryOp, breaches
+from tiercluster.cli.lab.checks import INF, HistoryOp, breaches
 
 
 def write(number: int, call: float, ret: float = INF, key: str = "k") -> HistoryOp:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tiercluster.cluster.wire import Fields, Get, Kind, Pong, Reply, Request, Status
+from tiercluster.cluster.protocol.messages import Fields, Get, Kind, Pong, Reply, Request, Status
 from tiercluster.node.cold_messages import ColdCommand
-from tiercluster.node.events import Event, PeerReplied, Requested, TurnEnded
 from tiercluster.node.messages import ShardReport, UseMap, Withhold
-from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.driver import drive
+from tiercluster.node.shard.core import ShardCore, drive
+from tiercluster.node.shard.events import Event, PeerReplied, Requested, TurnEnded
 from tiercluster.tiermap import MapState, Member, TierMap
 
 from .shard_world import CLIENT, KINDS, key, settings

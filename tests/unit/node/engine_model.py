@@ -10,8 +10,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, rule
 
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     Counter,
     Delete,
     DeletePrefix,
@@ -27,8 +26,9 @@ from tiercluster.cluster.wire import (
     Stored,
     Touch,
 )
-from tiercluster.node.entries.backpressure import LENT_WHILE_OUT_BYTES, MOST_LENT_BYTES
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.entries.packed_index import ALL_WORDS
+from tiercluster.node.entries.tiering import LENT_WHILE_OUT_BYTES, MOST_LENT_BYTES
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.tiers.entry import COLD, WARM
 from tiercluster.tiermap import TIERS, AdminState, Health, MapState, Tier

@@ -8,8 +8,17 @@ from dataclasses import replace
 
 from tests.unit.node.fake_cold import FakeCold, value_in
 from tests.unit.node.shard_world import CLIENT, KINDS, key, noise, put, settings
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Confirmed, Fields, Get, Kind, Reply, Request, Status, Values
+from tiercluster.cluster.protocol.messages import (
+    Confirmed,
+    Fields,
+    Get,
+    Kind,
+    Reply,
+    Request,
+    Status,
+    Values,
+)
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdCommand
 from tiercluster.node.effects import Answer, Answered, Origin, ToCold, ToControl, ToPeer
 from tiercluster.node.messages import ShardReport

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import (
     ColdAnswer,
     ColdBlocks,

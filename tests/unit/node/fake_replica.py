@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     MISS,
     ReplicaGet,
     ReplicaKeys,
@@ -15,12 +14,12 @@ from tiercluster.cluster.wire import (
     Status,
     Values,
 )
-from tiercluster.node.changes import Batch
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.changes import NO_NAME, Batch
 from tiercluster.node.effects import ToPeer
 from tiercluster.node.entries.packed_index import WORD_BITS
 from tiercluster.node.entries.walk import position_of
 from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.node.write_names import NO_NAME
 
 ME, OTHER = "n1", "n2"
 PAGE = 50  # keys

@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from hypothesis.stateful import RuleBasedStateMachine
 
-from tiercluster.cluster.wire import Fields, Result, Status, Stored
+from tiercluster.cluster.protocol.messages import Fields, Result, Status, Stored
 from tiercluster.node.settings import MiB
 
 from .shard_world import World

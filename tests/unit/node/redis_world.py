@@ -6,8 +6,8 @@ import math
 
 import hiredis
 
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.session.operation import Operation
+from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.redis.lane import Lane, Run
 from tiercluster.node.redis.talk import Here, Talk
 

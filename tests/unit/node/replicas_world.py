@@ -7,9 +7,7 @@ from dataclasses import replace
 
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.shard_world import CLIENT, KINDS, key, settings
-from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     Confirmed,
     Fields,
     Get,
@@ -20,14 +18,12 @@ from tiercluster.cluster.wire import (
     Request,
     Status,
 )
+from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of
+from tiercluster.node.changes import COUNTED
 from tiercluster.node.cold_messages import ColdCommand, ColdWrite, ColdWritten
-from tiercluster.node.events import (
-    PeerReplied,
-    Requested,
-)
 from tiercluster.node.messages import ShardReport, ShardTurn, Withhold
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.write_names import COUNTED
+from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .maps import down, map_of

@@ -7,8 +7,7 @@ from collections import deque
 from dataclasses import replace
 from unittest.mock import patch
 
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     Counter,
     Delete,
     Fault,
@@ -25,6 +24,7 @@ from tiercluster.cluster.wire import (
     Values,
     wire_key,
 )
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.cold_messages import (
     ColdCommand,
 )

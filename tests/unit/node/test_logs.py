@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from tiercluster.node import logs
+from tiercluster.node.workers import logs
 
 FOREVER_S = 60.0
 
@@ -55,7 +55,7 @@ def test_lines_wait_for_a_disk_that_hangs_and_too_many_are_counted(
 
 def test_a_process_ends_although_nobody_reads_its_log() -> None:
     program = (
-        "import logging; from tiercluster.node.logs import log_to_stderr; "
+        "import logging; from tiercluster.node.workers.logs import log_to_stderr; "
         "log_to_stderr(); logging.error('x' * 2**21)"
     )
     buffered = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}

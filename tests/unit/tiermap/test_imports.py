@@ -8,7 +8,7 @@ from tests.harness.process import python_output
 
 def test_the_door_loads_no_consensus() -> None:
     program = (
-        "import sys, tiercluster.tiermap, tiercluster.cluster.routing.router\n"
+        "import sys, tiercluster.tiermap, tiercluster.cluster.protocol.routing\n"
         "heavy = ('pysyncobj', 'tiercluster.tiermap.raft', 'click', 'rich', 'structlog')\n"
         "print([name for name in heavy if name in sys.modules])"
     )

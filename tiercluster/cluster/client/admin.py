@@ -7,17 +7,13 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from tiercluster.cluster.calls.members import report_of
+from tiercluster.cluster.client.calls.members import report_of
+from tiercluster.cluster.client.session.event_watcher import events_of
+from tiercluster.cluster.client.session.operations import LookOp, NodeOp
+from tiercluster.cluster.client.session.pool import Pool, call, watch
 from tiercluster.cluster.errors import DeadlineExceeded, Refused, Unavailable, UnknownRef
-from tiercluster.cluster.node_status import NodeStatus, decode_status
-from tiercluster.cluster.options import check_timeout, parse_nodes
-from tiercluster.cluster.session.blocking import call, watch
-from tiercluster.cluster.session.curve_keys import load_client_keys
-from tiercluster.cluster.session.event_watcher import events_of
-from tiercluster.cluster.session.operation import LookOp
-from tiercluster.cluster.session.operations import NodeOp
-from tiercluster.cluster.session.pool import Pool
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.cluster.protocol.messages import (
     Decided,
     EventsQuery,
     Fault,
@@ -29,6 +25,7 @@ from tiercluster.cluster.wire import (
     Result,
     StatusQuery,
 )
+from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.tiermap import (
     Command,
     Event,
@@ -38,6 +35,8 @@ from tiercluster.tiermap import (
     TierMap,
     encode_command,
 )
+
+from .options import check_timeout, parse_nodes
 
 STATUS_TIMEOUT_S = 1.0
 MAX_MEMBERS_TRIED = 5  # for one proposal

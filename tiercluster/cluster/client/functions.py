@@ -8,17 +8,17 @@ import sys
 from collections.abc import Callable
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
-from tiercluster.cluster.calls.cached_functions import CachedCalls, Caching
-from tiercluster.cluster.calls.scripts import Api
-from tiercluster.cluster.calls.steps import Script
-from tiercluster.cluster.classes import SCRIPT, module_of
-from tiercluster.cluster.fingerprints import (
+from tiercluster.cluster.client.calls.cached_functions import CachedCalls, Caching
+from tiercluster.cluster.client.calls.fingerprints import (
     StandsFor,
     label_script_class,
     label_script_classes,
     own_attributes,
 )
-from tiercluster.cluster.keys import Key
+from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.steps import Script
+from tiercluster.cluster.protocol.classes import SCRIPT, module_of
+from tiercluster.cluster.protocol.keys import Key
 
 T = TypeVar("T")
 P = ParamSpec("P")

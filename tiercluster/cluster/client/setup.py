@@ -9,25 +9,23 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Generic, Self, TypeVar
 
-from tiercluster.cluster.calls.on_error import Swallowed
-from tiercluster.cluster.calls.scripts import Api
-from tiercluster.cluster.fingerprints import StandsFor
-from tiercluster.cluster.keys import Space, encode_namespace
-from tiercluster.cluster.near_cache.near_cache import Near
-from tiercluster.cluster.options import (
+from tiercluster.cluster.client.calls.fingerprints import StandsFor
+from tiercluster.cluster.client.calls.on_error import Swallowed
+from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.near_cache.near_cache import Near
+from tiercluster.cluster.net.connection import CurveKeys
+from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.cluster.protocol.keys import Space, encode_namespace
+from tiercluster.cluster.protocol.serialization import TTL, Serializer
+
+from .background import Background, Connection, LockKeeper, Retrying
+from .options import (
     DEFAULT_NODES,
     Options,
     arguments_of_environment,
     arguments_of_url,
     make_options,
 )
-from tiercluster.cluster.serialization import TTL, Serializer
-from tiercluster.cluster.session.connection import CurveKeys
-from tiercluster.cluster.session.curve_keys import load_client_keys
-
-from .background import Background, Connection
-from .lock_keeper import LockKeeper
-from .retrying import Retrying
 
 C = TypeVar("C", bound=Connection)
 H = TypeVar("H", bound="Handle[Any]")

@@ -6,6 +6,9 @@ import ctypes
 import errno
 import os
 import sys
+import threading
+from collections import deque
+from dataclasses import dataclass
 
 _WAIT_WRITE_WAIT = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER
 
@@ -41,4 +44,93 @@ def read_cached(fd: int, start: int, size: int) -> memoryview | None:
         except BlockingIOError:
             pass
     os.posix_fadvise(fd, start, size, os.POSIX_FADV_WILLNEED)
+    return None
+
+
+# --- Flusher --------------------------------------------------------------------------------------
+# Flushes appended data to disk in a thread, so that closing the store is quick.
+
+# Writes block while more than this many bytes are waiting to be flushed.
+UNSYNCED_LIMIT = 32 * 2**20
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """A newly written range of a file. Flushing the last one also syncs the file's metadata."""
+
+    fd: int
+    start: int
+    size: int
+    is_last: bool
+
+
+class Flusher:
+    """`check` and `finish` raise the OSError of an earlier flush that failed."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._waiting: deque[_Part] = deque()
+        self._unsynced = 0
+        self._error: OSError | None = None
+        self._is_running = False
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._is_running
+
+    def check(self) -> None:
+        """Raise the error of a lost write, once."""
+        with self._changed:
+            error, self._error = self._error, None
+        if error is not None:
+            raise error
+
+    def add(self, fd: int, start: int, size: int, *, is_last: bool) -> None:
+        """Queue this range of a file for flushing; blocks while too much is unsynced."""
+        with self._changed:
+            self._waiting.append(_Part(os.dup(fd), start, size, is_last))
+            self._unsynced += size
+            if not self._is_running:
+                threading.Thread(target=self._run, name="flusher", daemon=True).start()
+                self._is_running = True
+            self._changed.wait_for(lambda: self._unsynced <= UNSYNCED_LIMIT)
+
+    def finish(self) -> None:
+        """Wait until everything is on disk."""
+        self.wait()
+        self.check()
+
+    def wait(self) -> None:
+        """Wait until it has no file open, whatever has become of the data."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._is_running)
+
+    def _run(self) -> None:
+        """Flush until the queue is empty."""
+        while (part := self._next()) is not None:
+            error = _written(part)
+            with self._changed:
+                self._error = self._error or error
+                self._unsynced -= part.size
+                self._changed.notify_all()
+
+    def _next(self) -> _Part | None:
+        with self._changed:
+            if self._waiting:
+                return self._waiting.popleft()
+            self._is_running = False
+            self._changed.notify_all()
+            return None
+
+
+def _written(part: _Part) -> OSError | None:
+    try:
+        if part.is_last:
+            os.fsync(part.fd)
+        else:
+            write_back(part.fd, part.start, part.size)
+    except OSError as error:
+        return error
+    finally:
+        os.close(part.fd)
     return None

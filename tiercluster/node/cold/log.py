@@ -16,8 +16,7 @@ from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults
 
 from .blocks import Block, Damaged, Segment, seal, stored_bytes, unseal
-from .disk import read_cached
-from .flusher import Flusher
+from .disk import Flusher, read_cached
 
 SUFFIX = ".blocks"
 SEGMENTS = 64  # approximate number in a full store

@@ -18,13 +18,12 @@ from tiercluster.node.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults
 
-from . import clean, place
+from . import place
+from . import place as clean
 from .blocks import Block, Damaged, Segment, stored_bytes
-from .clean import CleanClose
-from .disk import forget
-from .flusher import Flusher
+from .disk import Flusher, forget
 from .log import BlockLog, check_files
-from .place import ColdDirectory
+from .place import CleanClose, ColdDirectory
 
 PROBE = "block.probe"
 PROBE_BYTES = bytes(range(256)) * 16
@@ -94,7 +93,7 @@ class ColdStore:
                 raise Damaged("the marker belongs to another store")
             check_files(self._directory, last.segments)
         except Damaged as damage:
-            return None, f"{place.set_aside(self._directory, clean.NAME)}: {damage}"
+            return None, f"{place.set_aside(self._directory, clean.MARKER_NAME)}: {damage}"
         return last, ""
 
     def _start_empty(self, there: ColdDirectory) -> None:

@@ -13,7 +13,15 @@ from dataclasses import dataclass
 
 import cbor2
 
-from tiercluster.cluster.wire import Decided, Probe, Propose, Refusal, Report, Result, Status
+from tiercluster.cluster.protocol.messages import (
+    Decided,
+    Probe,
+    Propose,
+    Refusal,
+    Report,
+    Result,
+    Status,
+)
 from tiercluster.node.messages import AdminAnswer, AdminAsked, Probed, ProbeDenied
 from tiercluster.tiermap import (
     TIERS,

@@ -46,6 +46,7 @@ from .actions import (
     Action,
     AskBarrier,
     ControlEvent,
+    Log,
     ProposeFrame,
     StopRequested,
     TellShard,
@@ -53,16 +54,12 @@ from .actions import (
     decided,
 )
 from .admin_requests import AdminRequests, recover
-from .lifecycle import Lifecycle
-from .log_lines import log_line
-from .membership import JoinStage, Membership
-from .next_voters import NextVoters
+from .lifecycle import JoinStage, Lifecycle, Membership
 from .node_view import NodeView
 from .peer_health import PeerHealth
 from .proposals import Desire, Proposals, facts_of
-from .quorum import QuorumStatus
-from .rebalance import Rebalancer
-from .replica_health import ReplicaHealth
+from .quorum import NextVoters, QuorumStatus
+from .replica_health import Rebalancer, ReplicaHealth
 from .slow_tiers import SlowTiers
 from .tier_failover import TierFailover
 
@@ -399,3 +396,43 @@ class Coordinator:
 
     def _decided(self, level: str, event: str, **facts: object) -> None:
         self._actions.append(decided(level, event, **facts))
+
+
+# --- Log lines ------------------------------------------------------------------------------------
+# Log lines for the shard's reports.
+
+
+def log_line(report: TierTripped | RecoveryAttempted | DrainDone | ServingChanged) -> Log:
+    match report:
+        case TierTripped():
+            level, event = "warning", "tier_tripped"
+            facts: dict[str, object] = {
+                "tier": report.tier,
+                "kind": report.kind,
+                "generation": report.generation,
+                "evidence": dict(report.evidence),
+            }
+        case RecoveryAttempted():
+            level, event = "info" if report.ok else "error", "recovery_attempted"
+            facts = {
+                "tier": report.tier,
+                "strategy": report.strategy,
+                "kind": report.kind,
+                "ok": report.ok,
+                "evidence": dict(report.evidence),
+            }
+        case DrainDone():
+            level, event = "warning" if report.left_behind else "info", "drain_done"
+            facts = {
+                "tiers": ", ".join(report.tiers),
+                "moved": report.moved,
+                "left_behind": report.left_behind,
+            }
+        case ServingChanged():
+            level, event = "info", "serving_changed"
+            facts = {
+                "serving": report.serving,
+                "reason": report.reason,
+                "map_version": report.map_version,
+            }
+    return Log(level, event, tuple(facts.items()))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from tiercluster.node.security.keys import NodeKeys
+from tiercluster.node.security import NodeKeys
 from tiercluster.tiermap import MapState, TierMap
 
 

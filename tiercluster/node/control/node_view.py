@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from tiercluster.cluster.node_status import NodeStatus
-from tiercluster.node.health.findings import Finding, Kind, findings
-from tiercluster.node.health.status import node_status
-from tiercluster.node.health.view import View
+from tiercluster.cluster.protocol.node_status import NodeStatus
+from tiercluster.node.health.findings import Finding, FindingKind, findings
+from tiercluster.node.health.view import View, node_status
 from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import Event, TierMap
@@ -38,4 +37,4 @@ class NodeView:
 
     def findings(self) -> list[Finding]:
         """What this node can tell without asking anybody."""
-        return [one for one in findings(self.beside({})) if one.kind is not Kind.SILENT]
+        return [one for one in findings(self.beside({})) if one.kind is not FindingKind.SILENT]

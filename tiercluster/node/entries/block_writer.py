@@ -13,8 +13,8 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.node.tiers.warm import Blocks
 
-from .cold_disk import DUE_SHARE
 from .cold_queue import Answered, ColdQueue
+from .packed import DUE_SHARE
 from .store import EntryStore
 
 MESSAGE_BYTES = 2**20  # one block may be larger

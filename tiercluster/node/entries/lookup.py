@@ -10,15 +10,15 @@ look at an entry and its change.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import Protocol
 
-from tiercluster.cluster.wire import Refusal, Status
+from tiercluster.cluster.protocol.messages import Refusal, Status
 from tiercluster.node.effects import Answered, Effects, Origin
 
 from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
 from .cold_queue import PATIENCE_S
-from .replicas import Replicas
 from .sight import FAILED, LATER, Below, Found, Keys, Seen, Sight, Told, Unknown
 from .store import EntryStore
 
@@ -109,3 +109,29 @@ class Lookup:
         if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
             return FAILED if sight is FAILED else None
         return theirs
+
+
+# --- Replicas -------------------------------------------------------------------------------------
+# What an owner can ask the replicas of its slots. `node/replication/replica_reads.py` does it.
+
+Listed = Callable[[tuple[list[bytes], int] | None, float], None]
+
+
+class Replicas(Protocol):
+    def exist(self, slot: int) -> bool:
+        """Whether this node owns the slot, and has a replica to ask."""
+
+    def get(
+        self, keys: Keys, told: Told, heads: bool, then: Callable[[float], None], now: float,
+        until: float,
+    ) -> bool:  # fmt: skip
+        """Put the replicas' entries into ``told``, then call ``then``; False if there is nobody to
+        ask. Until `forget`, a key is removed from ``told`` as soon as it changes."""
+
+    def forget(self, told: Told) -> None: ...
+
+    def keys(
+        self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float
+    ) -> None:
+        """``then`` gets the replicas' keys from the position ``first`` on (`walk`), and the
+        position up to which that list is whole; None if one did not answer."""

@@ -5,7 +5,11 @@ Until the disk is full, everything is kept. Then `admission` and `second_chance`
 
 from __future__ import annotations
 
-from tiercluster.node.tiers.admission import AdmissionFilter
+from array import array
+from collections import OrderedDict
+
+from xxhash import xxh3_64_intdigest
+
 from tiercluster.node.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
 from tiercluster.node.tiers.eviction import Ghosts
 
@@ -74,3 +78,107 @@ class Retention:
             return True  # the hand has passed its block, which is about to be evicted
         hot_entries = self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES)
         return was_read and self._promotion.note_reread(key, found.place, hot_entries)
+
+
+# --- Admission ------------------------------------------------------------------------------------
+# The admission policy of a full disk.
+#
+#     missed once, stored by the application, never read in hot --> rejected, while that pays off
+#     missed again, or read in hot, or written without a miss    --> admitted
+#
+# In most caches most keys are requested only once, and each evicts a better entry from the disk
+# (CacheLib's "reject first", Berg et al., OSDI 2020). Rejecting them costs a second miss for those
+# that do return. So two miniature caches, one with the rule and one without, replay a sample of the
+# reads, and the node follows the one with more hits (set dueling, Qureshi et al., ISCA 2007).
+
+PLACES_AN_ENTRY = 2  # miss history cells per entry that the tiers hold
+PAGE_PLACES = 2**11  # allocated lazily: allocating all at once would stall a large node
+DUEL_KEYS = 1024  # in each miniature
+LEAD_SHARE = 8  # the lead is capped at keys / LEAD_SHARE hits, so that it can reverse quickly
+_AGAIN, _FINGERPRINT = 1, 0xFFFE
+_ALL = 1 << 64
+
+
+class MissHistory:
+    """Recently missed keys in 2 bytes each: 15 bits of the hash, and whether it was missed again. A
+    key is forgotten when another takes its place."""
+
+    __slots__ = ("_pages", "_places")
+
+    def __init__(self, entries: int) -> None:
+        self._places = PLACES_AN_ENTRY * entries
+        self._pages: dict[int, array[int]] = {}
+
+    @property
+    def size_bytes(self) -> int:
+        return 2 * min(self._places, len(self._pages) * PAGE_PLACES)
+
+    def note(self, digest: int) -> bool:
+        """Count a miss; True if the key was missed before."""
+        page, at, mark = self._place(digest)
+        is_again = page[at] & _FINGERPRINT == mark
+        page[at] = mark | _AGAIN if is_again else mark
+        return is_again
+
+    def is_missed_once(self, digest: int) -> bool:
+        page, at, mark = self._place(digest)
+        return page[at] == mark
+
+    def _place(self, digest: int) -> tuple[array[int], int, int]:
+        number, at = divmod((digest >> 16) % self._places, PAGE_PLACES)
+        if number not in self._pages:
+            self._pages[number] = array("H", (0,)) * min(self._places, PAGE_PLACES)
+        return self._pages[number], at, digest & _FINGERPRINT or _FINGERPRINT
+
+
+class Duel:
+    """Two LRU caches of ``keys`` keys each; the selective one admits a key only on its second miss.
+    ``lead``: its recent hits minus those of the plain one."""
+
+    __slots__ = ("_history", "_keys", "_plain", "_selective", "lead")
+
+    def __init__(self, keys: int) -> None:
+        self._keys = keys
+        self._plain: OrderedDict[int, None] = OrderedDict()
+        self._selective: OrderedDict[int, None] = OrderedDict()
+        self._history = MissHistory(keys)
+        self.lead = 0
+
+    def read(self, digest: int) -> None:
+        plain, selective = self._plain, self._selective
+        most = self._keys // LEAD_SHARE + 1
+        self.lead = max(-most, min(self.lead + (digest in selective) - (digest in plain), most))
+        self._use(plain, digest)
+        if digest in selective or self._history.note(digest) or len(selective) < self._keys:
+            self._use(selective, digest)
+
+    def _use(self, cache: OrderedDict[int, None], digest: int) -> None:
+        cache[digest] = None
+        cache.move_to_end(digest)
+        if len(cache) > self._keys:
+            cache.popitem(last=False)
+
+
+class AdmissionFilter:
+    """``entries``: the capacity of the tiers below hot, at least 1."""
+
+    __slots__ = ("_duel", "_sampled_below", "entries", "history")
+
+    def __init__(self, entries: int) -> None:
+        keys = min(entries, DUEL_KEYS)
+        self.entries = entries
+        self.history = MissHistory(entries)
+        self._duel = Duel(keys)
+        self._sampled_below = _ALL * keys // entries
+
+    def note_read(self, key: bytes, *, is_miss: bool) -> None:
+        """Record a read that hot did not answer."""
+        digest = xxh3_64_intdigest(key)
+        if is_miss:
+            self.history.note(digest)
+        if digest < self._sampled_below:
+            self._duel.read(digest)
+
+    def admits(self, key: bytes) -> bool:
+        """Whether to keep an entry that leaves hot without having been read."""
+        return self._duel.lead <= 0 or not self.history.is_missed_once(xxh3_64_intdigest(key))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
+from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.changes import Invalidation
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.failures import Failure, FailureKind
@@ -14,8 +15,6 @@ from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
 from tiercluster.node.tiers.hot import HotTier
 
 from .clears import Clears
-from .completeness import NO_ROOM_S, Completeness
-from .directory import Directory
 from .packed import PackedEntries
 from .sight import FAILED, GONE, LACKING, OUT, Below, Found, Seen, Sight, Unknown
 
@@ -233,3 +232,124 @@ class EntryStore:
             self.packed.drop(blocks, blocks.by_number)
         if place == COLD:
             self.packed.disk.clear()
+
+
+# --- Directory ------------------------------------------------------------------------------------
+# The directory: every key in the hot tier, by slot.
+
+NOBODYS = 1 << 40  # floor of a slot that is not kept: above every era, so it hides all entries
+# A version is (ring version << VERSION_SHIFT) + counter: a trillion writes per ring, in 63 bits.
+VERSION_SHIFT = 40
+
+
+class Directory:
+    """``rows`` maps keys to rows of hot, for each slot. ``era`` is the current era, which new
+    entries carry. ``floors``: per slot, the era below which its entries are invisible
+    (`replica_state`). ``owned``: 1 for each slot that this node owns, otherwise 0."""
+
+    __slots__ = ("_hot", "era", "floors", "kept", "owned", "rows", "version")
+
+    def __init__(self, hot: HotTier) -> None:
+        self._hot = hot
+        self.rows: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
+        self.floors: list[int] = [0] * SLOTS
+        self.kept: list[int] = []
+        self.era = 0
+        self.owned = bytes((1,)) * SLOTS
+        self.version = 0
+
+    @property
+    def count(self) -> int:
+        return self._hot.policy.count
+
+    def set_incarnation(self, ring_version: int, owned: bytes) -> None:
+        """New versions are above those of earlier rings."""
+        self.version = max(self.version, ring_version << VERSION_SHIFT)
+        self.owned = owned
+
+    def set_floors(self, floors: Sequence[int], era: int) -> list[int]:
+        """``floors``: for each slot the era since which this node has kept it, or NOBODYS. Return
+        the slots whose earlier entries have become invisible."""
+        before, self.floors, self.era = self.floors, list(floors), era
+        self.kept = [slot for slot, floor in enumerate(floors) if floor != NOBODYS]
+        pairs = zip(before, self.floors, strict=True)
+        return [slot for slot, (was, floor) in enumerate(pairs) if floor > was]
+
+    def next_version(self) -> int:
+        """A version higher than any before."""
+        self.version += 1
+        return self.version
+
+    def next_versions(self, count: int) -> range:
+        """`next_version` for each of so many entries."""
+        self.version += count
+        return range(self.version - count + 1, self.version + 1)
+
+    def get(self, key: bytes, slot: int) -> Entry | None:
+        row = self.rows[slot].get(key)
+        return self._hot.entry(row) if row else None
+
+    def entries(self, slot: int) -> Iterator[Entry]:
+        """A slot's entries. They must not change during the iteration."""
+        return map(self._hot.entry, self.rows[slot].values())
+
+    def hit(self, key: bytes, slot: int) -> None:
+        """Count a read of the key's entry, if it is here."""
+        if row := self.rows[slot].get(key):
+            self._hot.policy.hit(row)
+
+    def remove(self, key: bytes, slot: int) -> None:
+        if row := self.rows[slot].pop(key, 0):
+            self._hot.drop(row)
+
+
+# --- Completeness ---------------------------------------------------------------------------------
+# Which slots are incomplete on this node: another holder may have entries that it lacks.
+#
+#     complete --entries are lost, or the slot is new here--> incomplete --refilled--> complete
+#         \--a tier is out--> incomplete --it returns with its entries, or refilled--> complete
+#
+# Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a refill takes the
+# newest number as its *ticket* before it begins: it does not make up for any later loss.
+
+NO_ROOM_S = 30.0  # until a slot is refilled again if no tier took one of its entries
+
+
+class Completeness:
+    """``ticket``: the number of the newest loss. ``postponed``: slots, with the monotonic time
+    before which a refill is useless."""
+
+    def __init__(self) -> None:
+        self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
+        self.incomplete: set[int] = set()
+        self.postponed: dict[int, float] = {}
+        self.ticket = 0
+
+    def lose(self, slots: Iterable[int], place: int = GONE) -> None:
+        """These slots lack entries: for good, or while the tier at ``place`` is out."""
+        self.ticket += 1
+        lost = dict.fromkeys(slots, self.ticket)
+        self._losses.setdefault(place, {}).update(lost)
+        self.incomplete.update(lost)
+
+    def end_outage(self, place: int, *, is_kept: bool) -> None:
+        """The entries of a tier that was out can be read again, or never will."""
+        hidden = self._losses.pop(place, {})
+        self.incomplete = set[int]().union(*self._losses.values())
+        self.postponed.clear()
+        if not is_kept:
+            self.lose(hidden)
+
+    def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
+        """Make up for the losses in these slots: all, or those up to ``ticket``."""
+        for slot in self.incomplete.intersection(slots):
+            newest = max(losses.get(slot, 0) for losses in self._losses.values())
+            if ticket is None or newest <= ticket:
+                self.incomplete.remove(slot)
+                self.postponed.pop(slot, None)
+                for losses in self._losses.values():
+                    losses.pop(slot, None)
+
+    def due(self, now: float) -> list[int]:
+        """The incomplete slots that are worth a refill now, in order."""
+        return sorted(slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)

@@ -9,21 +9,22 @@ The index of the packed entries is charged to the memory tiers: first to warm, t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Pressure
+from tiercluster.cluster.protocol.messages import Pressure
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.changes import Replication
 from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
-from tiercluster.node.tiers.blocks import Record
+from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
 
-from .backpressure import LENT_WHILE_OUT_BYTES, MOST_LENT_BYTES, Backpressure
 from .block_writer import BlockWriter
 from .clears import MOST_MARKS
+from .cold_queue import BATCH_BYTES, PATIENCE_S, ColdQueue, Parts
 from .retention import Retention
 from .sight import GONE, Found
 from .store import EntryStore
@@ -257,3 +258,137 @@ class Tiering:
         self._packed.forget(key, slot)
         self.promoted += 1
         self.make_room(now)
+
+
+# --- Backpressure ---------------------------------------------------------------------------------
+# Backpressure for writers that outrun a disk, this node's or a replica's.
+#
+#     blocks wait for the disk --> answers wait, until it catches up or half the call's time is up
+#     half of MOST_LENT_BYTES wait --> writes are refused, and their clients try again
+#
+# Only beyond MOST_LENT_BYTES are blocks dropped, which makes their slots incomplete.
+
+MOST_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
+LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
+LONGEST_WAIT_S = 1.0  # for a writer without a deadline
+
+
+class Backpressure:
+    def __init__(self) -> None:
+        self.waiting: list[tuple[float, Callable[[], bool], Callable[[], None]]] = []
+
+    def wait(
+        self, is_blocked: Callable[[], bool], then: Callable[[], None], deadline: float, now: float
+    ) -> None:
+        """Call ``then`` once it is not blocked, or halfway to the deadline (0: none)."""
+        until = (now + deadline) / 2 if deadline else now + LONGEST_WAIT_S
+        self.waiting.append((until, is_blocked, then))
+
+    def release(self, now: float) -> None:
+        waiting, self.waiting = self.waiting, []
+        for until, is_blocked, then in waiting:
+            if now < until and is_blocked():
+                self.waiting.append((until, is_blocked, then))
+            else:
+                then()
+
+
+# --- Second chance --------------------------------------------------------------------------------
+# Repacks entries shortly before a full disk evicts their blocks.
+#
+#     oldest block ... hand ... due ......................... newest block <-- warm <--.
+#                        '-- still the key's entry, and read since it was packed -----'
+#
+# This turns the disk's FIFO order into CLOCK. As long as the disk is not crowded, all live entries
+# are repacked, and writes wait for that: dead bytes leave before live ones.
+
+STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BYTES
+# The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
+# whose entries were all read would be rewritten completely to make room for one more.
+MOST_KEPT_SHARE = 0.8
+MOST_CREDIT = 100_000  # entries
+
+_Wanted = list[tuple[int, int]]  # serial and ordinal
+
+
+class SecondChance:
+    """One step is under way at a time. ``kept`` counts entries on a crowded disk, ``compacted``
+    the others. ``is_stopped``: a shutdown needs the disk for the entries in memory."""
+
+    def __init__(
+        self, store: EntryStore, tiering: Tiering, queue: ColdQueue, writer: BlockWriter
+    ) -> None:
+        self._store = store
+        self._disk = store.packed.disk
+        self._tiering = tiering
+        self._queue = queue
+        self._writer = writer
+        self._is_reading = self.is_stopped = False
+        self._credit, self._credited = 0.0, 0
+        self.kept = self.compacted = 0
+
+    @property
+    def is_needed(self) -> bool:
+        return self._disk.waits_for_hand and COLD in self._store.tier_health.writable
+
+    def tick(self, now: float) -> None:
+        disk = self._disk
+        if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
+            return
+        written, self._credited = self._writer.written - self._credited, self._writer.written
+        self._credit = min(self._credit + MOST_KEPT_SHARE * written, MOST_CREDIT)
+        if disk.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
+            return
+        wanted, end, size_bytes = self._due()
+        if not wanted:
+            disk.pass_to(end)
+            return
+        take = partial(self._arrived, wanted, end)
+        serials, ordinals = zip(*wanted, strict=True)
+        self._is_reading = self._queue.read(
+            serials, ordinals, take, now, now + PATIENCE_S, size_bytes
+        )
+
+    def _due(self) -> tuple[_Wanted, int, int]:
+        """The entries to keep in the next blocks, the serial after these, and their size."""
+        disk, wanted, size_bytes = self._disk, _Wanted(), 0
+        serial, left, is_crowded = disk.hand, disk.due_bytes, disk.is_crowded
+        end = min(disk.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
+        while serial < end and left > 0 and len(wanted) < STEP_ENTRIES and size_bytes < BATCH_BYTES:
+            row = serial - disk.first
+            if bits := disk.live[row] & (disk.read[row] if is_crowded else -1):
+                wanted += [(serial, at) for at in range(bits.bit_length()) if bits >> at & 1]
+                size_bytes += disk.raw_kib[row] * 1024
+            serial, left = serial + 1, left - disk.stored[row]
+        return wanted, serial, size_bytes
+
+    def _arrived(self, wanted: _Wanted, end: int, read: Parts | Failure, now: float) -> None:
+        store, disk, self._is_reading = self._store, self._disk, False
+        if isinstance(read, Failure) or COLD not in store.tier_health.writable:
+            return
+        is_crowded = disk.is_crowded
+        for (serial, ordinal), record in zip(wanted, map(record_of, read), strict=True):
+            # It may have been evicted, written or cleared meanwhile.
+            if serial >= disk.oldest and disk.live[serial - disk.first] >> ordinal & 1:
+                if record is None:
+                    store.lose(None, "unreadable")
+                else:
+                    self._keep(record, serial, ordinal, is_crowded, now)
+                disk.release(serial - disk.first, 1 << ordinal)
+        disk.pass_to(end)
+        self._tiering.make_room(now)
+
+    def _keep(
+        self, record: Record, serial: int, ordinal: int, is_crowded: bool, now: float
+    ) -> None:
+        store, slot = self._store, slot_of(record.key)
+        address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)
+        if store.packed.locate(address)[1] != serial or address % MOST_ENTRIES != ordinal:
+            return
+        store.packed.forget(record.key, slot)
+        is_expired = expires <= store.expired_before(slot, now)
+        if is_expired or store.is_cleared(record.key, slot, record.version):
+            return
+        self._tiering.move(record, slot, expires, now, None if is_crowded else (COLD,))
+        self.kept, self.compacted = self.kept + is_crowded, self.compacted + (not is_crowded)
+        self._credit -= is_crowded

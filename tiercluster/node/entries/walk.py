@@ -12,17 +12,16 @@ from dataclasses import dataclass, field
 from heapq import merge, nsmallest
 from operator import itemgetter
 
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.crowded import part_of
 from tiercluster.node.tiers.entry import HOT, Entry
+from tiercluster.node.tiers.hot import part_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
 from .cold_queue import PATIENCE_S
-from .lookup import LOOKS
+from .lookup import LOOKS, Listed, Replicas
 from .packed_index import WORD_BITS, word_of, words_of
-from .replicas import Listed, Replicas
 from .sight import GONE, OUT, Below, Seen, Unknown
 from .store import EntryStore
 

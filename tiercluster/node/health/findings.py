@@ -14,9 +14,8 @@ from dataclasses import dataclass
 from enum import IntEnum, StrEnum, auto
 from typing import NamedTuple
 
-from tiercluster.cluster.node_status import NodeStatus, TierReport
-from tiercluster.cluster.routing.ring import SLOTS
-from tiercluster.node.refill_status import RefillStatus
+from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.tiermap import (
     ON_ETCD,
     AdminState,
@@ -29,7 +28,7 @@ from tiercluster.tiermap import (
 )
 from tiercluster.units import short_size, short_time
 
-from .view import View
+from .view import RefillStatus, View
 
 
 class Level(IntEnum):
@@ -39,7 +38,7 @@ class Level(IntEnum):
     CRITICAL = 3  # the cluster cannot look after itself
 
 
-class Kind(StrEnum):
+class FindingKind(StrEnum):
     """Alert rules and the page use these names."""
 
     NO_QUORUM = auto()
@@ -99,41 +98,45 @@ class Rule(NamedTuple):
     is_awaited: bool = True
 
 
-RULES: Mapping[Kind, Rule] = {
-    Kind.NO_QUORUM: Rule(Level.CRITICAL, "quorum", Runbook.NO_QUORUM),
+RULES: Mapping[FindingKind, Rule] = {
+    FindingKind.NO_QUORUM: Rule(Level.CRITICAL, "quorum", Runbook.NO_QUORUM),
     # It is counted until the node restarts, so waiting would forbid the restart that ends it.
-    Kind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
-    Kind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}", Runbook.DIGESTS),
-    Kind.NODE_DOWN: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
-    Kind.SILENT: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
-    Kind.NO_VOTE: Rule(Level.FAILURE, "vote of {}", Runbook.VOTER),
-    Kind.TIER_DOWN: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
-    Kind.TIER_FAILING: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
-    Kind.CUT_OFF: Rule(Level.WARNING, "quorum at {}", Runbook.NO_QUORUM),
-    Kind.NOT_JOINED: Rule(Level.WARNING, "node {}", None),
-    Kind.NOT_SERVING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
-    Kind.NO_TIER: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
-    Kind.SYNCING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
-    Kind.OTHER_VERSION: Rule(Level.WARNING, "map version", None),
-    Kind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN),
-    Kind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
-    Kind.LACKS_COPIES: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
-    Kind.NO_ROOM: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
-    Kind.APART: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
-    Kind.MOVING: Rule(Level.WARNING, "owners", None),
-    Kind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}", Runbook.VOTER),
-    Kind.INDEX_TOO_LARGE: Rule(Level.WARNING, "memory of {}", Runbook.SIZES, is_awaited=False),
-    Kind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
-    Kind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
-    Kind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", Runbook.DRAIN, is_awaited=False),
-    Kind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
-    Kind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
-    Kind.WEAK_WRITES: Rule(Level.NOTE, "write_ack", None, is_awaited=False),
+    FindingKind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
+    FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}", Runbook.DIGESTS),
+    FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
+    FindingKind.SILENT: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
+    FindingKind.NO_VOTE: Rule(Level.FAILURE, "vote of {}", Runbook.VOTER),
+    FindingKind.TIER_DOWN: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
+    FindingKind.TIER_FAILING: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
+    FindingKind.CUT_OFF: Rule(Level.WARNING, "quorum at {}", Runbook.NO_QUORUM),
+    FindingKind.NOT_JOINED: Rule(Level.WARNING, "node {}", None),
+    FindingKind.NOT_SERVING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
+    FindingKind.NO_TIER: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
+    FindingKind.SYNCING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
+    FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version", None),
+    FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN),
+    FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
+    FindingKind.LACKS_COPIES: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
+    FindingKind.NO_ROOM: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
+    FindingKind.APART: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
+    FindingKind.MOVING: Rule(Level.WARNING, "owners", None),
+    FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}", Runbook.VOTER),
+    FindingKind.INDEX_TOO_LARGE: Rule(
+        Level.WARNING, "memory of {}", Runbook.SIZES, is_awaited=False
+    ),
+    FindingKind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
+    FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
+    FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", Runbook.DRAIN, is_awaited=False),
+    FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
+    FindingKind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
+    FindingKind.WEAK_WRITES: Rule(Level.NOTE, "write_ack", None, is_awaited=False),
 }
 # The node answers for no keys.
-IDLE = frozenset({Kind.NOT_SERVING, Kind.NO_TIER, Kind.SYNCING, Kind.NODE_DRAINED})
+IDLE = frozenset(
+    {FindingKind.NOT_SERVING, FindingKind.NO_TIER, FindingKind.SYNCING, FindingKind.NODE_DRAINED}
+)
 # The tier holds nothing that can be read, and no operator wants it so.
-TIER_OUT = frozenset({Kind.TIER_DOWN, Kind.TIER_FAILING, Kind.TIER_RECOVERING})
+TIER_OUT = frozenset({FindingKind.TIER_DOWN, FindingKind.TIER_FAILING, FindingKind.TIER_RECOVERING})
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +144,7 @@ class Finding:
     """``subject``: a node or a tier's ref; empty for the whole cluster. ``text`` is a sentence that
     names it. ``runbook``: in place of that of its kind."""
 
-    kind: Kind
+    kind: FindingKind
     subject: str
     text: str
     advice: str
@@ -188,18 +191,18 @@ _HOLD_ON = "wait before you stop or drain anything else"
 
 def _of_cluster(view: View) -> Iterator[Finding]:
     if not view.has_quorum:
-        yield Finding(Kind.NO_QUORUM, "", "there is no quorum", _way_to_a_quorum(view))
+        yield Finding(FindingKind.NO_QUORUM, "", "there is no quorum", _way_to_a_quorum(view))
     for node in view.absent:
-        yield Finding(Kind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
+        yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
     if view.map.old_ring:
-        yield Finding(Kind.MOVING, "", "keys are moving to other owners", _HOLD_ON)
+        yield Finding(FindingKind.MOVING, "", "keys are moving to other owners", _HOLD_ON)
     weak = [node for node, status in view.statuses.items() if status.write_ack == "owner"]
     if weak and view.map.copies > 1:
         text = (
             f"write_ack is owner at {', '.join(weak)}: recent writes may be lost, and older values "
             "read, when another node takes over"
         )
-        yield Finding(Kind.WEAK_WRITES, "", text, "set write_ack to all if that matters")
+        yield Finding(FindingKind.WEAK_WRITES, "", text, "set write_ack to all if that matters")
 
 
 def _way_to_a_quorum(view: View) -> str:
@@ -217,20 +220,22 @@ def _of_votes(view: View) -> Iterator[Finding]:
         verb, undo = ("get", "remove") if change.raft else ("lose", "add")
         text = f"{change.node} is to {verb} its vote, once the resulting voters are ready"
         advice = f"if it persists, `tiercluster voter {undo} {change.node}` calls it off"
-        yield Finding(Kind.VOTERS_CHANGING, change.node, text, advice)
+        yield Finding(FindingKind.VOTERS_CHANGING, change.node, text, advice)
     for member in view.map.members:
         node, status = member.id, view.statuses.get(member.id)
         if member.votes and member.state is NodeState.LEFT:
             text = f"{node} was removed and is still counted: the cluster is one vote short"
-            yield Finding(Kind.NO_VOTE, node, text, new_voter_for(node))
+            yield Finding(FindingKind.NO_VOTE, node, text, new_voter_for(node))
         elif status is None or status.voting:
             continue
         elif member.raft == ON_ETCD:
             advice = "fix that: until then it learns decisions only from other members"
-            yield Finding(Kind.NO_VOTE, node, f"{node}: {status.note}", advice, Runbook.NO_QUORUM)
+            yield Finding(
+                FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice, Runbook.NO_QUORUM
+            )
         elif member.votes:
             advice = "fix that: until then the cluster is one vote short"
-            yield Finding(Kind.NO_VOTE, node, f"{node} does not vote: {status.note}", advice)
+            yield Finding(FindingKind.NO_VOTE, node, f"{node} does not vote: {status.note}", advice)
 
 
 def _of_replicas(view: View) -> Iterator[Finding]:
@@ -239,13 +244,13 @@ def _of_replicas(view: View) -> Iterator[Finding]:
         if status.other_voters:
             text = f"the Raft log of {node} has other voters than its map: {status.other_voters}"
             advice = f"stop {node}, remove its DATA/raft*, and start it again with --join"
-            yield Finding(Kind.OTHER_VOTERS, node, text, advice)
+            yield Finding(FindingKind.OTHER_VOTERS, node, text, advice)
     for member in view.map.voters:
         said = view.statuses.get(member.id, NodeStatus())
         if said.raft and said.incarnation == member.process and said.raft != member.raft:
             text = f"{member.id} votes at {said.raft}, but the map says {member.raft}"
             advice = f"restart {member.id}: it tells its address when it joins"
-            yield Finding(Kind.OTHER_VOTERS, member.id, text, advice)
+            yield Finding(FindingKind.OTHER_VOTERS, member.id, text, advice)
 
 
 def _of_digests(view: View) -> Iterator[Finding]:
@@ -256,7 +261,7 @@ def _of_digests(view: View) -> Iterator[Finding]:
         if len(digests) > 1:
             parties = " against ".join(", ".join(nodes) for nodes in digests.values())
             text = f"the map digest differs at version {version}: {parties}"
-            yield Finding(Kind.DISAGREE, "", text, _NEVER)
+            yield Finding(FindingKind.DISAGREE, "", text, _NEVER)
 
 
 # --- a member, by the map -----------------------------------------------------------------------
@@ -268,11 +273,13 @@ def _of_member(view: View, member: Member) -> Iterator[Finding]:
         advice = "check its log, and start it again with the same --id"
         if member.votes:
             advice += f"; if it will not come back: {new_voter_for(node)}"
-        yield Finding(Kind.NODE_DOWN, node, f"{node} is DOWN{_because(member.reason)}", advice)
+        yield Finding(
+            FindingKind.NODE_DOWN, node, f"{node} is DOWN{_because(member.reason)}", advice
+        )
         return
     if node not in view.statuses:
         text = f"{node} does not answer at {member.address}, although it is UP in the map"
-        yield Finding(Kind.SILENT, node, text, _advice_on_silence(view, member))
+        yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member))
     yield from _of_role(view, member)
     yield from _of_drains(member)
     for record in member.tiers:
@@ -295,15 +302,15 @@ def _of_role(view: View, member: Member) -> Iterator[Finding]:
     node = member.id
     if member.fills:
         text = f"{node} is syncing{_progress(view, node)} and serves no keys yet"
-        yield Finding(Kind.SYNCING, node, text, _HOLD_ON)
+        yield Finding(FindingKind.SYNCING, node, text, _HOLD_ON)
     elif not member.has_tier and _is_put_aside(member):
         text = f"{node} is drained and serves no keys"
         advice = f"`tiercluster node restore {node}` puts it back"
-        yield Finding(Kind.NODE_DRAINED, node, text, advice)
+        yield Finding(FindingKind.NODE_DRAINED, node, text, advice)
     elif not member.has_tier:
         why = "it has handed them over" if member.handed_over else "none of its tiers is in service"
         advice = "wait a moment; if it persists, see what is said of its tiers"
-        yield Finding(Kind.NO_TIER, node, f"{node} serves no keys: {why}", advice)
+        yield Finding(FindingKind.NO_TIER, node, f"{node} serves no keys: {why}", advice)
 
 
 def _is_put_aside(member: Member) -> bool:
@@ -315,28 +322,28 @@ def _of_drains(member: Member) -> Iterator[Finding]:
     patience = "wait until the other nodes are complete"
     if _is_put_aside(member):
         if any(record.admin is AdminState.DRAINING for record in member.tiers):
-            yield Finding(Kind.DRAINING, member.id, f"{member.id} is DRAINING", patience)
+            yield Finding(FindingKind.DRAINING, member.id, f"{member.id} is DRAINING", patience)
         return
     for record in member.tiers:
         ref = str(TierRef(member.id, record.tier))
         if record.admin is AdminState.DRAINING:
-            yield Finding(Kind.DRAINING, ref, f"{ref} is DRAINING", patience)
+            yield Finding(FindingKind.DRAINING, ref, f"{ref} is DRAINING", patience)
         elif record.admin is AdminState.OUT:
             advice = f"`tiercluster tier restore {ref}` puts it back; `tier why` says who did it"
-            yield Finding(Kind.TIER_DRAINED, ref, f"{ref} is DRAINED", advice)
+            yield Finding(FindingKind.TIER_DRAINED, ref, f"{ref} is DRAINED", advice)
 
 
 def _of_copies(view: View, member: Member) -> Iterator[Finding]:
     node, refill = member.id, view.refill(member.id)
     if refill.waits_for == "room" and not _has_disk(view, member):
         advice = "bring its disk back before you stop or drain anything else"
-        yield Finding(Kind.NO_ROOM, node, f"{node} {refill.text}", advice)
+        yield Finding(FindingKind.NO_ROOM, node, f"{node} {refill.text}", advice)
     elif refill.slots:
         progress = "" if refill.waits_for or member.filling else _progress(view, node)
-        yield Finding(Kind.LACKS_COPIES, node, f"{node} {refill.text}{progress}", _HOLD_ON)
+        yield Finding(FindingKind.LACKS_COPIES, node, f"{node} {refill.text}{progress}", _HOLD_ON)
     if member.apart:
         text = f"{node} is not replicating the keys of {', '.join(member.apart)} yet"
-        yield Finding(Kind.APART, node, text, "it retries by itself within a minute")
+        yield Finding(FindingKind.APART, node, text, "it retries by itself within a minute")
 
 
 def _has_disk(view: View, member: Member) -> bool:
@@ -394,27 +401,29 @@ def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Findi
         case TierState.DOWN if report.latched:
             text = f"{ref} is DOWN: {cause}; it relapsed so often that it is no longer probed"
             advice = f"{advice}, then `tiercluster tier restore {ref}`"
-            yield Finding(Kind.TIER_DOWN, ref, text, advice, see)
+            yield Finding(FindingKind.TIER_DOWN, ref, text, advice, see)
         case TierState.DOWN:
             text = f"{ref} is DOWN: {cause}; it comes back by itself once it works"
-            yield Finding(Kind.TIER_DOWN, ref, text, advice, see)
+            yield Finding(FindingKind.TIER_DOWN, ref, text, advice, see)
         case TierState.RECOVERING:
             text = f"{ref} is RECOVERING: it is being probed"
-            yield Finding(Kind.TIER_RECOVERING, ref, text, "wait a few seconds")
+            yield Finding(FindingKind.TIER_RECOVERING, ref, text, "wait a few seconds")
         case _ if record.suspect:
             text = f"{ref} is suspect: it fails ({cause}), but too many are out to mark it DOWN"
-            yield Finding(Kind.TIER_FAILING, ref, text, f"{advice}; bring the others back", see)
+            yield Finding(
+                FindingKind.TIER_FAILING, ref, text, f"{advice}; bring the others back", see
+            )
         case _ if report.is_tripped:
             text = f"{ref} fails: its node does not use it, although the map says {record.state}"
             advice = f"`tiercluster tier probe {ref}` shows the error"
-            yield Finding(Kind.TIER_FAILING, ref, text, advice)
+            yield Finding(FindingKind.TIER_FAILING, ref, text, advice)
         case _ if report.note == "shrunk":
             size = short_size(report.capacity_bytes)
             text = f"{ref} is UP, but shrunk to {size}: there is no space for more"
-            yield Finding(Kind.TIER_LIMITED, ref, text, *_CAUSES["no_space"][1:])
+            yield Finding(FindingKind.TIER_LIMITED, ref, text, *_CAUSES["no_space"][1:])
         case _ if report.note == "read-only":
             text = f"{ref} is UP, but its disk is read-only"
-            yield Finding(Kind.TIER_LIMITED, ref, text, *_CAUSES["read_only"][1:])
+            yield Finding(FindingKind.TIER_LIMITED, ref, text, *_CAUSES["read_only"][1:])
 
 
 def _cause(record: TierRecord) -> _Cause:
@@ -439,11 +448,11 @@ def _of_status(view: View, node: str, status: NodeStatus) -> Iterator[Finding]:
     yield from _of_serving(view.map.member(node), node, status)
     if not status.hears_quorum or status.is_alone:
         advice = "fix the network between it and the other members"
-        yield Finding(Kind.CUT_OFF, node, _cut_off(node, status), advice)
+        yield Finding(FindingKind.CUT_OFF, node, _cut_off(node, status), advice)
     if status.version != view.map.version:
         text = f"{node} has version {status.version} of the map, not {view.map.version}"
         advice = "normal for a moment after a change; if it persists, a member is cut off"
-        yield Finding(Kind.OTHER_VERSION, node, text, advice)
+        yield Finding(FindingKind.OTHER_VERSION, node, text, advice)
     yield from _of_counts(node, status)
 
 
@@ -454,7 +463,9 @@ def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterato
     if is_fenced or not status.serving:
         why = "it is in a minority (fence)" if is_fenced else status.serving_reason
         advice = "wait a moment; if it persists, look at its log"
-        yield Finding(Kind.NOT_SERVING, node, f"{node} serves no keys{_because(why)}", advice)
+        yield Finding(
+            FindingKind.NOT_SERVING, node, f"{node} serves no keys{_because(why)}", advice
+        )
 
 
 def _cut_off(node: str, status: NodeStatus) -> str:
@@ -471,19 +482,23 @@ def _cut_off(node: str, status: NodeStatus) -> str:
 def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
     if times := status.digest_mismatches:
         text = f"{node} has found {times} times that another member's state differs"
-        yield Finding(Kind.DISAGREE, node, text, _NEVER)
+        yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
     if frames := status.failed_frames:
-        yield Finding(Kind.DISAGREE, node, f"{node} could not apply {frames} decisions", _NEVER)
+        yield Finding(
+            FindingKind.DISAGREE, node, f"{node} could not apply {frames} decisions", _NEVER
+        )
     if stale := status.count("copies_stale"):
         text = f"{node} has found {stale} copies older than the owner's entry; this is a bug"
-        yield Finding(Kind.DISAGREE, node, text, _NEVER)
+        yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
     if excess := status.count("index_excess_bytes"):
         text = f"{node} needs {short_size(excess)} more than hot and warm for the index of its disk"
-        yield Finding(Kind.INDEX_TOO_LARGE, node, text, "raise --warm, or lower --cold")
+        yield Finding(FindingKind.INDEX_TOO_LARGE, node, text, "raise --warm, or lower --cold")
     if dropped := status.count("dropped_disk_too_slow"):
         text = f"the disk of {node} was too slow for {dropped:,} entries since {node} started"
         advice = "if the number grows: `df` and `iostat -x 1` there"
-        yield Finding(Kind.DROPPED, node, text, advice)
+        yield Finding(FindingKind.DROPPED, node, text, advice)
     if lost := status.count("slots_lost"):
         text = f"{lost:,} slots have lost their last complete copy since {node} started"
-        yield Finding(Kind.LOST, node, text, "their keys may miss; `tiercluster events` says why")
+        yield Finding(
+            FindingKind.LOST, node, text, "their keys may miss; `tiercluster events` says why"
+        )

@@ -18,11 +18,12 @@ without this node, while it was DOWN, is closed in the same way.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import Protocol
 
-from tiercluster.cluster.routing.ring import slot_of
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdClose, ColdKill, ColdOpen
 from tiercluster.node.effects import Effects
 from tiercluster.node.entries.block_writer import BlockWriter
@@ -36,8 +37,6 @@ from tiercluster.node.replication.refill import OUTAGE_S
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.tiermap import FORCED, TIERS, AdminState
-
-from .evacuation import Evacuation, HotEvacuation, WarmEvacuation
 
 DRAIN_BYTES_PER_S = 32 * 2**20
 DRAIN_STEP_BYTES = 2**20  # at most, per tick
@@ -276,3 +275,71 @@ class Drains:
 
 def _ignore(outcome: Answered, now: float) -> None:
     """Close the store even if it could not be emptied: without a marker it is not trusted."""
+
+
+# --- Evacuation -----------------------------------------------------------------------------------
+# Moves the entries of a tier in memory to the next one, in slices and under a limit.
+
+
+class Evacuation(Protocol):
+    @property
+    def moved(self) -> int: ...  # entries
+
+    def step(self, allowance: int, now: float) -> None:
+        """Begin to move about ``allowance`` bytes."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether nothing is left that can be moved."""
+
+
+class HotEvacuation:
+    """Packs the entries of hot, most frequently read first."""
+
+    def __init__(self, store: EntryStore, tiering: Tiering) -> None:
+        self._store = store
+        self._tiering = tiering
+        # A snapshot: keys that arrive later stay behind.
+        self._order: Iterator[bytes] | None = iter(list(store.hot.policy.hottest_first()))
+        self._moved = 0
+
+    @property
+    def moved(self) -> int:
+        return self._moved
+
+    def step(self, allowance: int, now: float) -> None:
+        while self._order is not None and allowance > 0 and not self._tiering.is_full:
+            key = next(self._order, None)
+            if key is None:
+                self._order = None
+            elif entry := self._store.directory.get(key, slot := slot_of(key)):  # else it has left
+                allowance -= entry.cost
+                if not self._store.clean(entry, slot, now):
+                    self._moved += self._tiering.demote(entry, slot, now)
+        self._tiering.make_room(now)
+
+    @property
+    def is_done(self) -> bool:
+        return self._order is None
+
+
+class WarmEvacuation:
+    """Writes the blocks of warm to the disk."""
+
+    def __init__(self, store: EntryStore, writer: BlockWriter) -> None:
+        self._blocks = store.packed.warm.blocks
+        self._tier_health = store.tier_health
+        self._writer = writer
+        self._written_before = writer.written
+
+    @property
+    def moved(self) -> int:
+        return self._writer.written - self._written_before
+
+    def step(self, allowance: int, now: float) -> None:
+        self._blocks.seal()
+        self._writer.write(self._blocks.size_bytes, now)
+
+    @property
+    def is_done(self) -> bool:
+        return not self._blocks.size_bytes or COLD not in self._tier_health.writable

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tiercluster import __version__
-from tiercluster.cluster.node_status import NodeStatus, TierReport
+from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.health.findings import Finding, findings
 from tiercluster.node.health.view import View

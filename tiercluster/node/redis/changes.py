@@ -9,11 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from tiercluster.cluster.client.session.operations import (
+    DeleteOp,
+    GetOp,
+    OnceStoreOp,
+    Operation,
+    Part,
+)
 from tiercluster.cluster.errors import ProtocolError
-from tiercluster.cluster.serialization import INT, RAW
-from tiercluster.cluster.session.operation import Operation, Part
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     MAX_BODY_BYTES,
     UNSTORED,
     Fields,
@@ -25,6 +29,7 @@ from tiercluster.cluster.wire import (
     Stored,
     Values,
 )
+from tiercluster.cluster.protocol.serialization import INT, RAW
 
 from .arguments import KEEP
 from .resp import CommandError

@@ -17,15 +17,13 @@ from collections.abc import Sequence
 from types import GeneratorType
 from typing import Protocol, cast
 
+from tiercluster.cluster.client.session.operations import Operation, Part
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.session.operation import Operation, Part
-from tiercluster.cluster.wire import Reply
+from tiercluster.cluster.protocol.messages import Reply
 from tiercluster.node.output import Output
 
-from .failures import failed
-from .requests import Request, size_of
-from .resp import Answer, CommandError, Push, pieces_of
-from .table import begin, find
+from .resp import Answer, CommandError, Push, Request, pieces_of, size_of
+from .table import begin, failed, find
 from .talk import Command, Script, Talk
 
 # Further commands wait while the running ones have this many keys, or hold this much.

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 
-from tiercluster.cluster.wire import MAX_BODY_BYTES
+from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES
 
 from .resp import Answer, CommandError, Encoded, encode_each, pieces_of
 from .talk import Talk

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
+
+from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,3 +97,144 @@ def encode_each(items: Sequence[Answer], protocol: int) -> bytes:
 
 def _one_line(text: str) -> bytes:
     return text.replace("\r", " ").replace("\n", " ").encode("utf-8", "replace")
+
+
+# --- Requests -------------------------------------------------------------------------------------
+# Splits a Redis client's byte stream into requests, with limits on their size.
+#
+# A request is one flat array of strings, or a line of words. Nothing else of RESP is read: a parser
+# for all of it builds whatever a header announces, and these bytes may come from anybody.
+
+MAX_ARGUMENTS = 20_001  # an MSET with our maximum number of keys
+MAX_ARGUMENT_BYTES = MAX_VALUE_BYTES + 2**20  # a value that is a little too large gets an answer
+MAX_REQUEST_BYTES = 64 * 2**20
+MAX_LINE_BYTES = 4096  # of an inline command (plain text, not RESP)
+# Before a client has given its password, as in Redis.
+MAX_STRANGERS_ARGUMENTS = 10
+MAX_STRANGERS_BYTES = 16 * 1024
+ARGUMENT_BYTES = 48  # the memory that an argument takes besides its bytes
+
+_ARRAY = ord("*")
+_NOTHING = re.compile(rb"(?:\s++|\*0++\r\n)*+").match  # empty lines and empty arrays
+_COUNT = re.compile(rb"\*([0-9]{1,7})\r\n").match
+_SIZE = re.compile(rb"\$([0-9]{1,9})\r\n").match
+_FEW, _SPLIT_BYTES = 8, 2**18
+_LONGEST_HEAD = len(b"$123456789\r\n")
+
+Request = list[bytes]
+
+
+class NoRequest(ValueError):
+    """Malformed input; the connection must be closed."""
+
+
+def size_of(request: Request) -> int:
+    """The memory that a request takes."""
+    return sum(map(len, request)) + ARGUMENT_BYTES * len(request)
+
+
+class RequestReader:
+    """The requests of one connection. ``trusts``: the client has given its password."""
+
+    __slots__ = ("_kept", "_missing", "_needed", "_size", "_words", "trusts")
+
+    def __init__(self, trusts: bool = True) -> None:
+        self._words: Request = []  # of the request that has begun
+        self._missing = 0  # its words that are yet to come
+        self._size = 0  # its bytes so far
+        self._kept = bytearray()  # the beginning of a header, a word or a line
+        self._needed = 0  # how long that must be before it is worth another look
+        self.trusts = trusts
+
+    @property
+    def held_bytes(self) -> int:
+        """Memory taken by a request that is not complete."""
+        return self._size + ARGUMENT_BYTES * len(self._words) + len(self._kept)
+
+    def feed(self, data: bytes) -> Iterator[Request]:
+        """The requests that ``data`` completes; NoRequest for malformed input. Each is parsed when
+        it is taken, and all must be taken before the next call."""
+        if self._kept:
+            self._kept += data
+            if len(self._kept) < self._needed:
+                return
+            data, self._kept, self._needed = bytes(self._kept), bytearray(), 0
+        at = 0
+        while at < len(data):
+            if not self._missing:
+                at = self._begin(data, at)
+            if self._missing:
+                at = self._read_words(data, at)
+            if self._words and not self._missing:
+                request, self._words, self._size = self._words, [], 0
+                yield request
+
+    def _begin(self, data: bytes, at: int) -> int:
+        """Read the header of a request, or an inline command. Like the methods below, it returns
+        where to go on."""
+        if (head := _COUNT(data, at)) and (count := int(head[1])):
+            if count > (MAX_ARGUMENTS if self.trusts else MAX_STRANGERS_ARGUMENTS):
+                raise NoRequest("Protocol error: invalid multibulk length")
+            self._missing = count
+            return head.end()
+        nothing = _NOTHING(data, at)
+        if nothing and nothing.end() > at:
+            return nothing.end()
+        if data[at] == _ARRAY:
+            return self._keep_header(data, at, "invalid multibulk length")
+        return self._read_line(data, at)
+
+    def _read_line(self, data: bytes, at: int) -> int:
+        stop = data.find(b"\n", at)
+        if (stop if stop >= 0 else len(data)) - at > MAX_LINE_BYTES:
+            raise NoRequest("Protocol error: too big inline request")
+        if stop < 0:
+            return self._keep(data, at, 0)
+        self._words = data[at:stop].split()
+        return stop + 1
+
+    def _read_words(self, data: bytes, at: int) -> int:
+        words, missing, began = self._words, self._missing, at
+        if missing > _FEW and len(data) - at <= _SPLIT_BYTES:
+            # Five times as fast, if no word has a line break in it.
+            *pieces, rest = data[at:].split(b"\r\n", 2 * missing)
+            left = len(rest) + (len(pieces.pop()) + 2 if len(pieces) % 2 else 0)
+            heads, found = pieces[::2], pieces[1::2]
+            if b"\r\n".join([*heads, b""]) == b"$%d\r\n" * len(found) % tuple(map(len, found)):
+                words += found
+                at, missing = len(data) - left, missing - len(found)
+        while missing and (head := _SIZE(data, at)):
+            start = head.end()
+            stop = start + int(head[1])
+            if data[stop : stop + 2] != b"\r\n":
+                break
+            words.append(data[start:stop])
+            at, missing = stop + 2, missing - 1
+        self._missing = missing
+        self._size += at - began
+        self._check_size(self._size)
+        return self._keep_word(data, at) if missing else at
+
+    def _keep_word(self, data: bytes, at: int) -> int:
+        head = _SIZE(data, at)
+        if head is None:
+            return self._keep_header(data, at, "a request is an array of bulk strings")
+        stop = head.end() + int(head[1]) + 2
+        if stop <= len(data) or int(head[1]) > MAX_ARGUMENT_BYTES:
+            raise NoRequest("Protocol error: invalid bulk length")
+        self._check_size(self._size + stop - at)
+        return self._keep(data, at, stop - at)
+
+    def _keep_header(self, data: bytes, at: int, fault: str) -> int:
+        if len(data) - at >= _LONGEST_HEAD or b"\n" in data[at:]:
+            raise NoRequest(f"Protocol error: {fault}")
+        return self._keep(data, at, 0)
+
+    def _keep(self, data: bytes, at: int, needed: int) -> int:
+        self._kept += data[at:]
+        self._needed = needed
+        return len(data)
+
+    def _check_size(self, size: int) -> None:
+        if size > (MAX_REQUEST_BYTES if self.trusts else MAX_STRANGERS_BYTES):
+            raise NoRequest("Protocol error: too big a request")

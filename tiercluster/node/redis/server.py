@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import hashlib
+import hmac
+from binascii import crc_hqx
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby
 
-from tiercluster.cluster.wire import MAX_VALUE_BYTES
+from tiercluster.addresses import join, split
+from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
+from tiercluster.cluster.protocol.routing import NEIGHBOURS, SLOTS
+from tiercluster.tiermap import Member, NodeState
 
-from .clients import REDIS_VERSION, unknown_part
-from .glob import MAX_PATTERN_BYTES, matcher
-from .resp import OK, Answer, CommandError
-from .talk import Here, Script, Talk
+from .arguments import MAX_PATTERN_BYTES, SYNTAX, matcher
+from .long_work import SLICE_KEYS
+from .resp import OK, Answer, CommandError, Simple
+from .talk import Command, Here, Script, Talk
+from .values import wire
 
 # Fixed answers to the settings that clients query at startup; not the node's real configuration.
 SETTINGS = {
@@ -101,3 +110,343 @@ SECTIONS: dict[str, Callable[[Here], Mapping[str, object]]] = {
     "Replication": _replication,
     "Cluster": _cluster,
 }
+
+
+# --- Clients --------------------------------------------------------------------------------------
+# The commands about the connection itself.
+
+REDIS_VERSION = b"7.4.0"  # the version we emulate: clients select features by it
+USER = b"default"
+MAX_NAME_BYTES = 256
+PONG = Simple(b"PONG")
+CACHING = {b"YES": b"optin", b"NO": b"optout"}  # CLIENT CACHING argument -> required mode
+
+WRONG_PASSWORD = "WRONGPASS invalid username-password pair or user is disabled."
+NO_PASSWORD = (
+    "ERR AUTH <password> called without any password configured for the default user. "
+    "Are you sure your configuration is correct?"
+)
+WANTS_PASSWORD = "NOAUTH Authentication required."
+
+
+def ping(talk: Talk, args: list[bytes]) -> Answer:
+    if len(args) > 1:
+        raise CommandError("ERR wrong number of arguments for 'ping' command")
+    return args[0] if args else PONG
+
+
+def echo(talk: Talk, args: list[bytes]) -> Answer:
+    return args[0]
+
+
+def select(talk: Talk, args: list[bytes]) -> Answer:
+    if not args[0].isdigit():
+        raise CommandError("ERR invalid DB index")
+    if int(args[0][:20]):
+        raise CommandError("ERR DB index is out of range")
+    return OK
+
+
+def quit_(talk: Talk, args: list[bytes]) -> Answer:
+    talk.is_closing = True
+    return OK
+
+
+def reset(talk: Talk, args: list[bytes]) -> Answer:
+    talk.queued, talk.protocol, talk.name = None, 2, b""
+    talk.knows_map = talk.is_tracking = False
+    talk.is_known = not talk.here.password
+    return Simple(b"RESET")
+
+
+# --- authentication -----------------------------------------------------------------------------
+
+
+def auth(talk: Talk, args: list[bytes]) -> Answer:
+    if len(args) > 2:
+        raise CommandError(SYNTAX)
+    if not talk.here.password and len(args) == 1:
+        raise CommandError(NO_PASSWORD)
+    _check(talk, args[0] if len(args) == 2 else USER, args[-1])
+    return OK
+
+
+def _check(talk: Talk, user: bytes, password: bytes) -> None:
+    wanted = talk.here.password
+    # Without a configured password, the default user may give any, as in Redis.
+    is_right = not wanted or hmac.compare_digest(password, wanted)
+    if user != USER or not is_right:
+        raise CommandError(WRONG_PASSWORD)
+    talk.is_known = True
+
+
+def hello(talk: Talk, args: list[bytes]) -> Answer:
+    if args and args[0] not in (b"2", b"3"):
+        raise CommandError("NOPROTO unsupported protocol version")
+    name = _hello_options(talk, args[1:])
+    if not talk.is_known:
+        raise CommandError(
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the "
+            "HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and "
+            "select the RESP protocol version at the same time"
+        )
+    talk.protocol = int(args[0]) if args else talk.protocol
+    talk.name = talk.name if name is None else name
+    return {
+        b"server": b"redis",
+        b"version": REDIS_VERSION,
+        b"proto": talk.protocol,
+        b"id": talk.number,
+        b"mode": b"standalone",
+        b"role": b"master",
+        b"modules": [],
+    }
+
+
+def _hello_options(talk: Talk, given: Sequence[bytes]) -> bytes | None:
+    """Read AUTH and SETNAME; return the name."""
+    name, at = None, 0
+    while at < len(given):
+        match given[at].upper(), len(given) - at:
+            case b"AUTH", left if left > 2:
+                _check(talk, given[at + 1], given[at + 2])
+                at += 3
+            case b"SETNAME", left if left > 1:
+                name = _name(given[at + 1])
+                at += 2
+            case _:
+                text = given[at].decode(errors="replace")
+                raise CommandError(f"ERR Syntax error in HELLO option '{text}'")
+    return name
+
+
+# --- CLIENT -------------------------------------------------------------------------------------
+
+
+def client(talk: Talk, args: list[bytes]) -> Answer:
+    match [args[0].upper(), *args[1:]]:
+        case [b"ID"]:
+            return talk.number
+        case [b"GETNAME"]:
+            return talk.name or None
+        case [b"SETNAME", name]:
+            talk.name = _name(name)
+        case [b"SETINFO", attribute, value]:
+            _set_info(talk, attribute.upper(), _name(value))
+        case [b"INFO"]:
+            return _client_line(talk)
+        case [b"LIST"]:
+            return b"".join([_client_line(other) for other in talk.here.talks.values()])
+        case [b"TRACKING", switch, *given]:
+            _track(talk, switch.upper(), [word.upper() for word in given])
+        case [b"TRACKINGINFO"]:
+            flags = [b"on", *talk.tracking_mode] if talk.is_tracking else [b"off"]
+            return {b"flags": flags, b"redirect": talk.is_tracking - 1, b"prefixes": []}
+        case [b"CACHING", word]:
+            _choose(talk, word.upper())
+        case [b"GETREDIR"]:
+            return talk.is_tracking - 1
+        case [b"NO-EVICT" | b"NO-TOUCH", (b"ON" | b"OFF" | b"on" | b"off")]:
+            pass  # accepted, but without effect here
+        case _:
+            raise unknown_part("CLIENT", args[0])
+    return OK
+
+
+def _track(talk: Talk, switch: bytes, given: list[bytes]) -> None:
+    if switch not in (b"ON", b"OFF"):
+        raise CommandError(SYNTAX)
+    options = {word.lower() for word in given} - {b"noloop"}  # writers are notified anyway
+    if options - set(CACHING.values()):
+        raise CommandError("ERR CLIENT TRACKING supports only the options OPTIN, OPTOUT and NOLOOP")
+    if len(options) > 1:
+        raise CommandError("ERR You can't specify both OPTIN mode and OPTOUT mode")
+    if switch == b"ON" and talk.protocol != 3:
+        raise CommandError("ERR CLIENT TRACKING needs RESP3: send HELLO 3 first")
+    talk.is_tracking, talk.tracking_mode = switch == b"ON", tuple(options)
+
+
+def _choose(talk: Talk, word: bytes) -> None:
+    """CLIENT CACHING: whether the client will cache its next read. It gets invalidations either
+    way, which is harmless."""
+    if word not in CACHING:
+        raise CommandError(SYNTAX)
+    if not (talk.is_tracking and talk.tracking_mode):
+        raise CommandError(
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN "
+            "or OPTOUT mode enabled"
+        )
+    if CACHING[word] not in talk.tracking_mode:
+        mode = CACHING[word].decode().upper()
+        raise CommandError(f"ERR CLIENT CACHING {word.decode()} is only valid when tracking is "
+                           f"enabled in {mode} mode.")  # fmt: skip
+
+
+def _name(name: bytes) -> bytes:
+    if len(name) > MAX_NAME_BYTES or any(not 33 <= byte <= 126 for byte in name):
+        raise CommandError(
+            "ERR Client names cannot contain spaces, newlines or special characters."
+        )
+    return name
+
+
+def _set_info(talk: Talk, attribute: bytes, value: bytes) -> None:
+    match attribute:
+        case b"LIB-NAME":
+            talk.library = value
+        case b"LIB-VER":
+            talk.library_version = value
+        case _:
+            text = attribute.decode(errors="replace")
+            raise CommandError(f"ERR Unrecognized option '{text}'")
+
+
+def _client_line(talk: Talk) -> bytes:
+    age = max(0, int(talk.here.wall - talk.began))
+    return (
+        f"id={talk.number} addr={talk.address} name={talk.name.decode()} age={age} db=0 "
+        f"cmd={talk.last_command} user=default resp={talk.protocol} "
+        f"lib-name={talk.library.decode()} lib-ver={talk.library_version.decode()}\n"
+    ).encode()
+
+
+def unknown_part(command: str, part: bytes) -> CommandError:
+    """Redis's error for an unknown subcommand."""
+    text = part[:128].decode(errors="replace")
+    return CommandError(f"ERR unknown subcommand '{text}'. Try {command} HELP.")
+
+
+# --- Cluster --------------------------------------------------------------------------------------
+# The commands by which cluster clients find the owner of a key.
+#
+# Redis has 16,384 hash slots; sixteen adjacent ones form one of our slots. Redis ports are not in
+# the tier map: every node must use the same offset from its client port.
+
+HASH_SLOTS = 16_384
+EACH = 1 << NEIGHBOURS
+
+
+def cluster(talk: Talk, args: list[bytes]) -> Answer:
+    here = talk.here
+    match [args[0].upper(), *args[1:]]:
+        case [b"KEYSLOT", key]:
+            return hash_slot(key)
+        case [b"MYID"]:
+            return _id(here.node)
+        case [b"INFO"]:
+            return _info(here)
+        case [b"SLOTS"]:
+            answer: Answer = [_range(here, *one) for one in _ranges(here)]
+        case [b"SHARDS"]:
+            owned = _owned(here)
+            answer = [_shard(here, m, owned[m.id]) for m in here.router.tier_map.serving]
+        case [b"NODES"]:
+            owned, members = _owned(here), here.router.tier_map.members
+            answer = "".join(_node_line(here, m, owned[m.id]) for m in members).encode()
+        case _:
+            raise unknown_part("CLUSTER", args[0])
+    talk.knows_map = True
+    return answer
+
+
+def readonly(talk: Talk, args: list[bytes]) -> Answer:
+    """READONLY and READWRITE, which only cluster clients send. Any node answers reads as the owner
+    would."""
+    talk.knows_map = True
+    return OK
+
+
+def hash_slot(key: bytes) -> int:
+    """The slot of Redis Cluster: the CRC16 of the key, or of the text in its first braces."""
+    start = key.find(b"{")
+    end = key.find(b"}", start + 1)
+    return crc_hqx(key[start + 1 : end] if 0 <= start < end - 1 else key, 0) % HASH_SLOTS
+
+
+def check_owner(talk: Talk, command: Command, request: list[bytes]) -> None:
+    """Raise MOVED for a cluster client if another node owns the request's keys. Of very many, the
+    first decide: any node serves any key."""
+    keys = command.keys(request)[:SLICE_KEYS]
+    here = talk.here
+    owner = here.router.sole_owner([wire(key) for key in keys]) if keys else here.node
+    member = here.router.tier_map.member(owner) if owner else None
+    if owner != here.node and member is not None:
+        host, port = _address(here, member)
+        raise CommandError(f"MOVED {hash_slot(keys[0])} {join(host, port)}")
+
+
+def _ranges(here: Here) -> Iterator[tuple[int, int, Member]]:
+    """First and last hash slot of each range, and its owner. Replicas are omitted: each node is
+    both a replica and an owner, which clients do not expect."""
+    tier_map, first = here.router.tier_map, 0
+    for owner, group in groupby(map(here.router.owner, range(SLOTS))):
+        count = EACH * len(list(group))
+        member = tier_map.member(owner) if owner else None
+        if member is not None:
+            yield first, first + count - 1, member
+        first += count
+
+
+def _range(here: Here, first: int, last: int, owner: Member) -> Answer:
+    host, port = _address(here, owner)
+    return [first, last, [host.encode(), port, _id(owner.id), []]]
+
+
+def _address(here: Here, member: Member) -> tuple[str, int]:
+    host, port = split(member.address)
+    return host, port + here.port_offset
+
+
+def _id(node: str) -> bytes:
+    """Clients expect 40 hexadecimal digits."""
+    return hashlib.sha1(node.encode(), usedforsecurity=False).hexdigest().encode()
+
+
+def _owned(here: Here) -> defaultdict[str, list[tuple[int, int]]]:
+    """The hash slots of each owner, as ranges."""
+    owned: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
+    for first, last, owner in _ranges(here):
+        owned[owner.id].append((first, last))
+    return owned
+
+
+def _shard(here: Here, member: Member, owned: list[tuple[int, int]]) -> Answer:
+    host, port = _address(here, member)
+    return {
+        b"slots": [slot for bounds in owned for slot in bounds],
+        b"nodes": [
+            {
+                b"id": _id(member.id),
+                b"port": port,
+                b"ip": host.encode(),
+                b"endpoint": host.encode(),
+                b"role": b"master",
+                b"replication-offset": 0,
+                b"health": b"online",
+            }
+        ],
+    }
+
+
+def _node_line(here: Here, member: Member, owned: list[tuple[int, int]]) -> str:
+    host, port = _address(here, member)
+    is_up = member.state is NodeState.UP
+    flags = ("myself," if member.id == here.node else "") + ("master" if is_up else "master,fail")
+    slots = " ".join(f"{first}-{last}" for first, last in owned)
+    state = "connected" if is_up else "disconnected"
+    return (
+        f"{_id(member.id).decode()} {join(host, port)}@{port} {flags} - 0 0 "
+        f"{here.router.version} {state} {slots}\n"
+    )
+
+
+def _info(here: Here) -> Answer:
+    serving = here.router.tier_map.serving
+    figures = {
+        "cluster_state": "ok" if serving else "fail",
+        "cluster_slots_assigned": HASH_SLOTS if serving else 0,
+        "cluster_known_nodes": len(here.router.tier_map.members),
+        "cluster_size": len(serving),
+        "cluster_current_epoch": here.router.version,
+    }
+    return "".join(f"{name}:{value}\r\n" for name, value in figures.items()).encode()

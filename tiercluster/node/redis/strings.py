@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from decimal import Decimal, InvalidOperation
 
+from tiercluster.cluster.client.session.operations import IncrOp, StoreOp
 from tiercluster.cluster.errors import SerializationError
-from tiercluster.cluster.serialization import RAW
-from tiercluster.cluster.session.operations import IncrOp, StoreOp
-from tiercluster.cluster.wire import MAX_VALUE_BYTES, Incr, Mode
+from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES, Incr, Mode
+from tiercluster.cluster.protocol.serialization import RAW
 
 from .arguments import (
     KEEP,

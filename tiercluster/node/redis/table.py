@@ -2,13 +2,83 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from typing import TypeAlias
 
-from . import batches, clients, cluster, keys, scans, server, strings
-from .clients import unknown_part
-from .resp import Answer, CommandError, Simple
+from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
+
+from . import keys, server, strings
+from . import server as clients
+from . import server as cluster
+from .long_work import LongAnswer
+from .resp import MAX_REQUEST_BYTES, OK, Answer, CommandError, Simple, size_of
+from .server import unknown_part
 from .talk import Command, Script, Talk
+
+# --- Batches --------------------------------------------------------------------------------------
+# MULTI, EXEC and DISCARD: a batch of commands that are run one after the other.
+#
+# Each command is atomic, but the batch is not: other clients' commands may interleave.
+
+MAX_QUEUED = 10_000
+QUEUED = Simple(b"QUEUED")
+ABORTED = "EXECABORT Transaction discarded because of previous errors."
+
+
+def multi(talk: Talk, args: list[bytes]) -> Answer:
+    if talk.queued is not None:
+        raise CommandError("ERR MULTI calls can not be nested")
+    talk.queued, talk.queued_bytes, talk.is_spoiled = [], 0, False
+    return OK
+
+
+def discard(talk: Talk, args: list[bytes]) -> Answer:
+    if talk.queued is None:
+        raise CommandError("ERR DISCARD without MULTI")
+    talk.queued = None
+    return OK
+
+
+def queue(talk: Talk, command: Command, args: list[bytes]) -> Answer:
+    """Keep a command for EXEC."""
+    assert talk.queued is not None
+    size_bytes = talk.queued_bytes + size_of(args)
+    if len(talk.queued) >= MAX_QUEUED or size_bytes > MAX_REQUEST_BYTES:
+        raise CommandError(f"ERR a batch has at most {MAX_QUEUED} commands and "
+                           f"{MAX_REQUEST_BYTES} bytes")  # fmt: skip
+    talk.queued.append((command, args))
+    talk.queued_bytes = size_bytes
+    return QUEUED
+
+
+def exec_(talk: Talk, args: list[bytes]) -> Script:
+    queued, talk.queued = talk.queued, None
+    if queued is None:
+        raise CommandError("ERR EXEC without MULTI")
+    if talk.is_spoiled:
+        raise CommandError(ABORTED)
+    with talk.holding(talk.queued_bytes), LongAnswer(talk) as answers:
+        for command, arguments in queued:
+            yield None
+            answer = yield from _answer(talk, command, arguments)
+            try:
+                answers.append(answer)
+            except CommandError as error:
+                answers.append_error(error)
+        return answers.whole()
+
+
+def _answer(talk: Talk, command: Command, args: list[bytes]) -> Script:
+    try:
+        outcome = command.run(talk, args)
+        return (yield from outcome) if isinstance(outcome, Generator) else outcome
+    except CommandError as error:
+        return error
+    except TierclusterError as error:
+        return failed(error, is_sure="write" not in command.flags)
+
+
+# --- Table ----------------------------------------------------------------------------------------
 
 MAX_SHOWN_BYTES = 128  # of an unknown command, in its refusal
 # Of what follows a command's required arguments, unless these are keys and values.
@@ -73,15 +143,15 @@ _reads("expiretime", 2, keys.lifetime(is_ms=False, is_at=True))
 _reads("pexpiretime", 2, keys.lifetime(is_ms=True, is_at=True))
 _writes("persist", 2, keys.persist)
 
-_keyless("scan", -2, scans.scan, "readonly")
-_keyless("keys", 2, scans.keys, "readonly")
-_keyless("dbsize", 1, scans.dbsize, "readonly")
-_keyless("flushdb", -1, scans.flushdb, "write")
-_keyless("flushall", -1, scans.flushdb, "write")
+_keyless("scan", -2, keys.scan, "readonly")
+_keyless("keys", 2, keys.keys, "readonly")
+_keyless("dbsize", 1, keys.dbsize, "readonly")
+_keyless("flushdb", -1, keys.flushdb, "write")
+_keyless("flushall", -1, keys.flushdb, "write")
 
-_keyless("multi", 1, batches.multi, "at_once")
-_keyless("exec", 1, batches.exec_, "at_once")
-_keyless("discard", 1, batches.discard, "at_once")
+_keyless("multi", 1, multi, "at_once")
+_keyless("exec", 1, exec_, "at_once")
+_keyless("discard", 1, discard, "at_once")
 
 _keyless("auth", -2, clients.auth, "no_auth")
 _keyless("hello", -1, clients.hello, "no_auth")
@@ -160,7 +230,7 @@ def begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer |
     if talk.knows_map and command.first:
         cluster.check_owner(talk, command, request)
     if talk.queued is not None and "at_once" not in command.flags:
-        return batches.queue(talk, command, request[1:])
+        return queue(talk, command, request[1:])
     return command.run(talk, request[1:])
 
 
@@ -179,3 +249,17 @@ def _unknown(request: list[bytes]) -> CommandError:
         room = MAX_SHOWN_BYTES - len(shown)
     text = name.decode(errors="replace")
     return CommandError(f"ERR unknown command '{text}', with args beginning with: {shown}")
+
+
+# --- Failures -------------------------------------------------------------------------------------
+# Translates the cluster's errors to Redis errors.
+
+
+def failed(error: TierclusterError, is_sure: bool) -> CommandError:
+    """``is_sure``: the client may send the command again without harm. Cluster clients do that by
+    themselves after CLUSTERDOWN."""
+    if isinstance(error, NoQuorum):
+        return CommandError(f"READONLY {error}")
+    if is_sure and isinstance(error, Unavailable | DeadlineExceeded):
+        return CommandError(f"CLUSTERDOWN {error}")
+    return CommandError(f"ERR {error}")

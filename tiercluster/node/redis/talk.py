@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.session.operation import Operation
+from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.tiermap import TierMap
 
 from .resp import Answer

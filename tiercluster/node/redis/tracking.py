@@ -13,8 +13,16 @@ from dataclasses import replace
 from heapq import heappop, heappush
 from math import inf
 
-from tiercluster.cluster.serialization import ENVELOPE
-from tiercluster.cluster.wire import MISS, Get, Invalidated, NearGrant, Reply, Values, Watched
+from tiercluster.cluster.protocol.messages import (
+    MISS,
+    Get,
+    Invalidated,
+    NearGrant,
+    Reply,
+    Values,
+    Watched,
+)
+from tiercluster.cluster.protocol.serialization import ENVELOPE
 
 from .resp import Push
 from .values import PREFIX

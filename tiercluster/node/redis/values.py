@@ -21,7 +21,8 @@ import re
 import struct
 from collections.abc import Sequence
 
-from tiercluster.cluster.serialization import (
+from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_VALUE_BYTES, wire_key
+from tiercluster.cluster.protocol.serialization import (
     INT,
     MAX_BIG_INT_BYTES,
     MAX_INT,
@@ -30,7 +31,6 @@ from tiercluster.cluster.serialization import (
     RAW_FLAGS,
     Encoding,
 )
-from tiercluster.cluster.wire import MAX_KEY_BYTES, MAX_VALUE_BYTES, wire_key
 
 from .resp import CommandError
 

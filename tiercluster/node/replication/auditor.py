@@ -13,11 +13,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.wire import Kind, Peek, Peeked, Reply, Status
+from tiercluster.cluster.protocol.messages import Kind, Peek, Peeked, Reply, Status
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.map_view import MapView
-from tiercluster.node.peers.requests import PeerRequests
+from tiercluster.node.peer_requests import PeerRequests
 from tiercluster.node.tiers.entry import Entry
 
 from .replica_state import ReplicaState

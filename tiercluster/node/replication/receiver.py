@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import repeat
 
-from tiercluster.cluster.routing.ring import slots_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     NAME_BYTES,
     OK,
@@ -31,24 +31,22 @@ from tiercluster.cluster.wire import (
     Status,
     Stored,
 )
-from tiercluster.cluster.wire.codec import values_of
-from tiercluster.node.changes import Batch
+from tiercluster.cluster.protocol.routing import holders, ring_of, slots_of
+from tiercluster.node.changes import BY_KEY, NO_NAME, Batch, read_name, sets_in
 from tiercluster.node.effects import Answered, Effects, Remembered, ToPeer
 from tiercluster.node.entries.placement import Placer
-from tiercluster.node.entries.purge import Purge
 from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.sweep import Purge
 from tiercluster.node.entries.tiering import Tiering
-from tiercluster.node.entries.writes import integer_of
+from tiercluster.node.entries.verbs import integer_of
 from tiercluster.node.map_view import MapView
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import NEVER
-from tiercluster.node.write_names import BY_KEY, NO_NAME, read_name, sets_in
-from tiercluster.tiermap import NodeState
+from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, TierMap
 
 from .contact import Contact
 from .refill import Refill
 from .replica_state import ReplicaState
-from .stand_ins import StandIns
 from .stream import Op
 from .tail import Tail
 
@@ -316,3 +314,69 @@ class ReplicationReceiver:
             ("refill_waits_for_room", int(self.waits_for_room)),
             ("refill_waits_for_restart", int(self.is_put_off)),
         )
+
+
+# --- Stand ins ------------------------------------------------------------------------------------
+# The slots that a node replicates only until a member is back from a planned restart.
+#
+# Copying them would move that member's whole share onto the others' disks, for a minute, and might
+# evict what they hold. So they stay incomplete while it is expected, unless other planned work
+# waits for complete copies. A slot that comes to this node later has lost a copy elsewhere, and is
+# filled.
+
+RESTART_S = 90.0  # for so long a member is expected after a clean stop
+FILLED_S = 900.0  # and for so long if it is back, and fills
+
+
+class StandIns:
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._stopped_at: dict[str, float] = {}
+        self._held: set[int] = set()  # ever since the last of those stops
+
+    def use_map(self, tier_map: TierMap, now: float) -> None:
+        before = self._stopped_at
+        self._stopped_at = {
+            m.id: before.get(m.id, now)
+            for m in tier_map.members
+            if _has_stopped(m) or (m.fills and m.id in before)
+        }
+        if self._stopped_at:
+            held = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
+            self._held = held if self._stopped_at.keys() - before.keys() else held & self._held
+
+    def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
+        """``leaving``: the members that wait to hand over their keys."""
+        expected = {
+            m.id
+            for m in tier_map.members
+            if m.id in self._stopped_at and _is_expected(m, now - self._stopped_at[m.id])
+        }
+        if not expected or tier_map.old_ring:
+            return set()
+        serving = {m.id for m in tier_map.serving}
+        is_awaited = not serving.isdisjoint(leaving) or any(map(_is_draining, tier_map.serving))
+        if is_awaited or self._node not in serving:
+            return set()
+        usual = ring_of(tier_map).leaders(serving | expected, tier_map.copies)
+        return {slot for slot in self._held if self._node not in usual[slot]}
+
+
+def _is_expected(member: Member, away_s: float) -> bool:
+    """A member that cannot be filled serves only once its stand-ins are complete
+    (`control/replica_health`), so they must not wait for it in turn."""
+    if not member.fills:
+        return away_s < RESTART_S
+    return not member.apart and member.tier(Tier.COLD).is_usable and away_s < FILLED_S
+
+
+def _has_stopped(member: Member) -> bool:
+    if not member.has_usable:
+        return False  # it was drained
+    if member.state is NodeState.UP:
+        return member.handed_over
+    return member.state is NodeState.DOWN and member.reason == STOPPED
+
+
+def _is_draining(member: Member) -> bool:
+    return any(record.admin is AdminState.DRAINING for record in member.tiers)

@@ -13,8 +13,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import partial
 
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Pressure
+from tiercluster.cluster.protocol.messages import Pressure
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.entries.cold_queue import PATIENCE_S
 from tiercluster.node.entries.lookup import Looking, Lookup, Outcome

@@ -15,8 +15,8 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from tiercluster.cluster.routing.ring import SLOTS, slot_of, slots_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     MAX_VALUE_BYTES,
     MISS,
@@ -31,18 +31,17 @@ from tiercluster.cluster.wire import (
     Status,
     Values,
 )
-from tiercluster.cluster.wire.codec import values_of
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.effects import Answered, Effects, Origin
 from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.entries.cold_queue import PATIENCE_S
-from tiercluster.node.entries.lookup import NOT_NOW, Looking, Lookup, Outcome
+from tiercluster.node.entries.lookup import NOT_NOW, Listed, Looking, Lookup, Outcome
 from tiercluster.node.entries.packed_index import WORD_BITS
 from tiercluster.node.entries.placement import Placer
-from tiercluster.node.entries.reads import Gathering
-from tiercluster.node.entries.replicas import Listed
 from tiercluster.node.entries.sight import FAILED, LATER, Found, Keys, Told
+from tiercluster.node.entries.verbs import Gathering
 from tiercluster.node.entries.walk import END, Listing, Walk, position_of
-from tiercluster.node.peers.requests import PeerRequests
+from tiercluster.node.peer_requests import PeerRequests
 from tiercluster.node.tiers.entry import NEVER, REMOTE
 
 from .sender import ReplicationSender

@@ -24,19 +24,16 @@ from collections.abc import Container, Iterable, Sequence
 from functools import partial
 from itertools import repeat
 
-from tiercluster.cluster.routing.ring import Choices
-from tiercluster.cluster.wire import Confirmed, Kind, OpKind, Pressure
-from tiercluster.node.changes import Batch
+from tiercluster.cluster.protocol.messages import Confirmed, Kind, OpKind, Pressure
+from tiercluster.cluster.protocol.routing import Choices, slots_of
+from tiercluster.node.changes import NO_NAME, Batch
 from tiercluster.node.effects import Answered, Effects, Origin, ToPeer
 from tiercluster.node.entries.sight import Told
 from tiercluster.node.tiers.entry import NEVER
-from tiercluster.node.write_names import NO_NAME
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .contact import Contact
-from .owned_slots import OwnedSlots
-from .pending_acks import PendingAcks
-from .stream import OP_BYTES, Message, Op, Stream, cost_of, key_of, packed
+from .stream import OP_BYTES, Message, Op, PendingAcks, Stream, cost_of, key_of, packed
 from .tail import Tail
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
@@ -444,3 +441,24 @@ class ReplicationSender:
             ("copies_unconfirmed_bytes", sum(s.size for s in self._streams.values())),
             ("answers_waiting_for_copies", len(self._answers)),
         )
+
+
+# --- Owned slots ----------------------------------------------------------------------------------
+# The slots that one node owns under one map, and the replicas of each.
+
+
+class OwnedSlots:
+    """``table``: the owner and replicas of every slot. ``replicas``: by owned slot. ``peers``: the
+    nodes that replicate any."""
+
+    def __init__(self, node: str, table: Choices = ()) -> None:
+        self.replicas = {slot: who[1:] for slot, who in enumerate(table) if who[:1] == (node,)}
+        self.peers = dict.fromkeys(peer for peers in self.replicas.values() for peer in peers)
+
+    def has_all(self, keys: Sequence[bytes]) -> bool:
+        """Whether the node owns all of these keys."""
+        return all(slot in self.replicas for slot in slots_of(keys))
+
+    def is_kept_by(self, peer: str, slot: int) -> bool:
+        """Whether the node owns the slot and the peer replicates it."""
+        return peer in self.replicas.get(slot, ())

@@ -21,7 +21,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 
-from tiercluster.cluster.wire import OpKind
+from tiercluster.cluster.protocol.messages import OpKind
 
 from .stream import Clear, Op
 

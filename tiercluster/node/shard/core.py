@@ -7,10 +7,12 @@ so the simulation runs it unchanged."""
 from __future__ import annotations
 
 from collections import Counter
+from typing import Protocol
 
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     KINDS,
     Confirmed,
+    Fields,
     Kind,
     Paced,
     Ping,
@@ -22,43 +24,34 @@ from tiercluster.cluster.wire import (
     Route,
     Status,
 )
-from tiercluster.node import events
-from tiercluster.node.cold_messages import ColdAnswer
-from tiercluster.node.effects import (
-    Effect,
-    LinkPeers,
-    Origin,
-    ToClient,
-    ToCold,
-    ToControl,
-    ToPeer,
-)
+from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdFailed, ColdOpen, ColdOpened
+from tiercluster.node.effects import Effect, LinkPeers, Origin, ToClient, ToCold, ToControl, ToPeer
+from tiercluster.node.membership.heartbeats import Heartbeats, Pulse
+from tiercluster.node.membership.serving_lease import LeaseState, ServingLease
+from tiercluster.node.membership.slots import SlotOwnership
 from tiercluster.node.messages import (
     AdminAnswer,
     AdminAsked,
+    ColdReady,
     HandOver,
     LeaderKnown,
     RunProbe,
+    ServingChanged,
     ShardOrder,
+    ShardReport,
+    ShardTurn,
     StopServing,
     UseMap,
     Withhold,
 )
-from tiercluster.node.ownership.serving_lease import LeaseState, ServingLease
-from tiercluster.node.ownership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState
+from tiercluster.tiermap import MapState, Tier, TierMap
 
+from . import events
 from .engine import ShardEngine
-from .gate import DATA, Gate
-from .heartbeats import Heartbeats
-from .hot_reads import HotReads
-from .pending_admin import PendingAdmin
-from .pipeline import RequestPipeline, keys_of
-from .pulse import Pulse
+from .events import Event, NotSent
 from .replies import Replies
-from .serving import Serving
-from .startup import Startup
+from .requests import DATA, Gate, HotReads, RequestPipeline, keys_of
 from .status import StatusReports
 
 STATS_PERIOD_S = 1.0
@@ -377,3 +370,212 @@ class ShardCore:
         if new.version != old.version:
             self._replies.push(now)
             self._has_new_ring |= new.ring_version != old.ring_version
+
+
+# --- Pending admin --------------------------------------------------------------------------------
+# Admin requests that wait for a decision of the control worker, and their callers.
+
+LONGEST_S = 10.0  # by then the caller has given up
+MOST = 256  # requests waiting at one time
+
+
+class PendingAdmin:
+    def __init__(self) -> None:
+        self._waiting: dict[int, tuple[float, Origin]] = {}  # oldest first
+        self._last = 0
+
+    def begin(self, origin: Origin, now: float) -> int:
+        """Add a request and return its token; 0 if too many are waiting."""
+        if len(self._waiting) >= MOST:
+            return 0
+        self._last += 1
+        self._waiting[self._last] = now, origin
+        return self._last
+
+    def end(self, token: int) -> Origin | None:
+        """Remove a request and return its origin; None if it has expired."""
+        return self._waiting.pop(token, (0.0, None))[1]
+
+    def expire(self, now: float) -> None:
+        """Drop old requests: a full inbox may have lost the request or its answer."""
+        while self._waiting:
+            token = next(iter(self._waiting))
+            if now < self._waiting[token][0] + LONGEST_S:
+                return
+            del self._waiting[token]
+
+
+# --- Serving --------------------------------------------------------------------------------------
+# Whether this node serves, and if not, what it waits for.
+
+
+class Serving:
+    """Opens and shuts the gate, and reports every change to the control worker."""
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        engine: ShardEngine,
+        outbox: list[Effect],
+        gate: Gate,
+        lease: ServingLease,
+        ownership: SlotOwnership,
+        heartbeats: Heartbeats,
+    ) -> None:
+        self._settings = settings
+        self._outbox = outbox
+        self._gate = gate
+        self._lease = lease
+        self._ownership = ownership
+        self._heartbeats = heartbeats
+        self._engine = engine
+        self._view = engine.view
+        self._told: tuple[bool, str] | None = None
+        self._told_turn: object = None
+
+    def open_gate(self) -> None:
+        """Open the gate if this node may serve, else shut it."""
+        may_serve = self._heartbeats.grants and bool(self._ownership.incarnation)
+        self._gate.open = may_serve and not self._heartbeats.is_leaving
+
+    def state(self, now: float) -> tuple[bool, str]:
+        """Whether this node serves, and the reason in words."""
+        me = self._view.me
+        if self._gate.open and me is not None and not me.serves:
+            what = "syncing: receiving the keys that it will own" if me.filling else "drained"
+            return False, what
+        if not self._gate.open:
+            return False, "stopping" if self._heartbeats.is_leaving else self._awaited()
+        state = self._lease.state(now)
+        settling = "" if self._ownership.is_settled else ", settling"
+        return state is not LeaseState.WAITING, f"lease {state.value}{settling}"
+
+    def report(self, now: float) -> ServingChanged:
+        is_alone = self._gate.open and self._lease.state(now) is LeaseState.MINORITY
+        return ServingChanged(*self.state(now), self._view.version, is_alone)
+
+    def _awaited(self) -> str:
+        """The reason for waiting, until this node is in the map and has the newest version."""
+        if source := self._settings.follows or self._settings.map:
+            return f"waiting for the tier map, from {source}"
+        others = ", ".join(node for node, _ in self._settings.peers)
+        return f"waiting for the other voters: {others}" if others else "reading the tier map"
+
+    def tell(self, now: float) -> None:
+        """Tell the control worker if the state has changed."""
+        serving = self.state(now)
+        if self._told != serving:
+            self._told = serving
+            self._outbox.append(ToControl(self.report(now)))
+
+    def unreachable(self, now: float) -> frozenset[str]:
+        """The members that this node has waited for long enough."""
+        after_s = self._settings.detector.down_after_s * self._lease.patience
+        return self._engine.sender.unreachable(now, after_s)
+
+    def tell_turn(self, now: float) -> None:
+        """Tell the control worker that the shard runs, and the state of its replication."""
+        facts = (
+            self._heartbeats.withheld,
+            self._view.version,
+            self._engine.is_whole,
+            self.unreachable(now),
+        )
+        is_full = self._engine.waits_for_room
+        is_news, self._told_turn = (facts, is_full) != self._told_turn, (facts, is_full)
+        self._outbox.append(ToControl(ShardTurn(now, *facts, is_news, is_full)))
+
+
+# --- Startup --------------------------------------------------------------------------------------
+# The entries that a clean stop left in cold: adopted if known to be fresh, else wiped.
+
+OPEN_TOKEN = 0  # of the first ColdOpen; the engine's own tokens begin at 1
+
+
+class Startup:
+    """Opens the cold store and decides whether to keep its entries."""
+
+    def __init__(self, engine: ShardEngine, ownership: SlotOwnership, outbox: list[Effect]) -> None:
+        self._view = engine.view
+        self._engine = engine
+        self._ownership = ownership
+        self._outbox = outbox
+        self._opened: ColdOpened | None = None
+
+    def ask(self) -> None:
+        """Open the cold store, which returns its marker and saved index."""
+        self._outbox.append(ToCold(ColdOpen(OPEN_TOKEN, wipe=False)))
+
+    def takes(self, answer: ColdAnswer, now: float) -> bool:
+        """Handle the answer to `ask`; False if ``answer`` belongs to another command."""
+        if isinstance(answer, ColdOpened) and answer.token == OPEN_TOKEN:
+            self._opened = answer
+            self._engine.adopt_locks(answer, now)
+            incarnation, generation = answer.marker or ("", 0)
+            keepable = answer.marker is not None
+            self._outbox.append(ToControl(ColdReady(keepable, incarnation, generation, None)))
+        elif isinstance(answer, ColdFailed) and answer.token == OPEN_TOKEN:
+            self._outbox.append(ToControl(ColdReady(False, "", 0, answer.failure)))
+            self._engine.cold_is_missing(answer.failure, now)
+        else:
+            return False
+        return True
+
+    def decide(self, now: float) -> None:
+        """Adopt or wipe the entries, once this incarnation is in the map. They are adopted if this
+        node's previous process left them and the map still has their generation."""
+        opened, me = self._opened, self._view.me
+        if opened is None or me is None or me.incarnation != self._ownership.incarnation:
+            return
+        self._opened = None
+        # The generation alone proves nothing: a new cluster starts with the same numbers.
+        if opened.marker == (self._view.predecessor, me.tier(Tier.COLD).generation):
+            self._engine.adopt_cold(opened, self._ownership.is_mine, now)
+        else:
+            self._engine.wipe_cold(now)
+
+
+# --- Driver ---------------------------------------------------------------------------------------
+# Steps a `ShardCore` and carries out its effects, for the shard thread and the simulation.
+
+
+class Outbound(Protocol):
+    """The shell's connections. All methods return at once; False: the message was not taken."""
+
+    def reply(self, identity: bytes, reply: Reply) -> bool: ...
+
+    def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
+                  body: bytes) -> bool: ...  # fmt: skip
+
+    def link_peers(self, tier_map: TierMap) -> None: ...
+
+    def tell_cold(self, command: ColdCommand) -> bool: ...
+
+    def tell_control(self, report: ShardReport) -> object: ...
+
+
+def drive(core: ShardCore, outbound: Outbound, event: Event, now: float) -> None:
+    """Give the core an event, and carry out the effects in order. A rejected effect is fed back as
+    `NotSent`, and any resulting effects are queued last."""
+    effects = core.step(event, now)
+    for effect in effects:
+        is_taken = True
+        if type(effect) is ToClient:
+            is_taken = outbound.reply(effect.identity, effect.reply)
+        elif type(effect) is ToPeer:
+            is_taken = outbound.send_peer(
+                effect.node,
+                effect.kind,
+                effect.token,
+                core.view.version,
+                effect.fields,
+                effect.body,
+            )
+        elif type(effect) is ToCold:
+            is_taken = outbound.tell_cold(effect.command)
+        elif type(effect) is ToControl:
+            is_taken = outbound.tell_control(effect.report) is not False
+        elif type(effect) is LinkPeers:
+            outbound.link_peers(effect.tier_map)
+        if not is_taken:
+            effects += core.step(NotSent(effect), now)

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from tiercluster.cluster.routing.ring import slots_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
+    Ack,
     Delete,
     DeletePrefix,
     Fault,
@@ -32,38 +32,32 @@ from tiercluster.cluster.wire import (
     Store,
     Touch,
 )
-from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdOpened
+from tiercluster.cluster.protocol.routing import slots_of
+from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdFault, ColdOpened
 from tiercluster.node.effects import Answered, Effects, EngineEffect, Origin
 from tiercluster.node.entries.block_reads import BlockReads
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import ColdQueue
-from tiercluster.node.entries.expiry import ExpirySweep
 from tiercluster.node.entries.lookup import Lookup
+from tiercluster.node.entries.packed import ColdDisk
 from tiercluster.node.entries.placement import Placer
-from tiercluster.node.entries.purge import Purge
-from tiercluster.node.entries.reads import ReadVerbs
-from tiercluster.node.entries.scans import ScanVerbs
-from tiercluster.node.entries.second_chance import SecondChance
 from tiercluster.node.entries.store import EntryStore
-from tiercluster.node.entries.tiering import Tiering
+from tiercluster.node.entries.sweep import ExpirySweep, Purge
+from tiercluster.node.entries.tiering import SecondChance, Tiering
+from tiercluster.node.entries.verbs import ReadVerbs, ScanVerbs, WriteVerbs
 from tiercluster.node.entries.walk import Walk
-from tiercluster.node.entries.writes import WriteVerbs
+from tiercluster.node.failover.probes import Probes, ReadOnlyProber, RoutineProbes
 from tiercluster.node.failover.recovery import Recovery
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.failures import Failure
-from tiercluster.node.locks.requests import LockRequests, is_about_locks
-from tiercluster.node.maintenance.cold_adoption import ColdAdoption
+from tiercluster.node.latency import IDLE
+from tiercluster.node.locks import LockRequests, is_about_locks
 from tiercluster.node.maintenance.drain import Drains
-from tiercluster.node.maintenance.probe import Probes
-from tiercluster.node.maintenance.read_only import ReadOnlyProber
-from tiercluster.node.maintenance.routine_probes import RoutineProbes
-from tiercluster.node.maintenance.saved_index import locks_in
-from tiercluster.node.maintenance.shutdown import Shutdown
+from tiercluster.node.maintenance.restart import ColdAdoption, Shutdown, locks_in
 from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import ShardStats
-from tiercluster.node.near_cache.invalidation_table import InvalidationTable
-from tiercluster.node.near_cache.requests import first_subscription
-from tiercluster.node.peers.requests import PeerRequests
+from tiercluster.node.messages import ShardStats, TierStats
+from tiercluster.node.near_cache import InvalidationTable, first_subscription
+from tiercluster.node.peer_requests import PeerRequests
 from tiercluster.node.replication.auditor import Auditor
 from tiercluster.node.replication.receiver import ReplicationReceiver
 from tiercluster.node.replication.refill import Refill
@@ -71,11 +65,11 @@ from tiercluster.node.replication.replica_reads import ReplicaAnswers, ReplicaRe
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.tiers.entry import COLD
+from tiercluster.node.tiers.entry import COLD, HOT, WARM
+from tiercluster.node.tiers.hot import HotTier
+from tiercluster.node.tiers.injected_faults import FaultPlan
+from tiercluster.node.tiers.warm import WarmTier
 from tiercluster.tiermap import MapState, Tier
-
-from .fault_injection import inject
-from .tier_stats import shard_stats
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
@@ -399,3 +393,60 @@ class ShardEngine:
             ("leases", self.locks.table.count),
             ("leases_refused_unknown", self.locks.table.refused),
         )
+
+
+# --- Fault injection ------------------------------------------------------------------------------
+# Faults injected into a tier on request, for tests and game days.
+
+_ACK = Status.OK, Ack(), b""
+
+
+def inject(asked: Fault, store: EntryStore, effects: Effects, now: float) -> Answered:
+    """Begin the fault, or end it if ``asked`` names no kind."""
+    try:
+        tier = Tier(asked.tier)
+        faults = asked.kind, asked.ms, asked.rate, asked.for_ms
+        plan = FaultPlan(*faults) if asked.kind else None
+    except ValueError as error:
+        return Status.BAD_REQUEST, Refusal(str(error)), b""
+    if tier is Tier.COLD:
+        effects.cold(ColdFault(*faults))
+    else:
+        faults_of = store.hot.faults if tier is Tier.HOT else store.packed.warm.faults
+        faults_of.use(plan, now)
+    return _ACK
+
+
+# --- Tier stats -----------------------------------------------------------------------------------
+# The shard's tier statistics: entries, bytes, hits, breaker and latency.
+
+
+def shard_stats(
+    store: EntryStore,
+    queue: ColdQueue,
+    read: ReadVerbs,
+    recovery: Recovery,
+    counters: tuple[tuple[str, int], ...],
+    now: float,
+) -> ShardStats:
+    tiers: tuple[HotTier | WarmTier | ColdDisk, ...] = (
+        store.hot, store.packed.warm, store.packed.disk,
+    )  # fmt: skip
+    return ShardStats(
+        tiers=tuple(
+            # A lookup that ends in a later tier is a miss in this one.
+            TierStats(
+                entries=store.count(place),
+                bytes=tier.size_bytes,
+                capacity_bytes=tier.capacity,
+                hits=read.hits[place],
+                misses=sum(read.hits[place + 1 :]) + read.misses,
+                note=recovery.note(place),
+            )
+            for place, tier in zip((HOT, WARM, COLD), tiers, strict=True)
+        ),
+        counters=counters,
+        breakers=tuple(str(s.breaker.state(now)) for s in store.tier_health.tiers),
+        # Hot and warm answer within the request, as fast as the process runs.
+        paces=(IDLE, IDLE, queue.paces(now)),
+    )

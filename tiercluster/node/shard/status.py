@@ -6,8 +6,7 @@ import os
 from collections import Counter
 from dataclasses import replace
 
-from tiercluster.cluster.node_status import encode_status
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     EventList,
     EventsQuery,
     Hello,
@@ -17,7 +16,8 @@ from tiercluster.cluster.wire import (
     Status,
     Welcome,
 )
-from tiercluster.node.health.status import node_status
+from tiercluster.cluster.protocol.node_status import encode_status
+from tiercluster.node.health.view import node_status
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tiercluster.cluster.wire import Place
+from tiercluster.cluster.protocol.messages import Place
 
 from .blocks import Record
 

@@ -6,7 +6,7 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import TierSettings
 
 from .blocks import MOST_ENTRIES, Packer, Record, record_at
-from .injected_memory_faults import MemoryFaults
+from .injected_faults import MemoryFaults
 
 BLOCK_BYTES = 8192  # of entries in a block, before compression
 BLOCK_OVERHEAD = 250  # memory per block, in addition to its data

@@ -13,7 +13,7 @@ from typing import Any, assert_never
 
 import structlog
 
-from tiercluster.cluster.routing.replica_sets import prepare
+from tiercluster.cluster.protocol.routing import prepare
 from tiercluster.node.control.actions import (
     Action,
     AskBarrier,

@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 
-from tiercluster.cluster.wire import WireError
-from tiercluster.cluster.wire.framing import FrameReader, pieces
+from tiercluster.cluster.protocol.framing import FrameReader, pieces
+from tiercluster.cluster.protocol.messages import WireError
 from tiercluster.node.output import Output
 
-from .poller import Poller
-from .tcp_clients import TcpClient, TcpClients
+from .tcp import Poller, TcpClient, TcpClients
 
 ID_BYTES = 8  # of a connection; those of ZeroMQ have 5
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import re
 import sys
 import threading
@@ -10,9 +11,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from importlib.resources import files
+from typing import Any, NamedTuple
 
 import structlog
+import zmq
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
@@ -20,15 +23,21 @@ from prometheus_client.registry import Collector
 
 from tiercluster import __version__
 from tiercluster.addresses import join, resolve
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.net.connection import Link, wait_for
+from tiercluster.cluster.net.sockets import Context, new_context
+from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Kind, Request, StatusQuery
+from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.node.control.node_view import NodeView
-from tiercluster.node.control.slowness import WORK
-from tiercluster.node.health.findings import IDLE, Kind
-from tiercluster.node.refill_status import WAITS, RefillStatus
-from tiercluster.node.security.keys import NodeKeys
-from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
+from tiercluster.node.control.slow_tiers import WORK
+from tiercluster.node.health.findings import IDLE, FindingKind
+from tiercluster.node.health.view import WAITS, RefillStatus
+from tiercluster.node.page.document import Changes, PageState, snapshot
+from tiercluster.node.security import NodeKeys
+from tiercluster.tiermap import TIERS, NodeState, TierMap, TierRef, TierState
 
-from .member_reports import MemberReports
-from .page import StatusPage
+from .map_follower import curve_keys
 
 View = Callable[[], NodeView]
 REQUEST_TIMEOUT_S = 5.0  # for a whole request to arrive, and for its answer to be read
@@ -271,7 +280,7 @@ def _handler(
 def _readiness(view: NodeView) -> tuple[int, bytes]:
     """Only whether this node answers for keys: a sick tier must not take the others with it."""
     for one in view.findings():
-        if one.subject == view.node and (one.kind in IDLE or one.kind is Kind.NODE_DOWN):
+        if one.subject == view.node and (one.kind in IDLE or one.kind is FindingKind.NODE_DOWN):
             return 503, f"{one.text}\n".encode()
     return 200, f"{view.serving_reason}\n".encode()
 
@@ -349,3 +358,161 @@ class HttpServer:
         self._server.shutdown()
         self._server.server_close()
         self._page.close()
+
+
+# --- Page -----------------------------------------------------------------------------------------
+# The cluster's status page: its files, and its document, rebuilt at most once a second.
+
+FRESH_S = 1.0  # a document is cached for this long
+IDLE_S = 30.0  # without a reader; then the connections to other members are closed
+KINDS = {
+    "html": "text/html; charset=utf-8",
+    "css": "text/css; charset=utf-8",
+    "js": "text/javascript; charset=utf-8",
+    "svg": "image/svg+xml",
+}
+
+
+class File(NamedTuple):
+    kind: str
+    body: bytes
+
+
+class StatusPage:
+    """Safe to use from several threads."""
+
+    def __init__(self, view: Callable[[], NodeView], members: MemberReports) -> None:
+        self._view = view
+        self._members = members
+        self._lock = threading.Lock()
+        self._snapshot = PageState()
+        self._changes = Changes()
+        self._made_at = self._read_at = -IDLE_S
+        self.files = {
+            f"/{file.name}": File(KINDS[file.name.rpartition(".")[2]], file.read_bytes())
+            for file in (files("tiercluster.node.page") / "files").iterdir()
+        }
+        self.files["/"] = self.files["/index.html"]
+
+    def document(self, since: int) -> bytes:
+        """The cluster as JSON, with the changes after this version of the map."""
+        with self._lock:
+            self._read_at = time.monotonic()
+            if self._read_at - self._made_at >= FRESH_S:
+                self._make()
+            made = self._snapshot
+        return made.body(since)
+
+    def _make(self) -> None:
+        view = self._view()
+        said = self._members.ask(view.map)
+        self._snapshot = snapshot(view, said, self._changes, time.time(), self._members.has_keys)
+        self._changes = self._snapshot.changes
+        self._made_at = time.monotonic()
+
+    def use_keys(self, keys: NodeKeys) -> None:
+        """Use these newly read keys."""
+        with self._lock:
+            self._members.use_keys(keys)
+
+    def close(self) -> None:
+        with self._lock:
+            self._members.close()
+
+    def rest(self, now: float) -> None:
+        """Close the connections to other members if nobody has read for a while."""
+        if now - self._read_at > IDLE_S and self._lock.acquire(blocking=False):
+            try:
+                self._members.close()
+            finally:
+                self._lock.release()
+
+
+# --- Member reports -------------------------------------------------------------------------------
+# Asks the other members for their STATUS, as long as somebody looks at this node's page.
+
+ANSWER_S = 0.25  # for all members together
+CONNECTED_S = 1.0  # the same for new connections
+KEPT_S = 3.0  # a late member's last answer is shown for this long
+MAX_ASKED = 100  # members
+AGAIN_S = 0.02  # between two tries to send
+
+
+class MemberReports:
+    """For use by one thread at a time. Holds no sockets before `ask` or after `close`."""
+
+    def __init__(self, node: str, keys: NodeKeys | None) -> None:
+        self._node = node
+        self._keys = curve_keys(keys) if keys else None
+        self._client = os.urandom(CLIENT_ID_BYTES)
+        self._rid = 0
+        self._context: Context | None = None
+        self._links: dict[str, Link] = {}  # by address
+        self._heard: dict[str, tuple[float, NodeStatus]] = {}  # by address
+
+    @property
+    def has_keys(self) -> bool:
+        return self._keys is not None
+
+    def use_keys(self, keys: NodeKeys) -> None:
+        """Use these newly read keys."""
+        self._keys = curve_keys(keys)
+        self.close()
+
+    def close(self) -> None:
+        for link in self._links.values():
+            link.close()
+        self._links, self._heard = {}, {}
+        if self._context is not None:
+            self._context.term()
+            self._context = None
+
+    def ask(self, tier_map: TierMap) -> dict[str, NodeStatus]:
+        """The STATUS of each other member that is UP and answers in time, by node."""
+        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
+        addresses = {m.address for m in others[:MAX_ASKED]}
+        patience_s = ANSWER_S if addresses <= self._links.keys() else CONNECTED_S
+        try:
+            self._connect(addresses)
+        except (zmq.ZMQError, TierclusterError):  # no descriptor is left
+            self.close()
+        self._gather(time.monotonic() + patience_s)
+        least = time.monotonic() - KEPT_S
+        kept = {where: said for where, (at, said) in self._heard.items() if at > least}
+        return {m.id: kept[m.address] for m in others if m.address in kept}
+
+    def _connect(self, addresses: set[str]) -> None:
+        for gone in self._links.keys() - addresses:
+            self._links.pop(gone).close()
+            self._heard.pop(gone, None)
+        for new in addresses - self._links.keys():
+            self._context = self._context or new_context()
+            self._links[new] = Link(self._context, new, self._keys)
+
+    def _gather(self, until: float) -> None:
+        """Ask all members, and collect answers until all have arrived or time is up."""
+        self._rid += 1
+        request = Request(Kind.STATUS, self._rid, 0, 0, self._client, False, StatusQuery())
+        frames = encode_request(request)
+        unasked, waiting = set(self._links), dict(self._links)
+        while waiting and (now := time.monotonic()) < until:
+            for address, link in list(waiting.items()):
+                link.read_monitor(now)
+                if address in unasked and link.send(frames):
+                    unasked.discard(address)
+                if self._hear(link, now):
+                    del waiting[address]
+            if waiting:
+                # No event signals that a new connection has become writable.
+                wait_for(waiting.values(), min(until - now, AGAIN_S) if unasked else until - now)
+
+    def _hear(self, link: Link, now: float) -> bool:
+        """Keep the newest answer; True if it answers the latest request."""
+        try:
+            while (reply := link.receive(now)) is not None:
+                self._heard[link.address] = now, decode_status(reply.fields)
+                if reply.rid == self._rid:
+                    return True
+        except (ValueError, TierclusterError):  # a malformed reply
+            pass
+        return False

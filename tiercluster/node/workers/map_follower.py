@@ -18,11 +18,10 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from tiercluster.cluster.errors import ProtocolError, Unauthorized
-from tiercluster.cluster.node_status import NodeStatus, decode_status
-from tiercluster.cluster.session.connection import CurveKeys, Link
-from tiercluster.cluster.session.sockets import new_context
-from tiercluster.cluster.session.waiting import wait_for
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.net.connection import CurveKeys, Link, wait_for
+from tiercluster.cluster.net.sockets import new_context
+from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     Decided,
     EventList,
@@ -39,10 +38,11 @@ from tiercluster.cluster.wire import (
     StatusQuery,
     Subscribe,
 )
-from tiercluster.cluster.wire.codec import encode_request
+from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.names import NAMES
+from tiercluster.node.control.following import FollowedMap, Upstream
 from tiercluster.node.inbox import Inbox
-from tiercluster.node.security.keys import NodeKeys
+from tiercluster.node.security import NodeKeys
 from tiercluster.tiermap import (
     Barrier,
     MapState,
@@ -60,9 +60,6 @@ from tiercluster.tiermap.raft import (
     ReplicaEvent,
     Superseded,
 )
-
-from .followed_map import FollowedMap
-from .upstream import Upstream
 
 RENEW_S = 1.0  # between renewals of the subscription, which also prove that the member is alive
 PROPOSAL_S = 2.0  # a proposal without an answer is dropped; its proposer tries again

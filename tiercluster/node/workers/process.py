@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 import sys
+import time
 import uuid
 from collections.abc import Callable
 from enum import Enum
@@ -16,25 +17,27 @@ import structlog
 import zmq
 
 from tiercluster.addresses import is_loopback, split
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.net.connection import CurveKeys, Link, wait_for
+from tiercluster.cluster.net.sockets import new_context
+from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Hello, Kind, Request, Welcome
 from tiercluster.node.control.map_source import Consensus
-from tiercluster.node.descriptors import raise_limit
-from tiercluster.node.heap import return_free_pages, share_one_heap
 from tiercluster.node.inbox import Inbox
-from tiercluster.node.logs import log_to_stderr
 from tiercluster.node.messages import UseKeys, UseRedisSecrets
-from tiercluster.node.security.keys import NodeKeys, load_node_keys
-from tiercluster.node.security.redis_secrets import Stamp, load_redis_secrets, stamp
+from tiercluster.node.resources import raise_limit, return_free_pages, share_one_heap
+from tiercluster.node.security import NodeKeys, Stamp, load_node_keys, load_redis_secrets, stamp
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, Voters
+from tiercluster.tiermap import MapState, NodeState, Voters, decode_map
 from tiercluster.tiermap.etcd import EtcdPlace, Gateway, load_secrets
 from tiercluster.tiermap.raft import JournalError, ReplicaEvent, lock_directory
 
 from .control import ControlWorker
 from .http import HttpServer
+from .logs import log_to_stderr
 from .map_follower import MapFollower, curve_keys
 from .map_on_etcd import MapOnEtcd
-from .namesake import namesake_at
-from .replicas import Replicas, with_voters_on_disk
+from .raft_groups import Replicas, with_voters_on_disk
 from .shard import ShardWorker
 from .supervisor import Supervisor
 
@@ -303,3 +306,44 @@ def _obey_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) ->
 
     if settings.keys is not None or settings.redis_secrets is not None or supervisor.is_there:
         signal.signal(signal.SIGHUP, renew)
+
+
+# --- Namesake -------------------------------------------------------------------------------------
+# Detects another running process with this node's id: the two would keep replacing each other in
+# the map.
+
+ASK_S = 1.5  # a dead host does not even refuse the connection
+LOOK_S = 0.05
+
+
+def namesake_at(node: str, address: str, seed: str, keys: CurveKeys | None) -> str:
+    """The address of another live process of ``node``, found through the member at ``seed``; empty
+    if there is none. None can be at ``address``, as this process has that port."""
+    try:
+        told = _welcome(seed, keys)
+        member = decode_map(told.map).member(node) if told is not None else None
+        if member is None or member.state is not NodeState.UP or member.address == address:
+            return ""
+        found = _welcome(member.address, keys)
+    except (TierclusterError, ValueError):  # a failed check does not block the start
+        return ""
+    return member.address if found is not None and found.node == node else ""
+
+
+def _welcome(address: str, keys: CurveKeys | None) -> Welcome | None:
+    """The Welcome of the node at this address; None on a timeout."""
+    hello = Request(Kind.HELLO, 1, 0, 0, os.urandom(CLIENT_ID_BYTES), False, Hello())
+    context, until, is_asked = new_context(), time.monotonic() + ASK_S, False
+    link = Link(context, address, keys)
+    try:
+        while (now := time.monotonic()) < until and not link.failed_at:
+            link.read_monitor(now)
+            is_asked = is_asked or link.send(encode_request(hello))
+            reply = link.receive(now)
+            if reply is not None and isinstance(reply.fields, Welcome):
+                return reply.fields
+            wait_for([link], LOOK_S)
+        return None
+    finally:
+        link.close()
+        context.term()

@@ -18,17 +18,17 @@ from typing import Protocol
 
 import zmq
 
+from tiercluster.cluster.client.session.attempt import Attempt
+from tiercluster.cluster.client.session.operations import Operation, Part, fits_one_message
+from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.errors import (
     DeadlineExceeded,
     ProtocolError,
     TierclusterError,
     Unavailable,
 )
-from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.connection import CurveKeys, Link
-from tiercluster.cluster.session.operation import Operation, Part, fits_one_message
-from tiercluster.cluster.session.session import Session
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.net.connection import CurveKeys, Link
+from tiercluster.cluster.protocol.messages import (
     OK,
     Fields,
     Get,

@@ -12,22 +12,19 @@ from collections.abc import Iterator
 import zmq
 
 from tiercluster.addresses import split
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.session.connection import CurveKeys
-from tiercluster.cluster.wire import Reply
+from tiercluster.cluster.net.connection import CurveKeys
+from tiercluster.cluster.protocol.messages import Reply
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.redis.lane import Lane
-from tiercluster.node.redis.requests import NoRequest, Request, RequestReader
-from tiercluster.node.redis.resp import Push
+from tiercluster.node.redis.resp import NoRequest, Push, Request, RequestReader
 from tiercluster.node.redis.talk import Here, Talk
 from tiercluster.node.redis.tracking import Tracker
-from tiercluster.node.security.keys import NodeKeys
-from tiercluster.node.security.redis_secrets import RedisSecrets
+from tiercluster.node.security import NodeKeys, RedisSecrets
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TierMap
 
-from .poller import Poller
 from .redis_operations import Core, Operations
-from .tcp_clients import TcpClient, TcpClients
+from .tcp import Poller, TcpClient, TcpClients
 
 COUNT_S = 1.0  # between two updates of the counter of commands
 FULL = b"-ERR max number of clients reached\r\n"

@@ -15,7 +15,10 @@ from typing import Any
 import structlog
 import zmq
 
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.net.listener import Connections, Listener, hang_up, source_of
+from tiercluster.cluster.net.sockets import NOBLOCK, is_readable, user_of
+from tiercluster.cluster.protocol.codec import decode_request, encode_reply
+from tiercluster.cluster.protocol.messages import (
     KINDS,
     Fields,
     Kind,
@@ -27,18 +30,6 @@ from tiercluster.cluster.wire import (
     Status,
     WireError,
 )
-from tiercluster.cluster.wire.codec import decode_request, encode_reply
-from tiercluster.node.descriptors import REMEDY, client_places, tcp_places
-from tiercluster.node.events import (
-    Event,
-    Intercepted,
-    Requested,
-    Revoked,
-    Started,
-    TurnBegan,
-    TurnEnded,
-)
-from tiercluster.node.gameday.node_faults import NodeFaults
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import (
     CutOff,
@@ -48,22 +39,28 @@ from tiercluster.node.messages import (
     UseKeys,
     UseRedisSecrets,
 )
-from tiercluster.node.peers.links import PeerLinks
-from tiercluster.node.peers.sockets import own_curve, server_curve, tune
-from tiercluster.node.security.keys import NodeKeys
-from tiercluster.node.security.permissions import Access, Strangers
+from tiercluster.node.node_faults import NodeFaults
+from tiercluster.node.resources import REMEDY, client_places, tcp_places
+from tiercluster.node.security import Access, NodeKeys, Strangers
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.shard.backlog import TURN_S, Backlog
-from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.driver import drive
+from tiercluster.node.shard.core import ShardCore, drive
+from tiercluster.node.shard.events import (
+    Event,
+    Intercepted,
+    Requested,
+    Revoked,
+    Started,
+    TurnBegan,
+    TurnEnded,
+)
+from tiercluster.node.shard.requests import TURN_S, Backlog
 from tiercluster.tiermap import TierMap
-from tiercluster.tiermap.raft import Connections, Listener, hang_up, source_of
-from tiercluster.tiermap.sockets.frames import NOBLOCK, is_readable, user_of
 
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
-from .poller import Poller
+from .peer_links import PeerLinks, own_curve, server_curve, tune
 from .redis_port import RedisPort
+from .tcp import Poller
 from .unread_answers import CLOGGED_BYTES, UnreadAnswers
 from .unread_requests import UnreadRequests
 

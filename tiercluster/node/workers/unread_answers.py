@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 import structlog
 import zmq
 
-from tiercluster.tiermap.sockets.connections import shut
-from tiercluster.tiermap.sockets.frames import NOBLOCK, Socket, send_frames
+from tiercluster.cluster.net.listener import shut
+from tiercluster.cluster.net.sockets import NOBLOCK, Socket, send_frames
 
 SMALL_BYTES = 2**10  # smaller answers are not counted: a connection's queue holds 256 KiB of them
 STEP_BYTES = 2**19

@@ -1,8 +1,9 @@
 """Counts the bytes that ZeroMQ has received on the client port and the shard has not read yet.
 
 ZeroMQ limits a connection's queue by the number of messages, whatever their size, and that limit
-must be high (`peers/sockets.py`). It does not say how full the queue is, and cannot be told to stop
-reading. But Linux says how much a connection has received, and a connection can be closed.
+must be high (`node/workers/peer_links.py`). It does not say how full the queue is, and cannot be
+told to stop reading. But Linux says how much a connection has received, and a connection can be
+closed.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from tiercluster.tiermap.sockets.connections import shut
+from tiercluster.cluster.net.listener import shut
 
 MOST_BYTES = 2**30  # of all connections; above it, the one with the most is closed
 LOOKS = 128  # connections in one `look`

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Generic, TypeVar
 
-from tiercluster.tiermap.limits import (
+from tiercluster.tiermap.types import (
     MAX_COUNT,
     MAX_EVIDENCE_BYTES,
     MAX_EVIDENCE_ITEMS,

@@ -7,7 +7,7 @@ from typing import Any
 from tiercluster.tiermap import commands
 from tiercluster.tiermap.commands import Command
 from tiercluster.tiermap.delta import MapDelta
-from tiercluster.tiermap.limits import (
+from tiercluster.tiermap.types import (
     MAX_ADDRESS_BYTES,
     MAX_EVENTS,
     MAX_ID_BYTES,
@@ -15,8 +15,6 @@ from tiercluster.tiermap.limits import (
     MAX_OUTCOMES,
     MAX_REASON_BYTES,
     MAX_REPLICAS,
-)
-from tiercluster.tiermap.types import (
     TIERS,
     AdminState,
     Event,

@@ -18,12 +18,12 @@ from .files import (
     REJOIN,
     DamagedError,
     JournalError,
+    lock_directory,
     read_file,
     replace_durably,
     seal,
     unseal_plain,
 )
-from .lock import lock_directory
 
 MAGIC = b"tcM1"
 MAX_BYTES = 65536

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from tiercluster.files import sync_directory
 
-from . import reserve
+from . import files
 from .admission import EMPTY_INDEX, FIRST_TERM
 from .data_directory import DataDirectory, Marker, read_marker
 from .files import read_file, replace_durably, seal, unseal, wrote
@@ -90,13 +90,13 @@ def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
 def _prepare(beside: Path) -> None:
     """Make a directory that holds nothing but the largest reserve of the earlier logs. On a full
     disk that is all the room there is, and another program would take it if it were freed."""
-    kept = sorted(beside.parent.glob(f"raft*/{reserve.NAME}"), key=lambda one: one.stat().st_size)
+    kept = sorted(beside.parent.glob(f"raft*/{files.NAME}"), key=lambda one: one.stat().st_size)
     make = partial(beside.mkdir, parents=True, exist_ok=True)
-    reserve.with_reserve(kept[-1].parent if kept else beside, make)
+    files.with_reserve(kept[-1].parent if kept else beside, make)
     if kept:
-        kept[-1].replace(beside / reserve.NAME)
+        kept[-1].replace(beside / files.NAME)
     for left in beside.iterdir():
-        if left.name != reserve.NAME:
+        if left.name != files.NAME:
             left.unlink()
 
 

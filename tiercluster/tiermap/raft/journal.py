@@ -21,24 +21,27 @@ import os
 import struct
 import zlib
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import overload
 
 from pysyncobj.journal import Journal as JournalInterface
 
 from tiercluster.files import sync_directory, write_all
+from tiercluster.tiermap.encoding import cbor
 
 from .files import (
     REJOIN,
     DamagedError,
     JournalError,
     read_file,
+    refill_reserve,
     replace_durably,
+    seal,
+    unseal_plain,
+    with_reserve,
     wrote,
 )
-from .reserve import refill_reserve, with_reserve
-from .vote import Vote, read_vote, write_vote
 
 log = logging.getLogger(__name__)
 
@@ -339,3 +342,39 @@ def _refuse_if_durable(path: Path, data: bytes, bad: int) -> None:
                 f"{path} is damaged at byte {bad}, in the middle of acknowledged entries; {REJOIN}"
             )
         at = data.find(MAGIC, at + 1)
+
+
+# --- Vote -----------------------------------------------------------------------------------------
+# Term and vote in a small file that is durable before any vote is answered.
+#
+# The file also holds the commit index, as a hint written about once a second. With it, a restarted
+# member applies committed entries before it has found a leader, and recognises damage at the
+# journal's end that reaches below this index.
+
+VOTE_MAGIC = b"tcV1"
+MAX_VOTE_BYTES = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class Vote:
+    term: int = 0
+    voted_for: str | None = None
+    commit: int = 1
+
+
+def read_vote(path: Path) -> Vote | None:
+    """None when there is no such file; DamagedError when it cannot be trusted."""
+    data = read_file(path, MAX_VOTE_BYTES)
+    if data is None:
+        return None
+    match unseal_plain(path, VOTE_MAGIC, data, MAX_VOTE_BYTES):
+        case [int(term), (str() | None) as voted_for, int(commit)]:
+            return Vote(term, voted_for, commit)
+        case _:
+            raise DamagedError(f"{path} holds no vote; {REJOIN}")
+
+
+def write_vote(path: Path, vote: Vote, fsync: bool) -> None:
+    """JournalError if it could not be made durable."""
+    body = cbor.dumps([vote.term, vote.voted_for, vote.commit])
+    replace_durably(path, seal(VOTE_MAGIC, body), fsync)

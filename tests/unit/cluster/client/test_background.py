@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tiercluster.cluster.client.background import Background
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.session.pool import Pool
+from tiercluster.cluster.client.session.pool import Pool
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.tiermap import TierMap
 
 

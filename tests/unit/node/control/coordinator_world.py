@@ -6,7 +6,7 @@ from dataclasses import replace
 from itertools import count
 from typing import TypeVar
 
-from tiercluster.cluster.wire import Kind, Propose, Request
+from tiercluster.cluster.protocol.messages import Kind, Propose, Request
 from tiercluster.node.control.actions import (
     Action,
     AskBarrier,

@@ -6,7 +6,16 @@ import cbor2
 import pytest
 
 from tests.unit.node.control.coordinator_world import LOST, World, ask, vote_out
-from tiercluster.cluster.wire import Decided, Kind, Probe, Propose, Refusal, Report, Request, Status
+from tiercluster.cluster.protocol.messages import (
+    Decided,
+    Kind,
+    Probe,
+    Propose,
+    Refusal,
+    Report,
+    Request,
+    Status,
+)
 from tiercluster.node.control.admin_requests import DECIDE_S, PROBE_S
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import (

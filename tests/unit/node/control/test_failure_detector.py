@@ -7,7 +7,7 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.control.failure_detector import (
+from tiercluster.node.control.peer_health import (
     ETCD_BLIND_S,
     LEAD_S,
     Back,

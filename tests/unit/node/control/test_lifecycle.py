@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from tiercluster.node.control.lifecycle import Lifecycle
-from tiercluster.node.control.membership import Membership
+from tiercluster.node.control.lifecycle import Lifecycle, Membership
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import ON_ETCD, MapState, Member, NodeState, TierMap
 

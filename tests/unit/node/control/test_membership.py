@@ -7,8 +7,7 @@ import pytest
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import WALL, World, vote_out
 from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
-from tiercluster.node.control.lifecycle import READY_PATIENCE_S
-from tiercluster.node.control.membership import LATELY_S, hold_down_s
+from tiercluster.node.control.lifecycle import LATELY_S, READY_PATIENCE_S, hold_down_s
 from tiercluster.node.messages import ShardStopped
 from tiercluster.tiermap import (
     STOPPED,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.unit.node.control.coordinator_world import LOST, World
-from tiercluster.node.health.findings import Kind
+from tiercluster.node.health.findings import FindingKind
 from tiercluster.node.messages import ServingChanged
 
 
@@ -26,6 +26,9 @@ def test_a_node_does_not_count_as_serving_before_it_is_ready() -> None:
 
 def test_a_node_in_a_minority_says_so_with_or_without_a_quorum() -> None:
     world = serving(is_alone=True)
-    assert [one.kind for one in world.node.view().findings()] == [Kind.CUT_OFF]
+    assert [one.kind for one in world.node.view().findings()] == [FindingKind.CUT_OFF]
     world.tell(LOST)
-    assert [one.kind for one in world.node.view().findings()] == [Kind.NO_QUORUM, Kind.CUT_OFF]
+    assert [one.kind for one in world.node.view().findings()] == [
+        FindingKind.NO_QUORUM,
+        FindingKind.CUT_OFF,
+    ]

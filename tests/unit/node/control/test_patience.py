@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tiercluster.node.control.patience import LONGEST, Patience
+from tiercluster.node.membership.heartbeats import Grants
+from tiercluster.node.membership.patience import LONGEST, Patience
 from tiercluster.node.settings import DetectorSettings
-from tiercluster.node.shard.grants import Grants
 
 SETTINGS = DetectorSettings()
 

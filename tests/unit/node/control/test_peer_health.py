@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from tests.unit.node.control.coordinator_world import SETTINGS, World
-from tiercluster.node.control.failure_detector import LOST
-from tiercluster.node.control.peer_health import may_wait
+from tiercluster.node.control.peer_health import LOST, may_wait
 from tiercluster.node.messages import PeerHeard, ShardStopped, ShardTurn, Withhold
 from tiercluster.tiermap import STOPPED, NodeState, ReportUnreachable
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.control.prober import (
+from tiercluster.node.control.tier_failover import (
     PROBE_TIMEOUT_S,
     AskProbe,
     Phase,

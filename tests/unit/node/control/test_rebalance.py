@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.node.control.coordinator_world import World
 from tiercluster.node.control.actions import StopRequested
-from tiercluster.node.control.rebalance import Rebalancer
+from tiercluster.node.control.replica_health import Rebalancer
 from tiercluster.node.messages import PeerHeard
 from tiercluster.tiermap import HandedOver, MapState, Member, TierMap
 from tiercluster.tiermap.raft import Applied

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tiercluster.cluster.wire import Status
+from tiercluster.cluster.protocol.messages import Status
 from tiercluster.node.control.actions import FollowFeed, FollowReplica, UseVoters
 from tiercluster.node.control.coordinator import REST_S
 from tiercluster.node.control.quorum import ALONE_S, MEND_S

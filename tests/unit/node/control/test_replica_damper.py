@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.control.patience import MANY
 from tiercluster.node.control.proposals import Desire
-from tiercluster.node.control.replica_damper import ReplicaDamper
+from tiercluster.node.control.replica_health import ReplicaDamper
+from tiercluster.node.membership.patience import MANY
 from tiercluster.tiermap import Barrier, Member, TierMap
 
 WANTED = [Desire("copies:n2", True, Barrier(id="", by="n1"))]

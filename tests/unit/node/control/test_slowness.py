@@ -7,13 +7,12 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.control.coordinator_world import SETTINGS, World, join
-from tiercluster.cluster.wire import Paced
-from tiercluster.node.control.slow_tiers import SlowTiers
-from tiercluster.node.control.slowness import FRESH_S, Slow, Slowness
+from tiercluster.cluster.protocol.messages import Paced
+from tiercluster.node.control.slow_tiers import FRESH_S, Slow, Slowness, SlowTiers
 from tiercluster.node.latency import IDLE, LatencyMeter, Pace
+from tiercluster.node.membership.heartbeats import heard, told
 from tiercluster.node.messages import PeerPaced, Probed, RunProbe, ShardStats, TierStats
 from tiercluster.node.settings import SlownessSettings
-from tiercluster.node.shard.pace_talk import heard, told
 from tiercluster.tiermap import (
     SLOW,
     TIERS,

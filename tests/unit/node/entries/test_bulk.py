@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.unit.node.shard_world import World, key
-from tiercluster.cluster.wire import Mode, Store, Stored
-from tiercluster.node.entries.writes import ROOM_EACH
+from tiercluster.cluster.protocol.messages import Mode, Store, Stored
+from tiercluster.node.entries.verbs import ROOM_EACH
 from tiercluster.tiermap import Tier
 
 Write = tuple[int, bytes, int, float | None]  # name, value, flags, TTL

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.node.shard_world import World, counter, key, noise, only
 from tests.unit.node.shard_world import settings as node_settings
-from tiercluster.cluster.wire import Get, Status, Store, Stored
+from tiercluster.cluster.protocol.messages import Get, Status, Store, Stored
 from tiercluster.node.cold_messages import ColdDied, ColdRead, ColdWrite
 from tiercluster.node.entries import tiering
 from tiercluster.node.entries.block_reads import PORTION

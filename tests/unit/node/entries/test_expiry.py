@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import World, fill, key, noise, only
-from tiercluster.cluster.wire import DeletePrefix, Touch
-from tiercluster.node.entries.scans import LAST
+from tiercluster.cluster.protocol.messages import DeletePrefix, Touch
+from tiercluster.node.entries.verbs import LAST
 from tiercluster.tiermap import Tier
 
 
@@ -44,7 +44,7 @@ def test_what_ticks_have_missed_is_swept_by_the_next_but_never_all_at_once() -> 
 
 
 def test_a_large_slot_is_swept_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tiercluster.node.entries.expiry.SWEPT_KEYS", 4)
+    monkeypatch.setattr("tiercluster.node.entries.sweep.SWEPT_KEYS", 4)
     world = World()
     for number in range(10):
         world.store(f"{{tag}}{number}", b"v", ttl=1.0)

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
-from tiercluster.cluster.routing.ring import SLOTS
-from tiercluster.cluster.wire import Delete, Store, wire_key
+from tiercluster.cluster.protocol.messages import Delete, Store, wire_key
+from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.entries import packed_index
-from tiercluster.node.entries.cold_disk import ColdDisk
+from tiercluster.node.entries.packed import ColdDisk
 from tiercluster.node.entries.packed_index import (
     ADDRESS_BITS,
     ALL_WORDS,

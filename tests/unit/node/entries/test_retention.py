@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 import pytest
 
 from tests.unit.node.shard_world import World, counter, fill, key, noise, only, settings
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.wire import DeletePrefix
+from tiercluster.cluster.protocol.messages import DeletePrefix
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.cold_messages import ColdRead
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import Tier

@@ -8,14 +8,22 @@ from unittest.mock import Mock
 import pytest
 
 from tests.unit.node.shard_world import World, counter, fill, key, noise, only, put, settings
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Count, DeletePrefix, Page, Scan, Status, Store, wire_key
+from tiercluster.cluster.protocol.messages import (
+    Count,
+    DeletePrefix,
+    Page,
+    Scan,
+    Status,
+    Store,
+    wire_key,
+)
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdRead
-from tiercluster.node.entries import purge, scans, walk
-from tiercluster.node.entries.purge import AGAIN_S
+from tiercluster.node.entries import sweep, verbs, walk
+from tiercluster.node.entries.sweep import AGAIN_S
 from tiercluster.node.entries.walk import PAGE
 from tiercluster.node.settings import MiB
-from tiercluster.node.tiers import crowded
+from tiercluster.node.tiers import hot
 from tiercluster.tiermap import TIERS, Tier
 
 
@@ -57,7 +65,7 @@ def test_a_slot_with_very_many_keys_is_given_in_pages(tier: Tier) -> None:
 def crowd(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Names that crowd a slot."""
     for name, small in (("CROWDED_KEYS", 20), ("PART_KEYS", 8), ("DEALT_KEYS", 10)):
-        monkeypatch.setattr(crowded, name, small)
+        monkeypatch.setattr(hot, name, small)
     return [f"{{tag}}{number}" for number in range(300)]
 
 
@@ -90,9 +98,9 @@ def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: li
         world.store(name, b"v")
     world.tick()
     rows = world.shard._store.directory.rows[slot_of(key("{tag}"))]
-    assert isinstance(rows, crowded.CrowdedRows)
+    assert isinstance(rows, hot.CrowdedRows)
     world.ask(DeletePrefix(key("{tag}1"), 0))
-    world.tick(crowded.KEPT_S, times=3)
+    world.tick(hot.KEPT_S, times=3)
     assert not world.shard._store.clears.count
     assert rows.keys() == {key(name) for name in crowd if name[5] != "1"}
     assert not rows._parts
@@ -166,7 +174,7 @@ def test_a_prefix_is_gone_before_anything_is_read_and_later_writes_stay(
 
 
 def test_too_many_marks_slow_the_caller_and_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scans, "MOST_MARKS", 4)
+    monkeypatch.setattr(verbs, "MOST_MARKS", 4)
     world = only(Tier.COLD)
     fill(world, 10)
     world.hold_cold = True
@@ -192,7 +200,7 @@ def test_a_mark_outlasts_a_disk_that_is_out() -> None:
 
 
 def test_a_dead_disk_does_not_stop_prefix_deletes(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (scans, purge):
+    for module in (verbs, sweep):
         monkeypatch.setattr(module, "MOST_MARKS", 4)
     world = only(Tier.COLD)
     fill(world, 3)

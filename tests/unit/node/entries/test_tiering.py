@@ -6,12 +6,12 @@ import pytest
 
 from tests.unit.node.shard_world import CLIENT, NOISE, World, counter, fill, key, noise, only, put
 from tests.unit.node.shard_world import settings as node_settings
-from tiercluster.cluster.routing.ring import SLOTS
-from tiercluster.cluster.wire import Get, Kind, Mode, Request, Status
+from tiercluster.cluster.protocol.messages import Get, Kind, Mode, Request, Status
+from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.cold_messages import ColdRead, ColdWrite
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries import tiering
-from tiercluster.node.entries.directory import VERSION_SHIFT
+from tiercluster.node.entries.store import VERSION_SHIFT
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import Tier

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import World, key, only
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     MISS,
     Counter,
@@ -23,9 +23,9 @@ from tiercluster.cluster.wire import (
     Touch,
     Values,
 )
-from tiercluster.node.entries import reads
-from tiercluster.node.entries.directory import VERSION_SHIFT
-from tiercluster.node.entries.reads import Gathering
+from tiercluster.node.entries import verbs
+from tiercluster.node.entries.store import VERSION_SHIFT
+from tiercluster.node.entries.verbs import Gathering
 from tiercluster.tiermap import TIERS, Tier
 
 BIG = 2**63 - 1
@@ -201,7 +201,7 @@ def test_a_counter_written_while_its_old_value_was_read_counts_from_the_new() ->
 def test_an_answer_never_has_a_body_above_the_limit() -> None:
     huge = b"x" * (8 * 2**20)
     gathering = Gathering(False, [len(huge)] * 9, [0] * 9, [huge] * 9)  # type: ignore[arg-type]
-    _, values, body = gathering.answer(0.0, reads.MAX_READ_BYTES)
+    _, values, body = gathering.answer(0.0, verbs.MAX_READ_BYTES)
     assert len(body) == 2 * len(huge)
     assert values.sizes == (len(huge),) * 2 + (LEFT_OUT,) * 7  # type: ignore[union-attr]
 
@@ -225,7 +225,7 @@ def test_figures_are_counted() -> None:
 def test_what_does_not_fit_into_one_answer_is_left_out_and_the_client_asks_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reads, "MAX_READ_BYTES", 50)
+    monkeypatch.setattr(verbs, "MAX_READ_BYTES", 50)
     world = World()
     for name, size in (("a", 30), ("b", 30), ("c", 0), ("d", 20)):
         world.store(name, name.encode() * size)

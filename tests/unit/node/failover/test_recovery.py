@@ -7,7 +7,7 @@ import pytest
 from tests.unit.node.fake_replica import OTHER
 from tests.unit.node.shard_world import NOISE, World, counter, inject, key, only, put
 from tests.unit.node.shard_world import settings as node_settings
-from tiercluster.cluster.wire import Get, Incr, Status
+from tiercluster.cluster.protocol.messages import Get, Incr, Status
 from tiercluster.node.cold_messages import ColdProbe, ColdWrite
 from tiercluster.node.failover.recovery import SHRINK_QUIET_S
 from tiercluster.node.failover.recovery_table import SHRINK_LIMIT

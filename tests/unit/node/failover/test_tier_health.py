@@ -6,8 +6,8 @@ import pytest
 
 from tests.unit.node.shard_world import World, alone, inject, only
 from tiercluster.node.cold_messages import UNASKED, ColdDone, ColdFailed, ColdProbe
+from tiercluster.node.failover.probes import SYNC_S
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.maintenance.probe import SYNC_S
 from tiercluster.node.messages import DrainDone, Probed, ProbeDenied, TierTripped
 from tiercluster.tiermap import TIERS, AdminState, Tier
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tiercluster.cluster.node_status import NodeStatus, TierReport
-from tiercluster.node.health.findings import RULES, Kind, awaited, findings
+from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.node.health.findings import RULES, FindingKind, awaited, findings
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     ON_ETCD,
@@ -122,12 +122,14 @@ def test_a_cause_gives_its_findings_and_no_others(seen: View, found: str, waits:
 
 
 def test_every_kind_has_a_rule_and_a_case() -> None:
-    assert set(Kind) == set(RULES) == {one.kind for case in CASES for one in findings(case[0])}
+    assert (
+        set(FindingKind) == set(RULES) == {one.kind for case in CASES for one in findings(case[0])}
+    )
 
 
 def test_a_failing_tier_is_found_without_a_quorum_to_decide_it() -> None:
     found = findings(view(says={"tiers": TRIPPED}, all_say=LOST))
-    assert [one.kind for one in found[:2]] == [Kind.NO_QUORUM, Kind.TIER_FAILING]
+    assert [one.kind for one in found[:2]] == [FindingKind.NO_QUORUM, FindingKind.TIER_FAILING]
 
 
 @pytest.mark.parametrize(("silent", "is_advised"), [(("n2",), False), (("n2", "n3"), True)])

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tiercluster.cluster.keys import Space
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.wire import Locks
-from tiercluster.node.entries.directory import VERSION_SHIFT
-from tiercluster.node.locks.handover import Held
-from tiercluster.node.locks.lock_table import LockTable
+from tiercluster.cluster.protocol.keys import Space
+from tiercluster.cluster.protocol.messages import Locks
+from tiercluster.cluster.protocol.routing import Router, slot_of
+from tiercluster.node.entries.store import VERSION_SHIFT
+from tiercluster.node.locks import Held, LockTable
 from tiercluster.node.map_view import MapView
-from tiercluster.node.ownership.slots import SlotOwnership
+from tiercluster.node.membership.slots import SlotOwnership
 from tiercluster.tiermap import MapState, Member, NodeState, TierMap
 
 KEYS = [Space(b"").locks().prefix + b"l%d" % i for i in range(60)]

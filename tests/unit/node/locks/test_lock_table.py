@@ -9,10 +9,10 @@ import pytest
 
 from tests.harness.seeds import seeds
 from tests.unit.node.locks.locks_world import KEYS, Cluster, T, owned
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.wire import IN_DOUBT, LOCK_LEASE_S, Locks
-from tiercluster.node.locks import handover, lock_table
-from tiercluster.node.locks.lock_table import PATIENCE_S, REFUSED
+from tiercluster.cluster.protocol.messages import IN_DOUBT, LOCK_LEASE_S, Locks
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.node import locks
+from tiercluster.node.locks import PATIENCE_S, REFUSED
 from tiercluster.tiermap import AdminState, Member, NodeState
 
 
@@ -255,7 +255,7 @@ def test_a_last_owner_that_does_not_answer_is_asked_for_a_moment_and_then_waited
     assert cluster.add(key) == REFUSED
     assert cluster.now - began == pytest.approx(PATIENCE_S, abs=0.05)
     cluster.nodes["n1"].is_cut = False
-    cluster.later(lock_table.ASK_S)
+    cluster.later(locks.ASK_S)
     assert cluster.granted([key]) == {key}
 
 
@@ -272,17 +272,17 @@ def test_a_whole_cluster_that_crashed_waits_too() -> None:
 def test_more_locks_than_a_node_or_a_slot_has_room_for_are_refused(
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    monkeypatch.setattr(lock_table, limit, 2)
+    monkeypatch.setattr(locks, limit, 2)
     cluster, keys = Cluster("n1"), [key + b"{slot}" for key in KEYS[:3]]
     assert [cluster.add(key) is None for key in keys] == [False, False, True]
-    for _ in range(SLOTS // lock_table.SWEEP_SLOTS):
+    for _ in range(SLOTS // locks.SWEEP_SLOTS):
         cluster.later(T)
     assert cluster.nodes["n1"].table.count == 0
     assert cluster.add(keys[2])
 
 
 def test_more_locks_than_fit_a_message_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handover, "MAX_TOLD", 2)
+    monkeypatch.setattr(locks, "MAX_TOLD", 2)
     cluster = Cluster("n1")
     assert cluster.granted(KEYS[:50]) == set(KEYS[:50])
     cluster.join("n2")
@@ -291,7 +291,7 @@ def test_more_locks_than_fit_a_message_are_asked_for(monkeypatch: pytest.MonkeyP
 
 
 def test_each_message_that_is_asked_for_brings_other_locks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handover, "MAX_TOLD", 10)
+    monkeypatch.setattr(locks, "MAX_TOLD", 10)
     cluster = Cluster("n1", "n2")
     cluster.granted()
     theirs, table = owned(cluster, "n2"), cluster.nodes["n2"].table
@@ -303,7 +303,7 @@ def test_each_message_that_is_asked_for_brings_other_locks(monkeypatch: pytest.M
 def test_a_request_about_slots_in_doubt_gets_on_if_their_old_records_fill_several_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(handover, "MAX_TOLD", 2)
+    monkeypatch.setattr(locks, "MAX_TOLD", 2)
     cluster = Cluster("n1")
     cluster.granted()
     cluster.join("n2")
@@ -318,7 +318,7 @@ def test_a_request_about_slots_in_doubt_gets_on_if_their_old_records_fill_severa
 
 
 def test_a_report_that_there_is_no_room_for_counts_as_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handover, "MAX_KEPT", 2)
+    monkeypatch.setattr(locks, "MAX_KEPT", 2)
     cluster = Cluster("n1")
     cluster.granted(KEYS[:50])
     cluster.join("n2")
@@ -356,7 +356,7 @@ def test_a_report_says_nothing_of_what_went_to_another_before() -> None:
 
 
 def test_a_time_that_a_member_tells_can_be_told_to_the_next() -> None:
-    records, slot = handover.Records(), slot_of(KEYS[0])
+    records, slot = locks.Records(), slot_of(KEYS[0])
     said = Locks("n", "i", 1, 0, (slot,), (1,), (1,), (0,), (KEYS[0],), (7,), (1,), (2**63 - 1,))
     records.hear(said, 0.0)
     assert 0 < records.report(Member("n", ""), 1, [slot], 0.0).left_ms[0] < 2**63

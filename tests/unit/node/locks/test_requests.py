@@ -7,9 +7,8 @@ import pytest
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.locks.locks_world import KEYS
 from tests.unit.node.shard_world import World
-from tiercluster.cluster.keys import Space
-from tiercluster.cluster.routing.router import Router
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.keys import Space
+from tiercluster.cluster.protocol.messages import (
     IN_DOUBT,
     LOCK_LEASE_S,
     Delete,
@@ -19,8 +18,8 @@ from tiercluster.cluster.wire import (
     Status,
     Store,
 )
-from tiercluster.node.locks.lock_table import PATIENCE_S
-from tiercluster.node.locks.requests import is_lock
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.node.locks import PATIENCE_S, is_lock
 
 
 def test_names_of_leases_are_told_from_keys() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.unit.node.shard_world import World, counter, fill, noise, only
-from tiercluster.node.maintenance.probe import GIVE_BACK_AFTER_S
+from tiercluster.node.failover.probes import GIVE_BACK_AFTER_S
 from tiercluster.node.messages import Probed, TierTripped
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.tiermap import Tier

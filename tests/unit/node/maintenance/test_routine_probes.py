@@ -6,8 +6,8 @@ import pytest
 
 from tests.unit.node.fake_cold import is_routine
 from tests.unit.node.shard_world import World, inject, noise, only
+from tiercluster.node.failover.probes import PAUSE_S
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.maintenance.routine_probes import PAUSE_S
 from tiercluster.node.messages import TierTripped
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.node.tiers.entry import COLD

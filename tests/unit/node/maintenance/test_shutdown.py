@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
-from tiercluster.cluster.wire import DeletePrefix, Touch
+from tiercluster.cluster.protocol.messages import DeletePrefix, Touch
 from tiercluster.node.cold_messages import ColdOpen
 from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.maintenance import shutdown
+from tiercluster.node.maintenance import restart
 from tiercluster.node.messages import TierTripped
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.entry import COLD
@@ -166,7 +166,7 @@ def test_what_a_full_disk_evicts_during_a_stop_is_not_saved() -> None:
 
 
 def test_a_large_index_gets_the_time_to_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shutdown, "SLOWEST_BYTES_PER_S", 10)
+    monkeypatch.setattr(restart, "SLOWEST_BYTES_PER_S", 10)
     world = only(Tier.COLD)
     fill(world, 10)
     world.hold_cold = True

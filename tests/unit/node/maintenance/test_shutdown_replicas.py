@@ -9,9 +9,7 @@ from typing import Any
 from tests.unit.node.fake_cold import FakeCold
 from tests.unit.node.replicas_world import TABLE, World
 from tests.unit.node.shard_world import key, put, settings
-from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     Confirmed,
     Kind,
     OpKind,
@@ -21,15 +19,12 @@ from tiercluster.cluster.wire import (
     Status,
     Values,
 )
+from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.effects import ToControl
-from tiercluster.node.events import (
-    Requested,
-    Started,
-    TurnBegan,
-)
 from tiercluster.node.messages import PeerHeard, StopServing, UseMap, Withhold
 from tiercluster.node.shard.core import ShardCore
+from tiercluster.node.shard.events import Requested, Started, TurnBegan
 from tiercluster.tiermap import (
     Command,
     CopiesApart,

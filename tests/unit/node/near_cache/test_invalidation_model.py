@@ -12,9 +12,9 @@ from hypothesis.stateful import invariant, rule
 from tests.unit.node.engine_model import ShardAgainstHistories, several
 from tests.unit.node.key_histories import KEYS
 from tests.unit.node.shard_world import key
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Get
-from tiercluster.node.near_cache.invalidation_table import InvalidationTable
+from tiercluster.cluster.protocol.messages import Get
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.near_cache import InvalidationTable
 
 CLIENT = b"near"
 NAMES = {key(name): name for name in range(KEYS)}

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Invalidated
+from tiercluster.cluster.protocol.messages import Invalidated
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node import near_cache as module
 from tiercluster.node.effects import Watching
-from tiercluster.node.near_cache import invalidation_table as module
-from tiercluster.node.near_cache.invalidation_table import (
-    NOT_WATCHING,
-    WATCHER_S,
-    InvalidationTable,
-)
+from tiercluster.node.near_cache import NOT_WATCHING, WATCHER_S, InvalidationTable
 
 K, L, M = b"\0k", b"\0l", b"\0m"
 

@@ -8,8 +8,7 @@ import pytest
 
 from tests.unit.node.core_world import WITH_N2, CoreWorld
 from tests.unit.node.shard_world import CLIENT, key
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     MISS,
     Delete,
     DeletePrefix,
@@ -29,16 +28,19 @@ from tiercluster.cluster.wire import (
     Watched,
     WatchGet,
 )
-from tiercluster.node.events import (
-    Requested,
-)
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.map_view import MapView
-from tiercluster.node.near_cache.invalidation_table import InvalidationTable
-from tiercluster.node.near_cache.requests import NEAR_LEASE_S, NearCacheRequests, first_subscription
-from tiercluster.node.ownership.serving_lease import ServingLease
-from tiercluster.node.ownership.slots import SlotOwnership
+from tiercluster.node.membership.serving_lease import ServingLease
+from tiercluster.node.membership.slots import SlotOwnership
+from tiercluster.node.near_cache import (
+    NEAR_LEASE_S,
+    InvalidationTable,
+    NearCacheRequests,
+    first_subscription,
+)
 from tiercluster.node.settings import DetectorSettings
-from tiercluster.node.shard.gate import Gate
+from tiercluster.node.shard.events import Requested
+from tiercluster.node.shard.requests import Gate
 from tiercluster.tiermap import Member, TierMap
 
 NEAR = b"nearfeed"

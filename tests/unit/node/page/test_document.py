@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.cli.fakes import status_from
 from tests.fuzz.seeds import view
-from tiercluster.node.health.findings import Kind
+from tiercluster.node.health.findings import FindingKind
 from tiercluster.node.page.document import Changes, snapshot
 from tiercluster.tiermap import Event
 
@@ -47,7 +47,7 @@ def test_it_has_the_findings_of_what_the_node_itself_and_the_others_say() -> Non
 def test_the_page_has_words_only_for_kinds_that_exist() -> None:
     script = (files("tiercluster.node.page") / "files" / "history.js").read_text()
     words = script.partition("const WORDS = {")[2].partition("};")[0]
-    assert {"tier_down"} < set(re.findall(r"(\w+):", words)) <= set(Kind)
+    assert {"tier_down"} < set(re.findall(r"(\w+):", words)) <= set(FindingKind)
 
 
 def test_only_later_changes_are_told_and_each_is_encoded_once() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.cluster.serialization import ValueCodec
-from tiercluster.cluster.session.operation import Operation
-from tiercluster.cluster.wire import Mode, Store
+from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.protocol.messages import Mode, Store
+from tiercluster.cluster.protocol.serialization import ValueCodec
 from tiercluster.node.redis.changes import NOTHING, BoundedRead, Current, TakeOp, remove
 from tiercluster.node.redis.values import wire
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tiercluster.node.redis.glob import matcher, prefix_of
+from tiercluster.node.redis.arguments import matcher, prefix_of
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.node.redis import batches, long_work
+from tiercluster.node.redis import long_work, table
 
 KEYS = [f"k{number}" for number in range(3000)]
 STEPS = 4  # of a turn
@@ -64,7 +64,7 @@ def test_a_batch_is_counted_while_it_is_queued_and_while_it_runs(world: RedisWor
 def test_short_arguments_fill_a_batch_too(
     world: RedisWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batches, "MAX_REQUEST_BYTES", 10_000)
+    monkeypatch.setattr(table, "MAX_REQUEST_BYTES", 10_000)
     world.play("MULTI")
     assert "at most" in str(world.play("DEL" + " k" * 1000))
 
@@ -97,8 +97,8 @@ def test_options_are_few(world: RedisWorld) -> None:
 
 
 def test_keys_waits_until_a_crowded_slot_is_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tiercluster.node.tiers.crowded.CROWDED_KEYS", 2)
-    monkeypatch.setattr("tiercluster.node.tiers.crowded.DEALT_KEYS", 1)
+    monkeypatch.setattr("tiercluster.node.tiers.hot.CROWDED_KEYS", 2)
+    monkeypatch.setattr("tiercluster.node.tiers.hot.DEALT_KEYS", 1)
     world = RedisWorld()
     for number in range(300):
         world.play(f"SET {{tag}}{number} v")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.cluster.routing.router import Router
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.tiermap import TierMap
 
 

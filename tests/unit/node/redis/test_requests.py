@@ -7,8 +7,8 @@ from itertools import chain
 
 import pytest
 
-from tiercluster.node.redis import requests
-from tiercluster.node.redis.requests import NoRequest, Request, RequestReader
+from tiercluster.node.redis import resp
+from tiercluster.node.redis.resp import NoRequest, Request, RequestReader
 
 VALUES = [
     b"",
@@ -61,7 +61,7 @@ def test_what_is_no_flat_array_of_strings_is_refused(data: bytes, size: int) -> 
 def test_a_request_is_refused_once_it_says_that_it_is_too_large(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(requests, "MAX_REQUEST_BYTES", 1000)
+    monkeypatch.setattr(resp, "MAX_REQUEST_BYTES", 1000)
     reader = RequestReader()
     assert list(reader.feed(b"*2\r\n$900\r\n")) == []
     assert list(reader.feed(b"x" * 900 + b"\r\n")) == []

@@ -4,8 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.cluster.serialization import ENVELOPE, RAW
-from tiercluster.cluster.wire import MISS, Get, Invalidated, Kind, NearGrant, Reply, Status, Watched
+from tiercluster.cluster.protocol.messages import (
+    MISS,
+    Get,
+    Invalidated,
+    Kind,
+    NearGrant,
+    Reply,
+    Status,
+    Watched,
+)
+from tiercluster.cluster.protocol.serialization import ENVELOPE, RAW
 from tiercluster.node.redis import tracking
 from tiercluster.node.redis.tracking import Tracker
 

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import cbor2
 import pytest
 
-from tiercluster.cluster.serialization import Encoding
+from tiercluster.cluster.protocol.serialization import Encoding
 from tiercluster.node.redis.values import text_or_none
 
 NUMBERS = [0, 23, 24, 2**16, 2**64 - 1, 2**64, -1, -(2**64), -(2**64) - 1, 2**8191, 1.5, 0.1, 1e300]

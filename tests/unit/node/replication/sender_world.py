@@ -6,9 +6,8 @@ from typing import Any
 
 from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
-from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.wire import Ack, Confirmed, Kind, Replicate, Status
+from tiercluster.cluster.protocol.messages import Ack, Confirmed, Kind, Replicate, Status
+from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of
 from tiercluster.node.effects import Answered, Effects, Origin, Release, ToPeer
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.tiers.entry import NEVER

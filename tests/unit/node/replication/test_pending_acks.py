@@ -8,9 +8,8 @@ import pytest
 
 from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
-from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import ring_of, slot_of
-from tiercluster.cluster.wire import Kind
+from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.cluster.protocol.routing import holders, ring_of, slot_of
 from tiercluster.node.effects import Effects, Origin
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.replication.stream import RESEND_S

@@ -10,8 +10,7 @@ import pytest
 from tests.unit.node.fake_cold import FakeCold, value_in
 from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import CLIENT, key, settings
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     NAME_BYTES,
     Ack,
     Confirmed,
@@ -25,11 +24,12 @@ from tiercluster.cluster.wire import (
     Request,
     Stored,
 )
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.changes import COUNTED
 from tiercluster.node.effects import Origin, ToPeer
 from tiercluster.node.entries.store import GRACE_S
 from tiercluster.node.replication.receiver import ASK_AGAIN_S, ASK_SOON_S
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.write_names import COUNTED
 from tiercluster.tiermap import Health, MapState, Member, NodeState, Tier, TierMap
 
 N1, N2, N4 = (Member(f"n{i}", "a:1", incarnation=f"i{i}", since_version=1) for i in (1, 2, 4))

@@ -6,12 +6,12 @@ import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise
-from tiercluster.cluster.wire import DeletePrefix, Kind, Status
+from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Status
 from tiercluster.node.entries import tiering
 from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.messages import DrainDone
+from tiercluster.node.replication.receiver import FILLED_S, RESTART_S
 from tiercluster.node.replication.refill import MOST_AHEAD_BYTES, OUTAGE_S
-from tiercluster.node.replication.stand_ins import FILLED_S, RESTART_S
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import FORCED, STOPPED, TIERS, AdminState, Health, NodeState, Tier
 

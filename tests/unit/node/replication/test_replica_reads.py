@@ -8,8 +8,7 @@ import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, put
-from tiercluster.cluster.routing.ring import SLOTS, slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     Delete,
     DeletePrefix,
@@ -27,6 +26,7 @@ from tiercluster.cluster.wire import (
     Touch,
     Values,
 )
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.failures import FailureKind
 from tiercluster.tiermap import TIERS, NodeState, Tier
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.maps import down, map_of
-from tiercluster.cluster.routing.ring import SLOTS, ring_of
-from tiercluster.node.entries.directory import NOBODYS
+from tiercluster.cluster.protocol.routing import SLOTS, ring_of
+from tiercluster.node.entries.store import NOBODYS
 from tiercluster.node.replication.replica_state import NEW_S, ReplicaState
 from tiercluster.tiermap import Member, TierMap
 

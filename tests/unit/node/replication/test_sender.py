@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.unit.node.maps import map_of
-from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import SLOTS, slot_of, slots_of
-from tiercluster.cluster.wire import Confirmed
-from tiercluster.node.changes import Batch
+from tiercluster.cluster.protocol.messages import Confirmed
+from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of, slots_of
+from tiercluster.node.changes import NO_NAME, Batch
 from tiercluster.node.replication.stream import (
     MAX_BYTES,
     MESSAGE_OPS,
@@ -17,7 +16,6 @@ from tiercluster.node.replication.stream import (
     RESEND_S,
 )
 from tiercluster.node.tiers.entry import NEVER
-from tiercluster.node.write_names import NO_NAME
 
 from .sender_world import N1, N2, N3, World
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from tests.unit.node.maps import down, map_of
-from tiercluster.cluster.routing.ring import SLOTS
+from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.control.replica_health import ReplicaHealth
 from tiercluster.node.effects import Effects
 from tiercluster.node.messages import ShardTurn

@@ -8,8 +8,17 @@ import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, put
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Delete, DeletePrefix, Fields, Get, Kind, Peek, Status, Touch
+from tiercluster.cluster.protocol.messages import (
+    Delete,
+    DeletePrefix,
+    Fields,
+    Get,
+    Kind,
+    Peek,
+    Status,
+    Touch,
+)
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.replication import sender
 from tiercluster.tiermap import MapState, NodeState, Tier
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.unit.node.shard_world import World, fill, key, noise, settings
-from tiercluster.cluster.wire import LEFT_OUT, MISS, Get, Status, Values
+from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get, Status, Values
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import Tier
 

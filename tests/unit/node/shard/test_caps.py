@@ -7,16 +7,23 @@ from unittest.mock import Mock
 import pytest
 
 from tests.unit.node.core_world import ALONE, CLIENT, CoreWorld
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import Fields, Kind, NearLease, Request, Subscribe, WatchGet
+from tiercluster.cluster.protocol.messages import (
+    Fields,
+    Kind,
+    NearLease,
+    Request,
+    Subscribe,
+    WatchGet,
+)
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node import near_cache
 from tiercluster.node.effects import ToClient
-from tiercluster.node.events import NotSent, Requested
+from tiercluster.node.membership.heartbeats import Grants
 from tiercluster.node.messages import ShardStats
-from tiercluster.node.near_cache import invalidation_table
 from tiercluster.node.settings import DetectorSettings
-from tiercluster.node.shard.dedup import RequestDedup
-from tiercluster.node.shard.grants import Grants
-from tiercluster.node.shard.subscribers import Subscribers
+from tiercluster.node.shard.events import NotSent, Requested
+from tiercluster.node.shard.replies import Subscribers
+from tiercluster.node.shard.retries import RequestDedup
 
 
 @pytest.fixture
@@ -35,8 +42,8 @@ def counted(world: CoreWorld, name: str) -> int:
 
 
 def test_near_caches_beyond_their_limits(world: CoreWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(invalidation_table, "MAX_WATCHERS", 1)
-    monkeypatch.setattr(invalidation_table, "MAX_WATCHES", 1)
+    monkeypatch.setattr(near_cache, "MAX_WATCHERS", 1)
+    monkeypatch.setattr(near_cache, "MAX_WATCHES", 1)
     for client in (CLIENT, b"another-"):
         send(world, Kind.NEAR_LEASE, NearLease(0), client)
     world.core._engine.invalidations.watch(CLIENT, [b"\0a"], [slot_of(b"\0a")])

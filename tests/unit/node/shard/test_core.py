@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.node.core_world import WITH_N2, CoreWorld
 from tests.unit.node.shard_world import CLIENT, key, put
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     Counter,
     DeletePrefix,
@@ -27,15 +27,10 @@ from tiercluster.cluster.wire import (
     Store,
     Subscribe,
 )
-from tiercluster.node.events import (
-    PeerReplied,
-    Requested,
-    TurnBegan,
-    TurnEnded,
-)
 from tiercluster.node.messages import ServingChanged
-from tiercluster.node.shard import pending_admin
-from tiercluster.node.shard.dedup import RequestDedup, SavedAnswer
+from tiercluster.node.shard import core
+from tiercluster.node.shard.events import PeerReplied, Requested, TurnBegan, TurnEnded
+from tiercluster.node.shard.retries import RequestDedup, SavedAnswer
 from tiercluster.tiermap import Member, TierMap, decode_delta, decode_map, patch
 
 
@@ -157,10 +152,10 @@ def test_admin_requests_that_were_lost_on_the_way_leave_room_for_others() -> Non
     """The control worker's inbox was full, so that no answer will come."""
     world = CoreWorld()
     request = Request(Kind.PROPOSE, 0, 2, 0, CLIENT, False, Propose(b"x"))
-    for rid in range(1, pending_admin.MOST + 2):
+    for rid in range(1, core.MOST + 2):
         world.step(Requested(b"new", replace(request, rid=rid)))
     assert [r.status for r in world.replies.values()] == [Status.SHED]
-    world.pass_by(pending_admin.LONGEST_S)
+    world.pass_by(core.LONGEST_S)
     world.replies.clear()
     world.step(Requested(b"new", request))
     assert not world.replies

@@ -10,8 +10,7 @@ import pytest
 from tests.unit.node.maps import down, map_of
 from tests.unit.node.replicas_world import N1, N2, N3, TABLE, World, key_of, status
 from tests.unit.node.shard_world import put, settings
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     Count,
     Delete,
     DeletePrefix,
@@ -21,12 +20,10 @@ from tiercluster.cluster.wire import (
     Status,
     Stored,
 )
-from tiercluster.node.events import (
-    TurnBegan,
-    TurnEnded,
-)
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.replication.stream import MAX_BYTES, RESEND_S
 from tiercluster.node.shard.core import TICK_S, TIDY_S
+from tiercluster.node.shard.events import TurnBegan, TurnEnded
 from tiercluster.tiermap import Health, Tier
 
 

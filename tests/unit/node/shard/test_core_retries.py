@@ -19,9 +19,7 @@ from tests.unit.node.replicas_world import (
     taken_over,
 )
 from tests.unit.node.shard_world import CLIENT, key, put
-from tiercluster.cluster.routing.replica_sets import holders
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     Confirmed,
     Counter,
     DeletePrefix,
@@ -34,10 +32,9 @@ from tiercluster.cluster.wire import (
     Status,
     Stored,
 )
-from tiercluster.node.events import (
-    Requested,
-)
+from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.replication.replica_state import NEW_S
+from tiercluster.node.shard.events import Requested
 from tiercluster.tiermap import NodeState
 
 

@@ -21,8 +21,7 @@ from tests.unit.node.replicas_world import (
     status,
 )
 from tests.unit.node.shard_world import put
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     Confirmed,
     Get,
     Incr,
@@ -35,10 +34,9 @@ from tiercluster.cluster.wire import (
     Store,
     Stored,
 )
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdBlocks, ColdRead
-from tiercluster.node.events import (
-    Requested,
-)
+from tiercluster.node.shard.events import Requested
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.tiermap import Health, Member, NodeState, Tier
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.cluster.wire import UNSTORED, Ack, Flags, Status, Stored
-from tiercluster.node.shard.dedup import LONG_S, RequestDedup, SavedAnswer
+from tiercluster.cluster.protocol.messages import UNSTORED, Ack, Flags, Status, Stored
+from tiercluster.node.shard.retries import LONG_S, RequestDedup, SavedAnswer
 
 ANSWER = SavedAnswer(Status.OK, Ack(), b"")
 CLIENT = b"client--"

@@ -8,12 +8,12 @@ import pytest
 
 from tests.unit.node.replicas_world import World, key_of
 from tests.unit.node.shard_world import CLIENT, put
-from tiercluster.cluster.wire import Hello, Kind, Replicate, Request
+from tiercluster.cluster.protocol.messages import Hello, Kind, Replicate, Request
 from tiercluster.node.effects import ToClient, ToCold
-from tiercluster.node.events import Event, NotSent, Requested, Started, TurnEnded
 from tiercluster.node.messages import Withhold
 from tiercluster.node.replication.stream import REFUSED_PAUSE_S
-from tiercluster.node.shard.driver import drive
+from tiercluster.node.shard.core import drive
+from tiercluster.node.shard.events import Event, NotSent, Requested, Started, TurnEnded
 
 HELLO = Requested(b"c", Request(Kind.HELLO, 7, 0, 0, CLIENT, False, Hello()))
 

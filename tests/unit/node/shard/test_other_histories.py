@@ -7,9 +7,17 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.core_world import WITH_N2, CoreWorld
-from tiercluster.cluster.wire import Fields, Kind, Pong, Recovered, Reply, Request, Status
-from tiercluster.node.events import PeerReplied, Requested
+from tiercluster.cluster.protocol.messages import (
+    Fields,
+    Kind,
+    Pong,
+    Recovered,
+    Reply,
+    Request,
+    Status,
+)
 from tiercluster.node.messages import Overruled, RivalMet
+from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import Member, NodeState
 from tiercluster.tiermap.types import LEAP
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.control.patience import MANY, Patience
+from tiercluster.node.membership.heartbeats import LATE_S, QUIET_S, Pulse, Renewals
+from tiercluster.node.membership.patience import MANY, Patience
 from tiercluster.node.settings import DetectorSettings
-from tiercluster.node.shard.pulse import LATE_S, QUIET_S, Pulse, Renewals
 
 RULES = DetectorSettings()
 USUAL_S = RULES.heartbeat_s

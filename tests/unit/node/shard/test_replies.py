@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.cluster.session.map_feed import MapFeed
-from tiercluster.cluster.wire import Kind, Request, Subscribe
+from tiercluster.cluster.client.session.members import MapFeed
+from tiercluster.cluster.protocol.messages import Kind, Request, Subscribe
 from tiercluster.node.effects import Origin
 from tiercluster.node.map_view import MapView
 from tiercluster.node.shard.replies import KEPT_CHANGES, REPLAYED_CHANGES, Replies

@@ -23,10 +23,18 @@ from tests.unit.node.replicas_world import (
     taken_over,
 )
 from tests.unit.node.shard_world import put
-from tiercluster.cluster.routing.ring import slot_of
-from tiercluster.cluster.wire import NAME_BYTES, Delete, Mode, Replicate, Status, Store, Stored
-from tiercluster.node.shard import set_retries
-from tiercluster.node.write_names import BY_KEY
+from tiercluster.cluster.protocol.messages import (
+    NAME_BYTES,
+    Delete,
+    Mode,
+    Replicate,
+    Status,
+    Store,
+    Stored,
+)
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.changes import BY_KEY
+from tiercluster.node.shard import retries
 
 ONE, OTHER = key_of("n3", "n1"), key_of("n3", "n1", 1)
 BATCH = named(70 | BY_KEY << 56)
@@ -131,7 +139,7 @@ def test_a_replica_vouches_for_the_time_since_its_owners_first_message(
 
 
 def test_a_batch_that_was_forgotten_is_not_stored_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(set_retries, "KEYS_LIMIT", 0)
+    monkeypatch.setattr(retries, "KEYS_LIMIT", 0)
     world = World()
     replicated(world, OTHER, b"v", b"")
     world.now += 0.1

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.shard_world import settings
-from tiercluster.cluster.node_status import decode_status
+from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.node.health.findings import WHEN_ALONE
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats, TierStats

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.node.shard.subscribers import EXPIRY_S, Subscribers
+from tiercluster.node.shard.replies import EXPIRY_S, Subscribers
 
 
 def test_a_client_that_does_not_renew_is_told_no_more() -> None:

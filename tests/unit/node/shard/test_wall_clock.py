@@ -12,11 +12,9 @@ import tiercluster
 from tests.unit.node.control.coordinator_world import World
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.shard_world import key, only
-from tiercluster.cluster.wire import Store
-from tiercluster.node.events import (
-    TurnBegan,
-)
+from tiercluster.cluster.protocol.messages import Store
 from tiercluster.node.messages import PeerHeard, ShardTurn, UseMap
+from tiercluster.node.shard.events import TurnBegan
 from tiercluster.tiermap import Health, Tier, TierFailed
 
 JUMPS = (1e9, 1e9 + 3600, 0.0, 4e9, -5.0, 1e9 - 86_400)
@@ -26,9 +24,9 @@ PACKAGE = Path(tiercluster.__file__).parent
 # raft/test_links), times shown to people, the windows of the limits library, and when a tag of
 # cashews may forget a key that has expired (decision 0032).
 WALL_CLOCK = {
-    "node/workers/control.py", "node/workers/page.py", "node/workers/shard.py",
-    "tiermap/raft/learner.py", "tiermap/raft/replica.py",
-    "cli/demo/show.py", "cli/doctor.py", "cli/proposals.py", "contrib/limits.py",
+    "node/workers/control.py", "node/workers/http.py", "node/workers/shard.py",
+    "node/workers/raft_learner.py", "node/workers/raft_member.py",
+    "cli/lab/demo/show.py", "cli/admin/doctor.py", "cli/admin/proposals.py", "contrib/limits.py",
     "contrib/cashews.py",
 }  # fmt: skip
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from tests.unit.node.shard_world import World, alone, inject
 from tests.unit.node.shard_world import settings as node_settings
-from tiercluster.cluster.wire import Fault, Status
+from tiercluster.cluster.protocol.messages import Fault, Status
 from tiercluster.node.cold_messages import ColdFault
 from tiercluster.node.messages import TierTripped
 from tiercluster.node.shard.engine import ShardEngine

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from tiercluster.cluster.wire import MAX_VALUE_BYTES
+from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.node.cold_messages import (
     UNASKED,
     ColdAnswer,

@@ -11,10 +11,10 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from tiercluster.cluster.wire.framing import FrameReader, joined
-from tiercluster.node.workers import tcp_clients
+from tiercluster.cluster.protocol.framing import FrameReader, joined
+from tiercluster.node.workers import tcp
 from tiercluster.node.workers.direct_port import DirectPort
-from tiercluster.node.workers.poller import Poller
+from tiercluster.node.workers.tcp import Poller
 
 MIB = 2**20
 
@@ -64,7 +64,7 @@ def test_requests_wait_until_the_answers_before_them_are_read(world: World) -> N
 def test_connections_take_turns_when_time_is_short(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp_clients, "TURN_S", 0.0)
+    monkeypatch.setattr(tcp, "TURN_S", 0.0)
     world.ask(*[1] * 100)
     world.ask(2)
     world.turns(20)
@@ -75,7 +75,7 @@ def test_connections_take_turns_when_time_is_short(
 def test_whoever_holds_most_is_dropped_for_the_others(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp_clients, "MAX_HELD_BYTES", 50 * MIB)
+    monkeypatch.setattr(tcp, "MAX_HELD_BYTES", 50 * MIB)
     world.ask(45 * MIB)
     world.turns(20)
     modest, left = world.ask(20 * MIB), 20 * MIB

@@ -9,7 +9,8 @@ from typing import Any
 import cbor2
 import pytest
 
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.codec import decode_reply, decode_request, encode_reply
+from tiercluster.cluster.protocol.messages import (
     Decided,
     Kind,
     MapUpdate,
@@ -19,10 +20,9 @@ from tiercluster.cluster.wire import (
     Result,
     Status,
 )
-from tiercluster.cluster.wire.codec import decode_reply, decode_request, encode_reply
+from tiercluster.node.control.following import SILENCE_S
 from tiercluster.node.workers import map_follower
 from tiercluster.node.workers.map_follower import MapFollower
-from tiercluster.node.workers.upstream import SILENCE_S
 from tiercluster.tiermap import (
     PROTOCOL,
     Barrier,

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 import pytest
 
 from tests.integration.fake_cluster import FakeCluster
-from tiercluster.cluster.wire import Kind
-from tiercluster.node.workers import member_reports
-from tiercluster.node.workers.member_reports import MemberReports
+from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.node.workers import http
+from tiercluster.node.workers.http import MemberReports
 
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCluster]:
-    monkeypatch.setattr(member_reports, "CONNECTED_S", 60.0)  # a busy machine takes its time
+    monkeypatch.setattr(http, "CONNECTED_S", 60.0)  # a busy machine takes its time
     made = FakeCluster(3)
     yield made
     made.stop()
@@ -27,8 +27,8 @@ def test_a_node_that_is_late_has_its_last_answer_for_a_while(
     assert set(reports.ask(cluster.map)) == {"n2", "n3"}
     cluster["n2"].scripts[Kind.STATUS] = lambda request: None
     assert set(reports.ask(cluster.map)) == {"n2", "n3"}
-    monkeypatch.setattr(member_reports, "KEPT_S", 0.2)  # less than the wait for an answer
-    monkeypatch.setattr(member_reports, "ANSWER_S", 0.5)
+    monkeypatch.setattr(http, "KEPT_S", 0.2)  # less than the wait for an answer
+    monkeypatch.setattr(http, "ANSWER_S", 0.5)
     assert "n2" not in reports.ask(cluster.map)
     reports.close()
 

@@ -10,9 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.fuzz.seeds import view
-from tiercluster.node.workers import page
-from tiercluster.node.workers.http import HttpServer
-from tiercluster.node.workers.member_reports import MemberReports
+from tiercluster.node.workers import http
+from tiercluster.node.workers.http import HttpServer, MemberReports
 from tiercluster.tiermap import TierMap
 
 LINK = re.compile(r"""(?:src|href|from|import|url)(?:=|\(| )["'](.+?)["']""")
@@ -37,7 +36,7 @@ def address() -> Iterator[str]:
 
 
 def test_the_page_loads_its_own_files_and_nothing_else() -> None:
-    served = page.StatusPage(view, Members("n1", None)).files
+    served = http.StatusPage(view, Members("n1", None)).files
     seen, waiting = set(), ["/"]
     while waiting:
         path = waiting.pop()
@@ -72,12 +71,12 @@ def test_any_question_gets_the_cluster(address: str, query: str) -> None:
 
 def test_members_are_asked_once_a_second_whoever_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     members = Members("n1", None)
-    shown = page.StatusPage(view, members)
-    monkeypatch.setattr(page, "FRESH_S", 1000.0)
+    shown = http.StatusPage(view, members)
+    monkeypatch.setattr(http, "FRESH_S", 1000.0)
     shown._made_at = -1000.0
     for since in range(5):
         assert json.loads(shown.document(since))["node"] == "n1"
     assert members.asked == 1
-    monkeypatch.setattr(page, "FRESH_S", 0.0)
+    monkeypatch.setattr(http, "FRESH_S", 0.0)
     shown.document(0)
     assert members.asked == 2

@@ -10,9 +10,9 @@ from unittest.mock import patch
 import pytest
 import zmq
 
-from tiercluster.node.workers import poller as module
-from tiercluster.node.workers.poller import READ, WRITE, Poller
-from tiercluster.tiermap.sockets.frames import is_readable
+from tiercluster.cluster.net.sockets import is_readable
+from tiercluster.node.workers import tcp as module
+from tiercluster.node.workers.tcp import READ, WRITE, Poller
 
 
 def test_of_a_hundred_sockets_only_the_used_one_is_looked_at() -> None:

@@ -9,10 +9,9 @@ import pytest
 import zmq
 
 from tests.unit.node.redis_world import RedisWorld
+from tiercluster.cluster.client.session.operations import DeleteOp, IncrOp, Operation, PeekOp
 from tiercluster.cluster.errors import DeadlineExceeded, SerializationError, Unavailable
-from tiercluster.cluster.session.operation import Operation
-from tiercluster.cluster.session.operations import DeleteOp, IncrOp, PeekOp
-from tiercluster.cluster.wire import (
+from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     Incr,
     Kind,

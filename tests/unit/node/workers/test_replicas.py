@@ -11,7 +11,7 @@ import pytest
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import join
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.replicas import Replicas, with_voters_on_disk
+from tiercluster.node.workers.raft_groups import Replicas, with_voters_on_disk
 from tiercluster.tiermap import ChangeVoters, MapState, RecoverVoters, Voters, apply
 from tiercluster.tiermap.raft import Applied, groups
 

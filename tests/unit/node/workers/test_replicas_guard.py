@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from tiercluster.node.control.membership import Membership
+from tiercluster.node.control.lifecycle import Membership
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.replicas import machine
+from tiercluster.node.workers.raft_groups import machine
 from tiercluster.tiermap import (
     Command,
     Drain,

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from tiercluster.node.output import Output
-from tiercluster.node.workers.tcp_clients import SLOW_S, TcpClients
+from tiercluster.node.workers.tcp import SLOW_S, TcpClients
 
 
 @pytest.mark.parametrize("is_known", [True, False])

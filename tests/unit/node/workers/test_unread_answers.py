@@ -12,9 +12,9 @@ import zmq
 
 from tests.harness import zmtp
 from tests.harness.cluster import wait_until
+from tiercluster.cluster.net.listener import source_of
 from tiercluster.node.workers import unread_answers
 from tiercluster.node.workers.unread_answers import CROWDED_SLOW_S, SLOW_S, UnreadAnswers
-from tiercluster.tiermap.raft import source_of
 
 ANSWER = [b"head", bytes(8 * 2**20)]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tiercluster.node.workers.upstream import SILENCE_S, Upstream
+from tiercluster.node.control.following import SILENCE_S, Upstream
 from tiercluster.tiermap import Member, TierMap
 
 MAP = TierMap("c", 9, 9, tuple(

@@ -42,7 +42,7 @@ from tiercluster.tiermap import (
     event_to_json,
     evidence,
 )
-from tiercluster.tiermap.limits import MAX_COUNT
+from tiercluster.tiermap.types import MAX_COUNT
 
 FAILED = TierFailed(
     id="c1",

@@ -26,8 +26,7 @@ from tiercluster.tiermap import (
     VoterReady,
     apply,
 )
-from tiercluster.tiermap.limits import MAX_RIVAL_VERSION
-from tiercluster.tiermap.types import LEAP
+from tiercluster.tiermap.types import LEAP, MAX_RIVAL_VERSION
 
 UP, DOWN = NodeState.UP, NodeState.DOWN
 

@@ -11,13 +11,13 @@ from time import monotonic
 from typing import Any
 
 from tests.harness.ports import free_ports
+from tiercluster.node.workers.raft_member import Replica
 from tiercluster.tiermap.raft import (
     Applied,
     BarrierDone,
     LeaderStatus,
     Machine,
     RaftKeys,
-    Replica,
     ReplicaEvent,
     ReplicaSettings,
 )

@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 from tiercluster.tiermap.raft import journal as journal_module
 from tiercluster.tiermap.raft.data_directory import DataDirectory, Marker
 from tiercluster.tiermap.raft.files import DamagedError, JournalError
-from tiercluster.tiermap.raft.journal import Journal
-from tiercluster.tiermap.raft.vote import Vote, read_vote
+from tiercluster.tiermap.raft.journal import Journal, Vote, read_vote
 
 
 def filled(directory: Path, count: int = 5) -> Journal:

@@ -9,7 +9,9 @@ from dataclasses import replace
 
 import pytest
 
-from tiercluster.tiermap.raft import Counted, Learner, Reached, Replica, ReplicaSettings
+from tiercluster.node.workers.raft_learner import Learner
+from tiercluster.node.workers.raft_member import Replica
+from tiercluster.tiermap.raft import Counted, Reached, ReplicaSettings
 
 from .loopback import MACHINE, Ear, Loopback
 from .test_transport_keys import with_keys

@@ -12,7 +12,7 @@ import pytest
 
 from tests.harness.bomb import Bomb
 from tiercluster.tiermap.encoding import cbor
-from tiercluster.tiermap.raft import unpickle
+from tiercluster.tiermap.raft import pysyncobj_setup
 from tiercluster.tiermap.raft.messages import (
     OtherRaftProtocol,
     PeerHello,
@@ -112,7 +112,7 @@ def test_what_declares_too_much_is_refused_before_it_is_read(data: bytes) -> Non
 def test_a_pickle_that_names_anything_is_not_loaded(protocol: int) -> None:
     for bomb in (BOMB, os.system, Exception, ValueError("x")):
         with pytest.raises(pickle.UnpicklingError, match="is not allowed"):
-            unpickle.loads(pickle.dumps(bomb, protocol))
+            pysyncobj_setup.loads(pickle.dumps(bomb, protocol))
 
 
 @pytest.mark.parametrize(
@@ -131,25 +131,25 @@ def test_a_pickle_that_names_anything_is_not_loaded(protocol: int) -> None:
 )
 def test_pickles_that_ask_for_much_are_refused_before_anything_is_made(steps: bytes) -> None:
     with pytest.raises(pickle.UnpicklingError):
-        unpickle.loads(b"\x80\x04" + steps + b".")
+        pysyncobj_setup.loads(b"\x80\x04" + steps + b".")
 
 
 def test_the_library_itself_unpickles_through_the_tamed_one() -> None:
     import pysyncobj.pickle
     import pysyncobj.syncobj
 
-    assert pysyncobj.syncobj.pickle.loads is unpickle.loads
+    assert pysyncobj.syncobj.pickle.loads is pysyncobj_setup.loads
     with pytest.raises(pickle.UnpicklingError, match="is not allowed"):
         pysyncobj.pickle.loads(pickle.dumps(BOMB, 2))
     assert pysyncobj.pickle.loads(pysyncobj.pickle.dumps((0, (b"\xff",)))) == (0, (b"\xff",))
 
 
 def test_only_calls_of_append_get_into_the_log() -> None:
-    assert is_append(b"\x00" + unpickle.dumps((0, (b"frame",))))
-    assert not is_append(b"\x02" + unpickle.dumps(["add", "x"]))  # a change of members
-    assert not is_append(b"\x03" + unpickle.dumps(1))  # a change of code version
-    assert not is_append(b"\x00" + unpickle.dumps((0, (b"frame",), {"callback": 1})))
-    assert not is_append(b"\x00" + unpickle.dumps((0, ("text",))))
+    assert is_append(b"\x00" + pysyncobj_setup.dumps((0, (b"frame",))))
+    assert not is_append(b"\x02" + pysyncobj_setup.dumps(["add", "x"]))  # a change of members
+    assert not is_append(b"\x03" + pysyncobj_setup.dumps(1))  # a change of code version
+    assert not is_append(b"\x00" + pysyncobj_setup.dumps((0, (b"frame",), {"callback": 1})))
+    assert not is_append(b"\x00" + pysyncobj_setup.dumps((0, ("text",))))
     assert not is_append(b"\x00" + pickle.dumps(BOMB))
-    assert not is_append(b"\x00" + unpickle.dumps((0, (bytes(MAX_FRAME_BYTES + 100),))))
+    assert not is_append(b"\x00" + pysyncobj_setup.dumps((0, (bytes(MAX_FRAME_BYTES + 100),))))
     assert not is_append(b"")

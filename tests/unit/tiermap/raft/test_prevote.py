@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.tiermap.raft.prevote import PreVote
+from tiercluster.tiermap.raft.consensus import PreVote
 
 
 def test_a_pre_vote_is_won_by_a_majority_and_spent() -> None:

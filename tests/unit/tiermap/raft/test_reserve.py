@@ -11,9 +11,14 @@ from typing import Any
 import pytest
 
 from tiercluster.tiermap.raft import groups
-from tiercluster.tiermap.raft.files import JournalError, replace_durably
+from tiercluster.tiermap.raft.files import (
+    BLOCK_BYTES,
+    NAME,
+    RESERVE_BYTES,
+    JournalError,
+    replace_durably,
+)
 from tiercluster.tiermap.raft.journal import Journal
-from tiercluster.tiermap.raft.reserve import BLOCK_BYTES, NAME, RESERVE_BYTES
 from tiercluster.tiermap.raft.settings import ReplicaSettings
 
 

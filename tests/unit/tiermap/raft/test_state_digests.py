@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.tiermap.raft.state_digests import REMEMBERED, DigestError, Digests
+from tiercluster.tiermap.raft.consensus import REMEMBERED, DigestError, Digests
 
 
 @pytest.mark.parametrize(

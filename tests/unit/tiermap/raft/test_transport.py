@@ -10,8 +10,8 @@ import pytest
 import zmq
 
 from tests.harness.ports import free_ports
+from tiercluster.node.workers.raft_transport import ZmqWire
 from tiercluster.tiermap.raft import ReplicaSettings
-from tiercluster.tiermap.raft.transport import ZmqWire
 
 PATIENCE_S = 120.0
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import zmq
 
+from tiercluster.node.workers.raft_transport import ZmqWire
 from tiercluster.tiermap.raft import Counted, RaftKeys, ReplicaSettings
-from tiercluster.tiermap.raft.transport import ZmqWire
 
 from .loopback import Loopback
 

@@ -1,0 +1,198 @@
+"""Fingerprints tell functions and objects apart, or refuse them."""
+
+from __future__ import annotations
+
+import functools
+import re
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from enum import IntEnum
+from importlib.machinery import SourceFileLoader
+from types import SimpleNamespace
+from typing import Any
+
+import numpy
+import pytest
+
+from tiercluster import Client
+from tiercluster.cluster.client.calls.fingerprints import MAX_DEPTH, fingerprint
+from tiercluster.cluster.client.calls.function_keys import FunctionKeys
+from tiercluster.cluster.errors import SerializationError
+
+
+def defined(source: str, **names: Any) -> Any:
+    known = {"__name__": "__main__", **names}
+    exec(source, known)  # noqa: S102
+    return known["f"]
+
+
+def times(factor: Any) -> Callable[[Any], Any]:
+    return lambda x: x * factor
+
+
+def noting(notes: list[int]) -> Callable[[], Any]:
+    return lambda: notes.append(1) or [len(notes) for _ in "x"]
+
+
+def counting(count: int) -> Callable[[], int]:
+    def following() -> int:
+        nonlocal count
+        count += 1
+        return count
+
+    return following
+
+
+def with_rate(rate: int, decorate: Callable[[Any], Any] = lambda function: function) -> Any:
+    tax = decorate(lambda price: price * tax.rate)
+    tax.rate = rate
+    return tax
+
+
+def locked(function: Callable[[], Any]) -> Callable[[], Any]:
+    lock, callers = threading.Lock(), [id(function)]
+    return lambda: (lock, callers, function())
+
+
+def throttled(rate: int) -> Callable[[], Any]:
+    lock, last = threading.Lock(), time.monotonic_ns()
+
+    def call() -> Any:
+        nonlocal last
+        before, last = last, time.monotonic_ns()
+        return lock, rate, before
+
+    return call
+
+
+class Status(IntEnum):
+    OK = 0
+
+    @classmethod
+    def _missing_(cls, value: Any) -> Status:
+        unknown = int.__new__(cls, value)
+        unknown._name_, unknown._value_ = "UNKNOWN", value
+        return unknown
+
+
+class LastOnly(dict[str, list[int]]):
+    """Hides values from `items` and pickle, much like the ``request.GET`` of Django."""
+
+    def items(self) -> Any:
+        return [(name, values[-1]) for name, values in super().items()]
+
+
+MAKERS: dict[str, Callable[[int], Any]] = {
+    "closure": times,
+    "closure of a closure": lambda n: times(times(n)),
+    "list that is also read": lambda n: noting([n]),
+    "counter that is also read": counting,
+    "attribute of a function": with_rate,
+    "attribute of a cached function": lambda n: with_rate(n, Client().cached()),
+    "decorator of a cached function": lambda n: functools.wraps(Client().cached()(abs))(times(n)),
+    "unknown value of an enum": Status,
+    "constant": lambda n: defined(f"def f(x): return x * {n}"),
+    "inner code": lambda n: defined(f"def f(x): return lambda: {n}"),
+    "default": lambda n: defined("def f(x=n): return x", n=n),
+    "script's path": lambda n: defined("def f(): return 1", __file__=f"/{n}/run.py"),
+    "script's constant": lambda n: defined("def f(): return [N for _ in 'x']", N=n),
+    "script's function": lambda n: defined(f"def g(): return f(), {n}\ndef f(): return g()"),
+    "script's function with a lock": lambda n: defined(
+        f"def g(lock=lock): return {n}\ndef f(): return g()", lock=threading.Lock()
+    ),
+    "script's decorated function": lambda n: defined(
+        f"@locked\ndef g(): return {n}\ndef f(): return g()", locked=locked
+    ),
+    "default beside a lock": lambda n: defined(
+        f"def g(rate={n}, *, lock=lock): return rate\ndef f(): return g()", lock=threading.Lock()
+    ),
+    "closure beside a lock": lambda n: defined("def f(): return g()", g=throttled(n)),
+    "partial with a lock": lambda n: defined(
+        "def f(): return g()", g=functools.partial(times(n), threading.Lock())
+    ),
+    "module": lambda n: defined("def f(): return N", __name__=f"module{n}"),
+    "partial": lambda n: functools.partial(pow, n),
+    "lru_cache": lambda n: functools.cache(times(n)),
+    "method": lambda n: f"{n}".join,
+    "array": lambda n: numpy.arange(4) * n,
+    "shape": lambda n: numpy.arange(4).reshape(n, -1),
+    "dtype": lambda n: numpy.zeros(2, ("i8", "f8")[n - 1]),
+    "mask": lambda n: numpy.ma.array([1, 2], mask=[n == 1, False]),
+    "subclass of dict": lambda n: LastOnly(id=[n, 9]),
+    "deque": lambda n: deque([n]),
+    "its limit": lambda n: deque(maxlen=n),
+    "range": range,
+    "pattern": lambda n: re.compile("a" * n),
+    "namespace": lambda n: SimpleNamespace(n=n),
+}
+
+
+@pytest.mark.parametrize("what", MAKERS)
+def test_what_differs_has_another_fingerprint(what: str) -> None:
+    make = MAKERS[what]
+    assert fingerprint(make(1)) == fingerprint(make(1)) != fingerprint(make(2))
+
+
+def test_lines_and_the_variables_of_a_script_do_not_count() -> None:
+    source = "def f():\n global n\n n += 1\n with lock: return rows"
+    one = defined(source, n=1, rows=[1], lock=threading.Lock())
+    other = defined("\n\n" + source, n=2, rows=[2], lock=threading.Lock())
+    assert fingerprint(one) == fingerprint(other)
+
+
+def test_a_script_is_the_same_in_a_worker_and_after_its_last_line() -> None:
+    source, loader = "def f(): return log(__name__, __file__)", SourceFileLoader("", "/run.py")
+    running = fingerprint(defined(source, __file__="/run.py"))
+    assert fingerprint(defined(source, __file__="/run.py", __name__="__mp_main__")) == running
+    assert fingerprint(defined(source, __loader__=loader)) == running
+
+
+def test_a_wrapper_has_its_own_defaults() -> None:
+    @functools.wraps(lambda language="en": language)
+    def german(**options: str) -> str:
+        return options.get("language", "de")
+
+    keys = FunctionKeys(german, None, (), None)
+    assert keys.key((), {}) != keys.key((), {"language": "en"})
+
+
+def endless() -> list[Any]:
+    value: list[Any] = []
+    value += [value, value]
+    return value
+
+
+@pytest.mark.parametrize(
+    ("value", "why"),
+    [
+        (object(), "only to itself"),
+        (threading.Lock(), "only to itself"),
+        (iter([1]), "only to itself"),
+        (memoryview(b""), "memoryview"),
+        (type("Local", (), {}), "top of a module"),
+        (endless(), f"{MAX_DEPTH} levels"),
+    ],
+    ids=range(6),
+)
+def test_what_cannot_be_told_is_refused_with_advice(value: Any, why: str) -> None:
+    for function, argument in ((times(1), value), (times(value), 1)):
+        with pytest.raises(SerializationError, match=rf"{why}.*give cached\(\) a key"):
+            FunctionKeys(function, None, (), None).key((argument,), {})
+
+
+def test_the_key_that_a_refusal_suggests_names_all_arguments() -> None:
+    def price(self: object, item: str, *, size: int = 1) -> None: ...
+
+    with pytest.raises(SerializationError, match=re.escape('"price:{self.id}:{item}:{size}"')):
+        FunctionKeys(price, None, (), None).key((object(), "tea"), {})
+    with pytest.raises(SerializationError, match=re.escape(':{x}"')):
+        FunctionKeys(times(object()), None, (), None).key((1,), {})
+
+
+@pytest.mark.parametrize("key", [None, "page:{x}"])
+def test_a_proxy_is_refused_as_it_is_the_same_for_all_users(key: str | None) -> None:
+    current_user = pytest.importorskip("werkzeug.local").LocalProxy(lambda: "ada")  # of Flask-Login
+    with pytest.raises(SerializationError, match="stands in for"):
+        FunctionKeys(times(1), key, (), None).key((current_user,), {})

@@ -1,0 +1,74 @@
+"""One attempt, without sockets."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tiercluster.cluster.client.session.attempt import Asking, Attempt
+from tiercluster.cluster.client.session.operations import IncrOp
+from tiercluster.cluster.errors import DeadlineExceeded
+from tiercluster.cluster.protocol.messages import Incr, Reply, Status
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.tiermap import Member, NodeState, TierMap
+
+KEYS = tuple(b"\0key%d" % i for i in range(40))
+
+
+def map_of(*down: str, version: int = 10, incarnation: str = "a") -> TierMap:
+    members = tuple(
+        Member(
+            f"n{i}", f"h{i}:1", incarnation=incarnation,
+            state=NodeState.DOWN if f"n{i}" in down else NodeState.UP,
+        )
+        for i in (1, 2, 3)
+    )  # fmt: skip
+    return TierMap("c", version, version, members, f"d{version}")
+
+
+class World:
+    """Carries out an attempt's requests without sockets."""
+
+    def __init__(self, attempt: Attempt, tier_map: TierMap) -> None:
+        self.attempt = attempt
+        self.router = Router(tier_map)
+        self.epochs: dict[str, int] = {"n1": 1, "n2": 1, "n3": 1}
+        self.now = 0.0
+        self.last_rid = 0
+        self.sent: list[tuple[str, int, bool, Asking]] = []
+
+    def step(self, now: float | None = None) -> list[tuple[str, int, bool, Asking]]:
+        self.now = self.now if now is None else now
+        sent = []
+        for ask in self.attempt.step(self.now, self.router, self.epochs.get):
+            node = self.attempt.target(ask, self.router)
+            assert node is not None
+            is_retry = ask.rid != 0
+            if not is_retry:
+                self.last_rid += 1
+            rid = ask.rid or self.last_rid
+            self.attempt.sent(ask, node, rid, self.epochs[node], self.now)
+            sent.append((node, rid, is_retry, ask))
+        self.sent += sent
+        return sent
+
+    def answer(self, ask: Asking, status: Status, fields: Any, body: bytes = b"") -> None:
+        self.attempt.operation.answered_by = ask.node or ""
+        reply = Reply(self.attempt.operation.kind, ask.rid, 10, 0, status, fields, body)
+        self.attempt.answered(ask, reply, self.now)
+
+
+def world_of(operation: Any, deadline: float = 1.0) -> World:
+    return World(Attempt(operation, 0.0, deadline, lambda: 1.0), map_of())
+
+
+def incr() -> IncrOp:
+    return IncrOp(Incr(KEYS[0], 1, None, None))
+
+
+def owner_of(key: bytes, *down: str) -> str:
+    return Router(map_of(*down)).owner_of(key) or ""
+
+
+def assert_unknown(world: World) -> None:
+    assert isinstance(world.attempt.error, DeadlineExceeded)
+    assert "not known" in str(world.attempt.error)

@@ -1,0 +1,60 @@
+"""A connection without a socket, for tests of the session."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from tiercluster.cluster.protocol.codec import decode_reply, decode_request
+from tiercluster.cluster.protocol.messages import Reply, Request
+
+
+class FakeConnection:
+    """A connection to one node. ``answers`` maps a request to the replies that arrive at once."""
+
+    def __init__(self, node: str, address: str) -> None:
+        self.node, self.address = node, address
+        self.log: list[str] = []
+        self.epoch, self.is_up, self.is_ready, self.cluster = 1, True, True, "c"
+        self.offset_ms: float | None = 0.0
+        self.silent_since = self.greeted_at = self.failed_at = 0.0
+        self.refusal = None
+        self.takes = True
+        self.answers: Callable[[Request], list[list[bytes]]] = lambda request: []
+        self.sent: list[Request] = []
+        self.offer, self.direct = ("", 0), None
+        self._arrived: deque[list[bytes]] = deque()
+
+    def stamp(self, deadline: float) -> int:
+        return int((self.offset_ms or 0.0) + deadline * 1000)
+
+    def send(self, frames: list[bytes]) -> bool:
+        if self.takes:
+            request = decode_request(frames)
+            self.log.append(f"ask {self.node}")
+            self.sent.append(request)
+            self._arrived.extend(self.answers(request))
+        return self.takes
+
+    def ask(self, frames: list[bytes]) -> FakeConnection | None:
+        return self if self.send(frames) else None
+
+    def frames(self) -> list[bytes] | None:
+        if not self._arrived:
+            return None
+        self.log.append(f"hear {self.node}")
+        return self._arrived.popleft()
+
+    def arrive(self, *messages: list[bytes]) -> None:
+        self._arrived.extend(messages)
+
+    def receive(self, now: float, *, only_directly: bool = False) -> Reply | None:
+        if not self._arrived:
+            return None
+        return decode_reply(self._arrived.popleft())
+
+    def heard(self, clock_ms: int, now: float) -> None:
+        self.silent_since = 0.0
+
+    def read_monitor(self, now: float) -> bool:
+        return False

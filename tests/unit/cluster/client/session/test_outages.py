@@ -1,0 +1,48 @@
+"""Which nodes are known to be unreachable, and which call may check again."""
+
+from __future__ import annotations
+
+from tiercluster.cluster.client.session.members import (
+    ANYBODY,
+    LOOK_EVERY_S,
+    LOOK_S,
+    PATIENCE_S,
+    Outages,
+)
+
+T = 100.0
+
+
+def test_calls_fail_at_once_after_one_has_waited_in_vain() -> None:
+    outages = Outages()
+    assert not outages
+    assert not outages.is_over_for(ANYBODY, 1, T, T)
+    outages.note(ANYBODY, T)
+    assert all(outages.is_over_for(ANYBODY, call, T, T) for call in range(1, 20))
+    assert not outages.is_over_for(ANYBODY, 1, T - 0.1, T), "it has begun before, and waits on"
+    outages.over(ANYBODY)
+    assert not outages.is_over_for(ANYBODY, 1, T, T)
+
+
+def test_one_call_at_a_time_looks_again() -> None:
+    outages = Outages()
+    outages.note(ANYBODY, T)
+    now = T + LOOK_EVERY_S
+    assert [outages.is_over_for(ANYBODY, call, now, now) for call in (7, 8, 9)] == [
+        False, True, True,
+    ]  # fmt: skip
+    assert not outages.is_over_for(ANYBODY, 7, now, now + LOOK_S / 2)
+    assert outages.is_over_for(ANYBODY, 7, now, now + LOOK_S), "it has waited long enough"
+    later = now + LOOK_S + LOOK_EVERY_S
+    assert not outages.is_over_for(ANYBODY, 8, later, later), "the other may have been interrupted"
+
+
+def test_one_node_is_waited_for_while_others_may_take_over_its_keys() -> None:
+    outages = Outages()
+    for second in range(int(PATIENCE_S)):
+        outages.note("n2", T + second)
+        assert not outages.is_over_for("n2", 1, T + second, T + second)
+    now = T + PATIENCE_S
+    outages.note("n2", now)
+    assert outages.is_over_for("n2", 1, now, now)
+    assert not outages.is_over_for("n1", 1, now, now)

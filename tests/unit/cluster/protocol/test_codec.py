@@ -1,0 +1,431 @@
+"""The wire codec: messages round-trip, and hostile bytes raise only WireError."""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import fields as fields_of
+from dataclasses import replace
+from itertools import product
+from typing import Any
+
+import cbor2
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tiercluster.cluster.protocol import messages as wire
+from tiercluster.cluster.protocol.codec import (
+    decode_reply,
+    decode_request,
+    encode_reply,
+    encode_request,
+)
+from tiercluster.cluster.protocol.messages import (
+    KINDS,
+    NAME_BYTES,
+    REPLIES,
+    REPLY,
+    Get,
+    Kind,
+    MapUpdate,
+    Mode,
+    OpKind,
+    Peek,
+    Refusal,
+    Replicate,
+    Reply,
+    Request,
+    Status,
+    Store,
+    Values,
+    WireError,
+    wire_key,
+)
+from tiercluster.tiermap import PROTOCOL
+
+COUNTS = st.integers(0, 2**63 - 1)
+KEYS = st.builds(wire_key, st.binary(max_size=9), st.binary(min_size=1, max_size=30))
+ONE: dict[str, st.SearchStrategy[Any]] = {
+    "i": st.integers(-(2**63), 2**63 - 1),
+    "u": COUNTS,
+    "f": st.floats(allow_nan=False, allow_infinity=False) | st.integers(-1000, 1000),
+    "t": st.floats(-wire.MAX_TTL_S, wire.MAX_TTL_S) | st.integers(-1000, 1000),
+    "p": st.builds(wire_key, st.binary(max_size=9), st.binary(max_size=9)),
+    "b": st.booleans(),
+    "s": st.text(max_size=20),
+    "y": st.binary(max_size=40),
+    "k": KEYS,
+    "K": KEYS | st.binary(max_size=9).map(lambda end: b"\0\xff" + end),
+    "N": st.integers(-(2**31), 2**31 - 1),
+    "V": st.integers(-(2**63), 2**63 - 1),
+}
+
+
+def field_values(code: str) -> st.SearchStrategy[Any]:
+    one = ONE[code[0]]
+    if "?" in code:
+        one = st.none() | one
+    return st.lists(one, max_size=5).map(tuple) if "*" in code or code in "KNV" else one
+
+
+def messages(cls: type[Any]) -> st.SearchStrategy[Any]:
+    return st.tuples(*map(field_values, cls.shape.split())).map(lambda values: cls(*values))
+
+
+@st.composite
+def stores(draw: st.DrawFn) -> tuple[Store, bytes]:
+    values = draw(st.lists(st.binary(max_size=20), max_size=5))
+    mode = draw(st.sampled_from(list(Mode)))
+    n = len(values)
+    store = Store(
+        int(mode),
+        tuple(draw(st.lists(KEYS, min_size=n, max_size=n))),
+        tuple(map(len, values)),
+        draw(st.binary(min_size=n, max_size=n)),
+        tuple(draw(st.lists(field_values("t?"), min_size=1, max_size=1))),
+        tuple(range(n)) if mode is Mode.CAS else (),
+    )
+    return store, b"".join(values)
+
+
+@st.composite
+def replicates(draw: st.DrawFn) -> tuple[Replicate, bytes]:
+    values = draw(st.lists(st.binary(max_size=20), max_size=5))
+    n = len(values)
+    plain = draw(messages(Replicate))
+    replicate = replace(
+        plain,
+        kinds=bytes(draw(st.lists(st.sampled_from(list(OpKind)), min_size=n, max_size=n))),
+        keys=tuple(draw(st.lists(KEYS, min_size=n, max_size=n))),
+        versions=tuple(draw(st.lists(COUNTS, min_size=n, max_size=n))),
+        sizes=tuple(map(len, values)),
+        flags=draw(st.binary(min_size=n, max_size=n)),
+        ttls=tuple(draw(st.lists(field_values("t?"), min_size=n, max_size=n))),
+        names=draw(st.sampled_from([b"", bytes(n * NAME_BYTES)])),
+    )
+    return replicate, b"".join(values)
+
+
+@st.composite
+def touches(draw: st.DrawFn) -> tuple[wire.Touch, bytes]:
+    plain = draw(messages(wire.Touch))
+    ttls = st.tuples(*[field_values("t?")] * len(plain.keys))
+    return replace(plain, ttls=draw(st.just(()) | ttls)), b""
+
+
+@st.composite
+def requests(draw: st.DrawFn) -> Request:
+    kind = draw(st.sampled_from(list(KINDS)))
+    whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates(), Kind.TOUCH: touches()}
+    others = st.tuples(messages(KINDS[kind].request), st.binary(max_size=9))
+    fields, body = draw(whole.get(kind, others))
+    prior = draw(st.just(0) | COUNTS)
+    return Request(
+        kind, draw(COUNTS), draw(COUNTS), draw(COUNTS), draw(st.binary(min_size=8, max_size=8)),
+        bool(prior) or draw(st.booleans()), fields, body, prior, prior and draw(COUNTS),
+    )  # fmt: skip
+
+
+@st.composite
+def replies(draw: st.DrawFn) -> Reply:
+    kind = draw(st.sampled_from(list(REPLIES)))
+    status = draw(st.sampled_from(list(Status)))
+    cls = {Status.OK: REPLIES[kind], Status.STALE_MAP: MapUpdate}.get(status, Refusal)
+    return Reply(kind, draw(COUNTS), draw(COUNTS), draw(COUNTS), status, draw(messages(cls)),
+                 draw(st.binary(max_size=9)))  # fmt: skip
+
+
+@given(requests())
+@settings(max_examples=80)
+def test_a_request_comes_back_as_it_was(request: Request) -> None:
+    assert decode_request(encode_request(request)) == request
+
+
+@given(replies())
+@settings(max_examples=80)
+def test_a_reply_comes_back_as_it_was(reply: Reply) -> None:
+    assert decode_reply(encode_reply(reply)) == reply
+
+
+def test_every_message_names_the_check_of_each_field() -> None:
+    for cls in {*(spec.request for spec in KINDS.values()), *REPLIES.values(), Refusal}:
+        assert len(cls.shape.split()) == len(fields_of(cls)), cls
+
+
+@pytest.mark.parametrize(
+    "hostile",
+    [
+        b"\x81" * 100_000,  # nested
+        b"\xc1" * 100_000,  # tags upon tags
+        b"\xbf" * 1000,  # maps of unknown length
+        b"\x9f" * 1000,
+        b"\x9b\x7f" + b"\xff" * 7,  # an array of 2**63 items
+        b"\x9a\xff\xff\xff\xff\x00",
+        b"\x5b\x7f" + b"\xff" * 7,  # a string of 2**63 bytes
+        b"\xbb\x7f" + b"\xff" * 7,
+        b"\xc2\x5a\x7f\xff\xff\xff",
+        cbor2.dumps(cbor2.CBORTag(35, "(?:a|b)" * 100_000)),  # a regular expression
+        cbor2.dumps([PROTOCOL, cbor2.CBORTag(2, b"\xff" * 1_000_000)]),
+        cbor2.dumps([PROTOCOL, cbor2.CBORTag(4, [10**9, 1])]),
+        b"\xd8\x1c\x81\xd8\x1d\x00",  # a list that holds itself
+        b"\xd9\xd9\xf7\x80",
+        b"\xa1\x80\x00",
+        b"\x7f\x61\xff\xff",
+        b"",
+    ],
+)
+def test_hostile_headers_cost_nothing_and_are_a_wire_error(hostile: bytes) -> None:
+    start = time.process_time()
+    for decode in (decode_request, decode_reply):
+        with pytest.raises(WireError):
+            decode([hostile, b""])
+    assert time.process_time() - start < 0.5
+
+
+def request_of(fields: list[Any], kind: int = Kind.GET, body: bytes = b"") -> list[bytes]:
+    return [cbor2.dumps([PROTOCOL, kind, 1, 2, 3, b"c" * 8, False, fields]), body]
+
+
+def test_the_helper_makes_good_requests() -> None:
+    assert decode_request(request_of([[b"\0k"], False])).fields == Get((b"\0k",), False)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        [[b"k"], False],  # below the shortest wire key
+        [[b"k" * (wire.MAX_WIRE_KEY_BYTES + 1)], False],
+        [[b"\0k", b"k" * (wire.MAX_WIRE_KEY_BYTES + 1)], False],
+        [[b"\0k", "kk"], False],
+        [["kk"], False],
+        [[b"\0k"] * (wire.MAX_KEYS + 1), False],
+        [b"k", False],
+        [b"", False],
+        [b"\0k\xff", False],
+        [b"\0k\xff" + b"k" * (wire.MAX_WIRE_KEY_BYTES + 1), False],
+        [b"\0k\xff" * wire.MAX_KEYS + b"\0k", False],
+        [[b"\0k"], 0],
+        [],
+        [[b"\0k"], False, 1],
+        None,
+        {},
+    ],
+)
+def test_fields_of_another_shape_are_refused(fields: Any) -> None:
+    with pytest.raises(WireError):
+        decode_request(request_of(fields))
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        [PROTOCOL + 1, 1, 1, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, 99, 1, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, True, 1, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, 1, -1, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, 1, 2**63, 2, 3, b"c" * 8, False, [[b"\0k"], False]],
+        [PROTOCOL, 1, 1, 2, 3, b"short", False, [[b"\0k"], False]],
+        [PROTOCOL, 1, 1, 2, 3, b"c" * 8, 0, [[b"\0k"], False]],
+        [PROTOCOL, 1, 1, 2, 3, b"c" * 8, False],
+        [PROTOCOL, int(Kind.MAP_PUSH), 1, 2, 3, b"c" * 8, False, [0, b""]],
+    ],
+)
+def test_headers_of_another_shape_are_refused(head: list[Any]) -> None:
+    with pytest.raises(WireError):
+        decode_request([cbor2.dumps(head), b""])
+
+
+@pytest.mark.parametrize(
+    "store",
+    [
+        [0, [b"\0k"], [3], [0], [None], []],  # the body has 2 bytes
+        [0, [b"\0k"], [-1], [0], [None], []],
+        [0, [b"\0k"], [2], [256], [None], []],
+        [0, [b"\0k"], [2], [0], [], []],
+        [0, [b"\0k"], [2, 0], [0], [None], []],
+        [0, [b"\0k"], [2], [0], [None], [1]],
+        [3, [b"\0k"], [2], [0], [None], []],
+        [4, [b"\0k"], [2], [0], [None], []],
+        [0, [b"\0k"], [2], [0], [math.nan], []],
+        [0, [b"\0k", b"\0l"], [2, 0], [0, 0], [math.nan, 1.0], []],
+    ],
+)
+def test_a_store_that_does_not_fit_its_body_is_refused(store: list[Any]) -> None:
+    with pytest.raises(WireError):
+        decode_request(request_of(store, Kind.STORE, b"vv"))
+
+
+def test_a_store_of_no_keys_has_a_time_to_live_all_the_same() -> None:
+    """The node looks at the first one before it looks at any key."""
+    with pytest.raises(WireError, match="differ"):
+        decode_request(request_of([0, [], b"", b"", [], b""], Kind.STORE)[:1])
+    assert decode_request(request_of([0, [], b"", b"", [None], b""], Kind.STORE)[:1])
+
+
+@pytest.mark.parametrize("number", [-1, 2**63])
+def test_a_count_that_no_row_of_the_cold_store_takes_is_refused(number: int) -> None:
+    assert decode_request(request_of([0], Kind.LOCKS_ASK)[:1])
+    with pytest.raises(WireError):
+        decode_request(request_of([number], Kind.LOCKS_ASK)[:1])
+
+
+def test_frames_above_the_limits_are_refused_before_they_are_read() -> None:
+    with pytest.raises(WireError, match="limit"):
+        decode_request([b"\x00" * (wire.MAX_HEADER_BYTES + 1), b""])
+    with pytest.raises(WireError, match="limit"):
+        decode_reply([b"\x00", bytes(wire.MAX_BODY_BYTES + 1)])
+
+
+@pytest.mark.parametrize("count", [0, 3])
+def test_a_message_is_one_frame_or_two(count: int) -> None:
+    with pytest.raises(WireError, match="frames"):
+        decode_request([b""] * count)
+
+
+@pytest.mark.parametrize("sizes", [b"123", b"12345", b"1234" * (wire.MAX_KEYS + 1), [1], "1234"])
+def test_packed_numbers_of_another_shape_are_refused(sizes: Any) -> None:
+    said = [PROTOCOL, Kind.GET + REPLY, 1, 2, 3, 0, [sizes, b"", b"", [], b""]]
+    with pytest.raises(WireError, match="packed"):
+        decode_reply([cbor2.dumps(said), b""])
+
+
+def test_keys_travel_in_one_piece_unless_one_holds_the_byte_between_them() -> None:
+    def sent(*keys: bytes) -> Any:
+        request = Request(Kind.PEEK, 1, 1, 0, b"12345678", False, Peek(keys))
+        return cbor2.loads(encode_request(request)[0])[-1][0]
+
+    assert sent(b"\0a", b"\0b") == b"\0a\xff\0b"
+    assert sent(b"\0a", b"\0\xff") == [b"\0a", b"\0\xff"]
+
+
+@pytest.mark.parametrize("packed", [b"\xff".join, list])
+def test_keys_are_refused_together_if_one_is_refused_alone(packed: Any) -> None:
+    def is_taken(*keys: bytes) -> bool:
+        header = [PROTOCOL, int(Kind.PEEK), 1, 1, 0, b"12345678", False, [packed(keys)]]
+        try:
+            return decode_request([cbor2.dumps(header)]).fields == Peek(keys)
+        except WireError:
+            return False
+
+    good, bad = [b"\0a", b"\0abcde", b"\1ab"], [b"", b"\0", b"\2ab", b"\0" * 2**16]
+    assert [is_taken(key) for key in good + bad] == [True] * len(good) + [False] * len(bad)
+    for keys in product(good + bad, repeat=3):
+        assert is_taken(*keys) == set(keys).issubset(good)
+
+
+def test_an_invalid_status_or_kind_is_refused() -> None:
+    good = [PROTOCOL, Kind.GET + REPLY, 1, 2, 3, 0, [b"", b"", b"", [], b""]]
+    assert decode_reply([cbor2.dumps(good), b""]).fields == Values((), b"")
+    for at, value in ((1, 1), (1, 255), (5, 99), (5, True)):
+        with pytest.raises(WireError):
+            decode_reply([cbor2.dumps([*good[:at], value, *good[at + 1 :]]), b""])
+
+
+@given(st.binary(max_size=9), st.binary(max_size=9), st.binary(max_size=9), st.binary(max_size=9))
+def test_wire_keys_of_different_keys_differ(a: bytes, b: bytes, c: bytes, d: bytes) -> None:
+    assert (wire_key(a, b) == wire_key(c, d)) == ((a, b) == (c, d))
+
+
+def test_another_version_is_an_error_that_says_which_side_to_upgrade() -> None:
+    frames = [cbor2.dumps([PROTOCOL + 1, "whatever"])]
+    with pytest.raises(WireError, match="this node 1: upgrade this node"):
+        decode_request(frames)
+    with pytest.raises(WireError, match="this client 1: upgrade this client"):
+        decode_reply(frames)
+
+
+@pytest.mark.parametrize(
+    "key", [b"\xfeprobe", b"\x05abc", b"\x03abc", b"\xc9" + b"k" * 300, b"\0" + b"k" * 1025]
+)
+def test_a_key_is_a_namespace_and_a_name_each_within_its_limit(key: bytes) -> None:
+    for keys in (key, [key], [key, key], [b"\0k", key], b"\0k\xff" + key):
+        with pytest.raises(WireError):
+            decode_request(request_of([keys]))
+    with pytest.raises(WireError):
+        decode_request(request_of([key, 1, None, None], Kind.INCR))
+
+
+@pytest.mark.parametrize("prefix", [b"", b"\x05abc", b"\xfe", b"\0" + b"k" * 1025])
+def test_a_prefix_names_a_whole_namespace(prefix: bytes) -> None:
+    """A shorter one would cover the tags and rate limits of other namespaces, too."""
+    assert decode_request(request_of([b"\x03abc", 0], Kind.DELETE_PREFIX))
+    for kind, fields in ((Kind.DELETE_PREFIX, [prefix, 0]), (Kind.SCAN, [prefix, 0, 1])):
+        with pytest.raises(WireError):
+            decode_request(request_of(fields, kind))
+
+
+@pytest.mark.parametrize("ttl", [math.inf, 1e308, 2**64 - 1, -math.inf, -1e308])
+def test_an_endless_time_to_live_is_cut_to_the_longest(ttl: float) -> None:
+    cut = math.copysign(wire.MAX_TTL_S, ttl)
+    touch = decode_request(request_of([b"\0k", ttl], Kind.TOUCH)).fields
+    store = decode_request(request_of([0, b"\0k", bytes(4), b"\1", [ttl]], Kind.STORE)).fields
+    assert (touch.ttl, *store.ttls) == (cut, cut)  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        (Kind.INCR, [b"\0k", 2**63, None, None]),
+        (Kind.INCR, [b"\0k", 0, -(2**63) - 1, None]),
+        (Kind.FAULT, ["hot", "slow", math.inf, 1.0]),
+    ],
+)
+def test_numbers_are_finite_and_fit_into_64_bits(kind: Kind, fields: list[Any]) -> None:
+    with pytest.raises(WireError):
+        decode_request(request_of(fields, kind))
+
+
+def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> None:
+    with pytest.raises(WireError, match="items"):
+        decode_request(request_of([[[]] * 1_000_000]))
+    count = wire.MAX_KEYS
+    keys, zeros = tuple(b"\0\xff%300d" % number for number in range(count)), (0,) * count
+    changes = bytes(count), keys, zeros, zeros, bytes(count), (1.5,) * count
+    fields = wire.Replicate("n2", "", "", 1, 1, False, *changes, b"", 0)
+    request = Request(Kind.REPLICATE, 1, 1, 0, b"12345678", False, fields)
+    assert decode_request(encode_request(request)) == request
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields_of"),
+    [
+        (Kind.GET, Get),
+        (Kind.PEEK, wire.Peek),
+        (Kind.DELETE, wire.Delete),
+        (Kind.REPLICA_GET, wire.ReplicaGet),
+        (Kind.TOUCH, lambda keys: wire.Touch(keys, None)),
+        (Kind.WATCH_GET, lambda keys: wire.WatchGet(keys, b"12345678")),
+        (Kind.STORE, lambda keys: Store(0, keys, (0,) * len(keys), bytes(len(keys)), (None,))),
+    ],
+)
+def test_a_request_has_only_so_many_keys(kind: Kind, fields_of: Any) -> None:
+    def sent(count: int) -> Request:
+        fields = fields_of((b"\0k",) * count)
+        return decode_request(encode_request(Request(kind, 1, 1, 0, b"12345678", False, fields)))
+
+    assert sent(wire.MAX_REQUEST_KEYS).kind is kind
+    with pytest.raises(WireError, match="at most"):
+        sent(wire.MAX_REQUEST_KEYS + 1)
+
+
+def test_a_store_has_no_more_bytes_than_the_largest_value() -> None:
+    store = Store(0, (b"\0a", b"\0b"), (wire.MAX_VALUE_BYTES, 1), bytes(2), (None,))
+    body = bytes(wire.MAX_VALUE_BYTES + 1)
+    with pytest.raises(WireError, match="at most"):
+        decode_request(encode_request(Request(Kind.STORE, 1, 1, 0, bytes(8), False, store, body)))
+
+
+def test_a_touch_has_one_time_to_live_or_one_for_each_key() -> None:
+    touch = wire.Touch((b"\0a", b"\0b"), None, (1.0,))
+    frames = encode_request(wire.Request(Kind.TOUCH, 1, 0, 0, bytes(8), False, touch))
+    with pytest.raises(WireError, match="differ in length"):
+        decode_request(frames)
+
+
+@pytest.mark.parametrize(("recovered_in", "version"), [(-1, 1), (1, -1)])
+def test_a_history_has_no_negative_versions(recovered_in: int, version: int) -> None:
+    told = wire.Recovered("a:1", "", recovered_in, "", version)
+    frames = encode_request(Request(Kind.PEER_RECOVERED, 1, 0, 0, bytes(8), False, told))
+    with pytest.raises(WireError):
+        decode_request(frames)

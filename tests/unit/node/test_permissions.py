@@ -1,0 +1,28 @@
+"""Permissions: every kind of request, by every role."""
+
+from __future__ import annotations
+
+import pytest
+
+from tiercluster.cluster.protocol.messages import KINDS, Kind, Role
+
+EVERYBODY = {
+    Kind.GET, Kind.STORE, Kind.DELETE, Kind.INCR, Kind.TOUCH, Kind.PEEK, Kind.SCAN,
+    Kind.DELETE_PREFIX, Kind.WATCH_GET, Kind.HELLO, Kind.SUBSCRIBE, Kind.STATUS, Kind.EVENTS,
+    Kind.NEAR_LEASE,
+}  # fmt: skip
+ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT}
+NODES = {
+    Kind.PEER_PING, Kind.PEER_PACE, Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICATE,
+    Kind.FILL, Kind.LOCKS_ASK, Kind.LOCKS_TELL, Kind.PEER_RECOVERED,
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_kind_is_for_everybody_for_admins_or_for_nodes(kind: Kind) -> None:
+    """A new kind must be put into one of the three."""
+    assert [kind in kinds for kinds in (EVERYBODY, ADMINS, NODES)].count(True) == 1
+    least = KINDS[kind].role
+    assert least <= Role.NODE
+    assert (least <= Role.ADMIN) == (kind not in NODES)
+    assert (least <= Role.CLIENT) == (kind in EVERYBODY)

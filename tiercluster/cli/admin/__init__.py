@@ -1,0 +1,1 @@
+"""The commands with which operators look at a cluster and change it."""

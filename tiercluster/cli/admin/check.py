@@ -1,0 +1,159 @@
+"""`tiercluster check`: one line and an exit code for Nagios, Icinga, Checkmk and the like."""
+
+from __future__ import annotations
+
+import os
+import queue
+import sys
+import threading
+from enum import IntEnum
+from typing import NamedTuple
+
+import click
+
+from tiercluster.cli.connections import look
+from tiercluster.cli.exit_codes import Stop, advice_on, one_line
+from tiercluster.cli.options import Seconds, reach_cluster
+from tiercluster.cli.session import Invocation, session_of
+from tiercluster.cluster.errors import TierclusterError, Unauthorized
+from tiercluster.node.health import findings as health
+from tiercluster.node.health.findings import TIER_OUT, Finding, FindingKind, findings
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import AdminState
+
+MOST_TOLD = 5
+
+
+class Level(IntEnum):
+    """The exit codes that monitors expect."""
+
+    OK = 0
+    WARNING = 1
+    CRITICAL = 2
+    UNKNOWN = 3
+
+
+class CheckResult(NamedTuple):
+    level: Level
+    text: str
+
+
+class Limits(NamedTuple):
+    """The most tiers that may be out without a WARNING, and without a CRITICAL."""
+
+    warning: int
+    critical: int
+
+    def level(self, tiers_out: int) -> Level:
+        if tiers_out > self.critical:
+            return Level.CRITICAL
+        return Level.WARNING if tiers_out > self.warning else Level.OK
+
+
+class _Plugin(click.Command):
+    """Reports usage errors as UNKNOWN on stdout, where monitors read them."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.UsageError as error:
+            click.echo(line(CheckResult(Level.UNKNOWN, error.format_message())))
+            ctx.exit(Level.UNKNOWN)
+
+
+@click.command(cls=_Plugin)
+@click.option("--warning", "-w", type=click.IntRange(0), default=0, show_default=True,
+              metavar="N", help="WARNING if more than N tiers are out.")  # fmt: skip
+@click.option("--critical", "-c", type=click.IntRange(0), default=2, show_default=True,
+              metavar="N", help="CRITICAL if more than N tiers are out.")  # fmt: skip
+@click.option("--timeout", "-t", type=Seconds(min=0, min_open=True), default=5.0,
+              show_default=True, metavar="S",
+              help="Overall timeout in seconds; then CRITICAL.")  # fmt: skip
+@reach_cluster
+@click.pass_context
+def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> None:
+    """One line for monitors such as Nagios. Exit 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
+
+    A tier is out if it is down, failing or recovering; a node that is down counts as three. Drained
+    tiers are listed but not counted. No quorum, no answer or members that disagree are CRITICAL,
+    and unusable keys UNKNOWN. Any other problem is a WARNING, such as slots that lack copies (also
+    while a disk is drained).
+
+    \b
+    Example:
+      tiercluster check --cluster 10.0.0.1:7701,10.0.0.2:7701 --keys /etc/nagios/tiercluster
+      tiercluster check --warning 1 --critical 3 --timeout 10
+    """
+    limits = Limits(warning, critical)
+    answers: queue.SimpleQueue[tuple[CheckResult, str]] = queue.SimpleQueue()
+    session = session_of(ctx)
+    asking = threading.Thread(target=lambda: answers.put(_ask(session, limits)), daemon=True)
+    asking.start()
+    try:
+        found, figures = answers.get(timeout=timeout)
+    except queue.Empty:
+        click.echo(line(CheckResult(Level.CRITICAL, f"no answer within {timeout:g} s")))
+        sys.stdout.flush()
+        os._exit(Level.CRITICAL)  # a hung thread would block a normal exit
+    click.echo(line(found, figures))
+    ctx.exit(found.level)
+
+
+def _ask(session: Invocation, limits: Limits) -> tuple[CheckResult, str]:
+    try:
+        view = look(session)
+        return judged(view, limits), performance(view, limits)
+    except (Stop, Unauthorized) as error:
+        return CheckResult(Level.UNKNOWN, str(error) + advice_on(error)), ""
+    except TierclusterError as error:
+        return CheckResult(Level.CRITICAL, str(error) + advice_on(error)), ""
+    except Exception as error:  # noqa: BLE001 - the thread's last line
+        return CheckResult(Level.UNKNOWN, f"{type(error).__name__}: {error}"), ""
+
+
+def line(found: CheckResult, figures: str = "") -> str:
+    """The plugin's output: status text, then performance data after a "|"."""
+    text = one_line(found.text.replace("|", "/"))
+    return f"TIERCLUSTER {found.level.name} - {text}" + (f" | {figures}" if figures else "")
+
+
+def judged(view: View, limits: Limits) -> CheckResult:
+    """The worst level, with the findings in order of severity."""
+    of_tiers = limits.level(_out(view))
+    levels = (CheckResult(_level(one, of_tiers), one.text) for one in findings(view))
+    found = sorted(levels, key=lambda one: -one.level)
+    if not found:
+        return CheckResult(Level.OK, f"{len(view.map.present)} nodes, {_tiers(view)} tiers up")
+    more = f"; {len(found) - MOST_TOLD} more" if len(found) > MOST_TOLD else ""
+    return CheckResult(found[0].level, "; ".join(one.text for one in found[:MOST_TOLD]) + more)
+
+
+def _level(finding: Finding, of_tiers: Level) -> Level:
+    if finding.kind in TIER_OUT or finding.kind is FindingKind.NODE_DOWN:
+        return of_tiers
+    if finding.level is health.Level.CRITICAL:
+        return Level.CRITICAL
+    return Level.OK if finding.level is health.Level.NOTE else Level.WARNING
+
+
+def _out(view: View) -> int:
+    found = findings(view)
+    down = {one.subject for one in found if one.kind is FindingKind.NODE_DOWN}
+    with_nodes = (ref for ref, record in view.map.refs() if record.admin is not AdminState.OUT)
+    return sum(one.kind in TIER_OUT for one in found) + sum(ref.node in down for ref in with_nodes)
+
+
+def _tiers(view: View) -> int:
+    return sum(len(member.tiers) for member in view.map.present)
+
+
+def performance(view: View, limits: Limits) -> str:
+    """Performance data in the Nagios format: ``name=value[unit];warning;critical;min;max``."""
+    tiers = [tier for status in view.statuses.values() for tier in status.tiers]
+    return (
+        f"tiers_out={_out(view)};{limits.warning};{limits.critical};0;{_tiers(view)} "
+        f"slots_to_fill={sum(view.refill(node).slots for node in view.statuses)} "
+        f"entries={sum(tier.entries for tier in tiers)} size={sum(tier.bytes for tier in tiers)}B "
+        f"hits={sum(tier.hits for tier in tiers)}c "
+        f"misses={sum(status.count('misses') for status in view.statuses.values())}c"
+    )

@@ -1,0 +1,222 @@
+"""`tiercluster doctor`: find problems of this machine and the cluster, and advise what to do."""
+
+from __future__ import annotations
+
+import os
+import resource
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import click
+
+from tiercluster.cli.addresses import port_problem
+from tiercluster.cli.connections import look_through, open_admin
+from tiercluster.cli.exit_codes import START_OR_NAME, Code, advice_on
+from tiercluster.cli.options import Location, json_flag, reach_cluster
+from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.run.config import ConfigError, exposed, load
+from tiercluster.cli.session import AdminLike, Invocation, session_of
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.node.health.findings import RULES, FindingKind, Level, Runbook, findings
+from tiercluster.node.health.view import View
+from tiercluster.node.resources import raise_limit
+from tiercluster.node.settings import NodeSettings
+from tiercluster.tiermap import Event
+from tiercluster.tiermap.etcd import EtcdError, EtcdPlace, Gateway
+
+
+@click.command()
+@click.option("--config", "file", type=Location(), envvar="TIERCLUSTER_CONFIG",
+              metavar="FILE", help="Configuration of the local node.")  # fmt: skip
+@reach_cluster
+@json_flag
+@click.pass_context
+def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
+    """Diagnose this machine and the cluster; each line is fail, warn or ok, with what to do.
+
+    Exit 1 if anything fails.
+
+    \b
+    Example:
+      tiercluster doctor
+      tiercluster doctor --config node.toml --cluster 10.0.0.1:7701
+    """
+    found = sorted(_all(session_of(ctx), file), key=lambda one: LEVELS.index(one.level))
+    if as_json:
+        print_json([asdict(one) for one in found])
+    else:
+        rows = [(one.level, one.check, one.text, one.advice) for one in found]
+        print_table(("result", "check", "found", "what to do"), rows)
+        for page in dict.fromkeys(one.see for one in found if one.see):
+            click.echo(f"more: docs/operations.md#{page}")
+    ctx.exit(Code.FAILED if any(one.level == FAIL for one in found) else Code.DONE)
+
+
+def _all(session: Invocation, file: Path | None) -> Iterator[Diagnosis]:
+    try:
+        settings = load(file, os.environ).settings
+    except ConfigError as error:
+        yield from (Diagnosis(FAIL, "configuration", p, "correct it") for p in error.problems)
+        settings = None
+    else:
+        yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
+    raise_limit()  # as a node does
+    yield file_limit(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+    with open_admin(session) as admin:
+        if settings is not None:
+            yield from machine(settings, admin)
+        yield from _cluster(session, admin)
+
+
+def machine(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
+    """Check whether a node with these settings could run on this machine."""
+    for where in exposed(settings):
+        advice = "`tiercluster keygen --out DIR`, then --keys DIR"
+        yield Diagnosis(FAIL, "keys", f"{where} is open to the network and has no keys", advice)
+    yield _data(settings.data)
+    if settings.map:
+        yield _etcd(settings)
+    running = _node_at(admin, settings.address)
+    wanted = (("listen", settings.listen), ("raft", settings.raft), ("http", settings.http),
+              ("redis", settings.redis))  # fmt: skip
+    for name, where in wanted:
+        if where:
+            yield _port(name, where, running)
+
+
+def _etcd(settings: NodeSettings) -> Diagnosis:
+    place = EtcdPlace.parse(settings.map)
+    gateway = Gateway(place, settings.map_secrets)
+    try:
+        gateway.check()
+    except EtcdError as error:
+        advice = "start etcd, or correct --map and --map-secrets"
+        return Diagnosis(FAIL, "etcd", str(error), advice)
+    finally:
+        gateway.close()
+    return Diagnosis(OK, "etcd", f"{', '.join(place.endpoints)}: can be read")
+
+
+def _data(directory: Path) -> Diagnosis:
+    existing = directory
+    try:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            directory.stat()  # since Python 3.14, `exists` hides all other errors too
+        existing = next(p for p in (directory, *directory.absolute().parents) if p.exists())
+        if not existing.is_dir():
+            return Diagnosis(FAIL, "data", f"{existing} is not a directory", "give --data DIR")
+        with tempfile.TemporaryFile(dir=existing):
+            pass
+    except OSError as error:
+        text = f"cannot write to {existing}: {error.strerror}"
+        return Diagnosis(FAIL, "data", text, "give the node's user write access, or change --data")
+    word = "can be written" if existing == directory else "can be made"
+    return Diagnosis(OK, "data", f"{directory} {word}")
+
+
+def _node_at(admin: AdminLike, where: str) -> str:
+    """The id of the node that answers at this address; empty if none does."""
+    try:
+        said = admin.status_of(where)
+    except TierclusterError:
+        return ""
+    return said.id if said else ""
+
+
+def _port(name: str, where: str, running: str) -> Diagnosis:
+    problem = port_problem(where)
+    if not problem:
+        return Diagnosis(OK, f"port {name}", f"{where} is free")
+    if running:
+        return Diagnosis(OK, f"port {name}", f"{where} is in use; node {running} runs here")
+    advice = "stop the process that uses it, or choose another port"
+    return Diagnosis(FAIL, f"port {name}", f"{where}: {problem.partition(';')[0]}", advice)
+
+
+def _cluster(session: Invocation, admin: AdminLike) -> Iterator[Diagnosis]:
+    try:
+        view = look_through(admin)
+        events = admin.events(0)
+    except TierclusterError as error:
+        advice = advice_on(error).removeprefix("; ") or START_OR_NAME
+        yield Diagnosis(FAIL, "cluster", str(error), advice)
+        return
+    tier_map = view.map
+    members = {member.address for member in tier_map.members}
+    for where in session.addresses:
+        if where not in members and not _node_at(admin, where):
+            advice = "remove it from --cluster, or look at that machine"
+            yield Diagnosis(WARN, "cluster", f"no answer from {where}", advice)
+    yield Diagnosis(OK, "cluster", f"{tier_map.cluster}, {len(tier_map.present)} members")
+    yield from cluster(view, events, time.time())
+
+
+# --- Diagnosis ------------------------------------------------------------------------------------
+# The lines of `doctor`: the cluster's findings, what was found well, and its own checks. Pure.
+
+OK, WARN, FAIL = "ok", "warn", "fail"
+LEVELS = (FAIL, WARN, OK)  # as they are printed
+CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks differ
+FEW_FILES, ENOUGH_FILES = 1024, 4096
+ASIDE = (FindingKind.DRAINING, FindingKind.NODE_DRAINED)  # these may be about all tiers of a node
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """One line of the diagnosis; ``advice`` is empty if the level is ok. ``see``: the heading of
+    docs/operations.md that says more."""
+
+    level: str
+    check: str
+    text: str
+    advice: str = ""
+    see: str = ""
+
+
+def file_limit(limit: int) -> Diagnosis:
+    """Each connection needs two descriptors."""
+    text = f"{limit} open files allowed"
+    if limit < FEW_FILES:
+        return Diagnosis(FAIL, "file limit", text, f"ulimit -n {ENOUGH_FILES} before `start`")
+    if limit < ENOUGH_FILES:
+        return Diagnosis(WARN, "file limit", text, f"ulimit -n {ENOUGH_FILES} for many clients")
+    return Diagnosis(OK, "file limit", text)
+
+
+def cluster(view: View, events: Iterable[Event], now: float) -> Iterator[Diagnosis]:
+    """All lines about a cluster that answered."""
+    well = _if_well(view)
+    for one in findings(view):
+        check = RULES[one.kind].topic.format(one.subject)
+        well.pop(check, None)
+        level = FAIL if one.level >= Level.FAILURE else WARN
+        yield Diagnosis(level, check, one.text, one.advice, one.see or "")
+    yield from (Diagnosis(OK, check, text) for check, text in well.items())
+    yield _clock(events, now)
+
+
+def _if_well(view: View) -> dict[str, str]:
+    """What to say of a topic without a finding."""
+    sick = {one.node for one in findings(view) if one.subject != one.node or one.kind in ASIDE}
+    return {
+        "quorum": f"yes, leader {view.leader or 'not known here'}",
+        **{f"node {member.id}": "UP and serving" for member in view.map.present},
+        "map version": f"{view.map.version} everywhere",
+        "agreement": "maps of equal versions are identical, and no copy was found stale",
+        "tiers": f"all in service on {len(view.statuses.keys() - sick)} nodes",
+    }
+
+
+def _clock(events: Iterable[Event], now: float) -> Diagnosis:
+    latest = max(events, key=lambda event: event.time, default=None)
+    ahead = latest.time - now if latest else 0.0
+    if latest is None or ahead < CLOCK_AHEAD_S:
+        return Diagnosis(OK, "clock", "no event comes from the future")
+    advice = "run NTP on all machines: expiry across restarts and event times rely on it"
+    return Diagnosis(
+        WARN, "clock", f"{latest.by} is {ahead:.0f} s ahead of this machine", advice, Runbook.CLOCK
+    )

@@ -1,0 +1,162 @@
+"""`tiercluster events`: the committed changes of the tier map, past and live."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+
+import click
+from rich.console import Group
+from rich.padding import Padding
+from rich.text import Text
+
+from tiercluster.cli.connections import open_admin
+from tiercluster.cli.exit_codes import tell
+from tiercluster.cli.options import json_flag, reach_cluster
+from tiercluster.cli.rendering import console, print_json, print_table, styled
+from tiercluster.cli.session import AdminLike, session_of
+from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.tiermap import Event, event_to_json
+
+FOLLOW_S = 5.0  # longest wait for a newer map in one request
+RETRY_S = 0.5  # pause before the next request if no member answered
+
+MAX_VERSION = 10**15
+INDENT = 7  # of the lines below an event
+EVENT_COLUMNS = ("#version", "time", "ref", "from", "to", "by", "reason", "evidence")
+
+
+def print_events(found: Iterable[Event]) -> None:
+    """Print events as they arrive on a terminal (see `pictures`), elsewhere all in one table."""
+    out = console()
+    if out.is_terminal:
+        for picture in pictures(found):
+            out.print(picture)
+    else:
+        print_table(EVENT_COLUMNS, [event_row(event) for event in found])
+
+
+def pictures(found: Iterable[Event]) -> Iterator[Group]:
+    """Events as text for any terminal width. Each day has a heading; each change has its time, with
+    the reason and evidence below."""
+    last_day = ""
+    for event in found:
+        day, _, time_of_day = _clock_time(event.time).partition(" ")
+        heading = [Text(day, style="bold")] if day != last_day else []
+        last_day = day
+        change = Text.assemble(
+            f"{event.version:>5}  {time_of_day}  {event.ref}  {event.from_state or '-'} -> ",
+            styled(event.to_state), f"  by {event.by}",
+        )  # fmt: skip
+        below = [
+            Padding(text, (0, 0, 0, INDENT)) for text in (event.reason, _evidence(event)) if text
+        ]
+        yield Group(*heading, change, *below)
+
+
+def _evidence(event: Event) -> str:
+    return " ".join(f"{name}={value}" for name, value in event.evidence)
+
+
+def lines_about(event: Event) -> list[str]:
+    """An event as plain lines."""
+    change = f"{event.ref}  {event.from_state or '-'} -> {event.to_state}  by {event.by}"
+    below = [f"       {text}" for text in (event.reason, _evidence(event)) if text]
+    return [f"{event.version:>5}  {_clock_time(event.time)}  {change}", *below]
+
+
+def event_row(event: Event) -> tuple[object, ...]:
+    """One row of EVENT_COLUMNS, in local time."""
+    named = (event.version, _clock_time(event.time), event.ref, event.from_state or "-")
+    return (*named, event.to_state, event.by, event.reason, _evidence(event))
+
+
+def _clock_time(seconds: float) -> str:
+    try:
+        return datetime.fromtimestamp(seconds).isoformat(" ", "milliseconds")
+    except (ValueError, OverflowError, OSError):  # another machine's clock may be far off
+        return "?"
+
+
+@click.command()
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until ctrl-c.")
+@click.option(
+    "--since",
+    type=click.IntRange(0, MAX_VERSION),
+    default=0,
+    metavar="VERSION",
+    help="Only events after this map version.",
+)
+@reach_cluster
+@json_flag
+@click.pass_context
+def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
+    """Committed changes of the tier map, oldest first; with --json one object per line.
+
+    The cluster keeps the last 1000. To resume a script, pass the last version it saw to --since.
+
+    \b
+    Example:
+      tiercluster events --since 40
+      tiercluster events --follow --json | jq -c '[.ref, .from, .to, .reason]'
+    """
+    session = session_of(ctx)
+    with open_admin(session) as admin:
+        found = admin.events(since)
+        if not follow:
+            _print_all(found, as_json)
+            return
+        news = following(admin, found, since)
+        try:
+            if as_json or not console().is_terminal:
+                _print_lines(news, as_json)
+            else:
+                print_events(news)
+        except KeyboardInterrupt:
+            return
+
+
+def following(admin: AdminLike, found: list[Event], since: int) -> Iterator[Event]:
+    """Yield these events, then each new one, forever. Report on stderr if no member answers."""
+    seen = watched = since
+    while True:
+        for event in found:
+            seen = max(seen, event.version)
+            yield event
+        watched = max(seen, _wait_for_news(admin, watched))
+        found = _asked(admin, seen)
+
+
+def _wait_for_news(admin: AdminLike, version: int) -> int:
+    """Wait for a newer map and return its version. Not every version has an event, so this may be
+    higher than the version of the last event."""
+    try:
+        return admin.watch(version, FOLLOW_S).version
+    except (Unavailable, DeadlineExceeded) as error:
+        tell(f"waiting for the cluster: {error}")
+        time.sleep(RETRY_S)
+        return version
+
+
+def _asked(admin: AdminLike, seen: int) -> list[Event]:
+    try:
+        return admin.events(seen)
+    except (Unavailable, DeadlineExceeded):  # the next wait reports it
+        return []
+
+
+def _print_all(found: list[Event], as_json: bool) -> None:
+    if as_json:
+        _print_lines(found, as_json)
+    else:
+        print_events(found)
+
+
+def _print_lines(found: Iterable[Event], as_json: bool) -> None:
+    """Print each event as it arrives."""
+    for event in found:
+        if as_json:
+            print_json(event_to_json(event), one_line=True)
+        else:
+            click.echo("  ".join(map(str, event_row(event))))

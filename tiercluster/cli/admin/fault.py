@@ -1,0 +1,108 @@
+"""`tiercluster fault`: inject faults into a tier's own I/O path, for game days."""
+
+from __future__ import annotations
+
+import click
+
+from tiercluster.cli.connections import open_admin
+from tiercluster.cli.options import Number, Seconds, json_flag, reach_cluster
+from tiercluster.cli.rendering import print_json
+from tiercluster.cli.session import AdminLike, session_of
+
+from . import proposals
+from .proposals import Target, parse_target
+
+KINDS = ("eio", "enospc", "slow", "corrupt", "hang")
+DEFAULT_MS = 1000.0
+MAX_FOR_S = 300.0  # the most that a node accepts
+
+
+@click.group()
+def fault() -> None:
+    """Faults inside a tier's own I/O path, for game days.
+
+    Refused (exit 6) unless the node runs with --allow-faults. Not for production data.
+
+    \b
+    Example:
+      tiercluster fault inject n2/cold --kind eio
+      tiercluster fault clear n2/cold
+    """
+
+
+@fault.command()
+@click.argument("ref")
+@click.option("--kind", type=click.Choice(KINDS), required=True, help="The kind of fault.")
+@click.option(
+    "--ms",
+    type=Number(min=0),
+    default=DEFAULT_MS,
+    show_default=True,
+    metavar="N",
+    help="For slow and hang: how long an operation takes.",
+)
+@click.option(
+    "--rate",
+    type=Number(min=0, max=1, min_open=True),
+    default=1.0,
+    show_default=True,
+    metavar="P",
+    help="The fraction of operations affected.",
+)
+@click.option(
+    "--for",
+    "for_s",
+    type=Seconds(min=0, max=MAX_FOR_S),
+    default=0.0,
+    metavar="S",
+    help=f"End the fault after S seconds, at most {MAX_FOR_S:g}. [default: when cleared]",
+)
+@reach_cluster
+@json_flag
+@click.pass_context
+def inject(
+    ctx: click.Context, ref: str, kind: str, ms: float, rate: float, for_s: float, as_json: bool
+) -> None:
+    """Make a tier's operations fail until the fault is cleared or the node restarts.
+
+    \b
+    Example:
+      tiercluster fault inject n2/cold --kind eio
+      tiercluster fault inject n1/cold --kind slow --ms 400 --rate 0.2 --for 30
+    """
+    target = parse_target(ref)
+    with open_admin(session_of(ctx)) as admin:
+        _set(admin, target, kind, ms, rate, for_s)
+    if as_json:
+        said = {"kind": kind, "ms": ms, "rate": rate, "for_s": for_s or None}
+        print_json([{"ref": str(ref), **said} for ref in target.refs])
+    else:
+        until = f" for {for_s:g} s" if for_s else ""
+        click.echo(f"{target}: {kind} in {rate:.0%} of its operations{until}")
+
+
+@fault.command()
+@click.argument("ref")
+@reach_cluster
+@json_flag
+@click.pass_context
+def clear(ctx: click.Context, ref: str, as_json: bool) -> None:
+    """End the faults of a tier; probes then bring it back.
+
+    \b
+    Example:
+      tiercluster fault clear n2/cold
+    """
+    target = parse_target(ref)
+    with open_admin(session_of(ctx)) as admin:
+        _set(admin, target, "", 0.0, 0.0, 0.0)
+    if as_json:
+        print_json([{"ref": str(r), "kind": None} for r in target.refs])
+    else:
+        click.echo(f"{target}: no faults")
+
+
+def _set(admin: AdminLike, target: Target, kind: str, ms: float, rate: float, for_s: float) -> None:
+    proposals.find_target(admin.hello(), target)
+    for ref in target.refs:
+        admin.fault(ref.node, str(ref.tier), kind, ms, rate, for_s * 1000)

@@ -1,0 +1,279 @@
+"""What must hold before a command about tiers, nodes or voters exits 0. Pure.
+
+A decision only says that the map took the command, or had no need to. So the command then looks at
+the cluster, and TABLE says what follows from how it finds each of its tiers (decision 0028).
+VOTE_TABLE does the same for votes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, IntEnum, auto
+from typing import NamedTuple
+
+from tiercluster.node.health.findings import Finding, FindingKind, findings
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import Member, NodeState, Tier, TierRef, TierState
+
+
+class Wish(IntEnum):
+    """The columns of TABLE."""
+
+    DRAIN = 0
+    DRAIN_AND_WAIT = 1
+    RESTORE = 2
+    RESTORE_AND_WAIT = 3
+    REMOVE = 4
+
+
+class Standing(Enum):
+    """How a tier is found, by the map and by its node's own word."""
+
+    UP = auto()
+    FAILING = auto()  # UP in the map
+    UNCONFIRMED = auto()  # UP in the map; its node does not answer, or has an older map
+    DOWN = auto()
+    RECOVERING = auto()
+    DRAINING = auto()
+    DRAINED = auto()
+    NODE_DOWN = auto()
+    REMOVED = auto()
+
+
+class Step(IntEnum):
+    """Of several tiers, the highest counts."""
+
+    DONE = 0
+    PROBE = 1  # done once a probe succeeds: a disk that nobody uses may be dead
+    WAIT = 2  # without --wait, for a few seconds
+    FAIL = 3  # waiting would not help
+
+
+DONE, PROBE, WAIT, FAIL = Step
+TABLE: Mapping[Standing, tuple[Step, Step, Step, Step, Step]] = {
+    # drain, with --wait, restore, with --wait, remove
+    Standing.UP: (FAIL, FAIL, PROBE, PROBE, FAIL),
+    Standing.FAILING: (FAIL, FAIL, FAIL, WAIT, FAIL),
+    Standing.UNCONFIRMED: (FAIL, FAIL, WAIT, WAIT, FAIL),
+    Standing.DOWN: (FAIL, FAIL, FAIL, WAIT, FAIL),
+    Standing.RECOVERING: (FAIL, FAIL, DONE, WAIT, FAIL),
+    Standing.DRAINING: (DONE, WAIT, FAIL, FAIL, FAIL),
+    Standing.DRAINED: (DONE, DONE, FAIL, FAIL, FAIL),
+    Standing.NODE_DOWN: (FAIL, FAIL, DONE, WAIT, FAIL),
+    Standing.REMOVED: (FAIL, FAIL, FAIL, FAIL, DONE),
+}
+# With --wait, these must be over as well. A node whose disk is out is not waited for (NO_ROOM):
+# that disk may be the very one that was drained.
+UNSETTLED = frozenset(
+    {
+        FindingKind.SILENT,
+        FindingKind.OTHER_VERSION,
+        FindingKind.NOT_SERVING,
+        FindingKind.SYNCING,
+        FindingKind.LACKS_COPIES,
+        FindingKind.APART,
+        FindingKind.MOVING,
+    }
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """``version``: of the map in which the command was decided. ``is_new``: it changed that map."""
+
+    wish: Wish
+    node: str
+    tiers: tuple[Tier, ...]
+    version: int
+    is_new: bool
+
+    @property
+    def waits(self) -> bool:
+        return self.wish in (Wish.DRAIN_AND_WAIT, Wish.RESTORE_AND_WAIT)
+
+    @property
+    def restores(self) -> bool:
+        return self.wish in (Wish.RESTORE, Wish.RESTORE_AND_WAIT)
+
+
+class Verdict(NamedTuple):
+    """``reasons``: why it is not done. ``probes``: the tiers to probe, if that is the step."""
+
+    step: Step
+    reasons: tuple[str, ...] = ()
+    probes: tuple[TierRef, ...] = ()
+
+
+def judge(goal: Goal, view: View) -> Verdict:
+    member = view.map.member(goal.node)
+    # A member that lags shows the state from before the command, which may be the wanted one: a
+    # tier that was UP, then failed, and is being restored.
+    if view.map.version < goal.version or member is None:
+        return Verdict(WAIT, (f"the member that answers has no map of version {goal.version} yet",))
+    if goal.restores and member.state is NodeState.DOWN and not goal.is_new:
+        return Verdict(FAIL, (f"{member.id} is DOWN: start it, and its tiers come back with it",))
+    found = findings(view)
+    refs = [TierRef(goal.node, tier) for tier in goal.tiers]
+    standings = {ref: _standing(view, member, ref, found) for ref in refs}
+    steps = {ref: TABLE[standing][goal.wish] for ref, standing in standings.items()}
+    step = max(steps.values())
+    if step >= WAIT:
+        unmet = [_said(ref, standings[ref], found) for ref in refs if steps[ref] is step]
+        causes = _holding_up(goal, view, member) if step is WAIT else []
+        return Verdict(step, tuple(dict.fromkeys([*unmet, *causes])))
+    if goal.waits and (unsettled := [one.text for one in found if _is_unsettled(goal, one)]):
+        return Verdict(WAIT, tuple(unsettled))
+    return Verdict(step, probes=tuple(ref for ref in refs if steps[ref] is PROBE))
+
+
+def lacks_of_others(view: View, node: str) -> list[str]:
+    """The reasons why the other members cannot do without the entries of this one."""
+    kinds = UNSETTLED | {FindingKind.NO_ROOM}
+    return [one.text for one in findings(view) if one.kind in kinds and one.node not in ("", node)]
+
+
+def _standing(view: View, member: Member, ref: TierRef, found: list[Finding]) -> Standing:
+    record, status = member.tier(ref.tier), view.statuses.get(member.id)
+    if member.state is NodeState.LEFT:
+        return Standing.REMOVED
+    if member.state is NodeState.DOWN and record.state is not TierState.DRAINED:
+        return Standing.NODE_DOWN
+    if record.state is not TierState.UP:
+        return Standing[record.state.name]
+    if status is None or status.version < record.since_version:
+        return Standing.UNCONFIRMED
+    is_failing = any(
+        one.kind is FindingKind.TIER_FAILING and one.subject == str(ref) for one in found
+    )
+    return Standing.FAILING if is_failing else Standing.UP
+
+
+def _said(ref: TierRef, standing: Standing, found: list[Finding]) -> str:
+    match standing:
+        case Standing.FAILING | Standing.DOWN:
+            kinds = (FindingKind.TIER_FAILING, FindingKind.TIER_DOWN)
+            return next(one.text for one in found if one.subject == str(ref) and one.kind in kinds)
+        case Standing.UNCONFIRMED:
+            return f"{ref} is UP in the map, which {ref.node} has not confirmed"
+        case Standing.NODE_DOWN:
+            return f"{ref.node} is DOWN"
+        case Standing.REMOVED:
+            return f"{ref.node} was removed"
+        case _:
+            return f"{ref} is {standing.name}"
+
+
+def _is_unsettled(goal: Goal, finding: Finding) -> bool:
+    is_left_out = (
+        goal.restores and finding.kind is FindingKind.NO_TIER and finding.node == goal.node
+    )
+    return is_left_out or finding.kind in UNSETTLED
+
+
+def _holding_up(goal: Goal, view: View, member: Member) -> list[str]:
+    """Why the tiers have not got there yet."""
+    causes = [one.text for one in findings(view) if one.kind is FindingKind.NO_QUORUM]
+    if goal.restores:
+        return causes
+    return [*causes, *lacks_of_others(view, goal.node), *_earlier_drains(goal, view, member)]
+
+
+def _earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:
+    """Drains take turns, so that two members do not rely on each other's copies; those of whole
+    nodes come first."""
+    began = min(member.tier(tier).since_version for tier in goal.tiers)
+    return [
+        f"{other.id}/{record.tier} is drained first"
+        for other in view.map.serving
+        for record in other.tiers
+        if other is not member and not member.is_going and record.state is TierState.DRAINING
+        if other.is_going or record.since_version < began
+    ]
+
+
+# --- votes --------------------------------------------------------------------------------------
+
+
+class VoteWish(IntEnum):
+    """The columns of VOTE_TABLE. `voter replace` has two wishes."""
+
+    GIVE = 0
+    TAKE = 1
+    RECOVER = 2
+
+
+class Vote(Enum):
+    """How a node's vote is found, by the map and by its own word."""
+
+    VOTES = auto()
+    UNCONFIRMED = auto()  # a voter in the map; it does not say that it votes with a majority
+    TO_GET = auto()
+    TO_LOSE = auto()
+    NONE = auto()
+
+
+# The probe is a decision of the resulting voters.
+VOTE_TABLE: Mapping[Vote, tuple[Step, Step, Step]] = {
+    # give, take, recover
+    Vote.VOTES: (PROBE, FAIL, PROBE),
+    Vote.UNCONFIRMED: (WAIT, FAIL, WAIT),
+    Vote.TO_GET: (WAIT, FAIL, FAIL),
+    Vote.TO_LOSE: (FAIL, WAIT, FAIL),
+    Vote.NONE: (FAIL, PROBE, FAIL),
+}
+
+
+def judge_votes(wishes: Mapping[str, VoteWish], version: int, view: View) -> Verdict:
+    """``wishes``: by node. ``version``: of the map in which the last of them was decided."""
+    if view.map.version < version:
+        return Verdict(WAIT, (f"the member that answers has no map of version {version} yet",))
+    votes = {node: _vote(view, node) for node in wishes}
+    steps = {node: VOTE_TABLE[votes[node][0]][wish] for node, wish in wishes.items()}
+    step = max(steps.values())
+    if step >= WAIT:
+        return Verdict(step, tuple(votes[node][1] for node in wishes if steps[node] is step))
+    if VoteWish.RECOVER in wishes.values() and (idle := _not_serving(view, version)):
+        return Verdict(WAIT, (idle,))
+    return Verdict(step)
+
+
+def _vote(view: View, node: str) -> tuple[Vote, str]:
+    """The standing, and a sentence that says it."""
+    tier_map, member = view.map, view.map.member(node)
+    if tier_map.voter_change.node == node:
+        late = [m.id for m in tier_map.next_voters if not tier_map.is_ready_to_vote(m)]
+        late = [node] if node in late else late  # the others wait for a learner
+        why = "; ".join(_not_voting(view, one, 0) or f"{one} is not ready" for one in late)
+        return Vote.TO_GET if tier_map.voter_change.raft else Vote.TO_LOSE, why or "undecided"
+    if member is None or not member.votes:
+        return Vote.NONE, f"{node} has no vote"
+    why = _not_voting(view, node, tier_map.voters_since)
+    return (Vote.UNCONFIRMED, why) if why else (Vote.VOTES, f"{node} votes")
+
+
+def _not_voting(view: View, node: str, version: int) -> str:
+    """Why the member does not vote, with a map of at least this version; empty if it does."""
+    said, member = view.statuses.get(node), view.map.member(node)
+    if member is not None and member.state is not NodeState.UP:
+        return f"{node} is {member.state}"
+    if said is None:
+        return f"{node} does not answer"
+    if not said.voting:
+        return f"{node} does not vote: {said.note}"
+    if not said.quorum or said.version < version:
+        return f"{node} does not hear the leader"
+    return ""
+
+
+def _not_serving(view: View, version: int) -> str:
+    """What is lacking until the members that are UP serve under the map of this version."""
+    for member in view.map.members:
+        told = view.statuses.get(member.id)
+        if member.state is not NodeState.UP:
+            continue
+        if told is None or told.version < version:
+            return f"{member.id} does not have the new map"
+        if member.serves and not (told.serving and told.hears_quorum):
+            return f"{member.id} does not serve with a quorum: {told.serving_reason}"
+    return "" if view.map.serving else "no member serves: if one is drained, `node restore` it"

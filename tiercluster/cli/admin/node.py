@@ -1,0 +1,197 @@
+"""`tiercluster node`: commands for whole nodes."""
+
+from __future__ import annotations
+
+import click
+
+from tiercluster.cli.connections import look, look_through, open_admin
+from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
+from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.session import session_of
+from tiercluster.node.health.findings import new_voter_for
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import LEAST_FOR_COPIES, NodeState, RemoveNode
+
+from . import proposals, voter
+from .goals import Wish, lacks_of_others
+from .view import node_list_document
+
+
+@click.group()
+def node() -> None:
+    """Whole nodes: list them, take them out of service, put them back, replace or remove them.
+
+    \b
+    Example:
+      tiercluster node drain n2 --wait     # before maintenance
+      tiercluster node restore n2 --wait   # after it
+    """
+
+
+@node.command("list")
+@reach_cluster
+@json_flag
+@click.pass_context
+def list_(ctx: click.Context, as_json: bool) -> None:
+    """All nodes with state, address and the states of their tiers.
+
+    \b
+    Example:
+      tiercluster node list
+    """
+    document = node_list_document(look(session_of(ctx)))
+    if as_json:
+        print_json(document)
+        return
+    columns = ("id", "state", "address", "raft", "#weight", "hot", "warm", "cold", "reason")
+    print_table(columns, [_row(one) for one in document])
+
+
+def _row(node: dict[str, object]) -> tuple[object, ...]:
+    tiers = node["tiers"]
+    assert isinstance(tiers, dict)
+    named = (node["id"], node["state"], node["address"], node["raft"] or "follower")
+    return (*named, f"{node['weight']:g}", *tiers.values(), node["reason"])
+
+
+@node.command()
+@click.argument("id_", metavar="ID")
+@click.option("--force", is_flag=True, help="Even if the guard finds it unsafe.")
+@wait_flags
+@reach_cluster
+@json_flag
+@click.pass_context
+def drain(
+    ctx: click.Context, id_: str, force: bool, wait: bool, timeout: float, as_json: bool
+) -> None:
+    """Take all tiers of a node out of service; its keys move to the other nodes.
+
+    It stays DRAINING until the other nodes are complete; --wait says what they lack.
+
+    \b
+    Example:
+      tiercluster node drain n2 --wait
+    """
+    wait_s = timeout if wait else None
+    target = proposals.whole_node(id_)
+    proposals.drain(session_of(ctx), target, force=force, wait_s=wait_s, as_json=as_json)
+
+
+@node.command()
+@click.argument("id_", metavar="ID")
+@wait_flags
+@reach_cluster
+@json_flag
+@click.pass_context
+def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: bool) -> None:
+    """Put all tiers of a node back, through probes.
+
+    \b
+    Example:
+      tiercluster node restore n2 --wait --timeout 30
+    """
+    wait_s = timeout if wait else None
+    proposals.restore(session_of(ctx), proposals.whole_node(id_), wait_s=wait_s, as_json=as_json)
+
+
+@node.command()
+@click.argument("id_", metavar="ID")
+@click.option(
+    "--force", is_flag=True, help="Even while it is UP or has a vote, or values may be lost."
+)
+@reach_cluster
+@json_flag
+@click.pass_context
+def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
+    """Take a node out of the cluster for good (LEFT); refused while it is UP or has a vote.
+
+    Its process cannot rejoin unless `node restore` allows it, and commands no longer list it.
+    Two nodes keep no replicas, so one of three is not removed (exit 6) while the others lack
+    copies.
+
+    \b
+    Example:
+      tiercluster node remove n3           # after `voter replace n3 n4`, if it had a vote
+    """
+    with open_admin(session_of(ctx)) as admin:
+        member = proposals.find_member(admin.hello(), id_)
+        if member.votes and member.state is NodeState.DOWN and not force:
+            text = f"{id_} has a vote, which would still be counted: first run {new_voter_for(id_)}"
+            raise Stop(Code.REFUSED, text)
+        if member.state is NodeState.DOWN and not force:
+            _check_loses_nothing(look_through(admin), id_)
+        command = RemoveNode(node=id_, force=force, **proposals.envelope())  # type: ignore[arg-type]
+        decided, tier_map = proposals.achieve(
+            admin, command, proposals.whole_node(id_), Wish.REMOVE
+        )
+    member = proposals.find_member(tier_map, id_)
+    already = decided.code == "noop"
+    if as_json:
+        version = {"version": decided.version, "already": already}
+        print_json({**version, "id": member.id, "state": str(member.state)})
+        return
+    word = "already " if already else ""
+    click.echo(f"{member.id} is {word}{member.state} (map version {decided.version})")
+
+
+def _check_loses_nothing(view: View, node: str) -> None:
+    """A node that is down serves nothing, and while there are replicas, keys move only once they
+    are copied. But a removal that ends replication drops the replicas, and with them whatever their
+    owners lack."""
+    ends_replication = view.map.copies > 1 and len(view.map.present) == LEAST_FOR_COPIES
+    if ends_replication and (lacks := lacks_of_others(view, node)):
+        text = f"values may be lost, as two nodes keep no replicas: {'; '.join(lacks)}"
+        raise Stop(Code.REFUSED, f"{text}; try again later, or overrule it with --force")
+
+
+@node.command()
+@click.argument("id_", metavar="ID")
+@voter.timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def join(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
+    """Let a running node join the voters; the same as `voter add`.
+
+    A node does not need a vote to serve keys: `start --join` is enough.
+
+    \b
+    Example:
+      tiercluster node join n4
+    """
+    ctx.invoke(voter.add, id_=id_, timeout=timeout, as_json=as_json)
+
+
+@node.command()
+@click.argument("old")
+@click.argument("new")
+@voter.timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: bool) -> None:
+    """Replace a dead voter for good: NEW gets its vote, then OLD is removed.
+
+    NEW must already be running, started with --join.
+
+    \b
+    Example:
+      tiercluster node replace n3 n4
+    """
+    with open_admin(session_of(ctx)) as admin:
+        tier_map = admin.hello()
+        leaves, comes = (proposals.find_member(tier_map, id_) for id_ in (old, new))
+        if leaves.state is NodeState.UP:
+            text = f"{old} is UP: stop it first, or keep it with `voter replace {old} {new}`"
+            raise Stop(Code.REFUSED, text)
+        if leaves.votes and comes.votes:
+            raise Stop(Code.REFUSED, f"{new} has a vote already: name a node that has none")
+        if not leaves.votes and not comes.votes:
+            text = (
+                f"{old} has no vote: `node remove {old}`, and `node join {new}` if it should vote"
+            )
+            raise Stop(Code.REFUSED, text)
+        voter.pass_vote(admin, old, new, timeout)
+    click.echo(f"{new} votes in place of {old}", err=True)
+    ctx.invoke(remove, id_=old, force=False, as_json=as_json)

@@ -1,0 +1,249 @@
+"""Changes requested by an operator: find the tiers, propose, wait and report the result."""
+
+from __future__ import annotations
+
+import getpass
+import socket
+import time
+import uuid
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from tiercluster.cli.connections import look_through, not_found, open_admin
+from tiercluster.cli.exit_codes import Code, Stop, tell
+from tiercluster.cli.rendering import print_json
+from tiercluster.cli.session import AdminLike, Invocation
+from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.cluster.protocol.messages import Decided
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import (
+    TIERS,
+    Command,
+    Drain,
+    Member,
+    OutcomeCode,
+    Restore,
+    Tier,
+    TierMap,
+    TierRef,
+    TierState,
+)
+
+from .goals import Goal, Step, Wish, judge
+from .view import state_of
+
+CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and probes succeed
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The tiers of one node that a command acts on; ``is_node``: the user named the node."""
+
+    node: str
+    tiers: tuple[Tier, ...]
+    is_node: bool = False
+
+    @property
+    def refs(self) -> tuple[TierRef, ...]:
+        return tuple(TierRef(self.node, tier) for tier in self.tiers)
+
+    def __str__(self) -> str:
+        return f"{self.node}/*" if len(self.tiers) > 1 else str(self.refs[0])
+
+
+def whole_node(node: str) -> Target:
+    return Target(node, TIERS, is_node=True)
+
+
+def parse_target(text: str) -> Target:
+    """``n2/cold`` or ``n2/*``; a usage error for anything else."""
+    node, slash, tier = text.partition("/")
+    if node and slash and tier == "*":
+        return Target(node, TIERS)
+    try:
+        return Target(node, (TierRef.parse(text).tier,))
+    except ValueError as error:
+        raise click.UsageError(f"{error} or NODE/*") from error
+
+
+def find_member(tier_map: TierMap, node: str) -> Member:
+    """The member with this id; exit code 4 lists the known ones."""
+    member = tier_map.member(node)
+    if member is None:
+        raise not_found("node", node, (m.id for m in tier_map.members))
+    return member
+
+
+def find_target(tier_map: TierMap, target: Target) -> Member:
+    """The member that has these tiers; exit code 4 lists the known tiers (or nodes)."""
+    if target.is_node:
+        return find_member(tier_map, target.node)
+    member = tier_map.member(target.node)
+    if member is None:
+        raise not_found("tier", str(target), (str(ref) for ref, _ in tier_map.refs()))
+    return member
+
+
+def envelope() -> dict[str, str | float]:
+    """Id, proposer and time of a new command."""
+    who = f"{_user()}@{socket.gethostname()}"[:120]
+    return {"id": f"cli-{uuid.uuid4().hex}", "by": who, "time": time.time()}
+
+
+def _user() -> str:
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # a container's user often has no name
+        return "somebody"
+
+
+def propose(admin: AdminLike, command: Command, what: str) -> Decided:
+    """Propose a command and return the decision; Stop unless it is done, or was already."""
+    decided = admin.propose(command)
+    match decided.code:
+        case OutcomeCode.DONE | OutcomeCode.NOOP:
+            return decided
+        case OutcomeCode.REFUSED:
+            raise Stop(Code.REFUSED, f"{what}: {decided.reason}")
+        case OutcomeCode.UNKNOWN:
+            raise Stop(Code.NOT_FOUND, f"{what}: {decided.reason}")
+        case _:
+            raise Stop(Code.FAILED, f"{what}: {decided.reason}")
+
+
+def achieve(
+    admin: AdminLike, command: Command, target: Target, wish: Wish, timeout_s: float = CONFIRM_S
+) -> tuple[Decided, TierMap]:
+    """Propose the command, and return once `goals` finds the wish fulfilled, with the map that
+    shows it; Stop if it is not."""
+    decided = propose(admin, command, target.node if wish is Wish.REMOVE else str(target))
+    goal = Goal(wish, target.node, target.tiers, decided.version, decided.code == OutcomeCode.DONE)
+
+    def missing(view: View) -> tuple[str, ...]:
+        verdict = judge(goal, view)
+        if verdict.step is Step.FAIL:
+            raise Stop(Code.FAILED, "; ".join(verdict.reasons))
+        errors = {ref: failure_of(admin.probe(ref.node, str(ref.tier))) for ref in verdict.probes}
+        failed = (f"{ref} fails its probe: {why}" for ref, why in errors.items() if why)
+        return (*verdict.reasons, *failed)
+
+    wanted = "done" if goal.waits else "confirmed"
+    return decided, wait_until_none(missing, admin, timeout_s, wanted, is_asked_for=goal.waits).map
+
+
+def failure_of(probed: Mapping[str, Any]) -> str:
+    """Why a probe failed, from its node's report; empty if it succeeded."""
+    why = ": ".join(str(probed[key]) for key in ("failure", "detail") if probed.get(key))
+    return "" if probed.get("ok") else why or "no reason given"
+
+
+def states(tier_map: TierMap, target: Target) -> list[TierState]:
+    member = find_target(tier_map, target)
+    return [state_of(member, member.tier(tier)) for tier in target.tiers]
+
+
+def _print_result(tier_map: TierMap, target: Target, decided: Decided, as_json: bool) -> None:
+    already = decided.code == OutcomeCode.NOOP
+    pairs = zip(target.refs, states(tier_map, target), strict=True)
+    rows = [{"ref": str(ref), "state": str(state)} for ref, state in pairs]
+    if as_json:
+        print_json({"version": tier_map.version, "already": already, "tiers": rows})
+        return
+    for line in _lines(rows, already, tier_map.version):
+        click.echo(line)
+
+
+def _lines(rows: Iterable[dict[str, str]], already: bool, version: int) -> list[str]:
+    word = "already " if already else ""
+    return [f"{row['ref']} is {word}{row['state']} (map version {version})" for row in rows]
+
+
+def drain(
+    session: Invocation, target: Target, *, force: bool, wait_s: float | None, as_json: bool
+) -> None:
+    """`tier drain` and `node drain`."""
+    wish = Wish.DRAIN if wait_s is None else Wish.DRAIN_AND_WAIT
+    _carry_out(session, target, drain_of(target, force=force), wish, wait_s, as_json)
+
+
+def drain_of(target: Target, *, force: bool = False) -> Drain:
+    """The command to drain these tiers."""
+    return Drain(node=target.node, tiers=target.tiers, force=force, **envelope())  # type: ignore[arg-type]
+
+
+def restore(session: Invocation, target: Target, *, wait_s: float | None, as_json: bool) -> None:
+    """`tier restore` and `node restore`."""
+    command = Restore(node=target.node, tiers=target.tiers, **envelope())  # type: ignore[arg-type]
+    wish = Wish.RESTORE if wait_s is None else Wish.RESTORE_AND_WAIT
+    _carry_out(session, target, command, wish, wait_s, as_json)
+
+
+def _carry_out(
+    session: Invocation,
+    target: Target,
+    command: Command,
+    wish: Wish,
+    wait_s: float | None,
+    as_json: bool,
+) -> None:
+    """Propose, check the result for up to ``wait_s`` if given, and print the states."""
+    with open_admin(session) as admin:
+        find_target(admin.hello(), target)
+        timeout_s = CONFIRM_S if wait_s is None else wait_s
+        decided, tier_map = achieve(admin, command, target, wish, timeout_s)
+    _print_result(tier_map, target, decided, as_json)
+    for ref in target.refs:
+        record = tier_map.record(ref)
+        if record and (left := dict(record.evidence).get("left_behind")):
+            said = f"{ref} left {left} entries behind; those that no other node has are lost"
+            click.echo(f"warning: {said}", err=True)
+
+
+# --- Readiness ------------------------------------------------------------------------------------
+# Looks at the cluster again and again until nothing is missing.
+
+AGAIN_S = 0.5  # between two checks, unless the map changes
+
+
+def wait_until_none(
+    missing: Callable[[View], Sequence[str]],
+    admin: AdminLike,
+    timeout_s: float,
+    wanted: str = "ready",
+    *,
+    is_asked_for: bool = True,
+) -> View:
+    """Wait until ``missing`` returns nothing and return that view. Keeps waiting while no member
+    answers: the only address given may be that of the node being restarted.
+
+    ``is_asked_for``: the user said --wait. Then the reasons are printed on stderr whenever they
+    change, and the exit code after ``timeout_s`` is 5; otherwise it is 1."""
+    deadline, told = time.monotonic() + timeout_s, ""
+    while True:
+        try:
+            view = look_through(admin)
+            text = "; ".join(missing(view))
+            if not text:
+                return view
+        except (Unavailable, DeadlineExceeded) as error:
+            view, text = None, str(error)
+        left = deadline - time.monotonic()
+        if left <= 0:
+            code = Code.TIMED_OUT if is_asked_for else Code.FAILED
+            raise Stop(code, f"not {wanted} after {timeout_s:.3g} s: {text}")
+        if is_asked_for and text != told:
+            tell(f"waiting: {text}")
+        told = text
+        _pause(admin, view, min(left, AGAIN_S))
+
+
+def _pause(admin: AdminLike, view: View | None, pause_s: float) -> None:
+    if view is None:
+        time.sleep(pause_s)
+        return
+    with suppress(Unavailable, DeadlineExceeded):
+        admin.watch(view.map.version, pause_s)

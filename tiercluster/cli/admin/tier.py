@@ -1,0 +1,326 @@
+"""`tiercluster tier`: take single tiers out of service, put them back, explain their state."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from tiercluster.cli.connections import look, look_through, open_admin
+from tiercluster.cli.exit_codes import Code
+from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
+from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.session import session_of
+from tiercluster.cluster.protocol.node_status import NodeStatus
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import (
+    TIERS,
+    Drain,
+    Event,
+    MapState,
+    Member,
+    OutcomeCode,
+    Tier,
+    TierMap,
+    TierRef,
+    apply,
+    event_to_json,
+    outcome_of,
+)
+from tiercluster.units import short_size
+
+from . import proposals
+from .events import print_events
+from .proposals import Target, parse_target
+from .view import hit_ratio, reason_of, state_of, tier_list_document
+
+
+@click.group()
+def tier() -> None:
+    """Single tiers: take them out of service, put them back, explain their state.
+
+    REF is NODE/TIER, such as n2/cold, or NODE/* for all tiers of a node (quote the star).
+
+    \b
+    Example:
+      tiercluster tier list
+      tiercluster tier drain n2/cold --wait
+    """
+
+
+@tier.command("list")
+@reach_cluster
+@json_flag
+@click.pass_context
+def list_(ctx: click.Context, as_json: bool) -> None:
+    """All tiers with state, reason and the map version of their last change.
+
+    \b
+    Example:
+      tiercluster tier list
+      tiercluster tier list --json | jq -r '.[] | [.ref, .state] | @tsv'
+    """
+    document = tier_list_document(look(session_of(ctx)))
+    if as_json:
+        print_json(document)
+        return
+    columns = ("ref", "state", "#gen", "#since", "#entries", "#size", "#hit ratio", "reason")
+    print_table(columns, [_row(tier) for tier in document])
+
+
+def _row(tier: dict[str, Any]) -> tuple[object, ...]:
+    return (
+        tier["ref"],
+        tier["state"],
+        tier["generation"],
+        tier["since_version"],
+        tier["entries"],
+        short_size(tier["bytes"]),
+        hit_ratio(tier["hits"], tier["misses"]),
+        tier["reason"],
+    )
+
+
+@tier.command()
+@click.argument("ref")
+@click.option("--dry-run", is_flag=True, help="Only show what would move.")
+@click.option("--force", is_flag=True, help="Even if it is unsafe; do not wait for copies.")
+@wait_flags
+@reach_cluster
+@json_flag
+@click.pass_context
+def drain(
+    ctx: click.Context,
+    ref: str,
+    dry_run: bool,
+    force: bool,
+    wait: bool,
+    timeout: float,
+    as_json: bool,
+) -> None:
+    """Take tiers out of service by hand: DRAINING, then DRAINED.
+
+    The tier takes no new entries, and stays readable while its entries are moved. If entries would
+    stay behind, as those of cold always do, it stays DRAINING until the other nodes are complete;
+    a tier that has failed, for at most 30 s. The cluster refuses (exit 6) if too little would be
+    left. --force overrides both. Draining a drained tier does nothing (exit 0). With --wait it says
+    what it waits for and what was left behind, and returns once DRAINED; a disk may then be pulled.
+
+    With --dry-run it shows what would move where, and the tier's share of its node's hits.
+
+    \b
+    Example:
+      tiercluster tier drain n2/cold --dry-run
+      tiercluster tier drain n2/cold --wait --timeout 120
+    """
+    wait_s = timeout if wait else None
+    target = parse_target(ref)
+    if dry_run:
+        _dry_run(ctx, target, force, as_json)
+        return
+    proposals.drain(session_of(ctx), target, force=force, wait_s=wait_s, as_json=as_json)
+
+
+def _dry_run(ctx: click.Context, target: Target, force: bool, as_json: bool) -> None:
+    if len(target.tiers) > 1:
+        raise click.UsageError("--dry-run takes one tier at a time, such as n2/cold")
+    with open_admin(session_of(ctx)) as admin:
+        view = look_through(admin)
+    member = proposals.find_target(view.map, target)
+    found = preview(view, member, proposals.drain_of(target, force=force))
+    if as_json:
+        print_json(found.document())
+    else:
+        click.echo("\n".join(found.lines()))
+    ctx.exit(Code.REFUSED if found.refused else Code.DONE)
+
+
+@tier.command()
+@click.argument("ref")
+@wait_flags
+@reach_cluster
+@json_flag
+@click.pass_context
+def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: bool) -> None:
+    """Put tiers back: RECOVERING, and UP once probes through the real path succeeded.
+
+    Ends a drain, and restarts probing of a tier that is DOWN or latched after too many relapses.
+    A tier that is UP is probed first, and is not called restored if it fails: exit 1, or with
+    --wait exit 5 unless it recovers in time.
+
+    \b
+    Example:
+      tiercluster tier restore n2/cold --wait
+    """
+    wait_s = timeout if wait else None
+    proposals.restore(session_of(ctx), parse_target(ref), wait_s=wait_s, as_json=as_json)
+
+
+@tier.command()
+@click.argument("ref")
+@reach_cluster
+@json_flag
+@click.pass_context
+def probe(ctx: click.Context, ref: str, as_json: bool) -> None:
+    """Write, read back, verify and delete a probe entry now, on the owning node.
+
+    Exit 1 if a probe failed. Probing does not change the tier's state. A tier whose breaker has
+    just opened is probed as soon as the breaker is half-open; if that takes too long, the failure
+    is not_now.
+
+    \b
+    Example:
+      tiercluster tier probe n2/cold
+    """
+    target = parse_target(ref)
+    with open_admin(session_of(ctx)) as admin:
+        proposals.find_target(admin.hello(), target)
+        found = [_probed(admin.probe(r.node, str(r.tier)), r) for r in target.refs]
+    if as_json:
+        print_json(found if len(found) > 1 else found[0])
+    else:
+        print_table(("ref", "result", "#took ms", "failure"), [_probe_row(p) for p in found])
+    ctx.exit(Code.DONE if all(p["ok"] for p in found) else Code.FAILED)
+
+
+def _probed(said: dict[str, Any], ref: TierRef) -> dict[str, Any]:
+    return {"ref": str(ref), "ok": bool(said.get("ok")), **said}
+
+
+def _probe_row(probed: dict[str, Any]) -> tuple[object, ...]:
+    took_ms = probed.get("took_ms")
+    took = f"{took_ms:.2f}" if isinstance(took_ms, int | float) else "-"
+    return probed["ref"], "ok" if probed["ok"] else "fail", took, proposals.failure_of(probed)
+
+
+@tier.command()
+@click.argument("ref")
+@reach_cluster
+@json_flag
+@click.pass_context
+def why(ctx: click.Context, ref: str, as_json: bool) -> None:
+    """The committed decisions about a tier, with their evidence, newest last.
+
+    Decisions about its whole node are included, because they affect the tier too.
+
+    \b
+    Example:
+      tiercluster tier why n2/cold
+    """
+    target = parse_target(ref)
+    with open_admin(session_of(ctx)) as admin:
+        tier_map = admin.hello()
+        proposals.find_target(tier_map, target)
+        history = admin.events(0)
+        found = [explained(tier_map, one, history) for one in target.refs]
+    if as_json:
+        documents = [_why_document(one) for one in found]
+        print_json(documents if len(documents) > 1 else documents[0])
+        return
+    for one in found:
+        _print_why(one)
+
+
+def explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str, Any]:
+    """The current state of a tier and the events that led to it."""
+    member: Member = proposals.find_target(tier_map, Target(ref.node, (ref.tier,)))
+    record = member.tier(ref.tier)
+    return {
+        "ref": str(ref),
+        "state": str(state_of(member, record)),
+        "generation": record.generation,
+        "suspect": record.suspect,
+        "reason": reason_of(member, record),
+        "by": record.by,
+        "since_version": record.since_version,
+        "evidence": dict(record.evidence),
+        "history": [e for e in history if e.ref in (str(ref), ref.node)],
+    }
+
+
+def _why_document(found: dict[str, Any]) -> dict[str, Any]:
+    return {**found, "history": [event_to_json(event) for event in found["history"]]}
+
+
+def summary(found: dict[str, Any]) -> list[str]:
+    """A tier's state and its reason, in a few lines."""
+    suspect = "   SUSPECT: its failover was refused by the guard" if found["suspect"] else ""
+    state = f"{found['ref']}   {found['state']}   generation {found['generation']}{suspect}"
+    reason = f"since version {found['since_version']}: {found['reason']}"
+    return [state, reason] if found["reason"] else [state]
+
+
+def _print_why(found: dict[str, Any]) -> None:
+    click.echo("\n".join(summary(found)))
+    if not found["history"]:
+        click.echo("no decision about it is on record")
+        return
+    click.echo()
+    print_events(found["history"])
+
+
+# --- Drain preview --------------------------------------------------------------------------------
+# `tier drain --dry-run`: what a drain would do, without doing it. Pure.
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """``refused``: why the cluster would not do it; empty if it would. ``goes_to``: the tier that
+    takes the entries, or a description of their fate. ``status``: None if the node is silent."""
+
+    ref: TierRef
+    refused: str
+    goes_to: str
+    status: NodeStatus | None
+
+    @property
+    def share_of_hits(self) -> float | None:
+        """The tier's part of its node's hits since the node started; None if there were none."""
+        if self.status is None:
+            return None
+        hits = sum(tier.hits for tier in self.status.tiers) + self.status.count("remote_hits")
+        return round(self.status.tier(self.ref.tier).hits / hits, 4) if hits else None
+
+    def document(self) -> dict[str, Any]:
+        """For ``--json``. As in `status`, the counts of a silent node are 0."""
+        held = (self.status or NodeStatus()).tier(self.ref.tier)
+        return {
+            "ref": str(self.ref),
+            "refused": self.refused or None,
+            "entries": held.entries,
+            "bytes": held.bytes,
+            "goes_to": self.goes_to,
+            "share_of_hits": self.share_of_hits,
+        }
+
+    def lines(self) -> list[str]:
+        """For people."""
+        refusal = [f"the cluster would refuse it: {self.refused}"] if self.refused else []
+        ref, node, share = self.ref, self.ref.node, self.share_of_hits
+        if self.status is None:
+            return [f"nothing was done. {node} does not answer: {ref} cannot be counted", *refusal]
+        held = self.status.tier(ref.tier)
+        entries = f"{held.entries:,} entries ({short_size(held.bytes)})"
+        return [
+            f"nothing was done. {ref} has {entries}; they would go to {self.goes_to}",
+            f"{node} has had no hits since it started"
+            if share is None
+            else f"it has answered {share:.1%} of the hits of {node} since that node started",
+            *refusal,
+        ]
+
+
+def preview(view: View, member: Member, drain: Drain) -> Preview:
+    """Preview the drain of one tier of this member."""
+    ref = TierRef(drain.node, drain.tiers[0])
+    outcome = outcome_of(apply(MapState(view.map), drain), drain.id)
+    refused = outcome.reason if outcome and outcome.code is OutcomeCode.REFUSED else ""
+    return Preview(ref, refused, _goes_to(view, member, ref.tier), view.statuses.get(ref.node))
+
+
+def _goes_to(view: View, member: Member, drained: Tier) -> str:
+    for tier in TIERS[TIERS.index(drained) + 1 :]:
+        if member.tier(tier).is_usable:
+            return f"{member.id}/{tier}"
+    return "other nodes, which have copies" if view.map.copies > 1 else "nowhere: they are lost"

@@ -1,0 +1,113 @@
+"""`tiercluster top`: the cluster live, on a terminal with keys to act on it."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+
+import click
+from rich.console import Group
+from rich.text import Text
+
+from tiercluster.cli.admin.status import TIER_COLUMNS, headline, notes, tier_rows
+from tiercluster.cli.admin.view import cluster_document
+from tiercluster.cli.connections import look_through, open_admin
+from tiercluster.cli.exit_codes import tell
+from tiercluster.cli.options import Seconds, json_flag, reach_cluster
+from tiercluster.cli.rendering import console, has_full_screen, print_json, table
+from tiercluster.cli.session import AdminLike, session_of
+from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.node.health.view import View
+
+from .rows import lookups_per_s
+
+MAX_INTERVAL_S = 86_400
+
+
+@click.command()
+@click.option("--interval", type=Seconds(0.1, MAX_INTERVAL_S), default=1.0, show_default=True,
+              metavar="S", help="Seconds between refreshes.")  # fmt: skip
+@click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N refreshes.")
+@reach_cluster
+@json_flag
+@click.pass_context
+def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -> None:
+    """A live view of the cluster, with keys to drain, restore, probe and explain tiers.
+
+    Arrows or j and k select a tier, ? lists all keys, q quits. Draining asks for confirmation.
+    Without a terminal it prints the last frame; with --json, one status document per line.
+
+    \b
+    Example:
+      tiercluster top
+      tiercluster top --interval 5 --count 12 --json >> status.jsonl
+    """
+    with open_admin(session_of(ctx)) as admin:
+        try:
+            if as_json:
+                _stream(admin, interval, count)
+            elif has_full_screen():
+                from .screen import Top  # noqa: PLC0415 - Textual is slow to import
+
+                admin.hello()  # an unreachable cluster is reported at once
+                Top(admin, interval, count).show()
+            else:
+                _print_frames(admin, interval, count)
+        except KeyboardInterrupt:
+            return
+
+
+def _stream(admin: AdminLike, interval: float, count: int | None) -> None:
+    for view, trouble in _looks(admin, interval, count):
+        if trouble:
+            tell(trouble)
+        else:
+            print_json(cluster_document(view), one_line=True)
+            sys.stdout.flush()
+
+
+def _looks(admin: AdminLike, interval: float, count: int | None) -> Iterator[tuple[View, str]]:
+    """Yield the view at each refresh, or the previous one and the error if no member answers."""
+    view = look_through(admin)  # an unreachable cluster is reported at once
+    yield view, ""
+    looks = 1
+    while looks != count:
+        time.sleep(interval)
+        looks += 1
+        try:
+            view = look_through(admin)
+            yield view, ""
+        except (Unavailable, DeadlineExceeded) as error:
+            yield view, f"no member answers: {error}"
+
+
+def _print_frames(admin: AdminLike, interval: float, count: int | None) -> None:
+    """Print every frame on a dumb terminal; without a terminal, only the last one."""
+    out = console()
+    last: Group | None = None
+    before, before_at = None, 0.0
+    try:
+        for view, trouble in _looks(admin, interval, count):
+            now = time.monotonic()
+            rates = lookups_per_s(before or view, view, now - before_at)
+            last, before, before_at = frame(view, rates if before else {}, trouble), view, now
+            if out.is_terminal:
+                out.print(last, "")
+    finally:
+        if last is not None and not out.is_terminal:
+            out.print(last)
+
+
+def frame(view: View, rates: dict[str, float], trouble: str = "") -> Group:
+    """One frame: headline, notes and tiers."""
+    rows = [(*row, _rate(rates.get(str(row[0])))) for row in tier_rows(view)]
+    lines = [Text(headline(view), style="bold")]
+    lines += [Text(note, style="yellow") for note in notes(view)]
+    if trouble:
+        lines.append(Text(trouble, style="bold red"))
+    return Group(*lines, Text(""), table((*TIER_COLUMNS, "#lookups/s"), rows))
+
+
+def _rate(rate: float | None) -> str:
+    return "-" if rate is None else f"{rate:.0f}"

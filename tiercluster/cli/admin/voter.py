@@ -1,0 +1,288 @@
+"""`tiercluster voter`: change the voters of a running cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+
+import click
+
+from tiercluster.cli.connections import ask_all, look_through, open_admin, up_members
+from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.options import DEFAULT_WAIT_S, Seconds, json_flag, reach_cluster
+from tiercluster.cli.rendering import print_json
+from tiercluster.cli.session import AdminLike, session_of
+from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, Unavailable
+from tiercluster.cluster.protocol.messages import Decided
+from tiercluster.tiermap import MAX_VOTERS, Barrier, ChangeVoters, NodeState, RecoverVoters, TierMap
+
+from . import proposals
+from .goals import Step, VoteWish, judge_votes
+
+Wishes = Mapping[str, VoteWish]
+
+AGAIN_S = 0.2
+ANSWER_S = 5.0
+WARNING = (
+    "{node} becomes the only voter, and {lost} will be given up.\n"
+    "Make sure that they are dead, not merely cut off from here: two clusters would serve.\n"
+    "{cache}"
+)
+KEPT = (
+    "The cache of {kept} is kept. If the others went on serving after they had lost touch with\n"
+    "{kept}, it has old values: add --forget if you cannot rule that out."
+)
+timeout_flag = click.option(
+    "--timeout", type=Seconds(min=0), default=DEFAULT_WAIT_S, show_default=True, metavar="S",
+    help="Seconds to wait for the new voters to agree; then exit 5.",
+)  # fmt: skip
+
+
+@click.group()
+def voter() -> None:
+    """Add, remove and replace voting nodes, one at a time, without downtime.
+
+    Three voters survive the loss of one, five the loss of two. Any running node can get a vote;
+    `tiercluster node list` shows the voters.
+
+    \b
+    Example:
+      tiercluster voter add n4
+      tiercluster voter replace n3 n4      # n3 is dead
+    """
+
+
+@voter.command()
+@click.argument("id_", metavar="ID")
+@timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
+    """Give a node a vote. It must already be running, started with --join.
+
+    The vote counts only once the node has written to its disk and the voters have reached its Raft
+    port. If that takes longer than --timeout, nothing changes.
+
+    \b
+    Example:
+      tiercluster voter add n4
+    """
+    with open_admin(session_of(ctx)) as admin:
+        raft = _raft_of(admin, admin.hello(), id_, timeout)
+        _change(admin, id_, raft, timeout)
+        _tell(admin.hello(), as_json)
+
+
+@voter.command()
+@click.argument("id_", metavar="ID")
+@timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
+    """Remove a node's vote, whether or not it is running. It remains a cache node.
+
+    Nothing changes unless a majority of the remaining voters shows that it can vote.
+
+    \b
+    Example:
+      tiercluster voter remove n5
+    """
+    with open_admin(session_of(ctx)) as admin:
+        _change(admin, id_, "", timeout)
+        _tell(admin.hello(), as_json, old=id_)
+
+
+@voter.command()
+@click.argument("old")
+@click.argument("new")
+@timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: bool) -> None:
+    """Give the vote of one node to another. OLD keeps it until NEW votes, unless OLD is out.
+
+    \b
+    Example:
+      tiercluster voter replace n3 n4
+    """
+    with open_admin(session_of(ctx)) as admin:
+        pass_vote(admin, old, new, timeout)
+        _tell(admin.hello(), as_json, old=old)
+
+
+@voter.command()
+@click.argument("id_", metavar="ID")
+@click.option("--force", is_flag=True, help="Do it. Without this, only say what would happen.")
+@click.option("--forget", is_flag=True, help="Also empty the cache of the surviving nodes.")
+@timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def recover(
+    ctx: click.Context, id_: str, force: bool, forget: bool, timeout: float, as_json: bool
+) -> None:
+    """Make a running node the only voter, after most voters are lost for good.
+
+    The nodes that answer keep their cache, and all others are marked DOWN. You must be sure that
+    those are dead, and that they did not outlive their contact with the survivors; if they may
+    have, use --forget. Give votes to more nodes afterwards.
+
+    \b
+    Example:
+      tiercluster voter recover n1             # says what would happen; exit 6
+      tiercluster voter recover n1 --force
+    """
+    with open_admin(session_of(ctx)) as admin:
+        tier_map = admin.hello()
+        command = _recovery(admin, tier_map, id_, forget)
+        click.echo(_warning(tier_map, command), err=True)
+        if not force:
+            raise Stop(Code.REFUSED, "nothing was changed: add --force to do it")
+        version = proposals.propose(admin, command, id_).version
+        if why := _achieve(admin, {id_: VoteWish.RECOVER}, version, timeout):
+            raise Stop(Code.TIMED_OUT, why)
+        _tell(admin.hello(), as_json)
+
+
+def _recovery(admin: AdminLike, tier_map: TierMap, node: str, forget: bool) -> RecoverVoters:
+    """The command, if the members that answer show that it is needed."""
+    member = proposals.find_member(tier_map, node)
+    said = ask_all(admin, up_members(tier_map))
+    if node not in said:
+        running = f"name one of {', '.join(said)}" if said else "no member that is UP does"
+        raise Stop(Code.FAILED, f"{node} is {member.state} and does not answer: {running}")
+    if deciding := [other for other in said if said[other].hears_quorum]:
+        raise Stop(Code.REFUSED, f"{deciding[0]} has a quorum: use `tiercluster voter replace`")
+    known = said[node].version
+    if newer := [other for other in said if said[other].version > known]:
+        raise Stop(Code.REFUSED, f"{newer[0]} has a newer map than {node}: name that node")
+    raft, survivors = said[node].raft, () if forget else tuple(said)
+    envelope = proposals.envelope()
+    return RecoverVoters(node=node, raft=raft, known=known, survivors=survivors, **envelope)  # type: ignore[arg-type]
+
+
+def _warning(tier_map: TierMap, command: RecoverVoters) -> str:
+    kept = ", ".join(command.survivors)
+    lost = ", ".join(m.id for m in tier_map.present if m.id not in command.survivors)
+    return WARNING.format(
+        node=command.node,
+        lost=(lost or "no node") if kept else "all nodes that do not answer",
+        cache=KEPT.format(kept=kept) if kept else "The whole cache is emptied.",
+    )
+
+
+def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
+    """Move a vote. Changes nothing unless ``new`` answers; safe to repeat if interrupted. A voter
+    that is out goes first: until then it would count against every majority."""
+    tier_map = admin.hello()
+    is_out = proposals.find_member(tier_map, old).state is not NodeState.UP
+    changes = [(new, _raft_of(admin, tier_map, new, timeout)), (old, "")]
+    if old == new or is_out or len(tier_map.voters) == MAX_VOTERS:
+        changes.reverse()
+    wishes = _change(admin, *changes[0], timeout)
+    try:
+        _change(admin, *changes[1], timeout, also=wishes)
+    except Stop as error:
+        half = f"{new} has got a vote" if changes[0][1] else f"{old} has lost its vote"
+        voters = ", ".join(m.id for m in admin.hello().voters)
+        rest = f"{half}, and the voters are {voters}: `tiercluster voter replace` does the rest"
+        raise Stop(error.code, f"{error.message}; {rest}") from error
+
+
+def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> str:
+    """The node's Raft address; retries if the node is busy."""
+    member = proposals.find_member(tier_map, node)
+    until = time.monotonic() + min(timeout, ANSWER_S)
+    while member.state is NodeState.UP:
+        said = admin.status_of(member.address)
+        if said is not None:
+            return said.raft
+        if time.monotonic() >= until:
+            break
+        time.sleep(AGAIN_S)
+    text = f"{node} is {member.state} and does not answer: start it with --join, then try again"
+    raise Stop(Code.FAILED, text)
+
+
+def _change(
+    admin: AdminLike, node: str, raft: str, timeout: float, also: Wishes | None = None
+) -> Wishes:
+    """Returns its wish once `goals` finds that fulfilled, and ``also`` still so. A change that the
+    resulting voters are not ready for in time is called off."""
+    wishes = {**(also or {}), node: VoteWish.GIVE if raft else VoteWish.TAKE}
+    before = proposals.find_member(admin.hello(), node).raft
+    version = _ask(admin, node, raft).version
+    if not (why := _achieve(admin, wishes, version, timeout)):
+        return wishes
+    tier_map = admin.hello()
+    if tier_map.version < version or tier_map.voter_change.node == node:
+        _ask(admin, node, before)
+        why = f"the change is called off after {timeout:g} s: {why}"
+    raise Stop(Code.TIMED_OUT, why)
+
+
+def _ask(admin: AdminLike, node: str, raft: str) -> Decided:
+    command = ChangeVoters(node=node, raft=raft, **proposals.envelope())  # type: ignore[arg-type]
+    try:
+        return proposals.propose(admin, command, node)
+    except NoQuorum as error:
+        raise Stop(Code.UNREACHABLE, f"{error}: {_missing(admin)}") from error
+
+
+def _achieve(admin: AdminLike, wishes: Wishes, version: int, timeout: float) -> str:
+    """Wait until the wishes are fulfilled, or the time is up; returns what is still lacking."""
+    until = time.monotonic() + timeout
+    while True:
+        try:
+            verdict = judge_votes(wishes, version, look_through(admin))
+            why = _undecided(admin) if verdict.step is Step.PROBE else "; ".join(verdict.reasons)
+            if verdict.step is Step.FAIL:
+                raise Stop(Code.FAILED, f"somebody has made another change meanwhile: {why}")
+        except (Unavailable, DeadlineExceeded) as error:
+            why = str(error)
+        if not why or time.monotonic() >= until:
+            return why
+        time.sleep(AGAIN_S)
+
+
+def _undecided(admin: AdminLike) -> str:
+    try:
+        admin.propose(Barrier(**proposals.envelope()))  # type: ignore[arg-type]
+    except NoQuorum:
+        return f"the voters were changed and have not agreed yet: {_missing(admin)}"
+    return ""
+
+
+def _missing(admin: AdminLike) -> str:
+    """A message that names the voters and those that do not answer."""
+    voters = admin.hello().voters
+    silent = [m.id for m in voters if admin.status_of(m.address) is None]
+    told = f"the voters are {', '.join(m.id for m in voters)}"
+    if not silent:
+        return f"{told}, and all of them answer: try again"
+    missing = ", ".join(silent)
+    return f"{told}, more than half of them must run, and there is no answer from {missing}"
+
+
+def _tell(tier_map: TierMap, as_json: bool, old: str = "") -> None:
+    """Print the current voters. ``old``: the node that has just lost its vote."""
+    voters = [m.id for m in tier_map.voters]
+    if as_json:
+        print_json({"version": tier_map.version, "voters": voters})
+    else:
+        click.echo(f"the voters are {', '.join(voters)} (map version {tier_map.version})")
+    for line in _next_steps(tier_map, old):
+        click.echo(line, err=True)
+
+
+def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
+    if tier_map.recovered_in and tier_map.voters_since == tier_map.recovered_in:
+        yield "start more nodes with --join, then give each a vote: `tiercluster voter add NODE`"
+    if len(tier_map.voters) == 2:
+        yield "with two voters, losing either one loses the quorum: `tiercluster voter add NODE`"
+    member = tier_map.member(old)
+    if member is not None and member.state is NodeState.DOWN:
+        yield f"if {old} does not come back: `tiercluster node remove {old}`"

@@ -1,1 +1,0 @@
-"""`tiercluster bench`: load, latencies, hit ratios."""

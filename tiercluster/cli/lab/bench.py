@@ -1,0 +1,424 @@
+"""`tiercluster bench`: a load generator that reads through the cache as an application does."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import itertools
+import random
+import threading
+import time
+import uuid
+import zlib
+from array import array
+from bisect import bisect
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import click
+
+from tiercluster.cli.connections import open_client
+from tiercluster.cli.exit_codes import Code, Stop, tell
+from tiercluster.cli.lab.picture.saving import picture_flag, save
+from tiercluster.cli.lab.picture.scene import Scene, Timeline
+from tiercluster.cli.options import Location, Number, Seconds, json_flag, reach_cluster, size
+from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.session import ClientLike, session_of
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_VALUE_BYTES
+
+from .measuring import Latencies, observed
+
+MAX_THREADS = 256
+MAX_BATCH = 10_000
+PERCENTILES = (50, 90, 99, 99.9)
+
+
+@dataclass(frozen=True, slots=True)
+class BenchPlan:
+    """The parameters of a run."""
+
+    seconds: float | None
+    requests: int | None
+    threads: int
+    batch: int
+    keys: int
+    skew: float
+    trace: Path | None
+    value_size: int
+    ttl: float | None
+    writes: float
+    seed: int
+
+    def streams(self) -> list[Iterator[list[str]]]:
+        """The batches of each worker."""
+        found = [batches(keys, self.batch) for keys in self._sources()]
+        if self.requests is None:
+            return found
+        # Worker 0 also plays the remainder.
+        part, rest = divmod(self.requests, self.threads)
+        counts = [part + (rest if worker == 0 else 0) for worker in range(self.threads)]
+        return list(map(_first, found, counts))
+
+    def _sources(self) -> list[Iterator[str]]:
+        workers = range(self.threads)
+        if self.trace is not None:
+            return [share(trace_keys(self.trace), worker, self.threads) for worker in workers]
+        weights = zipf_weights(self.keys, self.skew)
+        return [zipf_keys(weights, self.seed + worker) for worker in workers]
+
+
+def _first(source: Iterator[list[str]], count: int) -> Iterator[list[str]]:
+    return (batch for _, batch in zip(range(count), source, strict=False))
+
+
+@click.command()
+@click.option(
+    "--seconds",
+    type=Seconds(min=0, min_open=True),
+    metavar="S",
+    help="Duration of the run. [default: 10, or to the end of the trace]",
+)
+@click.option("--requests", type=click.IntRange(min=1), metavar="N", help="Stop after N.")
+@click.option("--threads", type=click.IntRange(1, MAX_THREADS), default=4, show_default=True)
+@click.option(
+    "--batch",
+    type=click.IntRange(1, MAX_BATCH),
+    default=1,
+    show_default=True,
+    help="Keys per request.",
+)
+@click.option("--trace", type=Location(), metavar="FILE",
+              help="Replay these keys: one per line, gzip accepted.")  # fmt: skip
+@click.option("--keys-count", type=click.IntRange(min=1, max=10_000_000), default=10_000,
+              show_default=True, metavar="N", help="Without a trace: how many keys.")  # fmt: skip
+@click.option("--skew", type=Number(0, 5), default=0.99, show_default=True,
+              help="Without a trace: the Zipf exponent; 0 is uniform.")  # fmt: skip
+@click.option("--value-size", default="1KiB", show_default=True, type=size(MAX_VALUE_BYTES),
+              metavar="SIZE", help="Size of each value.")  # fmt: skip
+@click.option("--ttl", type=Seconds(min=0, min_open=True), metavar="S",
+              help="TTL of each value. [default: never expires]")  # fmt: skip
+@click.option("--writes", type=Number(0, 1), default=0.0, show_default=True,
+              metavar="P", help="Share of requests that write without reading first.")  # fmt: skip
+@click.option("--timeout", type=Seconds(min=0, min_open=True), default=1.0,
+              show_default=True, metavar="S", help="Deadline of one request.")  # fmt: skip
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
+@click.option("--namespace", metavar="NAME",
+              help="Namespace to use and keep. [default: a new one, then cleared]")  # fmt: skip
+@picture_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def bench(
+    ctx: click.Context, /, timeout: float, namespace: str | None, picture: Path | None,
+    as_json: bool, **params: Any,
+) -> None:  # fmt: skip
+    """Generate load and measure operations per second, latencies and the hit ratio.
+
+    Each request reads keys and writes the ones that miss, as an application fills its cache. Values
+    are derived from their key and checked: "wrong" must be 0. Exit 1 if it is not, or if nothing
+    was answered.
+
+    \b
+    Example:
+      tiercluster bench --seconds 30 --threads 8 --batch 100
+      tiercluster bench --trace web07.keys.gz --value-size 4KiB --json
+    """
+    params["keys"] = params.pop("keys_count")
+    plan = _plan(params)
+    space = namespace if namespace is not None else f"bench-{uuid.uuid4().hex[:8]}"
+    session = session_of(ctx)
+    with open_client(session, space, timeout) as client, ExitStack() as stack:
+        client.explain("anything")  # an unreachable cluster is reported at once
+        observer = stack.enter_context(observed(session)) if picture else None
+        began = time.monotonic()
+        try:
+            tally = run(client, plan, time.monotonic)
+            took_s = time.monotonic() - began
+        finally:
+            if namespace is None:
+                _clear(client, space)
+    document = report(tally, took_s)
+    if picture and observer:
+        save(picture, [_scene(tally, document, observer.states)])
+    if as_json:
+        print_json(document)
+    else:
+        _show(document)
+    if tally.last_error:
+        tell(f"last error: {tally.last_error}")
+    ctx.exit(Code.FAILED if tally.wrong or not tally.operations else Code.DONE)
+
+
+def _scene(
+    tally: Tally, document: dict[str, Any], states: dict[str, list[tuple[float, str]]]
+) -> Scene:
+    ratio = document["hit_ratio"]
+    summary = (
+        f"{document['operations']:,} operations, hit ratio "
+        f"{'-' if ratio is None else format(ratio, '.1%')}, {document['errors']} errors"
+    )
+    title = f"{document['operations_per_s']:,.0f} operations per second"
+    return Scene(title, summary, tally.reads, tally.reads.began + document["seconds"], states)
+
+
+def _clear(client: ClientLike, space: str) -> None:
+    try:
+        client.clear()
+    except TierclusterError as error:
+        tell(f"the keys of namespace {space} are still there: {error}")
+
+
+def _plan(params: dict[str, Any]) -> BenchPlan:
+    trace = params["trace"]
+    if trace is not None:
+        try:
+            next(trace_keys(trace), None)
+        except OSError as error:
+            raise Stop(Code.USAGE, f"cannot read the trace {trace}: {error}") from error
+    if params["seconds"] is None and params["requests"] is None and trace is None:
+        params["seconds"] = 10.0
+    return BenchPlan(**params)
+
+
+def run(client: ClientLike, plan: BenchPlan, clock: Callable[[], float]) -> Tally:
+    """Run all workers to the end and return their total."""
+    streams = plan.streams()
+    began = clock()
+    deadline = began + (plan.seconds if plan.seconds is not None else float("inf"))
+    is_stopped = threading.Event()
+
+    def worker(number: int) -> Tally:
+        draw = random.Random(plan.seed * 1_000_003 + number)
+        work = Work(
+            value_size=plan.value_size,
+            ttl_s=plan.ttl,
+            clock=clock,
+            began=began,
+            is_over=lambda: is_stopped.is_set() or clock() >= deadline,
+            write=lambda: draw.random() < plan.writes,
+        )
+        return play(client, streams[number], work)
+
+    total = Tally(Timeline(began))
+    with ThreadPoolExecutor(plan.threads) as pool:
+        try:
+            for tally in pool.map(worker, range(plan.threads)):
+                total.add(tally)
+        finally:
+            is_stopped.set()  # ctrl-c ends the workers too
+    return total
+
+
+def report(tally: Tally, took_s: float) -> dict[str, Any]:
+    """The output of `bench --json`; latencies are per request, in ms."""
+    asked = tally.hits + tally.misses
+    return {
+        "seconds": round(took_s, 3),
+        "operations": tally.operations,
+        "operations_per_s": round(tally.operations / took_s, 1) if took_s else 0.0,
+        "hits": tally.hits,
+        "misses": tally.misses,
+        "hit_ratio": round(tally.hits / asked, 4) if asked else None,
+        "writes": tally.writes,
+        "not_stored": tally.not_stored,
+        "errors": tally.errors,
+        "wrong": tally.wrong,
+        "read_ms": _latencies(tally.reads.took),
+        "write_ms": _latencies(tally.writes_took),
+    }
+
+
+def _latencies(took: Latencies) -> dict[str, Any] | None:
+    if not took.count:
+        return None
+    found = {f"p{percent:g}": _ms(took.percentile(percent)) for percent in PERCENTILES}
+    mean = _ms(took.total_s / took.count)
+    return {"requests": took.count, "mean": mean, **found, "max": _ms(took.longest_s)}
+
+
+def _ms(seconds: float) -> float:
+    return round(seconds * 1000, 3)
+
+
+def _show(document: dict[str, Any]) -> None:
+    ratio = document["hit_ratio"]
+    click.echo(
+        f"{document['operations']} operations in {document['seconds']:.1f} s: "
+        f"{document['operations_per_s']:.0f} a second   "
+        f"hit ratio {'-' if ratio is None else format(ratio, '.2%')}   "
+        f"not stored {document['not_stored']}   errors {document['errors']}   "
+        f"wrong {document['wrong']}"
+    )
+    rows = [
+        (name, *(document[key].values()))
+        for name, key in (("read", "read_ms"), ("write", "write_ms"))
+        if document[key]
+    ]
+    if rows:
+        percents = [f"#p{percent:g} ms" for percent in PERCENTILES]
+        print_table(("request", "#count", "#mean ms", *percents, "#max ms"), rows)
+
+
+# --- Load -----------------------------------------------------------------------------------------
+# One worker of the load generator: it reads through a cache, as an application does.
+#
+# After a miss it writes the value, which an application would load from its database.
+
+
+@dataclass(slots=True)
+class Tally:
+    """The counts of one worker. ``wrong``: values that do not match their key; must be 0."""
+
+    reads: Timeline
+    hits: int = 0
+    misses: int = 0
+    writes: int = 0
+    not_stored: int = 0
+    errors: int = 0
+    wrong: int = 0
+    last_error: str = ""
+    writes_took: Latencies = field(default_factory=Latencies)
+
+    def add(self, other: Tally) -> None:
+        for name in ("hits", "misses", "writes", "not_stored", "errors", "wrong"):
+            setattr(self, name, getattr(self, name) + getattr(other, name))
+        self.last_error = other.last_error or self.last_error
+        self.reads.merge(other.reads)
+        self.writes_took.merge(other.writes_took)
+
+    @property
+    def operations(self) -> int:
+        """Keys read and keys written."""
+        return self.hits + self.misses + self.writes
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """The settings of a worker; ``began`` is when the run started. Before each batch it calls
+    ``is_over`` to see if it should stop, and ``write`` to see if it should write the batch without
+    reading it first."""
+
+    value_size: int
+    ttl_s: float | None
+    clock: Callable[[], float]
+    began: float
+    is_over: Callable[[], bool]
+    write: Callable[[], bool]
+
+
+def play(client: ClientLike, batches: Iterable[list[str]], work: Work) -> Tally:
+    """Play batches of keys until there are no more or ``is_over`` returns True."""
+    tally = Tally(Timeline(work.began))
+    for keys in batches:
+        if work.is_over():
+            break
+        try:
+            _write(client, keys, work, tally) if work.write() else _read(client, keys, work, tally)
+        except TierclusterError as error:
+            tally.errors += 1
+            tally.last_error = f"{type(error).__name__}: {error}"
+    return tally
+
+
+def _read(client: ClientLike, keys: list[str], work: Work, tally: Tally) -> None:
+    began = work.clock()
+    try:
+        found = _asked(client, keys)
+    except TierclusterError:
+        tally.reads.fail(work.clock())
+        raise
+    ended = work.clock()
+    tally.reads.record(ended, ended - began)
+    missing = [key for key in keys if key not in found]
+    tally.misses += len(missing)
+    tally.hits += len(keys) - len(missing)
+    tally.wrong += sum(not _is_right(key, value) for key, value in found.items())
+    if missing:
+        _write(client, list(dict.fromkeys(missing)), work, tally)
+
+
+def _is_right(key: str, value: Any) -> bool:
+    return isinstance(value, bytes) and value == value_of(key, len(value))
+
+
+def _asked(client: ClientLike, keys: list[str]) -> dict[str, Any]:
+    if len(keys) > 1:
+        return client.get_many(keys)
+    value = client.get(keys[0], None)
+    return {} if value is None else {keys[0]: value}
+
+
+def _write(client: ClientLike, keys: list[str], work: Work, tally: Tally) -> None:
+    values = {key: value_of(key, work.value_size) for key in keys}
+    began = work.clock()
+    if len(values) > 1:
+        refused = len(client.set_many(values, ttl=work.ttl_s))
+    else:
+        refused = sum(not client.set(key, value, ttl=work.ttl_s) for key, value in values.items())
+    tally.writes_took.record(work.clock() - began)
+    tally.writes += len(values)
+    tally.not_stored += refused
+
+
+# --- Workload -------------------------------------------------------------------------------------
+# The load of `bench`: keys from a trace or a distribution, and values derived from their key.
+
+GZIP_MAGIC = b"\x1f\x8b"
+_DIGEST_BYTES = 32
+_LINE_BYTES = MAX_KEY_BYTES + len(b"\r\n")
+
+
+def value_of(key: str, size: int) -> bytes:
+    """``size`` bytes derived from the key alone, so that any reader can check them. Half of them
+    repeat, as in real values, so that a compressed tier has something to gain."""
+    fresh = hashlib.blake2b(key.encode(errors="surrogateescape"), digest_size=_DIGEST_BYTES)
+    unit = fresh.digest() + b"tiercluster bench value padding "
+    return (unit * (size // len(unit) + 1))[:size]
+
+
+def trace_keys(file: Path) -> Iterator[str]:
+    """The keys of a trace, one per line, optionally gzipped; OSError if it cannot be read."""
+    with file.open("rb") as raw:
+        is_gzip = raw.read(2) == GZIP_MAGIC
+    with gzip.open(file, "rb") if is_gzip else file.open("rb") as lines:
+        try:
+            while line := lines.readline(_LINE_BYTES + 1):
+                if len(line) > _LINE_BYTES:  # a device may be endless
+                    raise OSError(
+                        f"{file} is damaged or not a trace: a key exceeds {MAX_KEY_BYTES} bytes"
+                    )
+                key = line.strip().decode(errors="surrogateescape")
+                if key:
+                    yield key
+        except (EOFError, zlib.error) as error:
+            raise OSError(f"{file} is damaged: {error}") from error
+
+
+def zipf_weights(count: int, skew: float) -> array[float]:
+    """The cumulative weights 1 / k ** skew of ``count`` keys."""
+    return array("d", itertools.accumulate(1 / k**skew for k in range(1, count + 1)))
+
+
+def zipf_keys(cumulated: array[float], seed: int) -> Iterator[str]:
+    """Draw keys forever, by the cumulative weights of `zipf_weights`."""
+    draw = random.Random(seed)
+    total = cumulated[-1]
+    while True:
+        yield f"key:{bisect(cumulated, draw.random() * total)}"
+
+
+def share(keys: Iterable[str], worker: int, workers: int) -> Iterator[str]:
+    """Every ``workers``-th key, so that all workers together play each once."""
+    return itertools.islice(keys, worker, None, workers)
+
+
+def batches(keys: Iterable[str], size: int) -> Iterator[list[str]]:
+    """The keys in lists of ``size``, the last one shorter."""
+    source = iter(keys)
+    while batch := list(itertools.islice(source, size)):
+        yield batch

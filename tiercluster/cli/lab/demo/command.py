@@ -1,0 +1,131 @@
+"""`tiercluster demo`: real traffic on a real cluster while a real tier fails and recovers."""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import click
+
+from tiercluster.cli.addresses import port_problem
+from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.lab.picture.saving import picture_flag, save
+from tiercluster.cli.options import json_flag
+from tiercluster.cli.rendering import has_full_screen, print_json
+from tiercluster.cli.run import dev
+from tiercluster.cli.run.dev import Ended, NodePlan, Nodes, Ready, how_it_ended, last_line
+
+from .disk import real_disk
+from .play import Play, story
+from .show import REF, Show
+from .view import Teller, account
+
+# Small memory tiers: most of the trace's 26 MB must live in the cold tiers.
+SIZES = ("--hot", "1MiB", "--warm", "1MiB", "--cold", "64MiB", "--allow-faults")
+LOWEST_PORT, HIGHEST_PORT = 15_000, 32_000  # below the ephemeral range
+READY_S = 90.0  # for a busy machine; usually a second or two
+PICTURE = Path("tiercluster-demo.svg")
+
+
+@click.command()
+@click.option(
+    "--inject", is_flag=True, help="Use the fault hook even where a disk can be broken for real."
+)
+@click.option("--play", "is_played", is_flag=True, help="Break tiers and nodes interactively.")
+@picture_flag
+@json_flag
+@click.pass_context
+def demo(
+    ctx: click.Context, inject: bool, is_played: bool, picture: Path | None, as_json: bool
+) -> None:
+    """Start three nodes, play a real key trace, break a disk, watch it fail over and recover.
+
+    Everything runs in a temporary directory, on free ports of this machine, and is cleaned up.
+    Exits 0 if no read failed, none was stale, and the tier failed over and came back. On a terminal
+    it leaves a picture of the failover, tiercluster-demo.svg, unless --picture names another file.
+    That needs the extra `picture`.
+
+    With --play you see the cluster live, as in `top`, and cause the faults: b breaks a tier, x
+    kills a node.
+
+    \b
+    Example:
+      tiercluster demo
+      tiercluster demo --play
+      tiercluster demo --json
+    """
+    if is_played and (as_json or not has_full_screen()):
+        raise click.UsageError("--play needs a terminal, and prints no JSON")
+    teller = Teller(to_stderr=as_json)
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiercluster-")))
+        teller.say(f"all files are in {directory} and will be removed at the end")
+        if not inject:
+            teller.say(f"if this machine allows it, {REF} gets a private disk, "
+                       "so that it can be broken for real")  # fmt: skip
+        # This must come first: the kernel gives user namespaces only to single-threaded processes.
+        disk = None if inject else real_disk(directory / REF.node / REF.tier, directory)
+        if disk is not None:
+            stack.callback(disk.close)
+        _say_if_busy(teller)
+        cluster = dev.plans(3, free_base_port(), directory, SIZES)
+        nodes = _start(cluster, stack, teller)
+        if is_played:
+            play = Play(cluster, nodes, disk)
+            scene, is_good = play.run(), not play.seen.stale_reads
+        else:
+            show = Show(cluster, disk, teller)
+            findings = show.run()
+            scene, is_good = show.scene(findings), findings.is_good
+    if is_played:
+        click.echo("\n".join(story(scene)))
+    elif as_json:
+        print_json(findings.document())
+    else:
+        account(findings)
+    if picture is None and sys.stdout.isatty():
+        picture = PICTURE
+    if picture is not None:
+        save(picture, [scene])
+    ctx.exit(Code.DONE if is_good else Code.FAILED)
+
+
+def free_base_port() -> int:
+    """A base port for a local cluster of three; all ports that the cluster uses are free."""
+    offsets = [o + i for o in dev.OFFSETS for i in range(3)]
+    for base in random.sample(range(LOWEST_PORT, HIGHEST_PORT), 200):
+        if not any(port_problem(f"{dev.HOST}:{base + offset}") for offset in offsets):
+            return base
+    raise Stop(Code.FAILED, "found no free ports for three nodes")
+
+
+def _say_if_busy(teller: Teller) -> None:
+    load, processors = os.getloadavg()[0], os.cpu_count() or 1
+    if load > processors:
+        teller.say(f"this machine is busy (load {load:.0f} on {processors} processors): "
+                   "the demo will take longer than usual")  # fmt: skip
+
+
+def _start(cluster: Sequence[NodePlan], stack: ExitStack, teller: Teller) -> Nodes:
+    nodes = Nodes()
+    stack.callback(nodes.stop_all)
+    for plan in cluster:
+        teller.say(f"starting {plan.id} at {plan.listen}, process {nodes.start(plan)}")
+    waiting, deadline = {plan.id: plan for plan in cluster}, time.monotonic() + READY_S
+    while waiting:
+        match nodes.news.take(deadline - time.monotonic()):
+            case Ready(node):
+                waiting.pop(node, None)
+            case Ended(node, code):
+                why = last_line(next(p.log for p in cluster if p.id == node))
+                raise Stop(Code.FAILED, f"{node} {how_it_ended(code)}: {why}")
+            case None:
+                raise Stop(Code.FAILED, f"not ready in {READY_S:g} s: {', '.join(waiting)}")
+    teller.say("all three nodes are serving")
+    return nodes

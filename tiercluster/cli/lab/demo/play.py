@@ -1,0 +1,124 @@
+"""`demo --play`: the screen of `top` with keys to break tiers and nodes under real traffic."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from tiercluster.cli.admin.top.screen import DEEDS, Done
+from tiercluster.cli.lab.measuring import Observer, observed
+from tiercluster.cli.lab.picture.scene import Mark, Scene
+from tiercluster.cli.run.dev import NodePlan, Nodes
+from tiercluster.cli.session import AdminLike, Invocation
+from tiercluster.cluster.client.admin import Admin
+from tiercluster.tiermap import TierRef
+
+from .disk import Disk
+from .show import REF, REQUESTS, trace
+from .traffic import PHASES, Database, DemoClient, PhaseTally, Stage, crowd, merged, playing, total
+
+LOOK_S = 0.5
+MAX_MARKS = 200  # the newest
+KEYS = (
+    ("b", "break", "break this tier, or heal it"),
+    ("x", "kill", "kill the process of this node, or start it again"),
+)
+
+
+@dataclass(slots=True)
+class Play:
+    """The cluster, its traffic, and what the user has broken so far. ``marks`` records the user's
+    actions."""
+
+    cluster: Sequence[NodePlan]
+    nodes: Nodes
+    disk: Disk | None
+    database: Database = field(default_factory=Database)
+    stage: Stage = field(default_factory=Stage)
+    marks: deque[Mark] = field(default_factory=lambda: deque(maxlen=MAX_MARKS))
+    broken: set[TierRef] = field(default_factory=set)
+    workers: Sequence[DemoClient] = ()
+    _told: tuple[float, int] = (0.0, 0)
+
+    def run(self) -> Scene:
+        """Play until the user quits; return the scene to draw."""
+        from tiercluster.cli.admin.top.screen import Top  # noqa: PLC0415 - Textual is slow to import
+
+        addresses = ",".join(plan.listen for plan in self.cluster)
+        deeds = {**DEEDS, "break": self._break, "kill": self._kill}
+        with Admin(addresses) as admin, observed(Invocation(addresses)) as observer:
+            self.stage.began = time.monotonic()
+            self.workers = crowd(addresses, self.database, self.stage, trace()[:REQUESTS])
+            screen = Top(admin, LOOK_S, keys=KEYS, deeds=deeds, facts=self._facts)
+            with playing(self.stage, self.workers), suppress(KeyboardInterrupt):
+                screen.show()
+        return self._scene(observer)
+
+    @property
+    def seen(self) -> PhaseTally:
+        return total(worker.tallies[name] for worker in self.workers for name in PHASES)
+
+    # --- the keys -------------------------------------------------------------------------------
+
+    def _break(self, admin: AdminLike, ref: TierRef) -> Done:
+        is_broken = ref in self.broken
+        if self.disk is not None and ref == REF:
+            self.disk.heal() if is_broken else self.disk.break_()
+        else:
+            admin.fault(ref.node, str(ref.tier), "" if is_broken else "eio", 0.0, 1.0)
+        self.broken ^= {ref}
+        if is_broken:
+            return self._did(f"{ref} healed")
+        return self._did(f"{ref} broken", "; its node notices when it next uses it")
+
+    def _kill(self, _: AdminLike, ref: TierRef) -> Done:
+        process = self.nodes.running[ref.node]
+        if process.poll() is None:
+            process.kill()
+            return self._did(f"{ref.node} killed")
+        self.nodes.start(next(plan for plan in self.cluster if plan.id == ref.node))
+        # Injected faults ended with the process; a broken disk did not.
+        lasting = REF if self.disk is not None else None
+        self.broken -= {one for one in self.broken if one.node == ref.node and one != lasting}
+        return self._did(f"{ref.node} started")
+
+    def _did(self, what: str, more: str = "") -> Done:
+        self.marks.append(Mark(time.monotonic(), what))
+        return Done(what + more)
+
+    # --- output ---------------------------------------------------------------------------------
+
+    def _facts(self) -> list[str]:
+        """Status lines: the traffic since the last call, and the broken tiers."""
+        seen, now = self.seen, time.monotonic()
+        (before, reads), self._told = self._told, (now, seen.reads)
+        rate = (seen.reads - reads) / (now - before) if before else 0.0
+        counts = f"{seen.failed_reads} failed, {seen.stale_reads} stale"
+        broken = ", ".join(sorted(map(str, self.broken)))
+        traffic = f"{len(self.workers)} clients read {rate:,.0f} a second; {counts} so far"
+        return [traffic, *([f"broken by you: {broken}"] if broken else [])]
+
+    def _scene(self, observer: Observer) -> Scene:
+        seen = self.seen
+        summary = (
+            f"{len(self.workers)} clients, {seen.reads:,} reads: {seen.failed_reads} failed, "
+            f"{seen.stale_reads} stale"
+        )
+        reads = merged(self.workers, self.stage)
+        title = "What was broken, and what clients saw"
+        return Scene(title, summary, reads, time.monotonic(), observer.states, tuple(self.marks))
+
+
+def story(scene: Scene) -> list[str]:
+    """The user's actions and the tiers' state changes, in chronological order."""
+    changes = [
+        (at, f"{ref} is {state}")
+        for ref, states in scene.tiers.items()
+        for at, state in list(states)[1:]
+    ]
+    done = [(mark.at, f"you: {mark.text}") for mark in scene.marks]
+    lines = [f"{at - scene.began:6.1f} s  {text}" for at, text in sorted(changes + done)]
+    return [*lines, scene.summary]

@@ -1,0 +1,214 @@
+"""The acts of the demo: warm up, break a tier, watch the failover, heal it, watch it come back."""
+
+from __future__ import annotations
+
+import gzip
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from importlib import resources
+
+from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.lab.measuring import observed
+from tiercluster.cli.lab.picture.scene import Mark, Scene, Timeline
+from tiercluster.cli.run.dev import NodePlan
+from tiercluster.cli.session import Invocation
+from tiercluster.cluster.client.admin import Admin
+from tiercluster.cluster.client.client import Client
+from tiercluster.tiermap import Health, TierMap, TierRecord, TierRef, TierState
+
+from .disk import Disk, Injected
+from .traffic import (
+    PHASES,
+    Database,
+    DemoClient,
+    DemoTimes,
+    Findings,
+    Stage,
+    crowd,
+    merged,
+    playing,
+    total,
+)
+from .view import Teller
+
+REF = TierRef.parse("n2/cold")
+FAILOVER_S, RETURN_S = 45.0, 90.0  # for a busy machine; usually a second or two each
+WARM_UP_S, STEADY_S, DURING_S = 12.0, 4.0, 4.0  # the warm-up ends with the trace, if sooner
+TELL_S = 3.0  # between progress lines
+REQUESTS = 10_000  # of the trace, then from its start again
+NOTICE_S = 10.0  # for the last client to route around the tier
+
+
+def trace() -> list[str]:
+    """The key trace in this package; its README names the source."""
+    packed = resources.files(__package__).joinpath("traces/web07.keys.gz").read_bytes()
+    return gzip.decompress(packed).decode("ascii").split()
+
+
+@dataclass(slots=True)
+class Show:
+    """The demo itself, act by act."""
+
+    cluster: Sequence[NodePlan]
+    disk: Disk | None
+    teller: Teller
+    database: Database = field(default_factory=Database)
+    stage: Stage = field(default_factory=Stage)
+    reads: Timeline = field(default_factory=lambda: Timeline(0.0))
+    states: dict[str, list[tuple[float, str]]] = field(default_factory=dict)
+    phase_seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(PHASES, 0.0))
+    entered: float = field(default_factory=time.monotonic)
+
+    def run(self) -> Findings:
+        addresses = ",".join(plan.listen for plan in self.cluster)
+        requests = trace()[:REQUESTS]
+        with (
+            Admin(tuple(addresses.split(","))) as admin,
+            observed(Invocation(addresses)) as observer,
+        ):
+            self.stage.began = self.entered = time.monotonic()
+            workers = crowd(addresses, self.database, self.stage, requests)
+            with playing(self.stage, workers):
+                moments, how = self._acts(admin, addresses, workers)
+        self.states, self.reads = observer.states, merged(workers, self.stage)
+        phases = {name: total(w.tallies[name] for w in workers) for name in PHASES}
+        for error in [e for w in workers for e in w.errors]:
+            self.teller.say(f"client error: {error}")
+        return Findings(
+            how, str(REF), len(requests), len(workers), phases, self.phase_seconds, moments
+        )
+
+    def scene(self, findings: Findings) -> Scene:
+        """The scene to draw."""
+        seen, moments = findings.total, findings.moments
+        told = max(moments.routed) if len(moments.routed) == findings.clients else None
+        named = (
+            (moments.first_error, "first error"),
+            (moments.committed, "committed"),
+            (told, "last client told"),
+            (moments.healed, "healed"),
+            (moments.enabled, "in service"),
+        )
+        summary = (
+            f"{findings.clients} clients, {seen.reads:,} reads: {seen.failed_reads} failed, "
+            f"{seen.stale_reads} stale"
+        )
+        marks = [Mark(at, text) for at, text in named if at is not None]
+        return Scene(
+            f"{REF} fails and comes back", summary, self.reads, self.entered, self.states,
+            sorted(marks, key=lambda mark: mark.at),
+        )  # fmt: skip
+
+    # --- the acts -------------------------------------------------------------------------------
+
+    def _acts(
+        self, admin: Admin, addresses: str, workers: Sequence[DemoClient]
+    ) -> tuple[DemoTimes, str]:
+        self.teller.say(f"{len(workers)} clients play the trace, the cold tiers fill up")
+        self._warm_up(workers)
+        self._enter("before")
+        self.teller.say(f"measuring the healthy cluster for {STEADY_S:g} s")
+        time.sleep(STEADY_S)
+        disk = self.disk or self._hook(admin)
+        self._enter("during")
+        moments = self._break(admin, addresses, workers, disk)
+        time.sleep(DURING_S)
+        moments = self._heal(admin, moments, disk)
+        self._enter("after")
+        time.sleep(STEADY_S)
+        self._enter("after")
+        return moments, disk.how
+
+    def _warm_up(self, workers: Sequence[DemoClient]) -> None:
+        """Wait until each player has replayed its share once, to make hit ratios comparable."""
+        deadline, told = time.monotonic() + WARM_UP_S, time.monotonic()
+        while (now := time.monotonic()) < deadline and not all(w.is_through for w in workers):
+            time.sleep(0.1)
+            if now - told >= TELL_S:
+                reads = sum(w.tallies[self.stage.phase].reads for w in workers)
+                self.teller.say(f"{reads} reads so far")
+                told = now
+
+    def _hook(self, admin: Admin) -> Disk:
+        return Injected(
+            lambda: admin.fault(REF.node, str(REF.tier), "eio", 0.0, 1.0),
+            lambda: admin.fault(REF.node, str(REF.tier), "", 0.0, 0.0),
+        )
+
+    def _break(
+        self, admin: Admin, addresses: str, workers: Sequence[DemoClient], disk: Disk
+    ) -> DemoTimes:
+        seen = admin.hello()
+        self.stage.ref, self.stage.watched = str(REF), key_of(addresses, REF)
+        broken = time.monotonic()
+        disk.break_()
+        self.teller.say(f"BROKEN: {REF}: {disk.how}")
+        found = until(admin, seen, lambda r: r.health is not Health.UP, FAILOVER_S)
+        if found is None:
+            return DemoTimes(broken)
+        at, record = found
+        self._wait_for_routes(workers)
+        routed = tuple(w.routed_at for w in workers if w.routed_at is not None)
+        evidence = ", ".join(f"{k} {v}" for k, v in record.evidence)
+        self.teller.say(f"FAILED OVER: {REF} is {record.state}: {record.reason} ({evidence})")
+        self.teller.say(f"{len(routed)} of {len(workers)} clients route around it")
+        return DemoTimes(broken, first_error(admin, seen.version, broken), at, routed)
+
+    def _wait_for_routes(self, workers: Sequence[DemoClient]) -> None:
+        until_ = time.monotonic() + NOTICE_S
+        while any(w.routed_at is None for w in workers) and time.monotonic() < until_:
+            time.sleep(0.01)
+
+    def _heal(self, admin: Admin, moments: DemoTimes, disk: Disk) -> DemoTimes:
+        healed = time.monotonic()
+        disk.heal()
+        self.teller.say(f"HEALED: {REF}; its node probes it")
+        if moments.committed is None:
+            return replace(moments, healed=healed)
+        found = until(admin, None, lambda r: r.state is TierState.UP, RETURN_S)
+        if found is None:
+            return replace(moments, healed=healed)
+        self.teller.say(f"BACK: {REF} is UP: {found[1].reason}")
+        return replace(moments, healed=healed, enabled=found[0])
+
+    def _enter(self, phase: str) -> None:
+        now = time.monotonic()
+        self.phase_seconds[self.stage.phase] += now - self.entered
+        self.stage.phase, self.entered = phase, now
+
+
+def key_of(addresses: str, ref: TierRef) -> str:
+    """A key that this tier serves now."""
+    with Client(addresses) as client:
+        for number in range(10_000):
+            if client.explain(f"watched{number}").tiers.get(str(ref.tier)) == str(ref):
+                return f"watched{number}"
+    raise Stop(Code.FAILED, f"no key is served by {ref}")
+
+
+def until(
+    admin: Admin, seen: TierMap | None, done: Callable[[TierRecord], bool], patience_s: float
+) -> tuple[float, TierRecord] | None:
+    """Wait until ``done`` accepts the tier's record; return the time and the record, or None."""
+    deadline = time.monotonic() + patience_s
+    current = seen or admin.hello()
+    while True:
+        record = current.record(REF)
+        if record is not None and done(record):
+            return time.monotonic(), record
+        if time.monotonic() > deadline:
+            return None
+        current = admin.watch(current.version, 1.0)
+
+
+def first_error(admin: Admin, since: int, broken: float) -> float:
+    """When the tier's first operation failed, in monotonic seconds; never before ``broken``. The
+    committed event has the time of the proposal and for how long the node had counted errors by
+    then."""
+    to_monotonic = time.monotonic() - time.time()
+    for event in admin.events(since):
+        if event.ref == str(REF) and event.to_state == TierState.DOWN:
+            counted_s = float(dict(event.evidence).get("to_trip_ms", 0.0)) / 1000
+            return max(broken, event.time + to_monotonic - counted_s)
+    return broken

@@ -1,0 +1,308 @@
+"""The plan of a game day, made before anything is touched: scenarios, targets, refusals. Pure.
+
+A plan is based on a single view of the cluster. An unsafe one is refused with exit code 6 and the
+reason: the cluster is not healthy, a node does not allow faults, the guard would refuse the loss,
+the quorum would be lost, or more nodes would be touched than the blast radius allows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import click
+
+from tiercluster.cli.connections import not_found
+from tiercluster.cli.exit_codes import TRY_FAULTS, Code, Stop
+from tiercluster.node.health.findings import TIER_OUT, FindingKind, findings
+from tiercluster.node.health.view import View
+from tiercluster.tiermap import Guard, Health, Member, NodeState, Tier, TierMap, TierRef
+from tiercluster.units import short_size
+
+ALL = "all"
+SLOW_MS, HANG_MS = 1000.0, 10_000.0  # of one operation: beyond any tier's deadline
+FILL_MARGIN = 8 * 2**20  # more than the free space above a tier, so that entries move down to it
+NOT_UP = TIER_OUT | {
+    FindingKind.NODE_DOWN,
+    FindingKind.SYNCING,
+    FindingKind.DRAINING,
+    FindingKind.NODE_DRAINED,
+    FindingKind.TIER_DRAINED,
+}
+UNWELL = NOT_UP | {FindingKind.NO_QUORUM, FindingKind.SILENT}
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """One kind of fault. ``must_fail_over`` is False if the node may also cope by itself; ``ends``
+    is False if something else must end the fault."""
+
+    name: str
+    what: str
+    of_node: bool = False
+    ms: float = 0.0
+    must_fail_over: bool = True
+    ends: bool = True
+
+
+# In the order of play: faults that may need manual repair come last.
+SCENARIOS: dict[str, Scenario] = {
+    scenario.name: scenario
+    for scenario in (
+        Scenario("eio", "every operation fails with an I/O error"),
+        Scenario("enospc", "every write finds the disk full", must_fail_over=False),
+        Scenario("slow", "every operation takes a second", ms=SLOW_MS),
+        Scenario("corrupt", "every read returns a wrong byte"),
+        Scenario("hang", "every operation hangs", ms=HANG_MS),
+        Scenario("freeze", "its process is stopped, then resumed", of_node=True),
+        Scenario("partition", "cut off from the other members, not from clients", of_node=True),
+        Scenario(
+            "kill", "its process is killed; something must restart it", of_node=True, ends=False
+        ),
+    )
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Spot:
+    """The target of a fault: a tier or a whole node."""
+
+    node: str
+    tier: Tier | None = None
+
+    def __str__(self) -> str:
+        return self.node if self.tier is None else f"{self.node}/{self.tier}"
+
+    @classmethod
+    def parse(cls, text: str) -> Spot:
+        """``n2`` or ``n2/cold``; a usage error for anything else."""
+        if text and "/" not in text:
+            return cls(text)
+        try:
+            ref = TierRef.parse(text)
+        except ValueError as error:
+            raise click.UsageError(f"--target: {error}, or NODE") from error
+        return cls(ref.node, ref.tier)
+
+    def without(self, tier_map: TierMap) -> TierMap:
+        """The map as it will be once this target is out of service."""
+        members = tuple(
+            self._out(m) if m.id == self.node else m for m in tier_map.members
+        )  # fmt: skip
+        return replace(tier_map, members=members)
+
+    def _out(self, member: Member) -> Member:
+        if self.tier is None:
+            return replace(member, state=NodeState.DOWN)
+        tiers = (replace(t, health=Health.DOWN) if t.tier is self.tier else t for t in member.tiers)
+        return replace(member, tiers=tuple(tiers))
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One scenario on all its targets at once."""
+
+    scenario: Scenario
+    spots: tuple[Spot, ...]
+
+    def __str__(self) -> str:
+        return f"{self.scenario.name} on {', '.join(map(str, self.spots))}"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The steps, and the ``nodes`` they touch; nothing is done to the ``others``. ``fill`` has the
+    bytes to write to each node before its target tier has work."""
+
+    cluster: str
+    namespace: str
+    steps: tuple[Step, ...]
+    nodes: tuple[str, ...]
+    others: tuple[str, ...]
+    duration_s: float
+    blast_radius: int
+    fill: tuple[tuple[str, int], ...] = ()
+
+    def document(self) -> dict[str, Any]:
+        """For ``--json``."""
+        return {
+            "cluster": self.cluster,
+            "blast_radius": self.blast_radius,
+            "touched": list(self.nodes),
+            "not_touched": list(self.others),
+            "namespace": self.namespace,
+            "duration_s": self.duration_s,
+            "fill_bytes": dict(self.fill),
+            "scenarios": [
+                {"scenario": s.scenario.name, "targets": list(map(str, s.spots))}
+                for s in self.steps
+            ],
+        }
+
+    def lines(self) -> list[str]:
+        """The plan for people."""
+        count = len(self.nodes) + len(self.others)
+        noun = "node" if self.blast_radius == 1 else "nodes"
+        head = f"game day on cluster {self.cluster}: blast radius {self.blast_radius} {noun} "
+        steps = [self._line(step) for step in self.steps]
+        return [
+            f"{head}of {count}",
+            *steps,
+            f"  touched      {', '.join(self.nodes)}; keys of the namespace {self.namespace}, "
+            "which are removed at the end" + self._filling(),
+            f"  not touched  {', '.join(self.others) or 'no other node'}; keys of other namespaces "
+            "(but a full tier evicts)",
+        ]
+
+    def _line(self, step: Step) -> str:
+        scenario, spots = step.scenario, ", ".join(map(str, step.spots))
+        lasts = f", for {self.duration_s:g} s at most" if scenario.ends else ""
+        return f"  {scenario.name:<12} {spots}: {scenario.what}{lasts}"
+
+    def _filling(self) -> str:
+        written = (f"{short_size(size)} to {node}" for node, size in self.fill)
+        told = ", ".join(written)
+        return f"; first writes {told}, so that the tier has work" if told else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Wish:
+    """The request from the command line."""
+
+    scenarios: tuple[str, ...]
+    targets: tuple[Spot, ...]
+    duration_s: float
+    blast_radius: int
+    fill_limit: int
+    namespace: str
+
+
+def make_plan(view: View, wish: Wish) -> Plan:
+    """Make the plan; Stop (6) gives the reason if it would be unsafe."""
+    check_health(view)
+    spots = wish.targets or (_choose(view),)
+    _check_targets(view, spots)
+    _check_radius(spots, wish.blast_radius)
+    steps = _steps(wish.scenarios, spots)
+    for step in steps:
+        _check_loss(view.map, step)
+    nodes = tuple(dict.fromkeys(spot.node for spot in spots))
+    present = (m.id for m in view.map.present)
+    return Plan(
+        cluster=view.map.cluster,
+        namespace=wish.namespace,
+        steps=steps,
+        nodes=nodes,
+        others=tuple(node for node in present if node not in nodes),
+        duration_s=wish.duration_s,
+        blast_radius=wish.blast_radius,
+        fill=_fill(view, steps, wish.fill_limit),
+    )
+
+
+def check_health(view: View) -> None:
+    """Stop (6) if anything is out of service already: a game day must not add to an incident."""
+    problems = [one.text for one in findings(view) if one.kind in UNWELL]
+    if problems:
+        more = f" (and {len(problems) - 3} more)" if problems[3:] else ""
+        told = "; ".join(problems[:3]) + more
+        raise Stop(Code.REFUSED, f"the cluster is not healthy: {told}. See `tiercluster status`")
+
+
+def is_all_up(tier_map: TierMap) -> bool:
+    """By the map alone."""
+    return not any(one.kind in NOT_UP for one in findings(View(tier_map)))
+
+
+def _choose(view: View) -> Spot:
+    """A node that allows faults, preferably not the leader, whose loss also costs an election."""
+    allowing = [m.id for m in view.map.members if _allows(view, m.id)]
+    if not allowing:
+        raise Stop(Code.REFUSED, f"no node was started with --allow-faults; {TRY_FAULTS}")
+    leader = view.leader
+    return Spot(next((node for node in allowing if node != leader), allowing[0]))
+
+
+def _allows(view: View, node: str) -> bool:
+    return node in view.statuses and view.statuses[node].allows_faults
+
+
+def _check_targets(view: View, spots: Iterable[Spot]) -> None:
+    for spot in spots:
+        member = view.map.member(spot.node)
+        if member is None or member.state is NodeState.LEFT:
+            raise not_found("node", spot.node, (m.id for m in view.map.present))
+        if not _allows(view, spot.node):
+            text = f"{spot.node} was started without --allow-faults: restart it with that flag"
+            raise Stop(Code.REFUSED, text)
+
+
+def _check_radius(spots: Iterable[Spot], radius: int) -> None:
+    nodes = list(dict.fromkeys(spot.node for spot in spots))
+    if len(nodes) > radius:
+        text = f"{', '.join(nodes)} are {len(nodes)} nodes: the blast radius is {radius}"
+        raise Stop(Code.REFUSED, f"{text}; name fewer, or allow it with --blast-radius")
+
+
+def _steps(names: Sequence[str], spots: tuple[Spot, ...]) -> tuple[Step, ...]:
+    """The steps in the order of SCENARIOS. If a target is a tier, ``all`` means all tier faults.
+    Tier faults on a whole node hit its cold tier."""
+    of_tiers = any(spot.tier is not None for spot in spots)
+    chosen = [
+        scenario
+        for scenario in SCENARIOS.values()
+        if scenario.name in names or (ALL in names and not (scenario.of_node and of_tiers))
+    ]
+    wrong = next((s.name for s in chosen if s.of_node and of_tiers), None)
+    if wrong is not None:
+        raise click.UsageError(f"{wrong} is a fault of a whole node: name it as --target NODE")
+    return tuple(Step(s, spots if s.of_node else tuple(map(_tier_of, spots))) for s in chosen)
+
+
+def _tier_of(spot: Spot) -> Spot:
+    return spot if spot.tier is not None else Spot(spot.node, Tier.COLD)
+
+
+def _check_loss(tier_map: TierMap, step: Step) -> None:
+    """Check the targets one after the other, as the cluster will decide on them."""
+    guard, before = Guard.of(tier_map), tier_map
+    for spot in step.spots:
+        after = spot.without(before)
+        reason = guard.refusal(before, after, is_wish=True) or _no_quorum(after)
+        if reason:
+            raise Stop(Code.REFUSED, f"{step}: {reason}")
+        before = after
+
+
+def _no_quorum(after: TierMap) -> str:
+    voters = [m for m in after.present if m.raft]
+    left = sum(m.state is NodeState.UP for m in voters)
+    if 2 * left > len(voters):
+        return ""
+    return f"{left} of {len(voters)} voters would be left, which is not a quorum"
+
+
+def _fill(view: View, steps: Iterable[Step], limit: int) -> tuple[tuple[str, int], ...]:
+    """The bytes to write to each node: the free space above its target tier, and a margin. Entries
+    move down to warm only when hot is full, and to cold only when warm is full."""
+    needed: dict[str, int] = {}
+    for spot in (spot for step in steps for spot in step.spots):
+        if spot.tier in (Tier.WARM, Tier.COLD):
+            size = _free_above(view, spot) + FILL_MARGIN
+            needed[spot.node] = max(size, needed.get(spot.node, 0))
+    for node, size in needed.items():
+        if size > limit:
+            raise Stop(Code.REFUSED, _too_much(node, size, limit))
+    return tuple(needed.items())
+
+
+def _free_above(view: View, spot: Spot) -> int:
+    above = (Tier.HOT,) if spot.tier is Tier.WARM else (Tier.HOT, Tier.WARM)
+    reports = (view.tier(spot.node, tier) for tier in above)
+    return sum(max(0, report.capacity_bytes - report.bytes) for report in reports)
+
+
+def _too_much(node: str, size: int, limit: int) -> str:
+    text = f"{short_size(size)} must be written to {node} before that tier has work"
+    return f"{text}; --fill allows {short_size(limit)}. Name {node}/hot, or allow more"

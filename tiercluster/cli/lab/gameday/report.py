@@ -1,0 +1,332 @@
+"""The results of a game day: figures and verdict, as text and as a document. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+from tiercluster.cli.lab.checks import INF, Breach, HistoryOp, TooConcurrent, breaches, check
+from tiercluster.cli.lab.picture.scene import Mark, Scene, Timeline
+from tiercluster.tiermap import Event
+
+from .plan import Plan, Step
+from .traffic import CONTENDED, Diary, FailedCall
+
+MAX_TOLD = 3  # problems of one kind that are listed
+
+
+@dataclass(frozen=True, slots=True)
+class Moments:
+    """Times in monotonic seconds. ``ended`` is the end of the fault; a kill ends at once.
+    ``recovered`` is None if the cluster did not recover in time."""
+
+    injected: float
+    ended: float
+    recovered: float | None
+
+
+@dataclass(frozen=True)
+class Round:
+    """The record of one scenario. ``committed``: when the failover was first seen by anyone, and by
+    each client that learned of it. ``states``: each tier's state history. ``earlier``: previous
+    calls on keys that are still in use. ``ended_early``: the errors that ended clients too soon."""
+
+    step: Step
+    timeout_s: float
+    duration_s: float
+    moments: Moments
+    decisions: tuple[Event, ...]
+    diaries: tuple[Diary, ...]
+    committed: tuple[float, tuple[float, ...]] | None
+    states: Mapping[str, Sequence[tuple[float, str]]] = field(default_factory=dict)
+    earlier: tuple[HistoryOp, ...] = ()
+    ended_early: tuple[str, ...] = ()
+
+    # --- what the clients saw -------------------------------------------------------------------
+
+    @cached_property
+    def ops(self) -> list[HistoryOp]:
+        return [op for diary in self.diaries for op in diary.ops]
+
+    @cached_property
+    def troubles(self) -> list[FailedCall]:
+        return sorted((t for d in self.diaries for t in d.troubles), key=lambda t: t.at)
+
+    @cached_property
+    def breaches(self) -> list[Breach]:
+        """The broken promises on keys with one writer."""
+        history = [*self.earlier, *(op for op in self.ops if not _is_contended(op))]
+        return breaches(history)
+
+    @cached_property
+    def clash(self) -> str:
+        """Why no order of the calls explains the answers for a key with several writers; empty if
+        one does."""
+        history = [op for op in self.ops if _is_contended(op)]
+        try:
+            found = check(history)
+        except TooConcurrent as error:
+            return f"the calls of keys with several writers cannot be judged: {error}"
+        if found is None:
+            return ""
+        key, ops = found
+        calls = "; ".join(_told(op) for op in ops[:MAX_TOLD])
+        return f"{key}: no order of its calls explains their results ({calls} ...)"
+
+    @property
+    def errors(self) -> Counter[str]:
+        return Counter(
+            f"{'read' if trouble.is_read else 'write'}: {trouble.kind}" for trouble in self.troubles
+        )
+
+    @property
+    def refused_s(self) -> tuple[str, float]:
+        """The key whose writes failed for the longest time without a break, and the seconds."""
+        return longest_refusal(op for op in self.ops if op.f != "r")
+
+    # --- figures --------------------------------------------------------------------------------
+
+    @property
+    def seconds(self) -> dict[str, float | None]:
+        """Seconds since the start of the fault; the recovery counts from its end."""
+        moments, injected = self.moments, self.moments.injected
+        first_error = next((t.at for t in self.troubles if t.at >= injected), None)
+        commit, routed = self.committed or (None, ())
+        last = max(routed) if len(routed) == len(self.diaries) and routed else None
+        return {
+            "to_first_error": _between(injected, first_error),
+            "to_failover": _between(injected, commit),
+            "to_last_client": _between(injected, last),
+            "fault": _between(injected, moments.ended),
+            "to_recovery": _between(moments.ended, moments.recovered),
+            "slowest_call": round(max((op.ret - op.call for op in self.ops if op.ret != INF),
+                                      default=0.0), 3),
+        }  # fmt: skip
+
+    @cached_property
+    def problems(self) -> list[str]:
+        """Promises that the cluster broke, or that could not be checked."""
+        found = [f"a client ended early: {text}" for text in self.ended_early]
+        if not any(op.ret != INF for op in self.ops):
+            found.append("nothing was answered at all")
+        found += [str(breach) for breach in self.breaches[:MAX_TOLD]]
+        if self.breaches[MAX_TOLD:]:
+            found.append(f"{len(self.breaches) - MAX_TOLD} more reads like these")
+        found += [self.clash] if self.clash else []
+        return [*found, *self._missing()]
+
+    def _missing(self) -> list[str]:
+        spots = ", ".join(map(str, self.step.spots))
+        found = []
+        if self.step.scenario.must_fail_over and self.committed is None:
+            found.append(f"{spots} did not fail over within {self.duration_s:g} s")
+        elif self.committed is not None and self.seconds["to_last_client"] is None:
+            found.append("not every client learned of the failover")
+        if self.moments.recovered is None:
+            found.append(self._not_back(spots))
+        return found
+
+    def _not_back(self, spots: str) -> str:
+        if not self.step.scenario.ends:
+            return (
+                f"{spots} did not come back within {self.timeout_s:g} s: nothing has restarted the "
+                "process that was killed; start it"
+            )
+        return f"not everything was UP again within {self.timeout_s:g} s: see `tiercluster status`"
+
+    @property
+    def is_good(self) -> bool:
+        return not self.problems
+
+    @property
+    def word(self) -> str:
+        return "held" if self.is_good else "NOT GOOD"
+
+    def document(self) -> dict[str, Any]:
+        reads = [op for op in self.ops if op.f == "r"]
+        key, refused_s = self.refused_s
+        return {
+            "scenario": self.step.scenario.name,
+            "targets": list(map(str, self.step.spots)),
+            "ok": self.is_good,
+            "problems": self.problems,
+            "operations": len(self.ops),
+            "reads": len(reads),
+            "hits": sum(op.out is not None for op in reads),
+            "writes": len(self.ops) - len(reads),
+            "clients": len(self.diaries),
+            "errors": dict(self.errors),
+            "refused_writes": {"key": key or None, "longest_s": round(refused_s, 3)},
+            "seconds": self.seconds,
+            "failed_over": self.committed is not None,
+            "decisions": [_decision(event) for event in self.decisions],
+            "stale_reads": len(self.breaches),
+            "linearizable": not self.clash,
+        }
+
+
+def longest_refusal(writes: Iterable[HistoryOp]) -> tuple[str, float]:
+    """The key whose writes failed for the longest time, and the seconds. Counts from the first
+    failed write to the end of the next successful one, or to the start of the last attempt if none
+    succeeded."""
+    since: dict[str, float] = {}
+    worst = ("", 0.0)
+    for op in sorted(writes, key=lambda op: op.call):
+        key = str(op.key)
+        if op.ret == INF:
+            since.setdefault(key, op.call)
+        if key in since:
+            until = op.call if op.ret == INF else op.ret
+            worst = max(worst, (key, until - since[key]), key=lambda found: found[1])
+        if op.ret != INF:
+            since.pop(key, None)
+    return worst
+
+
+def _is_contended(op: HistoryOp) -> bool:
+    """True if the key has several writers."""
+    return str(op.key).startswith(CONTENDED)
+
+
+def _told(op: HistoryOp) -> str:
+    out = "unknown" if op.ret == INF else op.out
+    return f"client {op.client} {op.f} {op.arg if op.f != 'r' else ''} -> {out}"
+
+
+def _between(start: float, end: float | None) -> float | None:
+    return None if end is None else round(max(0.0, end - start), 3)
+
+
+def _decision(event: Event) -> dict[str, Any]:
+    return {
+        "version": event.version,
+        "ref": event.ref,
+        "from": event.from_state,
+        "to": event.to_state,
+        "reason": event.reason,
+        "evidence": dict(event.evidence),
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class DayReport:
+    """The whole game day. ``rounds`` is shorter than the plan's steps if the day ended early."""
+
+    plan: Plan
+    rounds: Sequence[Round] = field(default_factory=tuple)
+
+    @property
+    def not_played(self) -> list[str]:
+        return [step.scenario.name for step in self.plan.steps[len(self.rounds) :]]
+
+    @property
+    def is_good(self) -> bool:
+        return not self.not_played and all(played.is_good for played in self.rounds)
+
+    def document(self) -> dict[str, Any]:
+        """For ``--json``."""
+        return {
+            "ok": self.is_good,
+            "plan": self.plan.document(),
+            "scenarios": [played.document() for played in self.rounds],
+            "not_played": self.not_played,
+        }
+
+    def rows(self) -> list[tuple[object, ...]]:
+        """One row per scenario, for COLUMNS."""
+        return [_row(played) for played in self.rounds]
+
+    def lines(self) -> list[str]:
+        """The lines below the table."""
+        found = [line for played in self.rounds for line in _lines(played)]
+        if self.not_played:
+            found.append(f"not played: {', '.join(self.not_played)}")
+        if self.is_good:
+            found.append("All promises held: no read was stale, every answer is explained, "
+                         "everything came back.")  # fmt: skip
+        return found
+
+
+COLUMNS = (
+    "scenario", "target", "#calls", "#errors", "#first error", "#failover", "#last client",
+    "#writes refused", "#recovery", "#stale", "verdict",
+)  # fmt: skip
+
+
+def _row(played: Round) -> tuple[object, ...]:
+    seconds = played.seconds
+    return (
+        played.step.scenario.name,
+        ", ".join(map(str, played.step.spots)),
+        len(played.ops),
+        len(played.troubles),
+        _time(seconds["to_first_error"]),
+        _time(seconds["to_failover"]),
+        _time(seconds["to_last_client"]),
+        _time(played.refused_s[1]),
+        _time(seconds["to_recovery"]),
+        len(played.breaches),
+        played.word,
+    )
+
+
+def _time(seconds: float | None) -> str:
+    return "-" if seconds is None else f"{seconds:.2f} s"
+
+
+def _lines(played: Round) -> list[str]:
+    name = played.step.scenario.name
+    found = [f"{name}: NOT GOOD: {problem}" for problem in played.problems]
+    for event in played.decisions:
+        facts = ", ".join(f"{k} {v}" for k, v in event.evidence)
+        found.append(f"{name}: {event.ref} {event.from_state} -> {event.to_state}: {event.reason}"
+                     + (f" ({facts})" if facts else ""))  # fmt: skip
+    if played.errors:
+        counts = ", ".join(f"{count} {what}" for what, count in played.errors.most_common())
+        found.append(f"{name}: clients saw {counts}")
+    return found
+
+
+# --- Scene ----------------------------------------------------------------------------------------
+# Builds the picture of one game day scenario. Pure.
+
+
+def scene(played: Round) -> Scene:
+    """The reads and the tiers during this scenario, with its moments."""
+    summary = (
+        f"{len(played.ops):,} calls, {len(played.troubles)} failed, "
+        f"{len(played.breaches)} reads stale: {played.word}"
+    )
+    answered = [op.ret for op in played.ops if op.ret != INF]
+    last = max([*answered, played.moments.ended, played.moments.recovered or 0.0])
+    return Scene(str(played.step), summary, _reads(played), last, played.states, _marks(played))
+
+
+def _reads(played: Round) -> Timeline:
+    reads = Timeline(min((op.call for op in played.ops), default=played.moments.injected))
+    for op in played.ops:
+        if op.f == "r" and op.ret != INF:
+            reads.record(op.ret, op.ret - op.call)
+    for trouble in played.troubles:
+        if trouble.is_read:
+            reads.fail(trouble.at)
+    return reads
+
+
+def _marks(played: Round) -> list[Mark]:
+    moments = played.moments
+    errors = (t.at for t in played.troubles if t.at >= moments.injected)
+    committed, told = played.committed or (None, ())
+    named = (
+        (moments.injected, "fault"),
+        (next(errors, None), "first failed call"),
+        (committed, "committed"),
+        (max(told, default=None) if len(told) == len(played.diaries) else None, "last client told"),
+        (moments.ended if played.step.scenario.ends else None, "healed"),
+        (moments.recovered, "in service"),
+    )
+    marks = [Mark(at, text) for at, text in named if at is not None]
+    return sorted(marks, key=lambda mark: mark.at)

@@ -1,0 +1,51 @@
+"""The option --picture, and the file that it names."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+
+import click
+
+from tiercluster.cli.exit_codes import tell
+from tiercluster.cli.options import Location
+
+from .scene import Scene
+
+NEEDS_EXTRA = "a picture needs matplotlib: pip install 'tiercluster[picture]'"
+
+
+def _checked(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> Path | None:
+    """Reject a picture that cannot be made now, rather than after an hour of load."""
+    if path is not None and find_spec("matplotlib") is None:
+        raise click.UsageError(NEEDS_EXTRA)
+    if path is not None and not (path.parent.is_dir() and os.access(path.parent, os.W_OK)):
+        raise click.BadParameter(f"no file can be written in {path.parent}.")
+    return path
+
+
+picture_flag = click.option(
+    "--picture",
+    type=Location(dir_okay=False, writable=True),
+    callback=_checked,
+    metavar="FILE",
+    help="Draw what clients saw, and the states of the tiers, as SVG. Needs the extra `picture`.",
+)
+
+
+def save(path: Path, scenes: Sequence[Scene]) -> bool:
+    """Write the picture and print its path, or the error."""
+    try:
+        from .drawing import draw  # noqa: PLC0415 - matplotlib is optional, and slow to import
+    except ImportError as error:
+        tell(f"{NEEDS_EXTRA} ({error})")
+        return False
+    try:
+        path.write_text(draw(scenes), encoding="utf-8")
+    except OSError as error:
+        tell(f"the picture could not be written: {error}")
+        return False
+    tell(f"the picture is in {path}")
+    return True

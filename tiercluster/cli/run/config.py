@@ -1,0 +1,497 @@
+"""A node's settings from a TOML file, the environment and flags; later sources win.
+
+The names follow from ``NodeSettings``: a nested field is a TOML table (``[hot] size``) and an
+environment variable joined with underscores (``TIERCLUSTER_HOT_SIZE``). Unknown names are rejected
+everywhere, so a typo never leaves a default in place unnoticed.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import re
+import sys
+import tomllib
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, fields, is_dataclass, replace
+from pathlib import Path
+from typing import Any, get_type_hints
+
+import click
+
+from tiercluster.cli import addresses
+from tiercluster.cli.exit_codes import Code, Stop, tell
+from tiercluster.cli.options import Location, json_flag
+from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cluster.net.curve_keys import check_directory
+from tiercluster.node.settings import NodeSettings
+from tiercluster.tiermap.etcd import EtcdPlace, load_secrets
+from tiercluster.units import exact_size, parse_size
+
+# --- Setting readers ------------------------------------------------------------------------------
+# Reads one setting's value from TOML, a variable or a flag; ValueError if it is invalid.
+
+
+def read_text(value: Any) -> str:
+    if not isinstance(value, str):
+        raise ValueError(f"a string is needed, not {value!r}")
+    return value
+
+
+def read_number(value: Any) -> float:
+    if isinstance(value, str):
+        try:
+            value = float(value)
+        except ValueError:
+            raise ValueError(f"{value!r} is not a number") from None
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise ValueError(f"a number is needed, not {value!r}")
+    if not 0 <= value <= sys.float_info.max:  # some integers exceed every float
+        raise ValueError(f"{value} is out of range: it must be 0 or more")
+    return float(value)
+
+
+def read_count(value: Any) -> int:
+    number = read_number(value)
+    if not number.is_integer():
+        raise ValueError(f"{value} is not a whole number")
+    return int(number)
+
+
+def read_flag(value: Any) -> bool:
+    if isinstance(value, bool):
+        return value
+    words = {"true": True, "1": True, "yes": True, "on": True}
+    words |= {"false": False, "0": False, "no": False, "off": False}
+    if not isinstance(value, str) or value.lower() not in words:
+        raise ValueError(f"true or false is needed, not {value!r}")
+    return words[value.lower()]
+
+
+def read_size(value: Any) -> int:
+    return parse_size(str(value)) if isinstance(value, str) else read_count(value)
+
+
+def read_path(value: Any) -> Path:
+    """An empty path is rejected: it would mean the current directory."""
+    if isinstance(value, Path):
+        return value
+    if not read_text(value):
+        raise ValueError("a path is needed, not an empty string")
+    return Path(value).expanduser()
+
+
+def read_keys(value: Any) -> Path:
+    """Read the path of a key directory; reject a key given in its place."""
+    path = read_path(value)
+    check_directory(path)
+    return path
+
+
+def read_address(value: Any) -> str:
+    text = read_text(value)
+    addresses.split(text)
+    return text
+
+
+def read_address_or_none(value: Any) -> str:
+    """An empty value means no address."""
+    return read_address(value) if value != "" else ""
+
+
+def read_map(value: Any) -> str:
+    """``etcd://HOST:2379,HOST:2379/NAME``; an empty value means Raft."""
+    text = read_text(value)
+    if text:
+        EtcdPlace.parse(text)
+    return text
+
+
+def read_peers(value: Any) -> tuple[tuple[str, str], ...]:
+    """``{n2 = "h:p"}``, ``["n2=h:p"]`` or ``n2=h:p,n3=h:p``."""
+    if isinstance(value, str):
+        value = [part for part in value.split(",") if part.strip()]
+    if isinstance(value, dict):
+        return tuple((node, read_address(where)) for node, where in value.items())
+    if not isinstance(value, list | tuple):
+        raise ValueError(f"peers are written ID=HOST:RAFTPORT, not {value!r}")
+    return tuple(_peer(read_text(part).strip()) for part in value)
+
+
+def _peer(text: str) -> tuple[str, str]:
+    node, equals, where = text.partition("=")
+    if not node or not equals or not where:
+        raise ValueError(f"{text!r} is not a peer: write ID=HOST:RAFTPORT")
+    return node, read_address(where)
+
+
+# --- Node settings --------------------------------------------------------------------------------
+
+ENV_PREFIX = "TIERCLUSTER_"
+MAX_FILE_BYTES = 2**20
+# Variables of the client and of other commands, not settings of a node.
+OTHER_ENV = frozenset(
+    ENV_PREFIX + name
+    for name in (
+        "CLUSTER", "CONFIG", "DEBUG", "DEFAULT_TTL", "NAMESPACE", "NEAR_CACHE", "ON_ERROR",
+        "SERIALIZER", "TIMEOUT",
+    )
+)  # fmt: skip
+# Kubernetes sets these in every pod if there is a service called "tiercluster".
+_FOREIGN_ENV = re.compile(ENV_PREFIX + r"(SERVICE_\w+|PORT(_\w+)?)")
+
+# Setting names that users understand better than the field's name.
+_RENAMED = {"cluster": "cluster_name", "capacity_bytes": "size"}
+_SIZES = ("hot", "warm", "cold")
+
+
+class ConfigError(ValueError):
+    """Invalid settings; ``problems`` has one line for each reason."""
+
+    def __init__(self, problems: Iterable[str]) -> None:
+        self.problems = tuple(problems)
+        super().__init__("; ".join(self.problems))
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One setting: its name (``hot.size``), its path in NodeSettings and its reader."""
+
+    name: str
+    path: tuple[str, ...]
+    read: Callable[[Any], Any]
+
+    @property
+    def env(self) -> str:
+        return ENV_PREFIX + self.name.replace(".", "_").upper()
+
+
+@dataclass(frozen=True, slots=True)
+class Given:
+    """A value as given, and its origin: a file name, a variable or a flag."""
+
+    value: Any
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
+class Effective:
+    """The effective settings, and the origin of each by name."""
+
+    settings: NodeSettings
+    origins: Mapping[str, str]
+
+    def rows(self) -> list[tuple[str, Any, str]]:
+        """(name, value in its written form, origin) of every setting."""
+        return [
+            (s.name, _written(s, _field(self.settings, s.path)), self.origins[s.name])
+            for s in SETTINGS.values()
+        ]
+
+
+_READERS: dict[Any, Callable[[Any], Any]] = {
+    str: read_text,
+    int: read_count,
+    float: read_number,
+    bool: read_flag,
+    Path: read_path,
+    Path | None: read_path,
+}
+_READ_BY_NAME: dict[str, Callable[[Any], Any]] = {
+    "listen": read_address,
+    "advertise": read_address_or_none,
+    "raft": read_address_or_none,
+    "http": read_address_or_none,
+    "redis": read_address_or_none,
+    "join": read_address_or_none,
+    "map": read_map,
+    "peers": read_peers,
+    "keys": read_keys,
+}
+
+
+def _settings_of(cls: Any, prefix: tuple[str, ...] = ()) -> Iterable[Setting]:
+    hints = get_type_hints(cls)
+    for field in fields(cls):
+        path = (*prefix, field.name)
+        if is_dataclass(hints[field.name]):
+            yield from _settings_of(hints[field.name], path)
+            continue
+        name = ".".join((*prefix, _RENAMED.get(field.name, field.name)))
+        read = read_size if field.name == "capacity_bytes" else _READ_BY_NAME.get(name)
+        yield Setting(name, path, read or _READERS[hints[field.name]])
+
+
+SETTINGS: dict[str, Setting] = {s.name: s for s in _settings_of(NodeSettings)}
+_BY_ENV = {s.env: s for s in SETTINGS.values()} | {
+    f"{ENV_PREFIX}{tier.upper()}": SETTINGS[f"{tier}.size"] for tier in _SIZES
+}
+_TABLES = {s.path[0] for s in SETTINGS.values() if len(s.path) > 1}
+
+
+# --- the three sources --------------------------------------------------------------------------
+
+
+def from_toml(text: str, origin: str) -> dict[str, Given]:
+    """Read the settings in a TOML file; ConfigError if it is invalid or has unknown names."""
+    try:
+        document = tomllib.loads(text)
+    except (ValueError, RecursionError) as error:  # also numbers and nesting beyond Python's limits
+        raise ConfigError([f"{origin} is not valid TOML: {error}"]) from error
+    given: dict[str, Given] = {}
+    problems: list[str] = []
+    for name, value in _flat(document):
+        if name in SETTINGS:
+            given[name] = Given(value, origin)
+        else:
+            problems.append(f"{origin}: {_unknown('setting', name, SETTINGS)}")
+    if problems:
+        raise ConfigError(problems)
+    return given
+
+
+def _flat(document: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
+    for key, value in document.items():
+        if key in _TABLES and isinstance(value, dict):
+            yield from ((f"{key}.{inner}", v) for inner, v in value.items())
+        else:
+            yield (f"{key}.size" if key in _SIZES else key), value
+
+
+def from_env(environ: Mapping[str, str]) -> dict[str, Given]:
+    """Read the settings in the environment; ConfigError names unknown TIERCLUSTER_ variables."""
+    given: dict[str, Given] = {}
+    problems: list[str] = []
+    for name, value in sorted(environ.items()):
+        if not name.startswith(ENV_PREFIX) or name in OTHER_ENV or _FOREIGN_ENV.fullmatch(name):
+            continue
+        if name in _BY_ENV:
+            given[_BY_ENV[name].name] = Given(value, name)
+        else:
+            problems.append(_unknown("environment variable", name, (*_BY_ENV, *OTHER_ENV)))
+    if problems:
+        raise ConfigError(problems)
+    return given
+
+
+def _unknown(what: str, name: str, known: Iterable[str]) -> str:
+    names = list(known)
+    close = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
+    # `trip_failure` in the wrong table, or in none, also counts as a near miss.
+    close = close or [n for n in names if n.rpartition(".")[2] == name.rpartition(".")[2]]
+    hint = f"did you mean {close[0]}?" if close else "`tiercluster config check` lists them"
+    return f"unknown {what} {name}: {hint}"
+
+
+# --- all together -------------------------------------------------------------------------------
+
+
+def load(
+    file: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any] | None = None
+) -> Effective:
+    """Load the effective settings; ConfigError carries every problem found. ``flags`` has only the
+    flags that were given, by setting name."""
+    given: dict[str, Given] = {}
+    if file is not None:
+        given |= from_toml(_contents(file), str(file))
+    given |= from_env(environ)
+    given |= {name: Given(v, _flag_name(name)) for name, v in (flags or {}).items()}
+    return combine(given)
+
+
+def _contents(file: Path) -> str:
+    """Read a file of at most MAX_FILE_BYTES: a device may be endless."""
+    try:
+        with file.open("rb") as stream:
+            content = stream.read(MAX_FILE_BYTES + 1)
+        if len(content) > MAX_FILE_BYTES:
+            raise ConfigError([f"{file} exceeds the limit of {MAX_FILE_BYTES} bytes"])
+        return content.decode()
+    except OSError as error:
+        raise ConfigError([f"cannot read {file}: {error.strerror}"]) from error
+    except UnicodeDecodeError as error:
+        raise ConfigError([f"{file} is not UTF-8 text"]) from error
+
+
+def _flag_name(name: str) -> str:
+    """``hot.size`` is the flag --hot, ``peers`` is --peer."""
+    if name == "peers":
+        return "--peer"
+    return "--" + name.removesuffix(".size").replace("_", "-")
+
+
+def combine(given: Mapping[str, Given]) -> Effective:
+    """Read every value and check them together."""
+    values: dict[str, Any] = {}
+    problems: list[str] = []
+    for name, item in given.items():
+        try:
+            values[name] = SETTINGS[name].read(item.value)
+        except ValueError as error:
+            problems.append(f"{name} ({item.origin}): {error}")
+    if problems:
+        raise ConfigError(problems)
+    origins = {name: given[name].origin if name in given else "default" for name in SETTINGS}
+    if values.get("map"):
+        if values.get("raft"):
+            unused = f"raft ({given['raft'].origin}): with --map there is no Raft: leave it out"
+            raise ConfigError([unused])
+        values["raft"] = ""
+    elif "listen" in values and "raft" not in values:
+        values["raft"] = _raft_beside(values["listen"])
+        origins["raft"] = "listen + 100"
+    settings = _made(values)
+    problems = list(_conflicts(settings))
+    if problems:
+        raise ConfigError(problems)
+    # All voters may share one list of peers, so it may include this node.
+    others = tuple(peer for peer in settings.peers if peer[0] != settings.id)
+    return Effective(replace(settings, peers=others), origins)
+
+
+def _raft_beside(listen: str) -> str:
+    host, port = addresses.split(listen)
+    return addresses.join(host, port + 100 if port + 100 < 65536 else port - 100)
+
+
+def _made(values: Mapping[str, Any]) -> NodeSettings:
+    settings = NodeSettings()
+    flat = {SETTINGS[n].path[0]: v for n, v in values.items() if len(SETTINGS[n].path) == 1}
+    problems: list[str] = []
+    for table in sorted(_TABLES):
+        inner = {SETTINGS[n].path[1]: v for n, v in values.items() if n.startswith(f"{table}.")}
+        try:
+            flat[table] = replace(getattr(settings, table), **inner)
+        except ValueError as error:
+            problems.append(f"{table}: {error}")
+    try:
+        settings = replace(settings, **flat)
+    except ValueError as error:
+        problems.append(str(error))
+    if problems:
+        raise ConfigError(problems)
+    return settings
+
+
+def _conflicts(settings: NodeSettings) -> Iterable[str]:
+    ports = {
+        "listen": settings.listen, "raft": settings.raft, "http": settings.http,
+        "redis": settings.redis,
+    }  # fmt: skip
+    used: dict[str, str] = {}
+    for name, where in ports.items():
+        if where and where in used:
+            yield f"{name} and {used[where]} are both {where}"
+        used[where] = name
+    if addresses.is_wildcard(addresses.split(settings.address)[0]):
+        yield (
+            f"{settings.address} is a wildcard address, which others cannot connect to: add "
+            "--advertise HOST:PORT, the name or address at which they reach this node"
+        )
+    if not settings.raft and settings.has_vote:
+        yield "raft: an address is needed: HOST:PORT"
+    ids = [node for node, _ in settings.peers]
+    if len(set(ids)) < len(ids):
+        yield "peers name a node twice"
+
+
+def exposed(settings: NodeSettings) -> list[str]:
+    """The addresses that other machines can reach without authentication."""
+    if settings.insecure or settings.keys is not None:
+        return []
+    return [
+        f"{name} {where}"
+        for name, where in (("listen", settings.listen), ("raft", settings.raft))
+        if where and not addresses.is_loopback(addresses.split(where)[0])
+    ]
+
+
+def open_to_etcd(settings: NodeSettings) -> list[str]:
+    """The members of etcd that are reached over a network without TLS."""
+    if not settings.map or settings.insecure:
+        return []
+    if settings.map_secrets is not None and load_secrets(settings.map_secrets).tls is not None:
+        return []
+    endpoints = EtcdPlace.parse(settings.map).endpoints
+    return [where for where in endpoints if not addresses.is_loopback(addresses.split(where)[0])]
+
+
+def open_to_redis_clients(settings: NodeSettings) -> str:
+    """The reason why the Redis port is unsafe without a password; empty if it is safe."""
+    if not settings.redis or settings.insecure or settings.redis_secrets is not None:
+        return ""
+    if settings.keys is not None:
+        return "would let anyone bypass the keys"
+    is_local = addresses.is_loopback(addresses.split(settings.redis)[0])
+    return "" if is_local else "can be reached from other machines"
+
+
+def _field(value: Any, path: tuple[str, ...]) -> Any:
+    for name in path:
+        value = getattr(value, name)
+    return value
+
+
+def _written(setting: Setting, value: Any) -> Any:
+    if setting.read is read_size:
+        return exact_size(value)
+    if setting.read is read_peers:
+        return [f"{node}={where}" for node, where in value]
+    return str(value) if isinstance(value, Path) else value
+
+
+# --- Config ---------------------------------------------------------------------------------------
+# `tiercluster config`: check a configuration file before a node is started with it.
+
+
+@click.group()
+def config() -> None:
+    """Check a configuration file.
+
+    \b
+    Example:
+      tiercluster config check /etc/tiercluster.toml
+    """
+
+
+@config.command()
+@click.argument("file", type=Location())
+@json_flag
+def check(file: Path, as_json: bool) -> None:
+    """Print the effective settings of FILE and the environment, with the origin of each.
+
+    Exit 2 if a name is unknown or a value is invalid.
+
+    \b
+    Example:
+      tiercluster config check node.toml
+      TIERCLUSTER_HOT_SIZE=1GiB tiercluster config check node.toml --json
+    """
+    effective = load_or_stop(file, {})
+    if as_json:
+        rows = effective.rows()
+        print_json({name: {"value": value, "origin": origin} for name, value, origin in rows})
+    else:
+        rows = effective.rows()
+        print_table(("setting", "value", "origin"), [(n, _shown(v), o) for n, v, o in rows])
+    why = open_to_redis_clients(effective.settings)
+    if why:
+        tell(f"note: redis {effective.settings.redis} {why}: start will require --redis-secrets")
+    for where in exposed(effective.settings):
+        tell(f"note: {where} is open to the network: start will require keys")
+
+
+def load_or_stop(file: Path | None, flags: dict[str, object]) -> Effective:
+    """Load the effective settings; invalid ones end the command with exit code 2."""
+    try:
+        return load(file, os.environ, flags)
+    except ConfigError as error:
+        raise Stop(Code.USAGE, str(error)) from error
+
+
+def _shown(value: object) -> str:
+    if isinstance(value, list):
+        return ", ".join(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    return "-" if value in ("", None) else str(value)

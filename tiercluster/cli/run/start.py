@@ -1,0 +1,198 @@
+"""`tiercluster start`: one node in the foreground."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+import click
+
+from tiercluster.cli.addresses import port_problem
+from tiercluster.cli.exit_codes import Code, Stop, drop_output
+from tiercluster.cli.options import Location
+from tiercluster.cli.session import session_of
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers.process import StartError, WrongSettings, run_node
+
+from .config import exposed, load_or_stop, open_to_etcd, open_to_redis_clients
+
+ON_QUORUM_LOSS = ("serve", "read_only", "fence")
+# Parameters whose name differs from that of their setting.
+_SETTING_OF = {"hot": "hot.size", "warm": "warm.size", "cold": "cold.size"}
+
+
+def _flags(params: dict[str, Any]) -> dict[str, Any]:
+    """The flags that were given, by setting name. An empty value, as from an unset variable, is
+    rejected: an empty --join would start a cluster of one. Only --http "" and --redis "" are
+    valid; they mean off."""
+    given = {name: value for name, value in params.items() if value not in (None, ())}
+    for name, value in given.items():
+        if value == "" and name not in ("http", "redis"):
+            raise click.BadParameter("it is empty.", param_hint=f"--{name.replace('_', '-')}")
+    return {_SETTING_OF.get(name, name): value for name, value in given.items()}
+
+
+@click.command()
+@click.option(
+    "--config",
+    "file",
+    type=Location(),
+    envvar="TIERCLUSTER_CONFIG",
+    metavar="FILE",
+    help="Settings in TOML. [env: TIERCLUSTER_CONFIG]",
+)
+@click.option("--id", "id", metavar="ID", help="The node's name. [default: n1]")
+@click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    help="Address for clients and members. [default: 127.0.0.1:7701]",
+)
+@click.option(
+    "--advertise",
+    metavar="HOST:PORT",
+    help="Address that others should connect to. [default: as --listen]",
+)
+@click.option("--raft", metavar="HOST:PORT", help="Consensus. [default: the --listen port + 100]")
+@click.option(
+    "--peer",
+    "peers",
+    multiple=True,
+    metavar="ID=HOST:RAFTPORT",
+    help="Another voter; repeat for each.",
+)
+@click.option("--join", metavar="HOST:PORT", help="Follow a running cluster; any member will do.")
+@click.option(
+    "--map",
+    metavar="URL",
+    help="etcd://HOST:2379,HOST:2379/NAME: agree on the tiers through this etcd, not by Raft.",
+)
+@click.option(
+    "--map-secrets",
+    metavar="DIR",
+    help="For --map: the files ca.crt, tls.crt, tls.key, username, password.",
+)
+@click.option("--data", metavar="DIR", help="Data directory. [default: tiercluster-data]")
+@click.option("--hot", metavar="SIZE", help="Memory of the hot tier. [default: 64MiB]")
+@click.option("--warm", metavar="SIZE", help="Memory of the warm tier. [default: 64MiB]")
+@click.option("--cold", metavar="SIZE", help="Disk of the cold tier. [default: 256MiB]")
+@click.option("--http", metavar="HOST:PORT", help="/metrics, /healthz, /readyz. [default: off]")
+@click.option("--redis", metavar="HOST:PORT", help="For Redis clients. [default: off]")
+@click.option(
+    "--redis-secrets", metavar="DIR", help="For --redis: the files password, tls.crt, tls.key."
+)
+@click.option("--weight", metavar="W", help="Relative share of the keys. [default: 1]")
+@click.option("--replicas", metavar="N", help="Nodes that hold each entry, 1 to 3. [default: 2]")
+@click.option("--cluster-name", metavar="NAME", help="Other clusters' nodes are refused.")
+@click.option(
+    "--on-quorum-loss",
+    type=click.Choice(ON_QUORUM_LOSS),
+    help="What to do without a majority. [default: serve]",
+)
+@click.option("--keys", metavar="DIR", help="Directory of keys made by keygen.")
+@click.option("--insecure", is_flag=True, default=None, help="Allow remote access without keys.")
+@click.option(
+    "--allow-faults", is_flag=True, default=None, help="Allow `fault inject` and `gameday`."
+)
+@click.option("--until-eof", is_flag=True, help="Stop when standard input ends.")
+@click.pass_context
+def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: Any) -> None:
+    """Run one node in the foreground; SIGTERM or ctrl-c stops it cleanly.
+
+    With neither --peer, --join nor --map it is a cluster of one. Settings come from --config, then
+    TIERCLUSTER_* variables, then flags; later wins (docs/configuration.md). Once it serves it
+    prints one line: ready, with its id and addresses.
+
+    \b
+    Example:
+      tiercluster start
+      tiercluster start --id n1 --listen 10.0.0.1:7701 --keys keys \\
+          --peer n2=10.0.0.2:7801 --peer n3=10.0.0.3:7801
+      tiercluster start --id n9 --listen 0.0.0.0:7701 --advertise n9.example:7701 \\
+          --keys keys --join n1.example:7701
+    """
+    if params["keys"] is None:
+        params["keys"] = session_of(ctx).keys
+    settings = load_or_stop(file, _flags(params)).settings
+    _refuse_exposed(settings)
+    _refuse_open_etcd(settings)
+    _refuse_open_redis(settings)
+    _check_ports(settings)
+    if until_eof:
+        threading.Thread(target=_stop_at_eof, name="stdin", daemon=True).start()
+    try:
+        code = run_node(settings, lambda _: _say_ready(settings))
+    except StartError as error:
+        code = Code.USAGE if isinstance(error, WrongSettings) else Code.FAILED
+        raise Stop(code, str(error)) from error
+    ctx.exit(code)
+
+
+def _say_ready(settings: NodeSettings) -> None:
+    try:
+        click.echo(ready_line(settings))
+        sys.stdout.flush()
+    except OSError:  # a node serves even if nobody reads its output
+        drop_output(sys.stdout)
+
+
+def ready_line(settings: NodeSettings) -> str:
+    """The line that `start` prints once the node serves; `-` stands for an address it lacks."""
+    raft = settings.raft if settings.has_vote else "-"
+    return (
+        f"ready id={settings.id} listen={settings.listen} advertise={settings.address} raft={raft} "
+        f"http={settings.http or '-'} redis={settings.redis or '-'}"
+    )
+
+
+def _refuse_exposed(settings: NodeSettings) -> None:
+    open_to_all = exposed(settings)
+    if open_to_all:
+        raise Stop(
+            Code.REFUSED,
+            f"{' and '.join(open_to_all)} can be reached from other machines and there are no "
+            "keys: make them with `tiercluster keygen --out DIR` and add `--keys DIR` (or "
+            "--insecure, if the network is trusted)",
+        )
+
+
+def _refuse_open_etcd(settings: NodeSettings) -> None:
+    try:
+        found = open_to_etcd(settings)
+    except ValueError as error:
+        raise Stop(Code.USAGE, f"--map-secrets: {error}") from error
+    if found:
+        raise Stop(
+            Code.REFUSED,
+            f"the connection to etcd at {', '.join(found)} is not encrypted: add `--map-secrets "
+            "DIR`, with the file ca.crt (or --insecure, if the network is trusted)",
+        )
+
+
+def _refuse_open_redis(settings: NodeSettings) -> None:
+    why = open_to_redis_clients(settings)
+    if why:
+        raise Stop(
+            Code.REFUSED,
+            f"redis {settings.redis} {why}: add `--redis-secrets DIR`, with the files password, "
+            "tls.crt and tls.key (or --insecure, if the network is trusted)",
+        )
+
+
+def _check_ports(settings: NodeSettings) -> None:
+    wanted = {"--listen": settings.listen, "--http": settings.http, "--redis": settings.redis}
+    if settings.has_vote:
+        wanted["--raft"] = settings.raft
+    for flag, where in wanted.items():
+        problem = port_problem(where) if where else ""
+        if problem:
+            raise Stop(Code.FAILED, f"{flag} {where}: {problem}")
+
+
+def _stop_at_eof() -> None:
+    while os.read(0, 4096):
+        pass
+    os.kill(os.getpid(), signal.SIGTERM)

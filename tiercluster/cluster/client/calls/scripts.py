@@ -1,0 +1,462 @@
+"""The calls on keys as scripts, which yield operations and build the result."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from time import monotonic
+from typing import Any, TypeVar
+
+from tiercluster.cluster.client.near_cache.copies import ABSENT, FOREVER
+from tiercluster.cluster.client.near_cache.near_cache import Near
+from tiercluster.cluster.client.options import Options
+from tiercluster.cluster.client.results import Item
+from tiercluster.cluster.client.session.operations import (
+    DeleteOp,
+    Fetched,
+    GetOp,
+    IncrOp,
+    OnceStoreOp,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+)
+from tiercluster.cluster.errors import (
+    NEVER_A_MISS,
+    ProtocolError,
+    SerializationError,
+    TierclusterError,
+    Unavailable,
+)
+from tiercluster.cluster.numbers import integer
+from tiercluster.cluster.protocol.keys import Key, Space
+from tiercluster.cluster.protocol.messages import UNSTORED, Incr, Mode, Place
+from tiercluster.cluster.protocol.routing import Router, slot_of
+from tiercluster.cluster.protocol.serialization import (
+    DEFAULT,
+    ENVELOPE,
+    NO_NOTES,
+    RAW_FLAGS,
+    TOKEN_BYTES,
+    TTL,
+    Default,
+    Envelope,
+    Notes,
+    seal,
+    seconds,
+    tag_ids,
+    unseal,
+)
+
+from .holds import Holds
+from .on_error import Swallowed
+from .steps import Just, Script, by
+from .unconfirmed import Unconfirmed
+
+T = TypeVar("T")
+
+
+NO_ROOM = "no tier could take the value: they are full, failing or too small"
+PLACES = {
+    int(Place.HOT): "hot",
+    int(Place.WARM): "warm",
+    int(Place.COLD): "cold",
+    int(Place.REMOTE): "replica",
+}
+
+
+class Api:
+    """The calls for one namespace."""
+
+    def __init__(
+        self,
+        options: Options,
+        space: Space,
+        swallowed: Swallowed,
+        near: Near | None = None,
+        holds: Holds | None = None,
+    ) -> None:
+        self.options = options
+        self.space = space
+        self.values = options.values
+        self.swallowed = swallowed
+        self.near = near
+        self.holds = Holds() if holds is None else holds
+        self.unconfirmed = swallowed.unconfirmed
+        self.tags = Tags(space, self.unconfirmed)
+
+    def soft(self, script: Script[T], fallback: T) -> Script[T]:
+        """With ``on_error="miss"``, return ``fallback`` if the cluster fails. Mistakes of the
+        caller (InvalidKey, ValueTooLarge, CannotWrite) are still raised."""
+        try:
+            return (yield from script)
+        except TierclusterError as error:
+            if not self.swallows(error):
+                raise
+            return fallback
+
+    def swallows(self, error: TierclusterError) -> bool:
+        """Whether a call returns its fallback instead of raising this."""
+        if not self.options.swallows or isinstance(error, NEVER_A_MISS):
+            return False
+        self.swallowed.note(error)
+        return True
+
+    def ttl_of(self, ttl: TTL | Default) -> float | None:
+        return self.options.default_ttl if ttl is DEFAULT else seconds(ttl)
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    def reading(self, wires: Sequence[bytes]) -> GetOp:
+        return GetOp(wires) if self.near is None else self.near.reading(wires)
+
+    def fetch(self, operation: GetOp) -> Script[dict[int, Notes]]:
+        """Perform a read, treating values with an invalidated tag as absent. Returns the notes of
+        the values that have any, by index."""
+        sealed: dict[int, bytes] = {}
+        try:
+            yield operation
+        finally:  # even if the read was only partly answered
+            if ENVELOPE in operation.flags:
+                sealed = take_out(operation)
+        return (yield from self.tags.put_back(operation, sealed)) if sealed else {}
+
+    def end_of_call(self) -> float:
+        """The deadline for a multi-operation call that starts now."""
+        return monotonic() + self.options.timeout
+
+    def get(self, key: Key, default: Any) -> Script[Any]:
+        """Ask the owner: the clients have already looked in the near cache."""
+        operation = self.reading((self.space.wire(key),))
+        yield operation
+        if operation.flags[0] == ENVELOPE:
+            yield from self.unseal(operation)
+        return self.value_in(operation, default)
+
+    def unseal(self, operation: GetOp) -> Script[object]:
+        """Unwrap the values that were read; those with an invalidated tag become absent."""
+        return self.tags.put_back(operation, take_out(operation))
+
+    def value_in(self, operation: GetOp, default: Any) -> Any:
+        """The value that a read of one key has found."""
+        data = operation.datas[0]
+        if data is None:
+            return default
+        return self.values.decode(data, operation.flags[0], operation.keys[0])
+
+    def gets(self, key: Key) -> Script[Item[Any] | None]:
+        wire = self.space.wire(key)
+        operation = GetOp((wire,), meta=True)
+        yield from self.fetch(operation)
+        found = operation.found(0)
+        if found is None:
+            return None
+        return self._item(found, wire, operation.router)
+
+    def _item(self, found: Fetched, wire: bytes, router: Router | None) -> Item[Any]:
+        place = PLACES.get(found.place)
+        if place is None:
+            raise ProtocolError(f"a value was found in an unknown place: {found.place}")
+        degraded = found.place == Place.REMOTE
+        if router is not None:
+            degraded = degraded or router.ring.preference(slot_of(wire))[:1] != (found.node,)
+        value = self.values.decode(found.data, found.flags, wire)
+        return Item(value, found.version, found.ttl, place, found.node, degraded)
+
+    def get_many(self, keys: Iterable[Key], partial: dict[Any, Any]) -> Script[dict[Any, Any]]:
+        """``partial`` receives the values that were found, even if the call fails."""
+        asked = tuple(keys)
+        wires = self.space.wires(asked)
+        if self.near is not None:
+            return (yield from self._get_far(asked, wires, self.near, partial))
+        operation = GetOp(wires)
+        try:
+            yield from self.fetch(operation)
+        finally:
+            partial.update(self.values.decode_many(asked, operation.datas, operation.flags, wires))
+        return partial
+
+    def _get_far(
+        self, keys: Sequence[Key], wires: Sequence[bytes], near: Near, partial: dict[Any, Any]
+    ) -> Script[dict[Any, Any]]:
+        """Ask for the keys that are not in the near cache. At the end ``partial`` is in the order
+        of the keys."""
+        found = list(map(near.find_wire, wires))
+        far = [index for index, value in enumerate(found) if value is ABSENT]
+        operation = near.reading([wires[index] for index in far])
+        try:
+            if far:
+                yield from self.fetch(operation)
+        finally:
+            try:
+                read = operation.datas, operation.flags, operation.keys
+                for index, value in self.values.decode_many(far, *read):
+                    found[index] = value
+            finally:
+                pairs = zip(keys, found, strict=True)
+                partial.update((key, value) for key, value in pairs if value is not ABSENT)
+        return partial
+
+    def exists(self, key: Key) -> Script[bool]:
+        return (yield from self.ttl(key)) is not None
+
+    def ttl(self, key: Key) -> Script[float | None]:
+        """Fetches the value only if it has tags, to check that they are still valid."""
+        until, wires = self.end_of_call(), (self.space.wire(key),)
+        peek = PeekOp(wires)
+        yield peek
+        is_there, left = peek.versions[0] != 0, peek.ttls[0]
+        if peek.flags[0] == ENVELOPE:
+            read = GetOp(wires, meta=True)
+            yield from by(until, self.fetch(read))
+            found = read.found(0)
+            is_there, left = found is not None, found.ttl if found else None
+        if not is_there:
+            return None
+        return FOREVER if left is None else float(left)
+
+    # --- writes ---------------------------------------------------------------------------------
+
+    def set(
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
+    ) -> Script[bool]:
+        if not tags:
+            return self.put(key, value, ttl, NO_NOTES)
+        return self._set_tagged(key, value, ttl, tags)
+
+    def _set_tagged(
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
+    ) -> Script[bool]:
+        until, wire = self.end_of_call(), self.space.wire(key)
+        try:
+            notes = yield from self.tags.notes(tags, until)
+        except TierclusterError as error:
+            self.unconfirmed.owe(error, (wire,))
+            raise
+        if notes is None:  # as at a node: a value that cannot be stored ends the old one
+            yield from by(until, self.delete(key, None))
+        return notes is not None and (yield from by(until, self.put(key, value, ttl, notes)))
+
+    def put(
+        self, key: Key, value: Any, ttl: TTL | Default, notes: Notes, *, is_fill: bool = False
+    ) -> Script[bool]:
+        """``is_fill``: it follows a miss, so no old value remains if it fails."""
+        wire = self.space.wire(key)
+        data, flags = self.values.encode(value, wire)
+        if notes is not NO_NOTES:
+            data, flags = seal(data, flags, notes)
+        operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), self.ttl_of(ttl))
+        try:  # `Unconfirmed.invalidating` without its generator
+            yield operation
+        except TierclusterError as error:
+            if not is_fill:
+                self.unconfirmed.owe(error, operation.keys)
+            raise
+        return operation.versions[0] != 0
+
+    def set_many(self, items: Mapping[Any, Any], ttl: TTL | Default) -> Script[list[Any]]:
+        keys = tuple(items)
+        wires = self.space.wires(keys)
+        datas, flags = self.values.encode_many(items.values(), wires)
+        operation = StoreOp(Mode.SET, wires, datas, flags, self.ttl_of(ttl))
+        yield from self.unconfirmed.invalidating(operation)
+        if all(operation.versions):
+            return []
+        return [key for key, version in zip(keys, operation.versions, strict=True) if not version]
+
+    def store_once(
+        self,
+        mode: Mode,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default,
+        expected: int = 0,
+        notes: Notes = NO_NOTES,
+    ) -> Script[int]:
+        """Add, replace or compare-and-set. Returns the version now stored, 0 if the condition did
+        not hold. Unavailable if it held but the value could not be stored."""
+        wire = self.space.wire(key)
+        data, flags = seal(*self.values.encode(value, wire), notes)
+        ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
+        operation = OnceStoreOp(mode, (wire,), (data,), bytes((flags,)), ttl_s, expected)
+        yield operation
+        if operation.versions[0] == UNSTORED:
+            raise Unavailable(NO_ROOM)
+        return operation.versions[0]
+
+    def stored_once(
+        self, mode: Mode, key: Key, value: Any, ttl: TTL | Default, expected: int = 0
+    ) -> Script[bool]:
+        return bool((yield from self.store_once(mode, key, value, ttl, expected)))
+
+    def delete(self, key: Key, version: int | None) -> Script[bool]:
+        operation = DeleteOp((self.space.wire(key),), _version(version))
+        yield from self.unconfirmed.invalidating(operation)
+        return operation.found[0]
+
+    def delete_many(self, keys: Iterable[Key]) -> Script[int]:
+        operation = DeleteOp(tuple(dict.fromkeys(self.space.wires(tuple(keys)))))
+        yield from self.unconfirmed.invalidating(operation)
+        return sum(operation.found)
+
+    def touch(self, key: Key, ttl: TTL | Default) -> Script[bool]:
+        operation = TouchOp((self.space.wire(key),), self.ttl_of(ttl))
+        yield from self.unconfirmed.invalidating(operation)
+        return operation.found[0]
+
+    def incr(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Script[int]:
+        return (yield from self.incremented(key, self.incr_fields(key, delta, initial, ttl)))
+
+    def incr_fields(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Incr:
+        return Incr(
+            self.space.wire(key),
+            integer("delta", delta),
+            None if initial is None else integer("initial", initial),
+            self.ttl_of(ttl),
+        )
+
+    def incremented(self, key: Key, fields: Incr) -> Script[int]:
+        operation, initial = IncrOp(fields), fields.initial
+        yield operation
+        counter = operation.counter
+        assert counter is not None
+        if not counter.integer and (counter.found or initial is not None):
+            raise SerializationError(f"the value of {key!r} is not an integer, or would overflow")
+        if not counter.found and initial is None:
+            raise KeyError(key)
+        return counter.value
+
+    # --- built from the others ------------------------------------------------------------------
+
+    def found(self, wire: bytes) -> Script[Just | None]:
+        """The value, wrapped because it may be None; None on a miss."""
+        near = ABSENT if self.near is None else self.near.find_wire(wire)
+        if near is not ABSENT:
+            return Just(near)
+        operation = self.reading((wire,))
+        yield from self.fetch(operation)
+        data = operation.datas[0]
+        return None if data is None else Just(self.values.decode(data, operation.flags[0], wire))
+
+    def cached(self, wire: bytes) -> Script[Just | None]:
+        return (yield from self.usable(self.found(wire)))
+
+    def usable(self, script: Script[T | None]) -> Script[T | None]:
+        """The cached value that the script finds, or None. Also None if this client cannot decode
+        it, for example because it has the fields of an older class: then it is recomputed."""
+        try:
+            return (yield from self.soft(script, None))
+        except SerializationError as error:
+            self.swallowed.note(error, "recomputed")
+            return None
+
+    def keep(self, key: Key, value: Any, ttl: TTL | Default, notes: Notes) -> Script[bool]:
+        """Cache a value that was made; True if it is cached."""
+        put = self.put(key, value, ttl, notes, is_fill=True)
+        return (yield from self.spared(put, False, "the value was returned but not cached"))
+
+    def spared(self, script: Script[T], fallback: T, came_to: str) -> Script[T]:
+        """Errors of the cluster are only counted, because the caller gets a value anyway."""
+        try:
+            return (yield from script)
+        except TierclusterError as error:
+            self.swallowed.note(error, came_to)
+            return fallback
+
+
+def ends_at(ttl: float | None) -> float:
+    """The earliest time (monotonic seconds) at which a lock requested now may end. It runs from
+    its grant, and the answer may come late."""
+    return FOREVER if ttl is None else monotonic() + ttl
+
+
+def _version(version: int | None) -> int | None:
+    return None if version is None else integer("version", version)
+
+
+# --- Tags -----------------------------------------------------------------------------------------
+# Tags: an entry is valid while each of its tags has the token that was stored with the entry.
+#
+# The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
+# failure) invalidates all entries that name it, because the next token is a new one. Why this
+# suffices is in docs/decisions/0015-tags.md.
+
+ATTEMPTS = 4  # to read or create an entry's tokens while others invalidate them
+
+
+class Tags:
+    """The tags of one namespace. ``until``: a deadline in monotonic seconds."""
+
+    def __init__(self, space: Space, unconfirmed: Unconfirmed) -> None:
+        self._unconfirmed = unconfirmed
+        self._prefix = space.tags().prefix
+
+    def notes(self, tags: Iterable[Key], until: float) -> Script[Notes | None]:
+        """The notes to store with an entry that has these tags; call this before computing the
+        value. None if no tier can store the tokens, or the tags keep being invalidated."""
+        ids = tag_ids(tags)
+        known = yield from self._tokens(ids, until)
+        for _ in range(ATTEMPTS):
+            missing = [one for one in ids if one not in known]
+            if not missing:
+                return Notes(tuple((one, known[one]) for one in ids))
+            yield from self._make(missing, until)
+            known.update((yield from self._tokens(missing, until)))
+        return None
+
+    def _make(self, ids: Collection[bytes], until: float) -> Script[None]:
+        tokens = [os.urandom(TOKEN_BYTES) for _ in ids]
+        add = OnceStoreOp(Mode.ADD, self._wires(ids), tokens, RAW_FLAGS * len(tokens), None)
+        add.until = until
+        yield add
+
+    def _wires(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
+        return tuple(self._prefix + one for one in ids)
+
+    def _tokens(self, ids: Collection[bytes], until: float) -> Script[dict[bytes, bytes]]:
+        """The existing tokens, always read from their owners: a near cache may lag."""
+        if not ids:
+            return {}
+        get = GetOp(self._wires(ids))
+        get.until = until
+        yield get
+        pairs = zip(ids, get.datas, strict=True)
+        return {one: token for one, token in pairs if token is not None}
+
+    def invalidate(self, tag: Key) -> Script[int]:
+        yield from self._unconfirmed.invalidating(DeleteOp(self._wires(tag_ids((tag,)))))
+        return 1
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    def put_back(self, read: GetOp, sealed: Mapping[int, bytes]) -> Script[dict[int, Notes]]:
+        """Unwrap the values from `take_out` and restore those whose tags are valid, within the
+        read's deadline. Returns their notes."""
+        opened = {index: _opened(data) for index, data in sealed.items()}
+        ids = {one for envelope in opened.values() for one, _ in envelope.notes.tokens}
+        known = yield from self._tokens(ids, read.until)
+        valid = {
+            index: envelope
+            for index, envelope in opened.items()
+            if all(known.get(one) == token for one, token in envelope.notes.tokens)
+        }
+        for index, envelope in valid.items():
+            read.datas[index], read.flags[index] = envelope.data, envelope.flags
+        return {index: envelope.notes for index, envelope in valid.items()}
+
+
+def take_out(read: GetOp) -> dict[int, bytes]:
+    """Remove the values in envelopes from a read: until their tags are checked they are absent."""
+    taken: dict[int, bytes] = {}
+    for index, data in enumerate(read.datas):
+        if data is not None and read.flags[index] == ENVELOPE:
+            taken[index], read.datas[index] = data, None
+    return taken
+
+
+def _opened(sealed: bytes) -> Envelope:
+    """An invalid envelope is restored unchanged, so that the error is raised on decoding."""
+    try:
+        return unseal(sealed)
+    except SerializationError:
+        return Envelope(Notes(), sealed, ENVELOPE)

@@ -1,0 +1,346 @@
+"""The thread that receives invalidations for a near cache, over its own connection to every node.
+
+    request a lease from each node every RENEW_S while the cache is read
+    apply the nodes' messages in order; a lease runs from the moment its request was sent
+
+It writes to the `NearCache` under a lock that it shares with the calls. If the thread gets no CPU
+time, the leases expire and the calls ask the nodes instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import random
+import threading
+import time
+from collections.abc import Iterable
+
+import zmq
+
+from tiercluster.cluster.client.session.members import Members
+from tiercluster.cluster.errors import ProtocolError, TierclusterError, Unavailable
+from tiercluster.cluster.net.connection import CurveKeys, Link, wait_for
+from tiercluster.cluster.net.sockets import Context, new_context
+from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.messages import (
+    CLIENT_ID_BYTES,
+    Invalidated,
+    Kind,
+    NearGrant,
+    NearLease,
+    Peek,
+    Peeked,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+    WireError,
+)
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.tiermap import TierMap
+
+from .copies import NearCache
+
+RENEW_S = 0.1
+OVERDUE_S = 1.0  # without an answer: the node is asked again
+IDLE_S = 5.0  # without a read: no more leases are requested; the copies stay
+SHY_S = 30.0  # before retrying a node that refused a lease
+AGAIN_S = 1.0  # after a failure
+AUDIT_S = 1.0
+AUDIT_KEYS = 16
+JOIN_S = 2.0
+
+_log = logging.getLogger("tiercluster")
+
+
+class _Seat:
+    """The state of one node. ``speaks``: it has answered a lease request on this connection."""
+
+    __slots__ = ("asked", "link_epoch", "next_at", "speaks")
+
+    def __init__(self, link_epoch: int) -> None:
+        self.link_epoch = link_epoch
+        self.asked: dict[int, float] = {}  # the pending request: when it was sent
+        self.next_at = 0.0
+        self.speaks = False
+
+    def due_at(self) -> float:
+        """When to send the next request. Only one at a time: each request without a subscription
+        would start a new one."""
+        return max([self.next_at, *(sent_at + OVERDUE_S for sent_at in self.asked.values())])
+
+
+class NearFeed:
+    """``client``: the id to which nodes send invalidations; ``may_watch``: every serving node can
+    do so. Only the thread writes here, except for `stop`."""
+
+    def __init__(
+        self,
+        seeds: tuple[str, ...],
+        keys: CurveKeys | None,
+        cache: NearCache,
+        lock: threading.RLock,
+    ) -> None:
+        self.client = os.urandom(CLIENT_ID_BYTES)
+        self.may_watch = False
+        self.audited = self.stale = 0  # copies compared; copies found stale (must be 0)
+        self.reads = 0  # written by the calls: reads that missed the cache
+        self._seeds, self._keys = seeds, keys
+        self._cache, self._lock = cache, lock
+        self._seats: dict[str, _Seat] = {}
+        self._router: Router | None = None
+        self._seen = (-1, -1)
+        self._used_at = 0.0
+        self._audit_at = 0.0
+        self._audits: dict[int, tuple[str, list[tuple[bytes, int]]]] = {}
+        self._is_stopped = False
+        self._wake = -1  # becomes readable when the thread must end
+        self._wakers: list[int] = []  # its write end; the caller that removes it closes it
+        self._thread = threading.Thread(target=self._run, name="tiercluster-near", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the thread and wait for it. Nothing is served from the cache after that."""
+        self.leave()
+        if self._thread.ident and threading.current_thread() is not self._thread:
+            self._thread.join(JOIN_S)
+
+    def leave(self) -> None:
+        """Tell the thread to end soon."""
+        self._is_stopped = True
+        with contextlib.suppress(IndexError):  # already done, or the thread has not started
+            os.close(self._wakers.pop())
+
+    # --- the thread -----------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        while not self._is_stopped:
+            try:
+                self._wake, waker = os.pipe()
+            except OSError as error:  # out of file descriptors
+                _log.info("near cache: %s", error)
+                time.sleep(AGAIN_S)
+                continue
+            self._wakers.append(waker)
+            try:
+                self._serve()
+            finally:
+                self.leave()
+                os.close(self._wake)
+
+    def _serve(self) -> None:
+        while (context := self._new_context()) is None:
+            if self._is_stopped:
+                return
+        members = Members(context, self._seeds, self._keys, self.client, None, None, None)
+        try:
+            self._loop(members)
+        except Exception:  # noqa: BLE001 - the calls continue without it
+            _log.exception("the near cache has stopped")
+        finally:
+            self._give_up()
+            context.destroy(0)
+
+    def _new_context(self) -> Context | None:
+        """None, after a pause, if no context can be created yet."""
+        try:
+            return new_context()
+        except Unavailable as error:
+            _log.info("near cache: %s", error)
+        self._wait((), AGAIN_S)
+        return None
+
+    def _loop(self, members: Members) -> None:
+        while not self._is_stopped:
+            pause = RENEW_S
+            try:
+                pause = self._turn(members, time.monotonic())
+            except (TierclusterError, zmq.ZMQError) as error:
+                _log.info("near cache: %s: %s", type(error).__name__, error)
+                self._give_up()
+                pause = AGAIN_S
+            self._wait(members, pause)
+
+    def _give_up(self) -> None:
+        self.may_watch = False
+        self._seats.clear()
+        with self._lock:
+            self._cache.lost_all()
+
+    def _wait(self, links: Iterable[Link], seconds: float) -> None:
+        wait_for(links, seconds, self._wake)
+
+    def _turn(self, members: Members, now: float) -> float:
+        """Process all received messages and send all due requests. Returns the seconds until the
+        next one."""
+        if not members.links:
+            members.open_more()
+        for link in members:
+            members.look_after(link, now)
+            self._read(members, link, now)
+        members.follow(now, lambda: False)
+        self._follow_map(members)
+        return self._ask_all(members, now)
+
+    def _leave(self, node: str) -> None:
+        self._seats.pop(node, None)
+        with self._lock:
+            self._cache.lost(node)
+
+    # --- the map --------------------------------------------------------------------------------
+
+    def _follow_map(self, members: Members) -> None:
+        """A different ring means different owners: drop all copies."""
+        before, router = self._router, members.feed.router
+        if router is before or router is None:
+            return
+        self._router = router
+        if before is None or not _is_same_ring(before.tier_map, router.tier_map):
+            with self._lock:
+                self._cache.lost_all()
+            for node in self._seats.keys() - set(_serving(router)):
+                del self._seats[node]
+
+    def _ask_all(self, members: Members, now: float) -> float:
+        serving = _serving(self._router) if self._router else []
+        if self._is_idle(now):
+            return RENEW_S
+        for node in serving:
+            self._ask_if_due(members, node, now)
+        if self.may_watch and now >= self._audit_at:
+            self._audit_at = now + AUDIT_S
+            self._audit(members, now)
+        seats = [self._seats.get(node) for node in serving]
+        self.may_watch = bool(seats) and all(seat is not None and seat.speaks for seat in seats)
+        return min([RENEW_S, *(seat.due_at() - now for seat in seats if seat is not None)])
+
+    def _is_idle(self, now: float) -> bool:
+        seen = (self._cache.hits, self.reads)
+        if seen != self._seen:
+            self._seen, self._used_at = seen, now
+        return now >= self._used_at + IDLE_S
+
+    # --- leases ---------------------------------------------------------------------------------
+
+    def _ask_if_due(self, members: Members, node: str, now: float) -> None:
+        link_epoch = members.reach(node)
+        seat = self._seats.get(node)
+        if seat is not None and seat.link_epoch != link_epoch:
+            self._leave(node)
+            seat = None
+        if link_epoch is None:
+            return
+        if seat is None:
+            seat = self._seats[node] = _Seat(link_epoch)
+        if now >= seat.due_at():
+            self._ask(members, node, seat, now)
+
+    def _ask(self, members: Members, node: str, seat: _Seat, now: float) -> None:
+        link = members.by_node[node]
+        members.last_rid += 1
+        rid = members.last_rid
+        asked = NearLease(self._cache.subscription(node))
+        request = Request(Kind.NEAR_LEASE, rid, members.feed.version, 0, self.client, False, asked)
+        seat.next_at = now + RENEW_S
+        seat.asked.clear()
+        if link.send(encode_request(request)):
+            seat.asked[rid] = now
+
+    # --- audits ---------------------------------------------------------------------------------
+
+    def _audit(self, members: Members, now: float) -> None:
+        """Ask each node for the current versions of some of its copies here. Its invalidations use
+        the same connection and arrive before the answer. So a copy that is still here then, but
+        older than the answer, breaks the promise. Keys that the node lacks are not counted, because
+        it may have evicted them: a copy that outlives a delete goes unnoticed."""
+        self._audits.clear()
+        with self._lock:
+            copies = list(self._cache.copies(now))
+        asked: dict[str, list[tuple[bytes, int]]] = {}
+        for key, version, node in random.sample(copies, min(AUDIT_KEYS, len(copies))):
+            asked.setdefault(node, []).append((key, version))
+        for node, some in asked.items():
+            link = members.by_node.get(node)
+            if link is None or members.reach(node) is None:
+                continue
+            members.last_rid += 1
+            peek = Peek(tuple([key for key, _ in some]))
+            request = Request(Kind.PEEK, members.last_rid, members.feed.version, 0, self.client,
+                              False, peek)  # fmt: skip
+            if link.send(encode_request(request)):
+                self._audits[members.last_rid] = node, some
+
+    def _take_audit(self, rid: int, peeked: Peeked, now: float) -> None:
+        node, asked = self._audits.pop(rid, ("", []))
+        with self._lock:
+            for (key, version), newest in zip(asked, peeked.versions, strict=False):
+                if self._cache.has(key, version, node, now):
+                    self.audited += 1
+                    self.stale += version < newest
+
+    def _read(self, members: Members, link: Link, now: float) -> None:
+        while True:
+            try:
+                reply = link.receive(now)
+            except WireError as error:
+                raise ProtocolError(f"invalid message from {link.address}: {error}") from None
+            if reply is None:
+                return
+            self._take(members, link, reply, now)
+
+    def _take(self, members: Members, link: Link, reply: Reply, now: float) -> None:
+        node, fields = link.node, reply.fields
+        seat = self._seats.get(node)
+        if isinstance(fields, Invalidated):
+            with self._lock:
+                is_whole = self._cache.invalidated(
+                    node, fields.subscription, fields.seq, fields.keys, fields.everything
+                )
+            if not is_whole and seat is not None:
+                seat.next_at = now
+        elif isinstance(fields, NearGrant):
+            self._take_grant(node, seat, reply.rid, fields, now)
+        elif isinstance(fields, Peeked):
+            self._take_audit(reply.rid, fields, now)
+        elif isinstance(fields, Refusal) and reply.kind is not Kind.PEEK:
+            self._take_refusal(node, seat, reply, now)
+        elif members.was_ours(reply.rid) or reply.kind is Kind.MAP_PUSH:
+            members.take_map(link, reply)
+        if reply.map_version > members.feed.version:
+            members.want_map(link)
+
+    def _take_grant(
+        self, node: str, seat: _Seat | None, rid: int, grant: NearGrant, now: float
+    ) -> None:
+        sent_at = seat.asked.pop(rid, None) if seat is not None else None
+        if seat is None or sent_at is None:
+            return  # from an earlier connection
+        seat.speaks = True
+        until = sent_at + grant.valid_ms / 1000
+        with self._lock:
+            is_whole = self._cache.granted(node, grant.subscription, grant.seq, until)
+        if not is_whole:
+            seat.next_at = now
+
+    def _take_refusal(self, node: str, seat: _Seat | None, reply: Reply, now: float) -> None:
+        """The node does not allow near caches, so none of its keys are kept."""
+        if seat is None or (reply.rid and reply.rid not in seat.asked):
+            return
+        _log.info("near cache: %s: %s: %s", node, Status(reply.status).name, reply.fields)
+        seat.speaks, seat.next_at = False, now + SHY_S
+        seat.asked.clear()
+        with self._lock:
+            self._cache.lost(node)
+
+
+def _serving(router: Router) -> list[str]:
+    """The members whose keys may be read."""
+    return [m.id for m in router.tier_map.serving]
+
+
+def _is_same_ring(one: TierMap, other: TierMap) -> bool:
+    return one.identity == other.identity and one.ring_version == other.ring_version

@@ -1,0 +1,502 @@
+"""A session's connections to the members, and its subscription to the tier map."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import zmq
+
+from tiercluster.cluster.errors import (
+    DeadlineExceeded,
+    ProtocolError,
+    TierclusterError,
+    Unavailable,
+)
+from tiercluster.cluster.net.connection import CurveKeys, Link
+from tiercluster.cluster.net.curve_keys import renewed
+from tiercluster.cluster.net.sockets import Context
+from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.messages import (
+    Fields,
+    Hello,
+    Kind,
+    MapUpdate,
+    Reply,
+    Request,
+    Subscribe,
+    Welcome,
+)
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.tiermap import (
+    Member,
+    NodeState,
+    TierMap,
+    decode_delta,
+    decode_map,
+    patch,
+    process_of,
+)
+
+from .attempt import SILENCE_S, Attempt
+from .operations import LookOp
+
+RENEW_S = 2.0  # between renewals of the subscription to map changes
+HURRIED_RENEW_S = 0.1  # while an answer is overdue
+ELSEWHERE_S = 0.5  # between questions to other members, while one refuses calls
+GREETING_S = 0.3  # until a greeting is repeated
+SEARCH_S = 0.005  # between checks whether a name has resolved
+KEYS_S = 5.0  # between checks of the key directory for new keys
+KEYS_HURRIED_S = 0.1  # the same, when a member has rejected our key
+OLD_KEYS_S = 0.3  # after new keys were read, a failure may still be that of the old ones
+NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
+MAX_SPARE_LINKS = 8  # opened at once in search of a member that is alive
+
+
+class Members:
+    """``feed`` holds the newest map; ``happened`` is set when a connection or the map changes;
+    ``last_rid`` is the id of the last request of the session."""
+
+    def __init__(
+        self,
+        context: Context,
+        seeds: tuple[str, ...],
+        keys: CurveKeys | None,
+        client: bytes,
+        router: Router | None,
+        opened: Callable[[Link], None] | None,
+        closing: Callable[[Link], None] | None,
+    ) -> None:
+        self._context = context
+        self._seeds = seeds
+        self._keys = keys and renewed(keys)  # the client may be older than the last rotation
+        self._keys_at = 0.0  # when they were read last
+        self._trusted_at = 0.0  # calls that began earlier do not give up before their deadline
+        self._client = client
+        self._opened, self._closing = opened, closing
+        self.feed = MapFeed(router)
+        self.happened = True
+        self.last_rid = 0
+        self.links: dict[str, Link] = {}  # by address
+        self.by_node: dict[str, Link] = {}
+        self.routed: Router | None = None  # the one that by_node was made for
+        self._own: dict[int, Link] = {}  # our own pending requests: greetings, subscriptions
+        self._strangers: set[str] = set()  # addresses where another cluster answered last
+        self._subscribed: Link | None = None
+        self.renew_at = 0.0
+        self._elsewhere_at, self._elsewhere_turn = 0.0, 0
+
+    def __iter__(self) -> Iterator[Link]:
+        return iter(tuple(self.links.values()))
+
+    # --- what links say -------------------------------------------------------------------------
+
+    def look_after(self, link: Link, now: float) -> None:
+        """Process the link's monitor events. Greet the member if it is new, or had no map at the
+        last greeting: it may turn out to belong to another cluster."""
+        if link.read_monitor(now):
+            self.happened = True
+            if link.is_key_refused:
+                self._look_at_keys(now, KEYS_HURRIED_S)
+                self._greet_others(now)
+            if not link.is_ready:  # our own requests there will not be answered
+                self._own = {rid: k for rid, k in self._own.items() if k is not link}
+        is_known = link.offset_ms is not None and link.cluster != NO_CLUSTER
+        if self._subscribed is None and not link.is_up and link.is_searching:
+            self.renew_at = min(self.renew_at, now + SEARCH_S)
+        if link.is_up and not is_known and now >= link.greeted_at + GREETING_S:
+            self._greet(link, now)
+
+    def _look_at_keys(self, now: float, period_s: float = KEYS_S) -> None:
+        """Reconnect all links with the new keys if the keys were rotated. Pending requests are sent
+        again on the new connections."""
+        if self._keys is None or now < self._keys_at + period_s:
+            return
+        self._keys_at = now
+        keys = renewed(self._keys)
+        if keys is not self._keys:
+            self._trusted_at = now + OLD_KEYS_S
+            self.use_keys(keys)
+
+    def use_keys(self, keys: CurveKeys) -> None:
+        self._keys = keys
+        self.happened = True
+        for link in self:
+            link.use_keys(keys)
+
+    def _greet_others(self, now: float) -> None:
+        """One member rejects our key. Send the others a request, which shows whether they still
+        accept it."""
+        for link in self:
+            if link.is_up and link not in self._own.values():
+                self._greet(link, now)
+
+    def was_ours(self, rid: int) -> bool:
+        """Whether this was a request of the session itself; it is no longer pending."""
+        return self._own.pop(rid, None) is not None
+
+    def take_map(self, link: Link, reply: Reply) -> None:
+        """Take the map of a reply, if it carries one; ProtocolError if the map cannot be read."""
+        before = self.feed.router
+        if isinstance(reply.fields, Welcome):
+            self._welcomed(link, reply.fields)
+        elif isinstance(reply.fields, MapUpdate) and not self.feed.take(
+            reply.fields, reply.map_version
+        ):
+            self.want_map(link)
+        if self.feed.router is not before:
+            self.happened = True
+
+    def _welcomed(self, link: Link, welcome: Welcome) -> None:
+        """Take a member's map. Another cluster's map is accepted only if none of our members is
+        left, which means that the whole cluster, not just this member, was recreated."""
+        try:
+            tier_map = decode_map(welcome.map)
+        except ValueError as error:
+            raise ProtocolError(f"cannot decode the tier map: {error}") from None
+        link.node, link.cluster = welcome.node, tier_map.identity
+        link.offer = process_of(welcome.incarnation), welcome.direct_port
+        self.happened = True
+        ours = self.feed.cluster
+        is_foreign = ours is not None and bool(tier_map.cluster) and tier_map.identity != ours
+        if is_foreign:
+            self._strangers.add(link.address)
+            if not all(map(self._is_gone, self._up_addresses())):
+                self._close(link)
+                self.open_more()
+                return
+            self._strangers.clear()
+        self._strangers.discard(link.address)
+        self.feed.use(tier_map, another_cluster=is_foreign)
+        there = {m.id for m in self._up() if m.address == link.address}
+        if there and welcome.node not in there:
+            link.leave(link.greeted_at)
+
+    def _is_gone(self, address: str) -> bool:
+        """Whether our member at this address is gone: nobody answers there, or another cluster
+        does."""
+        link = self.links.get(address)
+        return address in self._strangers or (link is not None and link.failed_at > 0)
+
+    # --- the map --------------------------------------------------------------------------------
+
+    def _tell(self, link: Link, kind: Kind, asked: Fields) -> bool:
+        """Send a request of the session itself."""
+        self.last_rid += 1
+        request = Request(kind, self.last_rid, self.feed.version, 0, self._client, False, asked)
+        if not link.send(encode_request(request)):
+            return False
+        self._own[self.last_rid] = link
+        return True
+
+    def _greet(self, link: Link, now: float) -> None:
+        if self._tell(link, Kind.HELLO, Hello()):
+            link.greeted_at = now
+
+    def want_map(self, link: Link) -> None:
+        """Ask this member for its newer map, unless a request of ours to it is pending."""
+        if link not in self._own.values():
+            self._tell(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
+
+    def look_elsewhere(self, refusing: Link, now: float) -> None:
+        """Ask the other members for the map, in turn. One that refuses calls may be cut off from
+        the majority, as may the one that we follow: then neither hears who has its keys now."""
+        if now < self._elsewhere_at:
+            return
+        self._elsewhere_at, self._elsewhere_turn = now + ELSEWHERE_S, self._elsewhere_turn + 1
+        others = [member.id for member in self._up() if member.id != refusing.node]
+        link = self._connect(others[self._elsewhere_turn % len(others)]) if others else None
+        if link is not None and link.is_ready:  # else its welcome brings the map
+            self.want_map(link)
+
+    def follow(self, now: float, is_looking: Callable[[], bool]) -> None:
+        """Keep a subscription at a member that answers; renew it sooner if a call waits for the
+        map."""
+        self._look_at_keys(now)
+        self.route()
+        link = self._subscribed
+        if link is None or not link.is_ready or _is_silent(link, now):
+            link = self._live_link(now)
+        elif now < self.renew_at:
+            return
+        if link is None:
+            self._subscribed = None
+            self.renew_at = now + GREETING_S
+            self.open_more()
+        elif self._tell(link, Kind.SUBSCRIBE, Subscribe(self.feed.version)):
+            link.silent_since = link.silent_since or now
+            self._subscribed = link
+            self.renew_at = now + (GREETING_S if is_looking() else RENEW_S)
+
+    def _live_link(self, now: float) -> Link | None:
+        links = [k for k in self.links.values() if k.is_ready and not _is_silent(k, now)]
+        return links[0] if links else None
+
+    def route(self) -> None:
+        """Assign the links to the nodes of the newest map; close those that lead to no member."""
+        router = self.feed.router
+        if router is self.routed or router is None:
+            return
+        self.routed = router
+        members = router.members
+        addresses = {m.address for m in members}
+        if any(k.is_ready and k.address in addresses for k in self.links.values()):
+            for link in tuple(self.links.values()):
+                if link.address not in addresses:
+                    self._close(link)
+        self.by_node = {m.id: self.links[m.address] for m in members if m.address in self.links}
+        for node, link in self.by_node.items():
+            link.node = node
+
+    # --- links ----------------------------------------------------------------------------------
+
+    def _open(self, address: str) -> Link:
+        try:
+            link = Link(self._context, address, self._keys)
+        except zmq.ZMQError as error:
+            raise Unavailable(f"cannot connect to {address}: {error}") from None
+        self.links[address] = link
+        if self._opened is not None:
+            self._opened(link)
+        return link
+
+    def _close(self, link: Link) -> None:
+        if self._closing is not None:
+            self._closing(link)
+        link.close()
+        self.links.pop(link.address, None)
+        self.by_node = {node: k for node, k in self.by_node.items() if k is not link}
+        self._own = {rid: k for rid, k in self._own.items() if k is not link}
+        if self._subscribed is link:
+            self._subscribed = None
+
+    def open_more(self) -> None:
+        """Connect to further members and seeds, in search of one that is alive."""
+        spare = MAX_SPARE_LINKS - sum(not link.is_ready for link in self.links.values())
+        for address in self._addresses():
+            if spare > 0 and address not in self.links:
+                self._open(address)
+                self.routed = None
+                spare -= 1
+
+    def _addresses(self) -> list[str]:
+        return [*self._up_addresses(), *self._seeds]
+
+    def _up_addresses(self) -> list[str]:
+        return [m.address for m in self._up()]
+
+    def _up(self) -> list[Member]:
+        router = self.feed.router
+        members = router.tier_map.members if router else ()
+        return [m for m in members if m.state is NodeState.UP]
+
+    def reach(self, node: str) -> int | None:
+        link = self.by_node.get(node) or self._connect(node)
+        return link.epoch if link is not None and link.is_ready else None
+
+    def _connect(self, node: str) -> Link | None:
+        router = self.feed.router
+        members = router.members if router else ()
+        member = next((m for m in members if m.id == node), None)
+        if member is None or not member.address:
+            return None
+        link = self.links.get(member.address) or self._open(member.address)
+        link.node = node
+        self.by_node[node] = link
+        return link
+
+    def close(self) -> None:
+        for link in self:
+            self._close(link)
+
+    # --- members that a call cannot reach -------------------------------------------------------
+
+    def refusal(self, attempt: Attempt) -> TierclusterError | None:
+        """The refusal from a member that the call needs, or the reason why there is no map yet."""
+        if self.feed.router is None:
+            return self._no_map()
+        refusals = (link.refusal for link in self._wanted(attempt).values() if link is not None)
+        return next((refusal for refusal in refusals if refusal is not None), None)
+
+    def absent(self, attempt: Attempt) -> list[str]:
+        """The members that the call needs, if none of them is connected; ANYBODY if no member
+        is."""
+        if not any(link.is_up for link in self.links.values()):
+            return [ANYBODY]
+        wanted = self._wanted(attempt)
+        if isinstance(attempt.operation, LookOp) or any(
+            k is None or k.is_up for k in wanted.values()
+        ):
+            return []
+        return sorted(wanted)
+
+    def _wanted(self, attempt: Attempt) -> dict[str, Link | None]:
+        router = self.feed.router
+        if router is None:
+            return {}
+        nodes = {attempt.target(asking, router) or "" for asking in attempt.asks}
+        return {node: self.by_node.get(node) for node in nodes}
+
+    def no_way_to(self, absent: list[str]) -> TierclusterError:
+        """The error of a call that does not wait for these members."""
+        if absent == [ANYBODY]:
+            return nobody(list(self.links.values()))
+        return Unavailable(f"no connection to {', '.join(absent)}, which the map says is up")
+
+    def _no_map(self) -> TierclusterError:
+        said = next((link.refusal for link in self if link.refusal is not None), None)
+        return said or no_map(list(self))
+
+    def nobody(self, since: float) -> TierclusterError | None:
+        """The error if every known address has failed or refused since then; None otherwise."""
+        if since < self._trusted_at or not all(_is_hopeless(k, since) for k in self.links.values()):
+            return None
+        if all(address in self.links for address in self._addresses()):
+            return nobody(list(self.links.values()))
+        self.open_more()
+        return None
+
+
+def _is_silent(link: Link, now: float) -> bool:
+    return bool(link.silent_since) and now - link.silent_since > SILENCE_S
+
+
+def _is_hopeless(link: Link, since: float) -> bool:
+    return not link.is_ready and (link.failed_at >= since or link.refusal is not None)
+
+
+# --- Map feed -------------------------------------------------------------------------------------
+# The newest tier map that a session knows, and the rules for replacing it.
+
+
+class MapFeed:
+    """Holds a Router. Accepts snapshots and deltas if they are newer and of the same cluster."""
+
+    __slots__ = ("router",)
+
+    def __init__(self, router: Router | None = None) -> None:
+        self.router = router
+
+    @property
+    def version(self) -> int:
+        return self.router.version if self.router else 0
+
+    @property
+    def cluster(self) -> tuple[str, str] | None:
+        """The identity of the cluster; None before a map is known."""
+        return self.router.tier_map.identity if self.router else None
+
+    def take(self, update: MapUpdate, version: int) -> bool:
+        """Apply an update. True if the map is now at ``version`` or newer; False: ask for a
+        snapshot. ProtocolError for an invalid map."""
+        if self.router is not None and version <= self.router.version:
+            return True
+        try:
+            if update.base == 0:
+                return self.use(decode_map(update.data))
+            delta = decode_delta(update.data)
+            if self.router is None or (delta.cluster, delta.founded) != self.cluster:
+                return False
+            if (delta.base_version, delta.base_digest) != (
+                self.version,
+                self.router.tier_map.digest,
+            ):
+                return False
+            return self.use(patch(self.router.tier_map, delta))
+        except ValueError as error:
+            raise ProtocolError(f"cannot decode the tier map: {error}") from None
+
+    def use(self, tier_map: TierMap, *, another_cluster: bool = False) -> bool:
+        """Replace the map if this one is newer and of the same cluster. A map without members is
+        ignored: its node has not caught up."""
+        if not tier_map.members:
+            return False
+        known = self.router
+        if known is not None and not another_cluster:
+            if tier_map.identity != known.tier_map.identity:
+                return False
+            if tier_map.version <= known.version:
+                return True
+        self.router = Router(tier_map)
+        return True
+
+
+# --- Outages --------------------------------------------------------------------------------------
+# Outages of members, as seen by all calls of one client. Pure; times are monotonic seconds.
+#
+#     answers --a call waited for it in vain--> suspected --still so after PATIENCE_S--> away
+#        ^                                                                                |
+#        +------------------- it answers a call, or it has reconnected -------------------+
+#
+# A call that needs a member that is away fails at once. Reconnecting continues meanwhile, and every
+# LOOK_EVERY_S one call waits for the member, up to LOOK_S. So clients that call rarely also notice
+# its return.
+
+LOOK_EVERY_S = 1.0
+LOOK_S = 0.6  # a little longer than the pause between two attempts to connect
+ANYBODY = ""  # instead of a node: the whole cluster
+PATIENCE_S = 5.0  # for one node: the others may need this long to take over its keys
+
+
+class _Outage:
+    __slots__ = ("began", "look_at", "looker")
+
+    def __init__(self, now: float) -> None:
+        self.began = now
+        self.look_at = now + LOOK_EVERY_S
+        self.looker = 0
+
+
+class Outages:
+    """Shared by the threads of a client without a lock: each step is atomic."""
+
+    def __init__(self) -> None:
+        self._found: dict[str, _Outage] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._found)
+
+    def note(self, who: str, now: float) -> None:
+        """Record that a call has waited for ``who`` in vain."""
+        outage = self._found.setdefault(who, _Outage(now))
+        outage.look_at, outage.looker = now + LOOK_EVERY_S, 0
+
+    def over(self, who: str) -> None:
+        self._found.pop(who, None)
+
+    def is_over_for(self, who: str, call: int, began: float, now: float) -> bool:
+        """Whether a call that needs ``who`` should fail now; ``call``: a number unique to it."""
+        outage = self._found.get(who)
+        patience_s = 0.0 if who == ANYBODY else PATIENCE_S
+        if outage is None or began < outage.began + patience_s:
+            return False
+        if outage.looker == call:
+            return now >= began + LOOK_S
+        if now < outage.look_at:
+            return True
+        outage.looker, outage.look_at = call, now + LOOK_S + LOOK_EVERY_S
+        return False
+
+
+# --- Unreachable ----------------------------------------------------------------------------------
+# The errors raised when no member answers.
+
+
+def no_map(links: list[Link]) -> TierclusterError:
+    answering = [link.address for link in links if link.is_ready]
+    if answering:
+        return DeadlineExceeded(
+            f"{', '.join(answering)} answers, but the cluster has not formed yet: "
+            "too few voters are up, or etcd is unreachable"
+        )
+    return DeadlineExceeded(f"no answer in time from {', '.join(link.address for link in links)}")
+
+
+def nobody(links: list[Link]) -> TierclusterError:
+    said = next((link.refusal for link in links if link.refusal is not None), None)
+    if said is not None:
+        return said
+    where = ", ".join(link.address for link in links)
+    objection = next(
+        (f": it answers, but {link.objection}" for link in links if link.objection), ""
+    )
+    return Unavailable(f"no member reachable at {where}{objection}")

@@ -1,0 +1,503 @@
+"""The operations: how each kind of request is built and its answers are read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import ClassVar, NamedTuple, TypeVar
+
+from tiercluster.cluster.errors import ProtocolError, SerializationError, TierclusterError
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import (
+    LEFT_OUT,
+    MAX_REQUEST_KEYS,
+    MAX_VALUE_BYTES,
+    MISS,
+    Count,
+    Counter,
+    Delete,
+    DeletePrefix,
+    Fields,
+    Flags,
+    Get,
+    Incr,
+    Kind,
+    Mode,
+    Page,
+    Peek,
+    Peeked,
+    Reply,
+    Result,
+    Scan,
+    Store,
+    Stored,
+    Touch,
+    Values,
+    Watched,
+    WatchGet,
+)
+from tiercluster.cluster.protocol.routing import Router
+
+# --- Operation ------------------------------------------------------------------------------------
+# An operation: the request of one call, split by the owners of its keys, and its results.
+#
+# An operation knows its wire keys, writes the request for any part of them (`ask`) and takes the
+# answer for that part (`take`). `attempt` decides which node gets which part, and when.
+
+T = TypeVar("T")
+Part = tuple[int, ...]  # indices of keys
+
+
+class Operation:
+    """One call. ``node``: the member to ask, None: the owner of each key. ``until`` (monotonic
+    seconds): an upper bound on the deadline; once sent, the deadline itself. ``is_write``: may have
+    been applied even if no answer came. ``is_repeatable``: applying it again has the same effect.
+    ``bad_request``: the error raised for a node's BAD_REQUEST."""
+
+    kind: ClassVar[Kind]
+    is_write: ClassVar[bool] = False
+    is_repeatable: ClassVar[bool] = True
+    bad_request: ClassVar[type[TierclusterError]] = ProtocolError
+    node: str | None = None
+    ring_version = float("inf")  # set if ``node`` is asked as an owner, in a map of this ring
+    until = float("inf")
+    keys: Sequence[bytes] = ()
+    answered_by: str = ""  # the node whose answer is being taken
+    router: Router | None = None  # in use when the last answer came
+    calls: int = 1  # the number of user calls that it serves
+
+    @property
+    def is_set(self) -> bool:
+        """Whether it stores without a condition: applied again, it might undo a newer write."""
+        return self.kind is Kind.STORE and self.is_repeatable
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        raise NotImplementedError
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        """Take the answer and return the keys that must be asked for again. ProtocolError if it
+        does not answer this part."""
+        raise NotImplementedError
+
+    def size(self, index: int) -> int:
+        """Bytes that this key adds to the body of a request."""
+        return 0
+
+    def total_size(self) -> int:
+        """The sum of `size` over all keys."""
+        return 0
+
+    def hits_and_misses(self) -> tuple[int, int]:
+        """How many of the keys were found and how many not, if values were read."""
+        return 0, 0
+
+
+def picked(items: Sequence[T], part: Part) -> tuple[T, ...]:
+    """The items of a part. Parts are in order, so one of full length is all of them."""
+    return tuple(items if len(part) == len(items) else map(items.__getitem__, part))
+
+
+def fits_one_message(operation: Operation) -> bool:
+    """Whether all keys, and so any part of them, fit in one message."""
+    return len(operation.keys) <= MAX_REQUEST_KEYS and operation.total_size() <= MAX_VALUE_BYTES
+
+
+def split(operation: Operation, part: Part) -> Iterator[Part]:
+    """Split a part into pieces that each fit in one message."""
+    if operation.total_size() <= MAX_VALUE_BYTES:  # only the number of keys matters
+        yield from (
+            part[at : at + MAX_REQUEST_KEYS] for at in range(0, len(part), MAX_REQUEST_KEYS)
+        )
+        return
+    start = body = 0
+    for at, size in enumerate(map(operation.size, part)):
+        if at - start >= MAX_REQUEST_KEYS or (body + size > MAX_VALUE_BYTES and at > start):
+            yield part[start:at]
+            start, body = at, 0
+        body += size
+    yield part[start:]
+
+
+class LookOp(Operation):
+    """Asks any member for the newest tier map; ``router`` is the answer. Only requests with an id
+    above ``asked_after`` count: the answer to an earlier one may be older than the call."""
+
+    kind = Kind.SUBSCRIBE
+    keys = (b"",)
+    asked_after = 0
+
+
+# --- Operations -----------------------------------------------------------------------------------
+
+_CAS = Mode.CAS
+
+
+def check(good: bool, what: str) -> None:
+    """Raise ProtocolError unless ``good``."""
+    if not good:
+        raise ProtocolError(f"the reply does not match the request: {what}")
+
+
+def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
+    """Split a body into its values; None where a size is MISS or LEFT_OUT. ProtocolError if the
+    sizes do not add up to the body."""
+    least = min(sizes, default=0)
+    total = sum(sizes) if least >= 0 else sum([size for size in sizes if size > 0])
+    check(least >= LEFT_OUT and total == len(body), "sizes")
+    if least >= 0:
+        return [*values_of(body, sizes)]
+    found = iter(values_of(body, [size for size in sizes if size >= 0]))
+    return [next(found) if size >= 0 else None for size in sizes]
+
+
+class Fetched(NamedTuple):
+    data: bytes
+    flags: int
+    version: int
+    ttl: float | None
+    place: int
+    node: str  # the one that answered
+
+
+class GetOp(Operation):
+    """``datas``: the value of each key, or None; ``flags``: the flags of each value."""
+
+    kind = Kind.GET
+
+    def __init__(self, keys: Sequence[bytes], meta: bool = False) -> None:
+        self.keys = keys
+        self.meta = meta
+        self.datas: list[bytes | None] = [None] * len(keys)
+        self.flags = bytearray(len(keys))
+        self._metas: dict[int, tuple[int, float | None, int]] = {}
+        self._nodes: dict[int, str] = {}
+
+    def found(self, index: int) -> Fetched | None:
+        """The value of one key, or None; version, TTL, place and node only if ``meta``."""
+        data = self.datas[index]
+        if data is None:
+            return None
+        meta, node = self._metas.get(index, (0, None, 0)), self._nodes.get(index, "")
+        return Fetched(data, self.flags[index], *meta, node)
+
+    def hide(self, index: int) -> None:
+        """Make a miss of what was found."""
+        self.datas[index], self.flags[index] = None, 0
+
+    def hits_and_misses(self) -> tuple[int, int]:
+        misses = 0 if all(self.datas) else self.datas.count(None)
+        return len(self.datas) - misses, misses
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        return Get(picked(self.keys, part), self.meta), b""
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        fields = reply.fields
+        assert type(fields) is Values
+        if len(self.keys) == len(fields.flags) == 1 and not self.meta:
+            if fields.sizes == (len(reply.body),):
+                self.datas[0], self.flags[0] = reply.body, fields.flags[0]
+                return ()
+            if fields.sizes == (MISS,) and not reply.body:
+                return ()
+        n = len(part)
+        told = n if self.meta else 0
+        lengths = [*map(len, (fields.sizes, fields.flags, fields.versions, fields.ttls))]
+        check(lengths == [n, n, told, told] and len(fields.places) == told, "sizes of values")
+        datas, is_whole = cut(reply.body, fields.sizes), LEFT_OUT not in fields.sizes
+        if not is_whole:
+            check(max(fields.sizes) > LEFT_OUT, "nothing")
+        if n == len(self.keys):
+            self.datas, self.flags = datas, bytearray(fields.flags)
+        else:
+            for i, data, flag in zip(part, datas, fields.flags, strict=True):
+                self.datas[i], self.flags[i] = data, flag
+        if self.meta:
+            metas = zip(fields.versions, fields.ttls, fields.places, strict=True)
+            self._metas.update(zip(part, metas, strict=True))
+            self._nodes.update(dict.fromkeys(part, self.answered_by))
+        if is_whole:
+            return ()
+        return tuple(i for i, size in zip(part, fields.sizes, strict=True) if size == LEFT_OUT)
+
+
+class Kept(NamedTuple):
+    """A node's metadata for a key that it watches for us."""
+
+    at: int  # index of the key
+    node: str
+    subscription: int
+    seq: int
+    version: int
+    ttl: float | None
+
+
+class WatchOp(GetOp):
+    """A read whose values go into the near cache: the nodes tell ``watcher`` when they change.
+    ``began`` and ``ticket`` date from just before it is sent."""
+
+    kind = Kind.WATCH_GET
+
+    def __init__(self, keys: Sequence[bytes], watcher: bytes, began: float, ticket: int) -> None:
+        super().__init__(keys)
+        self.watcher = watcher
+        self.began = began
+        self.ticket = ticket
+        self.kept: list[Kept] = []
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        return WatchGet(picked(self.keys, part), self.watcher), b""
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        fields = reply.fields
+        assert isinstance(fields, Watched)
+        told = zip(part, fields.versions, fields.ttls, strict=False)
+        check(len(fields.versions) == len(fields.ttls) == len(part), "meta")
+        left = super().take(part, replace(reply, fields=Values(fields.sizes, fields.flags)))
+        node, datas = self.answered_by, self.datas
+        subscription, seq = fields.subscription, fields.seq
+        if subscription:
+            self.kept += [
+                Kept(index, node, subscription, seq, version, ttl)
+                for index, version, ttl in told
+                if datas[index] is not None
+            ]
+        return left
+
+
+class StoreOp(Operation):
+    """``versions``: the version now stored for each key, 0 if the value was not stored. ``ttls``:
+    one for each key, in place of ``ttl``."""
+
+    kind = Kind.STORE
+    is_write = True
+    keeps_ttl = False
+    ttls: Sequence[float | None] = ()
+
+    def __init__(
+        self,
+        mode: Mode,
+        keys: Sequence[bytes],
+        datas: Sequence[bytes],
+        flags: bytes,
+        ttl: float | None,
+        expected: int = 0,
+    ) -> None:
+        """``datas`` and ``flags``: one value and one byte per key; ``expected``: the version for
+        CAS."""
+        self.mode, self.keys, self.datas, self.flags, self.ttl = mode, keys, datas, flags, ttl
+        self.expected = expected
+        self.versions = [0] * len(keys)
+
+    def size(self, index: int) -> int:
+        return len(self.datas[index])
+
+    def total_size(self) -> int:
+        return sum(map(len, self.datas))
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        keys, datas, flags = tuple(self.keys), self.datas, self.flags
+        if len(part) != len(keys):
+            keys, datas = picked(keys, part), picked(datas, part)
+            flags = bytes(picked(flags, part))
+        expected = (self.expected,) if self.mode is _CAS else ()
+        ttls = picked(self.ttls, part) if self.ttls else (self.ttl,)
+        fields = Store(
+            self.mode, keys, tuple(map(len, datas)), flags, ttls, expected, self.keeps_ttl
+        )
+        return fields, datas[0] if len(datas) == 1 else b"".join(datas)
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        assert isinstance(reply.fields, Stored)
+        versions = reply.fields.versions
+        check(len(versions) == len(part), "versions stored")
+        if len(part) == len(self.keys):
+            self.versions = list(versions)
+            return ()
+        for i, version in zip(part, versions, strict=True):
+            self.versions[i] = version
+        return ()
+
+
+class OnceStoreOp(StoreOp):
+    """Add, replace and compare-and-set: applied a second time, they would answer differently."""
+
+    is_repeatable = False
+
+
+class LockOp(Operation):
+    """Takes, extends or renews locks, each with its CLAIM and TTL. ``answers``: the version of each
+    lock, 0 if it is not ours, None if no answer came; ``sends``: how many requests were made.
+
+    It is no write: its holder is named, so it may be sent to one owner after the other."""
+
+    kind = Kind.STORE
+
+    def __init__(
+        self,
+        mode: Mode,
+        keys: Sequence[bytes],
+        claims: Sequence[bytes],
+        ttls: Sequence[float],
+        expected: int = 0,
+    ) -> None:
+        self.mode, self.keys, self.claims, self.ttls = mode, keys, claims, ttls
+        self.expected = expected
+        self.answers: list[int | None] = [None] * len(keys)
+        self.sends = 0
+
+    @property
+    def is_set(self) -> bool:
+        return False
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        self.sends += 1
+        keys, claims = picked(self.keys, part), picked(self.claims, part)
+        sizes, ttls = tuple(map(len, claims)), picked(self.ttls, part)
+        expected = (self.expected,) if self.mode is _CAS else ()
+        return Store(self.mode, keys, sizes, bytes(len(part)), ttls, expected), b"".join(claims)
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        assert isinstance(reply.fields, Stored)
+        check(len(reply.fields.versions) == len(part), "versions of locks")
+        for i, version in zip(part, reply.fields.versions, strict=True):
+            self.answers[i] = version
+        return ()
+
+
+class _FlagsOp(Operation):
+    is_write = True
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        self.keys = keys
+        self.found = [False] * len(keys)
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        assert isinstance(reply.fields, Flags)
+        check(len(reply.fields.found) == len(part), "flags")
+        for i, found in zip(part, reply.fields.found, strict=True):
+            self.found[i] = found
+        return ()
+
+
+class DeleteOp(_FlagsOp):
+    kind = Kind.DELETE
+
+    def __init__(self, keys: Sequence[bytes], version: int | None = None) -> None:
+        super().__init__(keys)
+        self.version = version
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        return Delete(picked(self.keys, part), self.version), b""
+
+
+class TouchOp(_FlagsOp):
+    """``ttls``: one for each key, in place of ``ttl``."""
+
+    kind = Kind.TOUCH
+    ttls: Sequence[float | None] = ()
+
+    def __init__(self, keys: Sequence[bytes], ttl: float | None) -> None:
+        super().__init__(keys)
+        self.ttl = ttl
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        ttls = picked(self.ttls, part) if self.ttls else ()
+        return Touch(picked(self.keys, part), self.ttl, ttls), b""
+
+
+class IncrOp(Operation):
+    """``counter``: the owner's answer. Past 64 bits the owner answers BAD_REQUEST instead."""
+
+    kind = Kind.INCR
+    is_write = True
+    is_repeatable = False
+    bad_request = SerializationError
+
+    def __init__(self, fields: Incr) -> None:
+        self.keys = (fields.key,)
+        self.fields = fields
+        self.counter: Counter | None = None
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        return self.fields, b""
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        assert isinstance(reply.fields, Counter)
+        self.counter = reply.fields
+        return ()
+
+
+class PeekOp(Operation):
+    """``versions``: 0 if absent; ``ttls``: seconds left, None: never expires."""
+
+    kind = Kind.PEEK
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        self.keys = keys
+        self.versions = [0] * len(keys)
+        self.ttls: list[float | None] = [None] * len(keys)
+        self.flags = bytearray(len(keys))
+
+    def hide(self, index: int) -> None:
+        """Make a miss of what was found."""
+        self.versions[index], self.ttls[index], self.flags[index] = 0, None, 0
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        return Peek(picked(self.keys, part)), b""
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        fields = reply.fields
+        assert isinstance(fields, Peeked)
+        told = fields.versions, fields.ttls, fields.flags
+        check({*map(len, told)} == {len(part)}, "versions, TTLs and flags")
+        for i, version, ttl, flags in zip(part, *told, strict=True):
+            self.versions[i], self.ttls[i], self.flags[i] = version, ttl, flags
+        return ()
+
+
+class NodeOp(Operation):
+    """A request to a specific member; ``result``: the fields of its answer."""
+
+    def __init__(self, kind: Kind, node: str, fields: Fields) -> None:
+        self.kind = kind  # type: ignore[misc]
+        self.node = node
+        self.keys = (b"",)
+        self.fields = fields
+        self.result: Result | None = None
+
+    def ask(self, part: Part) -> tuple[Fields, bytes]:
+        return self.fields, b""
+
+    def take(self, part: Part, reply: Reply) -> Part:
+        self.result = reply.fields
+        return ()
+
+
+class ScanOp(NodeOp):
+    """One page of one member's keys."""
+
+    def __init__(
+        self, node: str, prefix: bytes, cursor: int, limit: int, to_delete: bool = False
+    ) -> None:
+        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, to_delete))
+        self.to_delete = to_delete
+
+    @property
+    def page(self) -> Page:
+        assert isinstance(self.result, Page)
+        return self.result
+
+
+class DeletePrefixOp(NodeOp):
+    """One step of deleting the keys with a prefix from one member."""
+
+    is_write = True
+
+    def __init__(self, node: str, prefix: bytes, cursor: int) -> None:
+        super().__init__(Kind.DELETE_PREFIX, node, DeletePrefix(prefix, cursor))
+
+    @property
+    def count(self) -> Count:
+        assert isinstance(self.result, Count)
+        return self.result

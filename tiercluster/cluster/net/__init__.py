@@ -1,0 +1,1 @@
+"""Sockets: how they are set up, listen, dial and wait, for clients, nodes and Raft."""

@@ -1,0 +1,447 @@
+"""One connection to one member: a DEALER socket, its monitor, and the member's clock.
+
+    DOWN --connected--> UP --answered the greeting--> READY
+      ^------------------+-------lost-------------------+
+
+ZeroMQ queues what it cannot send and delivers it late. So nothing is sent unless connected
+(IMMEDIATE), the send queue is short, and a silent peer counts as lost after HEARTBEAT_TIMEOUT_MS.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+import select
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from types import BuiltinFunctionType
+
+import zmq
+
+from tiercluster.cluster.errors import TierclusterError, Unauthorized
+from tiercluster.cluster.protocol.codec import decode_reply
+from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Reply
+from tiercluster.names import NAMES
+
+from .direct import Direct
+from .sockets import (
+    NOBLOCK,
+    Context,
+    Socket,
+    event_and_value,
+    is_readable,
+    receive_frames,
+    send_frames,
+)
+
+TURN_S = 0.5  # how long one IP address of a host name is tried, if it does not answer
+RETRY_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class CurveKeys:
+    """A client's key pair and the cluster's public key (Z85 text). ``others``: further public keys
+    that a member may present during a rotation; ``directory`` and ``name``: where the keys were
+    read."""
+
+    public: bytes
+    secret: bytes = field(repr=False)
+    server: bytes
+    others: tuple[bytes, ...] = ()
+    directory: str = ""
+    name: str = ""
+
+
+class Link:
+    """``epoch`` counts the connections; ``failed_at``: when the last attempt to connect failed, 0
+    after a success; ``refusal``: why the member cannot be used, judging by its answers."""
+
+    __slots__ = (
+        "_has_said_why", "_is_doubted", "_keys", "_looked_at", "_retry_at", "_shown", "_tried",
+        "_turns_at", "address", "cluster", "direct", "direct_at", "endpoint", "epoch", "failed_at",
+        "greeted_at", "has_sent", "is_closed", "is_key_refused", "is_up", "monitor", "node",
+        "offer", "offset_ms", "refusal", "silent_since", "socket",
+    )  # fmt: skip
+
+    def __init__(self, context: Context, address: str, keys: CurveKeys | None) -> None:
+        self.address = address
+        self._keys = keys
+        self._shown = 0  # index of the server key that we expect
+        self._is_doubted = False
+        self._tried = 0  # wrong server keys since the last success
+        self.endpoint = ""  # the IP address and port in use; empty while unresolved
+        self._turns_at = 0.0  # when another IP address may be tried
+        self._has_said_why = False  # the monitor gave a reason for the last failure
+        self._looked_at = math.inf  # when the monitor was read last
+        self._retry_at = 0.0  # when we reconnect ourselves; 0: nothing has failed
+        self.node = ""
+        self.cluster: tuple[str, str] | None = None
+        self.epoch = 0
+        self.is_up = False
+        self.is_closed = False
+        self.is_key_refused = False  # the latest events show a key mismatch
+        self.failed_at = 0.0
+        self.refusal: TierclusterError | None = None
+        self.greeted_at = 0.0  # 0: not since it came up
+        self.offset_ms: float | None = None  # the member's clock minus ours, None: unknown
+        self.silent_since = 0.0  # time of the first unanswered request, 0: none
+        self.offer = "", 0  # the member's process, and its port for a direct connection; 0: none
+        self.direct: Direct | None = None  # see `direct_links`
+        self.direct_at = 0.0  # when one may be opened
+        self.has_sent = False  # over ZeroMQ, since `is_readable` was last checked
+        self.socket: Socket = context.socket(zmq.DEALER)
+        self.monitor: Socket = context.socket(zmq.PAIR)
+        try:
+            self._prepare()
+            self._connect()
+        except BaseException:
+            self.close()
+            raise
+
+    def _prepare(self) -> None:
+        tune(self.socket)
+        # Random, because ZeroMQ's thread may still hold the name of a closed socket.
+        name = f"inproc://link-{os.urandom(8).hex()}"
+        self.socket.monitor(name, WATCHED)
+        # No limit: a full monitor would block ZeroMQ's I/O thread, which serves all sockets.
+        self.monitor.setsockopt(zmq.RCVHWM, 0)
+        self.monitor.setsockopt(zmq.LINGER, 0)
+        self.monitor.connect(name)
+
+    def _connect(self) -> None:
+        """Connect, to the previous endpoint if the name still resolves to it."""
+        known = NAMES.endpoints(self.address)
+        if known and self.endpoint not in known:
+            self.endpoint = known[0]
+        if self.endpoint:
+            self._show_keys()
+            self.socket.setsockopt(zmq.IPV6, self.endpoint.startswith("["))
+            self.socket.connect(f"tcp://{self.endpoint}")
+
+    def _disconnect(self) -> None:
+        self._lost()
+        with contextlib.suppress(zmq.ZMQError):  # there is no connection to close
+            self.socket.disconnect(f"tcp://{self.endpoint}")
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether the name is being looked up and has never resolved before."""
+        return not self.endpoint and NAMES.is_asking(self.address)
+
+    @property
+    def is_ready(self) -> bool:
+        return self.offset_ms is not None
+
+    @property
+    def objection(self) -> str:
+        """Why a reachable peer rejects us; empty if no peer is known to be listening."""
+        if self.is_up or not self._is_doubted:
+            return ""
+        return "requires keys" if self._keys is None else "rejects these keys"
+
+    # --- keys -----------------------------------------------------------------------------------
+
+    def use_keys(self, keys: CurveKeys) -> None:
+        """Reconnect with these keys. Pending requests are lost with the old connection."""
+        self._keys, self._shown, self._tried = keys, 0, 0
+        self.refusal, self.failed_at = None, 0.0
+        self._reconnect()
+
+    def _try_other_key(self) -> bool:
+        """Expect another key of the cluster: a member may present one during a rotation. False once
+        all were tried twice, because a failure may belong to the connection just closed."""
+        if self._keys is None or not self._keys.others:
+            return False
+        self._shown += 1
+        self._tried += 1
+        self._reconnect()
+        return self._tried <= 2 * len(self._keys.others)
+
+    def _try_other_address(self, now: float) -> bool:
+        """Switch to another IP address, if the name has several, or has moved. False if that was
+        tried less than TURN_S ago."""
+        known = NAMES.endpoints(self.address)
+        if self.endpoint in known:
+            if len(known) < 2 or now < self._turns_at:
+                return False
+            self._disconnect()
+            self.endpoint = known[(known.index(self.endpoint) + 1) % len(known)]
+        self._turns_at = now + TURN_S
+        self._reconnect()
+        return True
+
+    def leave(self, now: float) -> None:
+        """The wrong node answers here: resolve the name again and reconnect after RETRY_S."""
+        self._disconnect()
+        self.failed_at, self._retry_at = now, now + RETRY_S
+
+    def _reconnect(self) -> None:
+        self._disconnect()
+        self._connect()
+
+    def _show_keys(self) -> None:
+        keys = self._keys
+        if keys is None:
+            return
+        servers = (keys.server, *keys.others)
+        self.socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
+        self.socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
+        self.socket.setsockopt(zmq.CURVE_SERVERKEY, servers[self._shown % len(servers)])
+
+    # --- what happens to the connection ---------------------------------------------------------
+
+    def read_monitor(self, now: float) -> bool:
+        """Process the events of the connection; True if there were any."""
+        seen = list(events(self.monitor))
+        for event in seen:
+            self._note(event, now)
+        is_doubted = not self.is_up and not DOUBTFUL.isdisjoint(seen)
+        self.is_key_refused = is_doubted and self._keys is not None
+        # Once for all these events: the older failures belong to the same key.
+        if not self.is_up and not OTHER_KEY.isdisjoint(seen) and self._try_other_key():
+            self.failed_at = 0.0
+        if not self.endpoint:
+            self._find(now)
+        elif self.failed_at == now and self.refusal is None and self._try_other_address(now):
+            self.failed_at = 0.0
+        self._retry(now)
+        return bool(seen)
+
+    def _find(self, now: float) -> None:
+        """Connect once the name resolves; record a failure if it does not."""
+        self._connect()
+        if not self.endpoint and not NAMES.is_asking(self.address):
+            self.failed_at = now
+
+    def _retry(self, now: float) -> None:
+        """Reconnect every RETRY_S while the connection is down. ZeroMQ itself retries less and less
+        often, because its monitor queues the events of every attempt until they are read, perhaps
+        days later. Failures that old are ignored."""
+        is_old, self._looked_at = now - self._looked_at > RETRY_S, now
+        if self.is_up or not self.failed_at:
+            return
+        if is_old:
+            self.failed_at = 0.0
+        if is_old or 0 < self._retry_at <= now:
+            self._reconnect()
+            self._retry_at = now + RETRY_S
+        self._retry_at = self._retry_at or now + RETRY_S
+
+    def _note(self, event: int, now: float) -> None:
+        if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            self.is_up, self.failed_at, self.greeted_at = True, 0.0, 0.0
+            self.refusal, self._tried, self._retry_at, self.direct_at = None, 0, 0.0, 0.0
+            self.epoch += 1
+        elif event == zmq.EVENT_CONNECT_RETRIED:
+            # Follows every failure. If no reason preceded it, nothing is listening there.
+            if not self._has_said_why:
+                self.failed_at, self._is_doubted = now, False
+            self._has_said_why = False
+            return
+        elif event == zmq.EVENT_CLOSED:  # we may have given up this attempt ourselves
+            self._has_said_why = False
+            return
+        elif event == zmq.EVENT_DISCONNECTED:
+            self._lost()
+            NAMES.endpoints(self.address)  # refresh the name now, in case the member has moved
+        elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+            self.refusal = Unauthorized(f"{self.address} does not accept this client's key")
+            self.failed_at = now
+        elif event in OTHER_KEY:
+            self.failed_at = now
+            self._lost()
+        if event != zmq.EVENT_DISCONNECTED:  # always preceded by the event with its cause
+            self._is_doubted = event in DOUBTFUL
+        self._has_said_why = event != zmq.EVENT_HANDSHAKE_SUCCEEDED
+
+    def _lost(self) -> None:
+        self.is_up, self.offset_ms, self.greeted_at = False, None, 0.0
+        self.cluster, self.offer = None, ("", 0)
+        self.silent_since = 0.0
+
+    def send(self, frames: list[bytes]) -> bool:
+        """Send over ZeroMQ. False if there is no connection, or its queue is full."""
+        self.has_sent = True
+        if self.is_closed:
+            return False
+        try:
+            send_frames(self.socket, frames)
+        except zmq.Again:
+            return False
+        return True
+
+    @property
+    def needs_care(self) -> bool:
+        """Whether the direct connection is being opened, or is broken."""
+        return self.direct is not None and not self.direct.is_ready
+
+    def ask(self, frames: list[bytes]) -> Direct | Link | None:
+        """Send a request, directly if possible. Returns the connection whose `frames` will deliver
+        the answer; None if it could not be sent."""
+        direct = self.direct
+        if direct is not None and direct.is_ready and direct.send(frames):
+            return direct
+        return self if self.send(frames) else None
+
+    def frames(self, waits: bool = True) -> list[bytes] | None:
+        """The next message over ZeroMQ; None if there is none, or none comes within
+        QUICK_WAIT_MS."""
+        if not waits and not is_readable(self.socket):
+            return None
+        try:
+            return receive_frames(self.socket, 0 if waits else NOBLOCK)
+        except zmq.Again:
+            return None
+
+    def receive(self, now: float, *, only_directly: bool = False) -> Reply | None:
+        """The next answer, or None; WireError if it is invalid. Updates the clock offset: the
+        newest answer gives the best estimate."""
+        if self.is_closed:
+            return None
+        direct = self.direct
+        frames = direct.frames(waits=False) if direct is not None and direct.is_ready else None
+        if frames is None and not only_directly:
+            frames = self.frames(waits=False)
+        if frames is None:
+            return None
+        reply = decode_reply(frames)
+        self.heard(reply.clock_ms, now)
+        return reply
+
+    def heard(self, clock_ms: int, now: float) -> None:
+        """Note that an answer came, with the member's clock."""
+        self.silent_since = 0.0
+        self.refusal = None
+        if self.is_up:
+            self.offset_ms = clock_ms - now * 1000
+
+    def stamp(self, deadline: float) -> int:
+        """Our deadline on the member's clock, early by the travel time of its last answer."""
+        assert self.offset_ms is not None
+        return max(int(self.offset_ms + deadline * 1000), 1)
+
+    def descriptors(self) -> list[int]:
+        """The file descriptors to wait on. ZeroMQ's are edge-triggered."""
+        direct = [self.direct.socket.fileno()] if self.direct is not None else []
+        return [int(self.socket.get(zmq.FD)), int(self.monitor.get(zmq.FD)), *direct]
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether a message or an event waits in ZeroMQ's queues."""
+        self.has_sent = False
+        return is_readable(self.socket) or is_readable(self.monitor)
+
+    def close(self) -> None:
+        self.is_closed = True
+        if self.direct is not None:
+            self.direct.socket.close()
+        self._lost()
+        self.socket.disable_monitor()
+        self.monitor.close(0)
+        self.socket.close(0)
+
+
+# --- Dealer ---------------------------------------------------------------------------------------
+# How the ZeroMQ socket of a connection is set up.
+
+SEND_QUEUE = 100  # messages
+HEARTBEAT_MS = 100
+HEARTBEAT_TIMEOUT_MS = 300
+SILENT_MS = 5000  # a node may close the connection after this much silence from us
+HANDSHAKE_MS = 300
+CONNECT_TIMEOUT_MS = 1000
+RECONNECT_MS = 20
+MAX_RECONNECT_MS = 600_000  # if nobody reads the monitor; otherwise we retry every RETRY_S
+QUICK_WAIT_MS = 5  # how long the fast path waits on one socket before the session polls all
+
+
+def tune(socket: Socket) -> None:
+    for option, value in (
+        (zmq.LINGER, 0),
+        (zmq.IMMEDIATE, 1),
+        (zmq.SNDHWM, SEND_QUEUE),
+        # No limit: we asked for everything that arrives. And libzmq 4.3.5 aborts the process if a
+        # connection with a full queue is lost when a heartbeat is due.
+        (zmq.RCVHWM, 0),
+        (zmq.MAXMSGSIZE, MAX_BODY_BYTES),
+        (zmq.RCVTIMEO, QUICK_WAIT_MS),
+        (zmq.HEARTBEAT_IVL, HEARTBEAT_MS),
+        (zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS),
+        (zmq.HEARTBEAT_TTL, SILENT_MS),
+        (zmq.HANDSHAKE_IVL, HANDSHAKE_MS),
+        (zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS),
+        (zmq.RECONNECT_IVL, RECONNECT_MS),
+        (zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_MS),
+        (zmq.TCP_KEEPALIVE, 1),
+    ):
+        socket.setsockopt(option, value)
+
+
+# --- Monitor --------------------------------------------------------------------------------------
+# Events from a connection's ZeroMQ monitor.
+
+# Caused by a wrong server key, but also by a member that dies during the handshake.
+OTHER_KEY = {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL}
+DOUBTFUL = {zmq.EVENT_HANDSHAKE_FAILED_AUTH, *OTHER_KEY}
+SLOW = 0  # a handshake that took longer than HANDSHAKE_MS; not an event of ZeroMQ
+WATCHED = (
+    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_DISCONNECTED
+    | zmq.EVENT_CLOSED
+    | zmq.EVENT_CONNECT_RETRIED
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+)
+_CLOSED = {errno.EPIPE, errno.ECONNRESET}  # by the other side
+
+
+def events(monitor: Socket) -> Iterator[int]:
+    """The pending events. A handshake that takes too long is SLOW, not a rejected key: the host may
+    be busy."""
+    while is_readable(monitor):
+        event, value = event_and_value(monitor.recv_multipart(zmq.NOBLOCK))
+        is_slow = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value not in _CLOSED
+        yield SLOW if is_slow else event
+
+
+# --- Waiting --------------------------------------------------------------------------------------
+# Waits for ZeroMQ sockets with the standard library's `select`.
+#
+# gevent patches `select` so that other greenlets run during the wait; ZeroMQ's own poll would block
+# them all. eventlet does the same, but removes `select.poll`.
+
+Descriptor = int
+EVENTS_LOST_S = 0.5  # the longest wait, whatever the session says
+_DAY_S = 86_400.0
+
+
+def is_shared() -> bool:
+    """Whether `select` is patched, so that other greenlets of this thread run during a wait."""
+    return not isinstance(getattr(select, "poll", None), BuiltinFunctionType)
+
+
+def wait_for(links: Iterable[Link], seconds: float, *others: Descriptor) -> None:
+    """Wait until a link or one of ``others`` has something to read, or the time is up. May return
+    early."""
+    looked, pid = list(links), os.getpid()
+    descriptors = [fd for link in looked for fd in link.descriptors()]
+    if not any(link.is_readable for link in looked):
+        _wait([*descriptors, *others], max(seconds, 0.0) + 0.001)
+    # Unlike a thread, a greenlet lives on in the child of a fork. It must not return to its
+    # parent's sockets: it would take their answers, and ZeroMQ would spin in it for ever.
+    while os.getpid() != pid:
+        time.sleep(_DAY_S)
+
+
+def _wait(descriptors: list[Descriptor], seconds: float) -> None:
+    if not hasattr(select, "poll"):
+        select.select(descriptors, (), (), seconds)
+        return
+    poll = select.poll()
+    for descriptor in descriptors:
+        poll.register(descriptor, select.POLLIN)
+    poll.poll(int(seconds * 1000))

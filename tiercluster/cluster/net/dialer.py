@@ -1,0 +1,146 @@
+"""A DEALER to one peer, which it may reach in several ways.
+
+A `Way` is a server key and an IP address. A peer has several keys during a rotation. It may have
+moved, and a host name may resolve to several addresses, or to a new one.
+
+If several ways are possible, one socket tries each. The first to connect replaces the socket in
+use, which is closed a moment later. So keys and addresses change without a gap: the old connection
+carries messages until a new one can.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import zmq
+
+from tiercluster.names import NAMES
+
+from .sockets import Socket, send_frames
+
+
+class Way(NamedTuple):
+    """``server``: the key that the peer must present, None without keys. ``endpoint``: an IP
+    address and port."""
+
+    server: bytes | None
+    endpoint: str
+
+
+Open = Callable[[Way], Socket]
+
+LEAVING_S = 1.0  # messages on the old connection may still arrive
+REDIAL_S = 1.0  # minimum time between reconnects while the wrong node answers
+
+
+def _nothing(socket: Socket) -> None:
+    pass
+
+
+class Dialer:
+    """``open_`` creates a socket for one `Way` to ``address``, whose server has one of ``keys``.
+    The socket must be IMMEDIATE, so that it accepts messages only while connected. ``opened`` and
+    ``closing`` are called for each socket, so that the caller can poll it."""
+
+    def __init__(
+        self,
+        open_: Open,
+        address: str,
+        keys: Sequence[bytes | None],
+        opened: Callable[[Socket], None] = _nothing,
+        closing: Callable[[Socket], None] = _nothing,
+    ) -> None:
+        self._open, self._keys = open_, tuple(keys)
+        self._addresses = deque([address])
+        self._opened, self._closing = opened, closing
+        self._way: Way | None = None
+        self._socket: Socket | None = None  # in use
+        self._trying: dict[Way, Socket] = {}
+        self._leaving: Socket | None = None
+        self._leaves_at = self._reconnect_at = 0.0
+        self._search()
+
+    @property
+    def sockets(self) -> tuple[Socket, ...]:
+        """The sockets that `send` may use."""
+        trying = self._trying.values()
+        return (*trying,) if self._socket is None else (*trying, self._socket)
+
+    def renew(self, open_: Open, keys: Sequence[bytes | None]) -> None:
+        """Connect with these keys from now on. The socket in use stays until a new one has
+        connected."""
+        self._open, self._keys, self._way = open_, tuple(keys), None
+        self._give_up_trying()
+        self._search()
+
+    def use_addresses(self, addresses: Sequence[str]) -> None:
+        """Try all of these whenever there is no connection."""
+        self._addresses = deque(dict.fromkeys(addresses))
+
+    def reconnect(self) -> None:
+        """Reconnect, because the wrong node answers: it may have taken our peer's old address."""
+        now = time.monotonic()
+        if self._socket is not None and now >= self._reconnect_at:
+            self._reconnect_at = now + REDIAL_S
+            self._addresses.rotate()  # of those that connect at once, the first is used
+            self.renew(self._open, self._keys)
+
+    def send(self, frames: Sequence[bytes]) -> bool:
+        """Send a message. False if no connection accepts it now; it is then dropped."""
+        if self._leaving is not None and time.monotonic() >= self._leaves_at:
+            self._let_leave()
+        for way, socket in self._trying.items():
+            if _sent(socket, frames):
+                self._use(way)
+                return True
+        if self._socket is not None and _sent(self._socket, frames):
+            return True
+        self._search()
+        return False
+
+    def close(self) -> None:
+        self._give_up_trying()
+        self._let_leave()
+        if self._socket is not None:
+            self._close(self._socket)
+
+    def _search(self) -> None:
+        """Try every currently known `Way` except the one in use."""
+        endpoints = [one for address in self._addresses for one in NAMES.endpoints(address)]
+        ways = [Way(key, endpoint) for endpoint in endpoints for key in self._keys]
+        for way in [way for way in self._trying if way not in ways]:
+            self._close(self._trying.pop(way))
+        for way in ways:
+            if way != self._way and way not in self._trying:
+                self._trying[way] = socket = self._open(way)
+                self._opened(socket)
+
+    def _use(self, way: Way) -> None:
+        self._let_leave()
+        self._leaving, self._leaves_at = self._socket, time.monotonic() + LEAVING_S
+        self._way, self._socket = way, self._trying.pop(way)
+        self._give_up_trying()
+
+    def _give_up_trying(self) -> None:
+        while self._trying:
+            self._close(self._trying.popitem()[1])
+
+    def _let_leave(self) -> None:
+        leaving, self._leaving = self._leaving, None
+        if leaving is not None:
+            self._close(leaving)
+
+    def _close(self, socket: Socket) -> None:
+        self._closing(socket)
+        socket.close(0)
+
+
+def _sent(socket: Socket, frames: Sequence[bytes]) -> bool:
+    try:
+        send_frames(socket, frames)
+    except zmq.Again:
+        return False
+    return True

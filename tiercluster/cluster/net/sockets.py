@@ -1,0 +1,131 @@
+"""Creates ZeroMQ contexts and closes their sockets."""
+
+from __future__ import annotations
+
+import os
+import struct
+import weakref
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+import zmq
+
+from tiercluster.cluster.errors import Unavailable
+
+# --- Frames ---------------------------------------------------------------------------------------
+# The frames of messages on ZeroMQ sockets.
+
+Socket = zmq.Socket[bytes]
+# As plain integers: combining pyzmq's enums costs as much as sending a frame.
+NOBLOCK = int(zmq.NOBLOCK)
+_MORE = int(zmq.SNDMORE) | NOBLOCK
+_RCVMORE = int(zmq.RCVMORE)
+_EVENTS, _POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
+
+
+def send_frames(socket: Socket, frames: Sequence[bytes]) -> None:
+    """Like send_multipart with NOBLOCK, but faster; zmq.Again if nothing was sent."""
+    for frame in frames[:-1]:
+        socket.send(frame, _MORE)
+    socket.send(frames[-1], NOBLOCK)
+
+
+def is_readable(socket: Socket) -> bool:
+    """Whether a message is waiting; costs a third of handling zmq.Again."""
+    return bool(int(socket.get(_EVENTS)) & _POLLIN)
+
+
+def receive_frames(socket: Socket, flags: int = 0) -> list[bytes]:
+    """Like recv_multipart, but faster; zmq.Again if nothing came."""
+    frames = [socket.recv(flags)]
+    while socket.get(_RCVMORE):
+        frames.append(socket.recv(flags))
+    return frames
+
+
+def receive_parts(socket: Socket) -> list[zmq.Frame]:
+    """The frames of a waiting message, with the metadata of their connection; zmq.Again if there is
+    none."""
+    parts = [socket.recv(NOBLOCK, copy=False)]
+    while parts[-1].more:
+        parts.append(socket.recv(NOBLOCK, copy=False))
+    return parts
+
+
+def user_of(frame: zmq.Frame) -> bytes:
+    """The public key that ZAP verified for the connection this frame came from."""
+    try:
+        return str(frame.get("User-Id")).encode()
+    except zmq.ZMQError:
+        return b""
+
+
+# --- Sockets --------------------------------------------------------------------------------------
+
+SPARE_DESCRIPTORS = 16  # twice what the threads of a context take
+
+Context = zmq.Context[Socket]
+
+
+def end_with(owner: object, context: Context) -> None:
+    """Destroy the context and its sockets when ``owner`` is collected, whether or not it was
+    closed. Does nothing in the child of a fork."""
+    weakref.finalize(owner, _end, os.getpid(), context).atexit = False
+
+
+def _end(pid: int, context: Context) -> None:
+    if os.getpid() == pid and not context.closed:
+        context.destroy(0)
+
+
+def new_context(*, has_many: bool = False) -> Context:
+    """``has_many``: allow more than ZeroMQ's default of 1,023 sockets, which takes 0.8 MB.
+    Unavailable if the process has run out of file descriptors."""
+    try:
+        _check_descriptors()
+        context: Context = zmq.Context()
+    except (OSError, zmq.ZMQError) as error:
+        raise Unavailable(f"no connection can be made: {error}") from error
+    # pyzmq holds sockets by weak references. If context and sockets are collected together, those
+    # are dead before the context is finalized: it finds no socket to close, and waits for them
+    # forever.
+    context._sockets = set()  # type: ignore[assignment]
+    if has_many:
+        context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
+    return context
+
+
+def _check_descriptors() -> None:
+    """OSError unless some are free. The first socket of a context starts its threads, and ZeroMQ
+    aborts the whole process if there are no descriptors for them."""
+    with ExitStack() as opened:
+        for _ in range(SPARE_DESCRIPTORS):
+            opened.enter_context(open(os.devnull, "rb", buffering=0))
+
+
+def share(context: Context) -> Context:
+    """The same context, with its own list of the sockets made through it."""
+    part: Context = zmq.Context(shadow=context)
+    part._sockets = set()  # type: ignore[assignment]
+    return part
+
+
+def close_all(context: Context) -> None:
+    """Close its sockets, including any whose creation was interrupted."""
+    sockets = list(context._sockets)
+    for socket in sockets:  # first: an unread monitor blocks ZeroMQ's I/O thread
+        socket.disable_monitor()
+    for socket in sockets:
+        socket.close(0)
+
+
+# --- Monitor --------------------------------------------------------------------------------------
+# Parses socket monitor events. `zmq.utils.monitor` does the same, but imports asyncio.
+
+_EVENT = struct.Struct("=Hi")
+
+
+def event_and_value(frames: Sequence[bytes]) -> tuple[int, int]:
+    """The value is a descriptor, an errno or a code, depending on the event."""
+    event, value = _EVENT.unpack(frames[0])
+    return event, value

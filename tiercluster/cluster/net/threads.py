@@ -1,0 +1,76 @@
+"""Detects forks, and provides a lock that is free in the child of a fork."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+
+_locks = [threading.RLock()]
+_forks = [0]
+
+
+def _renew() -> None:
+    _locks[0] = threading.RLock()
+    _forks[0] += 1
+
+
+def process() -> tuple[int, int]:
+    """An identity for this process: its id and the number of forks. Process ids are reused, fork
+    counts are not; a fork that Python does not see still changes the id."""
+    return os.getpid(), _forks[0]
+
+
+def fork_lock() -> threading.RLock:
+    """The lock of this process, to be held only briefly. It is reentrant: a signal handler or a
+    finalizer may need it while its thread holds it."""
+    return _locks[0]
+
+
+os.register_at_fork(after_in_child=_renew)
+
+
+# --- On demand ------------------------------------------------------------------------------------
+# A thread that runs only while there is work for it.
+
+
+class OnDemand:
+    """At most one thread works at a time. Nothing here waits for a lock, so signal handlers and
+    finalizers may use it, and so may the child of a fork."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._turns: dict[tuple[int, int], threading.Lock] = {}  # by process
+        self._thread: threading.Thread | None = None  # the one that worked last
+
+    def _turn(self) -> threading.Lock:
+        return self._turns.setdefault(process(), threading.Lock())
+
+    @property
+    def is_running(self) -> bool:
+        return self._turn().locked()
+
+    @property
+    def is_here(self) -> bool:
+        """Whether the caller is that thread, in a finalizer for example."""
+        return self._thread is threading.current_thread()
+
+    def start(self, has_work: Callable[[], bool], work: Callable[[], None]) -> None:
+        """Call this after adding work. RuntimeError if no thread can be started."""
+        if not self.is_running:
+            threading.Thread(None, self._run, self._name, (has_work, work), daemon=True).start()
+
+    def join(self, seconds: float) -> None:
+        if self._thread is not None and not self.is_here:
+            self._thread.join(seconds)
+
+    def _run(self, has_work: Callable[[], bool], work: Callable[[], None]) -> None:
+        # Whoever added work while we held the turn has started no thread. So we look again after
+        # giving it up.
+        turn = self._turn()
+        while has_work() and turn.acquire(blocking=False):
+            try:
+                self._thread = threading.current_thread()
+                work()
+            finally:
+                turn.release()

@@ -1,0 +1,1 @@
+"""What clients and nodes must agree on: messages, keys, values and routing. No sockets."""

@@ -1,0 +1,129 @@
+"""What a node says about itself when it is asked for its STATUS.
+
+On the wire it is a CBOR map with the names of the fields. A field that is missing has its default,
+which never claims that something works; a name that is not known is skipped.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from functools import cache
+from types import NoneType, UnionType
+from typing import Any, get_args, get_origin, get_type_hints
+
+import cbor2
+
+from tiercluster.cluster.errors import ProtocolError
+
+from .codec import decode_plain
+from .messages import Report, WireError
+
+
+@dataclass(frozen=True, slots=True)
+class TierReport:
+    """One tier as its own node sees it. Hits and misses count from the start of the process. A pace
+    is the 95th percentile of the last seconds, None if nothing was measured."""
+
+    tier: str = ""
+    entries: int = 0
+    bytes: int = 0
+    capacity_bytes: int = 0  # the limit in force now
+    hits: int = 0
+    misses: int = 0
+    breaker: str = ""  # closed, open, half_open
+    note: str = ""  # read-only, shrunk
+    latched: bool = False  # it relapsed so often that it is no longer probed
+    reads_p95_s: float | None = None
+    writes_p95_s: float | None = None
+
+    @property
+    def is_tripped(self) -> bool:
+        """Whether its node has stopped using it, whatever the map says."""
+        return self.breaker in ("open", "half_open")
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """``quorum`` is first-hand: this node's own replica is in touch with a majority, or the node
+    itself reaches etcd. ``hears_quorum`` is also true while it follows a member that says so."""
+
+    id: str = ""
+    pid: int = 0
+    incarnation: str = ""
+    uptime_s: float = 0.0
+    # Its map.
+    cluster: str = ""
+    version: int = 0
+    ring_version: int = 0
+    digest: str = ""
+    replicas: int = 0
+    map_age_s: float = 0.0
+    # The consensus.
+    raft: str = ""  # where it would vote
+    leader: str | None = None
+    quorum: bool = False
+    hears_quorum: bool = False
+    voting: bool = False
+    note: str = ""  # why it does not vote
+    other_voters: str = ""  # whom its replica counts, if that has long differed from its map
+    digest_mismatches: int = 0  # how often another member's state differed
+    failed_frames: int = 0  # committed commands that it could not apply
+    # Its keys.
+    serving: bool = False
+    serving_reason: str = ""
+    is_alone: bool = False  # it has lost its lease in a minority, and acts by ``on_quorum_loss``
+    tiers: tuple[TierReport, ...] = ()
+    counters: Mapping[str, int] = field(default_factory=dict)
+    # Its settings.
+    allows_faults: bool = False
+    on_quorum_loss: str = ""
+    write_ack: str = ""
+
+    def tier(self, name: str) -> TierReport:
+        """The report of this tier; all zeros if there is none."""
+        return next((one for one in self.tiers if one.tier == name), TierReport())
+
+    def count(self, counter: str) -> int:
+        return self.counters.get(counter, 0)
+
+
+def encode_status(status: NodeStatus) -> Report:
+    return Report(cbor2.dumps(asdict(status)))
+
+
+def decode_status(result: object) -> NodeStatus:
+    """ProtocolError unless ``result`` is a Report whose fields have the right types."""
+    if not isinstance(result, Report):
+        raise ProtocolError("the answer is not a status")
+    try:
+        status: NodeStatus = _read(NodeStatus, decode_plain(result.data), "status")
+    except WireError as error:
+        raise ProtocolError(f"cannot decode a status: {error}") from None
+    return status
+
+
+def _read(kind: Any, plain: object, name: str) -> Any:
+    """``plain`` as a value of the annotated type."""
+    origin, inner = get_origin(kind), get_args(kind)
+    if origin is UnionType:
+        return None if plain is None and NoneType in inner else _read(inner[0], plain, name)
+    match plain:
+        case dict() if kind in (NodeStatus, TierReport):
+            known = [(key, of) for key, of in _fields(kind).items() if key in plain]
+            return kind(**{key: _read(of, plain[key], key) for key, of in known})
+        case dict() if origin is Mapping:
+            return {_read(inner[0], k, name): _read(inner[1], v, name) for k, v in plain.items()}
+        case list() if origin is tuple:
+            return tuple(_read(inner[0], one, name) for one in plain)
+        case int() | float() if kind is float and math.isfinite(plain):
+            return plain
+        case str() | int() if origin is None and isinstance(plain, kind):
+            return plain
+    raise WireError(f"{name} has a value of the wrong type")
+
+
+@cache
+def _fields(kind: type) -> dict[str, Any]:
+    return get_type_hints(kind)

@@ -1,0 +1,400 @@
+"""Routing: where a key lives now and where a failed tier's work goes, from ring and map alone.
+
+The owner of a slot is the first serving node on its preference list. If a tier is not usable, its
+work goes to the next lower usable tier of the owner; if there is no such tier, only the replicas
+have its entries. While all remaining tiers of an owner are draining, they keep their work: it stays
+the owner until they are drained.
+"""
+
+from __future__ import annotations
+
+from array import array
+from binascii import crc_hqx
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import chain, islice, repeat
+from math import ceil, log
+from types import MappingProxyType
+
+from xxhash import xxh3_64_intdigest
+
+from tiercluster.tiermap import (
+    MAX_MEMBERS,
+    TIERS,
+    Member,
+    NodeState,
+    Tier,
+    TierMap,
+    TierRecord,
+    TierRef,
+)
+
+_FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
+
+
+@dataclass(frozen=True, slots=True)
+class SlotRoute:
+    """The routing of one slot. ``tiers``: where the work of each of the owner's tiers goes; None:
+    nowhere. ``skipped``: the nodes (``n1``) and tiers (``n2/cold``) that were passed over, with the
+    reason in words."""
+
+    owner: str | None
+    preference: tuple[str, ...]
+    tiers: Mapping[Tier, TierRef | None]
+    skipped: Mapping[str, str]
+    version: int
+
+
+def owner(ring: Ring, tier_map: TierMap, slot: int) -> str | None:
+    """The node that owns the slot; None if no member serves. For many slots, see Router."""
+    serving = serving_nodes(tier_map)
+    return next((node for node in ring.preference(slot) if node in serving), None)
+
+
+def serving_nodes(tier_map: TierMap) -> frozenset[str]:
+    """The members that may own keys."""
+    return frozenset(m.id for m in tier_map.serving)
+
+
+def route(ring: Ring, tier_map: TierMap, slot: int) -> SlotRoute:
+    """The complete routing of one slot, with the reasons."""
+    preference = ring.preference(slot)
+    node = owner(ring, tier_map, slot)
+    member = tier_map.member(node) if node else None
+    if member is None:
+        skipped = {other: _why_not_owner(tier_map, other) for other in preference}
+        tiers: dict[Tier, TierRef | None] = dict.fromkeys(TIERS)
+    else:
+        skipped = _skipped(tier_map, preference, member)
+        tiers = _placement(member)
+    return SlotRoute(
+        node, preference, MappingProxyType(tiers), MappingProxyType(skipped), tier_map.version
+    )
+
+
+def placeable(member: Member) -> tuple[Tier, ...]:
+    """The tiers of a serving member that take new work: the usable ones or, if there are none,
+    those that are draining."""
+    usable = tuple(r.tier for r in member.tiers if r.is_usable)
+    return usable or tuple(r.tier for r in member.tiers if r.is_readable)
+
+
+def _placement(member: Member) -> dict[Tier, TierRef | None]:
+    open_tiers = placeable(member)
+
+    def place(tier: Tier) -> TierRef | None:
+        below = TIERS[TIERS.index(tier) :]
+        found = next((t for t in below if t in open_tiers), None)
+        return TierRef(member.id, found) if found else None
+
+    return {tier: place(tier) for tier in TIERS}
+
+
+def _skipped(tier_map: TierMap, preference: tuple[str, ...], member: Member) -> dict[str, str]:
+    nodes = preference[: preference.index(member.id)]
+    skipped = {node: _why_not_owner(tier_map, node) for node in nodes}
+    open_tiers = placeable(member)
+    for record in member.tiers:
+        if record.tier not in open_tiers:
+            skipped[str(TierRef(member.id, record.tier))] = _why_not_tier(record)
+    return skipped
+
+
+def _why_not_owner(tier_map: TierMap, node: str) -> str:
+    member = tier_map.member(node)
+    if member is None:
+        return "not in the map"
+    if member.fills:
+        return "still copying the entries it will own"
+    if member.state is NodeState.UP:
+        return "none of its tiers is readable"
+    return _worded(member.state, member.reason)
+
+
+def _why_not_tier(record: TierRecord) -> str:
+    return _worded(record.state, record.reason)
+
+
+def _worded(state: str, reason: str) -> str:
+    return f"{state}: {reason}" if reason else str(state)
+
+
+class Router:
+    """The routing of one map, prepared for many keys. Immutable, so safe to share between
+    threads."""
+
+    __slots__ = ("_owners", "_serving", "ring", "tier_map", "version")
+
+    def __init__(self, tier_map: TierMap) -> None:
+        self.tier_map = tier_map
+        self.version = tier_map.version
+        self.ring: Ring = ring_of(tier_map)
+        self._serving = serving_nodes(tier_map)
+        self._owners = self.ring.owners(self._serving)
+
+    def __repr__(self) -> str:
+        return f"Router(version={self.version}, serving={sorted(self._serving)})"
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The members that have not left. If all have, all of them: the last one to leave must be
+        reachable in order to be restored."""
+        return self.tier_map.present or self.tier_map.members
+
+    def owner_of(self, key: bytes) -> str | None:
+        """The node that owns the key; None if no member serves."""
+        return self._owners[slot_of(key)]
+
+    def sole_owner(self, keys: Sequence[bytes]) -> str | None:
+        """The node that owns all these keys; None if there are several, or none."""
+        if len(keys) == 1:
+            return self._owners[slot_of(keys[0])]
+        if len(self._serving) == 1:
+            return next(iter(self._serving))
+        found = set(map(self.owner_of, keys[:_FIRST_KEYS]))
+        if len(found) == 1:
+            found.update(map(self._owners.__getitem__, slots_of(keys[_FIRST_KEYS:])))
+        return found.pop() if len(found) == 1 else None
+
+    def by_owner(self, keys: Sequence[bytes], part: Sequence[int]) -> dict[str | None, list[int]]:
+        """Group the ascending indices in ``part`` by the owner of their key."""
+        owners, found = self._owners, defaultdict[str | None, list[int]](list)
+        some = keys if len(part) == len(keys) else [keys[index] for index in part]
+        for index, slot in zip(part, slots_of(some), strict=True):
+            found[owners[slot]].append(index)
+        return dict(found)
+
+    def owner(self, slot: int) -> str | None:
+        """The node that owns the slot; None if no member serves."""
+        return self._owners[slot]
+
+    def route(self, slot: int) -> SlotRoute:
+        """The complete routing of one slot, with the reasons."""
+        return route(self.ring, self.tier_map, slot)
+
+
+# --- Ring -----------------------------------------------------------------------------------------
+# The ring: the order in which a key prefers nodes, by rendezvous hashing with bounded loads.
+#
+# A key hashes to one of SLOTS slots. Each node scores ``-weight / ln(u)`` for a slot, where u is
+# drawn from the hash of node and slot; the best scores are preferred (Thaler and Ravishankar 1998,
+# weights as in Schindelhauer and Schomaker 2005). Once a node is the first choice of 1.05 times its
+# fair share of all slots, it is passed over in the others. The same holds for second and third
+# choices (Mirrokni, Thorup and Zadimoghaddam 2018).
+#
+# The order of a slot depends on which nodes exist, never on which of them are up. So after a
+# failure slots move only to their next choice, which has a replica. When a node joins or leaves for
+# good, a few slots also move between the other nodes: `TierMap.old_ring` says until when the old
+# order holds.
+#
+# docs/decisions/0013-placement.md has the figures.
+
+SLOTS = 1024
+SLOT_MASK = SLOTS - 1
+NEIGHBOURS = 4  # bits: 16 neighbours of Redis Cluster's 16,384 hash slots form one slot here
+LEVELLED = 3  # choices per slot with bounded loads: the maximum number of copies of a key
+SPARE = 1.05  # maximum load of a node, as a multiple of its fair share
+CACHED = 64  # tables: if members keep leaving and returning, the same few are needed again
+CACHED_RINGS = 4  # each with the order of all slots; 8 MiB with 1,000 nodes
+_BRACE = ord("{")  # searching bytes for an int is five times as fast as for a bytes object
+
+Nodes = tuple[tuple[str, float], ...]  # (id, weight), in the order of ids
+Choices = tuple[tuple[str, ...], ...]  # for every slot some nodes, best first
+
+
+def slot_of(key: bytes) -> int:
+    """The slot of a wire key, 0 to SLOTS - 1, the same in every process.
+
+    It is the CRC16 of the key, or of the text in its first braces, as in Redis Cluster: keys with
+    the same ``{tag}`` share a slot. The zero byte before a key without a namespace does not change
+    the CRC."""
+    return crc_hqx(_tag_of(key) if _BRACE in key else key, 0) >> NEIGHBOURS & SLOT_MASK
+
+
+def slots_of(keys: Sequence[bytes]) -> list[int]:
+    """`slot_of` for each key."""
+    if len(keys) == 1:
+        return [slot_of(keys[0])]
+    if _BRACE in b"".join(keys):
+        return list(map(slot_of, keys))
+    return [crc >> NEIGHBOURS & SLOT_MASK for crc in map(crc_hqx, keys, repeat(0))]
+
+
+def _tag_of(key: bytes) -> bytes:
+    """The part of a key that is hashed: the text in its first pair of braces, if any, else all of
+    it. Braces in the namespace do not count, or all of its keys would share a slot."""
+    start = key.find(b"{", 1 + key[0])
+    end = key.find(b"}", start + 1)
+    return key[start + 1 : end] if 0 <= start < end - 1 else key
+
+
+class Ring:
+    """The nodes with their weights. Equal rings give equal answers in every process. They also
+    share their computed tables, in all threads."""
+
+    __slots__ = ("nodes",)
+
+    def __init__(self, nodes: Iterable[tuple[str, float]]) -> None:
+        """``nodes``: (id, weight) in any order; ValueError for a duplicate id or a weight <= 0."""
+        self.nodes = tuple(sorted(nodes))
+        if len({node for node, _ in self.nodes}) < len(self.nodes):
+            raise ValueError("a node appears twice in the ring")
+        if not all(weight > 0 for _, weight in self.nodes):
+            raise ValueError("a weight in the ring is not above 0")
+
+    def __repr__(self) -> str:
+        return f"Ring({', '.join(f'{node}*{weight:g}' for node, weight in self.nodes)})"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Ring) and self.nodes == other.nodes
+
+    def __hash__(self) -> int:
+        return hash(self.nodes)
+
+    def preference(self, slot: int) -> tuple[str, ...]:
+        """All nodes, best first."""
+        return _choices(self.nodes)[slot]
+
+    def owners(self, serving: Iterable[str]) -> tuple[str | None, ...]:
+        """For every slot the best of the ``serving`` nodes; None if there is none."""
+        return _owners(self.nodes, frozenset(serving))
+
+    def leaders(self, among: Iterable[str], count: int) -> Choices:
+        """For every slot the best ``count`` of the nodes ``among``, or all if there are fewer."""
+        return _leaders(self.nodes, frozenset(among), count)
+
+
+def ring_of(tier_map: TierMap) -> Ring:
+    """The ring by which this map places keys."""
+    return Ring(tier_map.ring)
+
+
+@lru_cache(CACHED_RINGS)
+def _choices(nodes: Nodes) -> Choices:
+    if not nodes:
+        return ((),) * SLOTS
+    names = [node for node, _ in nodes]
+    scores = zip(*_columns(nodes), strict=True)
+    ranked = [sorted(range(len(nodes)), key=row.__getitem__, reverse=True) for row in scores]
+    total = sum(weight for _, weight in nodes)
+    fair = [ceil(SLOTS * SPARE * weight / total) for _, weight in nodes]
+    for rank in range(min(LEVELLED, len(nodes))):
+        _choose(ranked, rank, list(fair))
+    return tuple([tuple([names[i] for i in order]) for order in ranked])
+
+
+def _columns(nodes: Nodes) -> Iterable[Sequence[float]]:
+    """Each node's scores for all slots."""
+    has_equal_weights = len({weight for _, weight in nodes}) == 1
+    for node, weight in nodes:
+        drawn = _drawn(node, SLOTS)
+        if has_equal_weights:  # the score grows with u, so the hashes give the same order
+            yield drawn
+        else:
+            yield [-weight / log((h + 0.5) / 2**52) for h in drawn]
+
+
+@lru_cache(MAX_MEMBERS)
+def _drawn(node: str, slots: int) -> Sequence[float]:
+    """The node's hash for each slot, of 52 bits, so that u is exact and neither 0 nor 1."""
+    prefix = f"{node}/".encode()  # node ids contain no slash, so each (node, slot) is unique
+    return array(
+        "d", [xxh3_64_intdigest(prefix + s.to_bytes(2, "big")) >> 12 for s in range(slots)]
+    )
+
+
+def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
+    """In every slot's order, move the best remaining node that has room up to ``rank``. If none has
+    room, which takes very unequal weights, the best stays."""
+    for order in ranked:
+        if room[order[rank]] <= 0:
+            best = next((at for at in range(rank, len(order)) if room[order[at]] > 0), rank)
+            order.insert(rank, order.pop(best))
+        room[order[rank]] -= 1
+
+
+@lru_cache(CACHED)
+def _leaders(nodes: Nodes, among: frozenset[str], count: int) -> Choices:
+    same: dict[tuple[str, ...], tuple[str, ...]] = {}  # only a few are distinct
+    found = (tuple(islice(filter(among.__contains__, best), count)) for best in _choices(nodes))
+    return tuple([same.setdefault(one, one) for one in found])
+
+
+@lru_cache(CACHED)
+def _owners(nodes: Nodes, serving: frozenset[str]) -> tuple[str | None, ...]:
+    return tuple([best[0] if best else None for best in _leaders(nodes, serving, 1)])
+
+
+# --- Replica sets ---------------------------------------------------------------------------------
+# Which nodes hold each slot: its owner and its replicas. Pure, from the map alone.
+#
+#     serving, R best of the preference list ----------------------> owner, then replicas
+#     not yet among the R best, but once all members are filled ---> one more replica, until then
+#
+# The second kind are filling members and, while nodes join or leave for good, also serving ones. A
+# member that fills during such a change first serves by the old order and later by the new one, so
+# it takes copies for both. A member that an owner cannot reach (``Member.apart``) holds no replicas
+# for that owner; the next node on the list does.
+
+Apart = tuple[tuple[str, tuple[str, ...]], ...]  # members, and the owners they are apart from
+
+
+def filling_nodes(tier_map: TierMap) -> frozenset[str]:
+    """The members that are copying the entries they will own."""
+    return frozenset(m.id for m in tier_map.members if m.fills)
+
+
+def holders(tier_map: TierMap) -> Choices:
+    """For every slot its owner, then its replicas; () if no member serves."""
+    ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
+    if copies == 1:
+        return ring.leaders(serving, 1)
+    filling, upcoming = filling_nodes(tier_map), Ring(tier_map.new_ring)
+    apart = tuple((m.id, m.apart) for m in tier_map.members if m.apart)
+    if not apart and not filling and upcoming == ring:
+        return ring.leaders(serving, copies)
+    return _holders(ring, upcoming, serving, filling, apart, copies)
+
+
+def prepare(tier_map: TierMap) -> None:
+    """Compute the tables of all slots now, so that the next thread to use them is not blocked: a
+    new ring takes 0.05 s with 100 members."""
+    ring_of(tier_map).owners(serving_nodes(tier_map))
+    holders(tier_map)
+
+
+@lru_cache(CACHED)
+def _holders(
+    ring: Ring,
+    upcoming: Ring,
+    serving: frozenset[str],
+    filling: frozenset[str],
+    apart: Apart,
+    copies: int,
+) -> Choices:
+    soon = ring.leaders(serving | filling, copies)
+    later = upcoming.leaders(serving | filling, copies)
+    if not apart:
+        rows = list(zip(ring.leaders(serving, copies), soon, later, strict=True))
+        merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
+        return tuple(map(merged.__getitem__, rows))
+    # Each owner reports an unreachable member in a separate map: recompute only affected slots.
+    found = list(_holders(ring, upcoming, serving, filling, (), copies))
+    unreached = _by_owner(apart)
+    for slot, nodes in enumerate(found):
+        if nodes and (out := unreached.get(nodes[0])) and not out.isdisjoint(nodes):
+            best = (n for n in ring.preference(slot) if n in serving and n not in out)
+            wanted = (n for n in (*soon[slot], *later[slot]) if n not in out)
+            found[slot] = tuple(dict.fromkeys((*islice(best, copies), *wanted)))
+    return tuple(found)
+
+
+def _by_owner(apart: Apart) -> dict[str, set[str]]:
+    """The members that each owner does not reach."""
+    unreached: dict[str, set[str]] = {}
+    for node, owners in apart:
+        for owner in owners:
+            unreached.setdefault(owner, set()).add(node)
+    return unreached

@@ -1,0 +1,370 @@
+"""Values to bytes and back; the flags byte of an entry names its encoding.
+
+Integers of up to 64 bits are stored as ASCII decimals under INT, whatever the serializer, so that
+the owner can increment them. The stored flag, not the reader's own serializer, decides how a value
+is read. Pickle is read only by clients that were created with it.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import pickle
+import re
+import struct
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from datetime import timedelta
+from enum import Enum, IntEnum
+from fractions import Fraction
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+import cbor2
+from xxhash import xxh3_128_digest
+
+from tiercluster.cluster.errors import CannotWrite, SerializationError, ValueTooLarge
+
+from . import shapes
+from .keys import Key, encode_key
+from .messages import MAX_TTL_S, MAX_VALUE_BYTES
+
+K = TypeVar("K")
+TTL = float | int | timedelta | None  # seconds; None: never expires; <= 0: expires at once
+MAX_INT: Final = 2**63 - 1
+MIN_INT: Final = -(2**63)
+_ALL_BYTES = frozenset((bytes,))
+_DECIMAL = re.compile(rb"-?[0-9]{1,20}")
+
+
+class Default(Enum):
+    """Stands for "the client's default" where None has a meaning of its own."""
+
+    DEFAULT = "DEFAULT"
+
+    def __repr__(self) -> str:
+        return "DEFAULT"
+
+
+DEFAULT: Final = Default.DEFAULT
+
+
+class Encoding(IntEnum):
+    """The flags byte of an entry. INT is 0, which is also the flag of counters created by a
+    node."""
+
+    INT = 0
+    RAW = 1
+    CBOR = 2
+    JSON = 3
+    PICKLE = 4
+    CUSTOM = 5
+    ENVELOPE = 6  # another encoding, wrapped with metadata: see `envelopes`
+
+
+# As plain integers, for the fast path.
+INT: Final = int(Encoding.INT)
+RAW: Final = int(Encoding.RAW)
+ENVELOPE: Final = int(Encoding.ENVELOPE)
+RAW_FLAGS: Final = bytes((RAW,))  # for one value
+
+
+class Serializer(Protocol):
+    """The interface of a custom ``serializer``."""
+
+    def dumps(self, value: Any, /) -> bytes: ...
+    def loads(self, data: bytes, /) -> Any: ...
+
+
+class _Bytes:
+    def dumps(self, value: Any) -> bytes:
+        if not isinstance(value, bytes | bytearray | memoryview):
+            raise TypeError("the bytes serializer takes bytes (and 64-bit integers) only")
+        return bytes(value)
+
+    def loads(self, data: bytes) -> Any:
+        return data
+
+
+class _Json:
+    def dumps(self, value: Any) -> bytes:
+        shapes.check_json(value)
+        return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+
+    def loads(self, data: bytes) -> Any:
+        return json.loads(data)
+
+
+# Anyone who may write a key controls the bytes that others decode. So tags that we never write are
+# rejected: with references, a few bytes can double a value again and again, and a regular
+# expression or a mail can take a second for each kilobyte. Other values that cost more to decode
+# than their size suggests are limited.
+MAX_BIG_INT_BYTES: Final = 1024
+_LONG_INT_HEADS = (b"\xc2\x59", b"\xc3\x59", b"\xc2\x5a", b"\xc3\x5a")  # of 256 bytes or more
+
+
+def _never(item: Any, immutable: bool) -> Any:
+    raise ValueError("references, regular expressions and mails are not allowed in a value")
+
+
+def _big_int(item: Any, immutable: bool) -> int:
+    if type(item) is not bytes or len(item) > MAX_BIG_INT_BYTES:
+        raise ValueError(f"an integer of more than {MAX_BIG_INT_BYTES} bytes")
+    return int.from_bytes(item, "big")
+
+
+def _negative_big_int(item: Any, immutable: bool) -> int:
+    return -1 - _big_int(item, immutable)
+
+
+def _fraction(item: Any, immutable: bool) -> Fraction:
+    if not isinstance(item, list | tuple) or [*map(type, item)] != [int, int]:
+        raise ValueError("a fraction is two integers")
+    return Fraction(*item)
+
+
+_DECODERS: dict[int, Callable[[Any, bool], Any]] = {
+    2: _big_int,
+    3: _negative_big_int,
+    30: _fraction,
+    shapes.NAMED: shapes.read_named,
+    **dict.fromkeys((25, 28, 29, 35, 36, 256), _never),
+}
+
+
+class _Cbor:
+    def dumps(self, value: Any) -> bytes:
+        data = shapes.dumps(value)
+        if len(data) > MAX_BIG_INT_BYTES and any(map(data.__contains__, _LONG_INT_HEADS)):
+            try:  # rare, and cheaper than a look at each integer of each value
+                self.loads(data)
+            except cbor2.CBORDecodeError as error:
+                raise ValueError(f"{error.__cause__ or error}; store it as bytes") from None
+        return data
+
+    def loads(self, data: bytes) -> Any:
+        return cbor2.loads(data, semantic_decoders=_DECODERS, max_depth=shapes.MAX_CONTAINERS)
+
+
+class _Pickle:
+    def dumps(self, value: Any) -> bytes:
+        return pickle.dumps(value, protocol=5)
+
+    def loads(self, data: bytes) -> Any:
+        return pickle.loads(data)  # noqa: S301 - only for clients that asked for pickle
+
+
+_BUILT_IN: dict[str, tuple[Encoding, Serializer]] = {
+    "bytes": (Encoding.RAW, _Bytes()),
+    "cbor": (Encoding.CBOR, _Cbor()),
+    "json": (Encoding.JSON, _Json()),
+    "pickle": (Encoding.PICKLE, _Pickle()),
+}
+_READ_BY_ALL: dict[int, Serializer] = {
+    int(encoding): serializer
+    for encoding, serializer in _BUILT_IN.values()
+    if encoding is not Encoding.PICKLE
+}
+
+
+class ValueCodec:
+    """How one client encodes and decodes values. ``wire``: the key of the entry, with its
+    namespace, for a subclass that signs them."""
+
+    __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "name")
+
+    def __init__(self, serializer: str | Serializer) -> None:
+        """ValueError for an unknown name, TypeError for an object without dumps and loads."""
+        if isinstance(serializer, str):
+            if serializer not in _BUILT_IN:
+                raise ValueError(
+                    f"unknown serializer {serializer!r}: {', '.join(sorted(_BUILT_IN))}, "
+                    "or an object with dumps and loads"
+                )
+            self.name = serializer
+            self._encoding, chosen = _BUILT_IN[serializer]
+        else:
+            if not callable(getattr(serializer, "dumps", None)) or not callable(
+                getattr(serializer, "loads", None)
+            ):
+                raise TypeError("a serializer must be a name or an object with dumps and loads")
+            self.name = type(serializer).__name__
+            self._encoding, chosen = Encoding.CUSTOM, serializer
+        self._dumps: Callable[[Any], bytes] = chosen.dumps
+        self._readers = {**_READ_BY_ALL, int(self._encoding): chosen}
+        self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
+
+    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes, int]:
+        """Return (bytes, flags). SerializationError if that fails, ValueTooLarge above 8 MiB."""
+        kind = type(value)
+        if kind is int and MIN_INT <= value <= MAX_INT:
+            return b"%d" % value, INT
+        if kind is bytes and self._takes_bytes:
+            data, flags = value, RAW
+        else:
+            data, flags = self._serialize(value), int(self._encoding)
+        if len(data) > MAX_VALUE_BYTES:
+            raise ValueTooLarge(f"a value of {len(data)} bytes; the limit is {MAX_VALUE_BYTES}")
+        return data, flags
+
+    def encode_many(
+        self, values: Collection[Any], wires: Sequence[bytes]
+    ) -> tuple[Sequence[bytes], bytes]:
+        """`encode` for each value: the bytes of each, and all flags, one byte each."""
+        if self._takes_bytes and _ALL_BYTES.issuperset(map(type, values)):
+            datas = tuple(values)
+            if max(map(len, datas), default=0) <= MAX_VALUE_BYTES:
+                return datas, RAW_FLAGS * len(datas)
+        encoded = list(map(self.encode, values))
+        return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
+
+    def _serialize(self, value: Any) -> bytes:
+        try:
+            data = self._dumps(value)
+        except Exception as error:
+            raise CannotWrite(
+                f"{self.name} cannot write {type(value).__name__}: {error}"
+            ) from error
+        if not isinstance(data, bytes):
+            raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
+        return data
+
+    def decode(self, data: bytes, flags: int, wire: bytes = b"") -> Any:
+        """The value; SerializationError if the bytes do not match the flags, or need a serializer
+        that this client does not have."""
+        if flags == RAW:
+            return data
+        if flags == INT:
+            if not _DECIMAL.fullmatch(data):
+                raise SerializationError("stored bytes are not a valid integer")
+            return int(data)
+        reader = self._readers.get(flags)
+        if reader is None:
+            name = Encoding(flags).name.lower() if flags in list(Encoding) else f"flags {flags}"
+            raise SerializationError(
+                f"the value was written with {name}; this client reads {self.name}"
+            )
+        try:
+            return reader.loads(data)
+        except Exception as error:
+            why = error.__cause__ or error  # cbor2 wraps the errors of our own readers
+            raise SerializationError(f"stored bytes cannot be read: {why}") from error
+
+    def decode_many(
+        self,
+        keys: Iterable[K],
+        datas: Sequence[bytes | None],
+        flags: bytes | bytearray,
+        wires: Sequence[bytes],
+    ) -> Iterable[tuple[K, Any]]:
+        """`decode` for each item that is not None, with its key. If one cannot be read,
+        SerializationError comes at the end."""
+        if flags.count(RAW) == len(flags) and all(datas):
+            return zip(keys, datas, strict=True)
+        return self._decode_each(keys, datas, flags, wires)
+
+    def _decode_each(
+        self,
+        keys: Iterable[K],
+        datas: Sequence[bytes | None],
+        flags: bytes | bytearray,
+        wires: Sequence[bytes],
+    ) -> Iterator[tuple[K, Any]]:
+        decode, failed = self.decode, None
+        for key, data, flag, wire in zip(keys, datas, flags, wires, strict=True):
+            if data is None:
+                continue
+            try:
+                value = decode(data, flag, wire)
+            except SerializationError as error:
+                failed = failed or error
+            else:
+                yield key, value
+        if failed is not None:
+            raise failed
+
+
+def seconds(ttl: TTL) -> float | None:
+    """Convert a TTL to seconds, as on the wire; None: it never expires."""
+    if ttl is None:
+        return None
+    if isinstance(ttl, timedelta):
+        return ttl.total_seconds()
+    if not isinstance(ttl, int | float) or isinstance(ttl, bool):
+        raise TypeError(f"a TTL must be a number of seconds, a timedelta or None, not {ttl!r}")
+    if ttl != ttl:
+        raise ValueError("a TTL cannot be NaN")
+    return None if ttl == math.inf else float(max(min(ttl, MAX_TTL_S), -1))
+
+
+# --- Envelopes ------------------------------------------------------------------------------------
+# A stored value wrapped with its metadata: its tags and the time it took to compute.
+#
+#     flags of the value | number of tags | seconds to make it | tag, token | ... | value
+#
+# The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code, such as
+# the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
+
+MAX_TAGS = 32  # of one entry
+TOKEN_BYTES = 8
+_HEAD = struct.Struct(">BBf")
+_TAG = struct.Struct(f">16s{TOKEN_BYTES}s")
+
+Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it had
+
+
+class Notes(NamedTuple):
+    """``cost_s``: how long it took to make the value, 0 if unknown."""
+
+    tokens: Tokens = ()
+    cost_s: float = 0.0
+
+
+NO_NOTES = Notes()
+
+
+class Envelope(NamedTuple):
+    notes: Notes
+    data: bytes
+    flags: int
+
+
+def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
+    """ValueError for too many tags, InvalidKey for a tag that is not a valid key, TypeError for a
+    string instead of a list."""
+    if isinstance(tags, str | bytes):
+        raise TypeError(f"tags must be a list of tags, not {tags!r}")
+    known = tuple(tags)
+    if len(known) > MAX_TAGS:
+        raise ValueError(f"an entry has at most {MAX_TAGS} tags, not {len(known)}")
+    for tag in known:
+        encode_key(tag)
+    return known
+
+
+def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
+    """The distinct ids of the tags. Raises like `checked_tags`."""
+    return tuple(dict.fromkeys(xxh3_128_digest(encode_key(tag)) for tag in checked_tags(tags)))
+
+
+def seal(data: bytes, flags: int, notes: Notes) -> tuple[bytes, int]:
+    """The bytes and flags to store. ValueTooLarge if there is no room for the notes."""
+    if notes == NO_NOTES:
+        return data, flags
+    tokens = b"".join([_TAG.pack(*one) for one in notes.tokens])
+    sealed = _HEAD.pack(flags, len(notes.tokens), notes.cost_s) + tokens + data
+    if len(sealed) > MAX_VALUE_BYTES:
+        raise ValueTooLarge(f"{len(sealed)} bytes with its tags; the limit is {MAX_VALUE_BYTES}")
+    return sealed, ENVELOPE
+
+
+def unseal(sealed: bytes) -> Envelope:
+    """SerializationError if the bytes are not a valid envelope."""
+    try:
+        flags, count, cost_s = _HEAD.unpack_from(sealed)
+        start = _HEAD.size
+        end = start + count * _TAG.size
+        tokens = tuple(_TAG.iter_unpack(sealed[start:end]))
+    except struct.error:
+        raise SerializationError("stored bytes are not a valid envelope") from None
+    if len(tokens) != count or count > MAX_TAGS or flags == ENVELOPE or not cost_s >= 0:
+        raise SerializationError("stored bytes are not a valid envelope")
+    return Envelope(Notes(tokens, cost_s), sealed[end:], flags)

@@ -1,1 +1,0 @@
-"""Routing: which node holds a key. Pure."""

@@ -1,0 +1,217 @@
+"""The sweep: removes entries and index rows that can never be read again, a few at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.tiers.blocks import Record
+from tiercluster.node.tiers.entry import HOT
+from tiercluster.node.tiers.hot import look_after
+
+from .clears import MOST_MARKS, Mark
+from .packed import NO_BLOCK
+from .packed_index import Part, word_of, words_of
+from .sight import OUT
+from .store import EntryStore
+from .walk import END, Listing, Walk
+
+SHORTEST_PAUSE_S = 0.005  # between two slots
+PAUSE_AN_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
+SWEPT_KEYS = 2000  # of one slot at a time
+LATEST_S = 0.25  # a late tick catches up on no more than this
+ROWS_PER_S = 125_000  # of the index; about 2 % of the time
+PART_ROWS, DEAD_ROWS = 25, 10  # the cost of looking at a part and of removing a row, in rows
+
+
+class ExpirySweep:
+    """Takes no more than a few percent of the shard's time, however many entries there are."""
+
+    def __init__(self, store: EntryStore) -> None:
+        self._store = store
+        self._slot, self._unswept = -1, list[bytes]()
+        self._due = self._index_due = self._now = 0.0
+        self._pruning = self._prune()
+        self.swept = 0
+
+    def tick(self, now: float) -> None:
+        """Sweep the slots of hot, and the parts of the index, that are due."""
+        self._due, self._now = max(self._due, now - LATEST_S), now
+        if now >= self._due:
+            look_after(self._store.directory.rows, word_of, now)
+        while now >= self._due:
+            self._due += max(SHORTEST_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)
+        self._index_due = max(self._index_due, now - LATEST_S)
+        while now >= self._index_due:
+            self._index_due += (self._release() or next(self._pruning)) / ROWS_PER_S
+
+    def sweep_slot(self, now: float) -> int:
+        """Sweep the next slot of hot, or a part of a large one; return how many keys that were."""
+        store = self._store
+        slot = self._slot = (self._slot + (not self._unswept)) % SLOTS
+        hot, rows = store.hot, store.directory.rows[slot]
+        self._unswept = self._unswept or list(rows)
+        keys, self._unswept[-SWEPT_KEYS:] = self._unswept[-SWEPT_KEYS:], ()
+        generation, floor = store.tier_health.generation(HOT), store.directory.floors[slot]
+        doubtful = [
+            hot.entry(row)
+            for row in filter(None, map(rows.get, keys))
+            if hot.expires[row] <= now
+            or hot.stamps[row][0] < floor
+            or hot.stamps[row][1] != generation
+        ]
+        for entry in doubtful:
+            self.swept += store.clean(entry, slot, now)
+        return len(keys)
+
+    def _release(self) -> int:
+        """Release some rows of slots that were forgotten; return the cost."""
+        packed = self._store.packed
+        if not packed.unreleased:
+            return 0
+        part = packed.unreleased.popleft()
+        for location in part.locations:
+            packed.release(packed.index.address(location))
+        return PART_ROWS + 2 * len(part.words)
+
+    def _prune(self) -> Iterator[int]:
+        """Go round the index for ever, and yield the cost of each part. Only parts with an expired
+        row are read, or all if blocks have gone since the last round began."""
+        packed, index, oldest = self._store.packed, self._store.packed.index, 0
+        while True:
+            disk, dropped_from, packed.dropped_from = packed.disk, packed.dropped_from, NO_BLOCK
+            has_lost, oldest = dropped_from != NO_BLOCK or disk.oldest != oldest, disk.oldest
+            for slot in list(index.parts):
+                for part in index.parts.get(slot, [])[:]:
+                    before, rows = self._store.expired_before(slot, self._now), 0
+                    is_due = has_lost or part.earliest + index.shift_s <= before
+                    if is_due and part in index.parts.get(slot, ()):
+                        end = min(dropped_from, packed.numbers.last + 1)
+                        sure = range(disk.lowest or packed.warm.blocks.first, end)
+                        gone = index.prune(slot, part, before, sure, packed.is_dead)
+                        self.swept += sum(map(packed.release, gone))
+                        rows = len(part.words) + DEAD_ROWS * len(gone)
+                    yield PART_ROWS + rows
+            yield ROWS_PER_S
+
+
+# --- Purge ----------------------------------------------------------------------------------------
+# Removes the entries that marks hide (`clears`), and then the marks, in the background.
+#
+#     mark --a walk of its namespace begins--> counted --nothing was left unread--> gone
+#                         ^-------- later, or when marks are scarce --'
+#
+# One walk serves all marks that its namespace had when it began. Namespaces take turns, a page
+# each.
+
+STEP_ROWS = 2000  # released in one turn
+AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be read
+
+
+@dataclass(slots=True)
+class _Job:
+    marks: list[Mark]
+    slots: list[int]
+    position: int = 0
+    has_read_all: bool = True
+
+
+class Purge:
+    """``waiting`` are called with the time after the next page."""
+
+    def __init__(self, store: EntryStore, walk: Walk) -> None:
+        self._store = store
+        self._walk = walk
+        self._jobs: dict[bytes, _Job] = {}  # by namespace; the next one first
+        self._is_reading = False
+        self.waiting: list[Callable[[float], None]] = []
+
+    @property
+    def is_ready(self) -> bool:
+        return bool(self._jobs) and not self._is_reading
+
+    def clear(self, prefix: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
+        """Delete the entries with this prefix in these slots, up to this version, at once."""
+        mark = Mark(prefix, bytearray(SLOTS), version)
+        for slot in slots:
+            mark.slots[slot] = 1
+            if prefix == mark.namespace:
+                mark.cut += self._store.packed.index.cut(slot, words_of(prefix))
+        self._store.clears.add(mark)
+        self._begin(now)
+        return mark
+
+    @property
+    def _is_scarce(self) -> bool:
+        return self._store.clears.count >= MOST_MARKS // 2
+
+    def _begin(self, now: float) -> None:
+        due: dict[bytes, list[Mark]] = {}
+        for mark in self._store.clears:
+            if mark.namespace not in self._jobs and (mark.due <= now or self._is_scarce):
+                due.setdefault(mark.namespace, []).append(mark)
+        for namespace, marks in due.items():
+            covered = zip(*{bytes(mark.slots) for mark in marks}, strict=True)
+            self._jobs[namespace] = _Job(marks, [s for s, of in enumerate(covered) if any(of)])
+
+    def tick(self, now: float) -> None:
+        """Go through one page."""
+        if not self._jobs:
+            self._begin(now)
+        if not self.is_ready:
+            return
+        namespace = next(iter(self._jobs))
+        job = self._jobs[namespace] = self._jobs.pop(namespace)
+        if mark := next((mark for mark in job.marks if mark.cut), None):
+            mark.count += self._release(mark.cut, now)
+            self._tell(now)
+            return
+        self._is_reading = True
+        prefix = job.marks[0].prefix if len(job.marks) == 1 else namespace
+        listing = Listing(prefix, job.slots, job.position)
+        self._walk.read(listing, partial(self._remove, namespace, listing), now)
+
+    def _release(self, parts: list[Part], now: float) -> int:
+        """Release some rows that were cut from the index; return how many were alive."""
+        packed, index = self._store.packed, self._store.packed.index
+        count = rows = 0
+        while parts and rows < STEP_ROWS:
+            part = parts.pop()
+            rows += len(part.words)
+            for location, expires in zip(part.locations, part.expiries, strict=True):
+                count += packed.release(index.address(location)) and expires + index.shift_s > now
+        return count
+
+    def _remove(self, namespace: bytes, listing: Listing, now: float) -> None:
+        store, job = self._store, self._jobs[namespace]
+        for slot, entry in listing.hot:
+            if store.clears.hiding(entry.key, slot, entry.version) and (
+                current := store.directory.get(entry.key, slot)
+            ):
+                store.clean(current, slot, now)
+        for slot, address in listing.below:
+            record = listing.seen[address]
+            if isinstance(record, Record):
+                mark = store.clears.hiding(record.key, slot, record.version)
+                if mark and (store.packed.index.find(record.key, slot) or (0,))[0] == address:
+                    mark.count += 1
+                    store.packed.forget(record.key, slot)
+            elif record is OUT and self._is_scarce:  # a dead disk must not stop prefix deletes
+                store.discard(slot, address)
+            else:
+                job.has_read_all = False
+        job.position, self._is_reading = listing.end, False
+        if listing.end == END:
+            del self._jobs[namespace]
+            for mark in job.marks:
+                mark.is_counted, mark.due = True, now + AGAIN_S
+            store.clears.remove(set(job.marks) if job.has_read_all else ())
+            self._begin(now)
+        self._tell(now)
+
+    def _tell(self, now: float) -> None:
+        waiting, self.waiting = self.waiting, []
+        for then in waiting:
+            then(now)

@@ -1,1 +1,0 @@
-"""Faults that a node injects into itself on a game day."""

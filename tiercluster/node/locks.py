@@ -1,0 +1,585 @@
+"""Requests about locks, from clients and other nodes (`lock_table`).
+
+ADD takes a lock and CAS extends it. REPLACE renews locks, or releases those whose TTL is 0. The
+value of each key is a CLAIM; an ADD may do without one, and then nobody can renew its lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields
+from math import inf
+from typing import NamedTuple
+
+import cbor2
+
+from tiercluster.cluster.protocol.keys import LOCKS_MARK
+from tiercluster.cluster.protocol.messages import (
+    CLAIM,
+    EVER,
+    IN_DOUBT,
+    LOCK_LEASE_S,
+    MAX_TTL_S,
+    Ack,
+    Delete,
+    Flags,
+    Kind,
+    Locks,
+    LocksAsked,
+    Mode,
+    Peek,
+    Peeked,
+    Refusal,
+    Reply,
+    Status,
+    Store,
+    Stored,
+)
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
+from tiercluster.node.entries.store import Directory
+from tiercluster.node.membership.slots import SlotOwnership, SlotState
+from tiercluster.tiermap import Member, NodeState, process_of
+
+from .effects import Answered
+from .map_view import MapView
+from .peer_requests import PeerRequests
+
+_ACK = Status.OK, Ack(), b""
+_MALFORMED = Status.BAD_REQUEST, Refusal("not a way to take, extend or renew a lock"), b""
+_MIXED = Status.BAD_REQUEST, Refusal("locks and other keys in one request"), b""
+_ASKING = Status.RETRY, Refusal("asking the other members for the locks they granted"), b""
+_FULL = Status.SHED, Refusal("this node holds too many locks"), b""
+
+
+def is_lock(key: bytes) -> bool:
+    """Whether this wire key belongs to a lock, of `lock` or of `get_or_set`. The mark must be
+    in its namespace: the rest is a client's to choose."""
+    return key.startswith(LOCKS_MARK, 1) and key[0] >= len(LOCKS_MARK)
+
+
+def is_about_locks(asked: Store | Delete | Peek) -> bool:
+    """Decided by the first key: no client asks for locks and data in one request."""
+    return len(asked.keys) > 0 and is_lock(asked.keys[0])
+
+
+class LockRequests:
+    """Answers requests about locks; ``node`` is this node's id."""
+
+    def __init__(self, node: str, view: MapView, directory: Directory, peers: PeerRequests) -> None:
+        self._peers = peers
+        self.table = LockTable(node, view, directory.next_version, self._ask)
+
+    # --- requests of clients --------------------------------------------------------------------
+
+    def handle(
+        self, asked: Store | Delete | Peek, slots: Sequence[int], body: bytes, now: float
+    ) -> Answered:
+        """``slots``: those of the request's keys, if the caller has already computed them."""
+        if not all(map(is_lock, asked.keys)):
+            return _MIXED
+        if isinstance(asked, Store) and not _is_well_formed(asked):
+            return _MALFORMED
+        slots = slots or slots_of(asked.keys)
+        if not all(self.table.prepare(slot, now) for slot in slots):
+            return _ASKING
+        match asked:
+            case Store(mode=Mode.REPLACE):
+                return self._renew(asked, slots, body, now)
+            case Store():
+                return self._grant(asked, slots[0], body, now)
+            case Delete():
+                return self._delete(asked, slots, now)
+            case Peek():
+                return self._peek(asked, slots, now)
+
+    def _grant(self, asked: Store, slot: int, body: bytes, now: float) -> Answered:
+        key, ttl = asked.keys[0], asked.ttls[0] or 0.0
+        if asked.mode == Mode.CAS:
+            version: int | None = self.table.extend(key, slot, asked.versions[0], ttl, now)
+        else:
+            version = self.table.add(key, slot, CLAIM.unpack(body)[0] if body else 0, ttl, now)
+        return _FULL if version is None else (Status.OK, Stored((version,)), b"")
+
+    def _renew(self, asked: Store, slots: Sequence[int], body: bytes, now: float) -> Answered:
+        rows = zip(asked.keys, slots, asked.ttls, CLAIM.iter_unpack(body), strict=True)
+        return Status.OK, Stored(tuple([self._renew_one(*row, now) for row in rows])), b""
+
+    def _renew_one(
+        self, key: bytes, slot: int, ttl: float | None, claim: tuple[int, int, bool], now: float
+    ) -> int:
+        holder, version, may_put_back = claim
+        if ttl is None or ttl <= 0:
+            return self.table.release(key, slot, lambda held: held.holder == holder, now)
+        return self.table.renew(key, slot, Held(version, holder, now + ttl), may_put_back, now)
+
+    def _delete(self, asked: Delete, slots: Sequence[int], now: float) -> Answered:
+        def is_it(held: Held) -> bool:
+            return asked.version in (None, held.version)
+
+        pairs = zip(asked.keys, slots, strict=True)
+        found = tuple([self.table.release(key, slot, is_it, now) != 0 for key, slot in pairs])
+        return Status.OK, Flags(found), b""
+
+    def _peek(self, asked: Peek, slots: Sequence[int], now: float) -> Answered:
+        seen = [self.table.look(*pair, now) for pair in zip(asked.keys, slots, strict=True)]
+        versions, left = zip(*seen, strict=True)
+        return Status.OK, Peeked(versions, left, bytes(len(versions))), b""
+
+    # --- other nodes, and other processes of this one -------------------------------------------
+
+    def _ask(self, node: str, slot: int, now: float) -> None:
+        def finish(reply: Reply | None, now: float) -> None:
+            if reply is not None and isinstance(reply.fields, Locks):
+                self.table.hear(reply.fields, now)
+
+        self._peers.ask(node, Kind.LOCKS_ASK, LocksAsked(slot), b"", finish, now)
+
+    def answer(self, asked: LocksAsked, now: float) -> Answered:
+        return Status.OK, self.table.report(now, asked.slot), b""
+
+    def hear(self, said: Locks, now: float) -> Answered:
+        self.table.hear(said, now)
+        return _ACK
+
+    def saved(self, now: float, wall_offset_s: float) -> bytes:
+        """What the next process must know. ``wall_offset_s``: the wall clock minus ``now``."""
+        said, at = self.table.for_successor(now)
+        return cbor2.dumps([at + wall_offset_s, *(getattr(said, f.name) for f in fields(said))])
+
+    def restore(self, saved: bytes, now: float, wall_offset_s: float) -> None:
+        wall, *said = cbor2.loads(saved)
+        self.table.succeed(Locks(*said), wall - wall_offset_s, now)
+
+
+def _is_well_formed(asked: Store) -> bool:
+    if asked.mode == Mode.REPLACE:
+        return len(asked.ttls) == len(asked.keys) and set(asked.sizes) == {CLAIM.size}
+    is_one = asked.sizes in ((0,), (CLAIM.size,))
+    return asked.mode != Mode.SET and is_one and (asked.ttls[0] or 0.0) > 0
+
+
+# --- Lock table -----------------------------------------------------------------------------------
+# The locks of this node's slots. Pure.
+#
+# They are in no tier: nothing evicts them, and a failed tier loses none. A gained slot is opened by
+# the first request for one of its locks:
+#
+#     gained --a record has all its locks (`handover`)--------------------------> open
+#            --a member that runs has not reported: it is asked, requests wait--> as above or below
+#            --a crash has taken them--> in doubt: nothing is granted, and holders put their locks
+#                                        back --it has been served for LOCK_LEASE_S--> open
+#
+# That is enough for any TTL, because a holder renews a lock that would last longer than
+# LOCK_LEASE_S (`cluster/client/calls/holds.py`). Versions grow across owners, and so does `fence`.
+
+MAX_LOCKS = 100_000  # held at one time; more are refused
+ASK_S = 0.25  # between two questions to a member that does not answer
+PATIENCE_S = 2.0  # after asking for this long, go on as if it had crashed
+SWEEP_S = 0.25  # between two looks for expired locks
+SWEEP_SLOTS = 64  # in one look
+
+REFUSED = 0  # in place of a version
+
+
+class LockTable:
+    """``next_version`` returns growing versions. ``ask`` asks a member for its report, which must
+    include a slot; the answer goes to `hear`. Times are monotonic seconds."""
+
+    def __init__(
+        self,
+        node: str,
+        view: MapView,
+        next_version: Callable[[], int],
+        ask: Callable[[str, int, float], object],
+    ) -> None:
+        self._view, self._next_version, self._ask = view, next_version, ask
+        self._me = Member(node, "")  # with the incarnation of this process, once it has one
+        self._shown = ""  # this node's incarnation in the map, of whichever process
+        self._records = Records()
+        self._gained: dict[int, int] = {}  # this node's slots, each with that ring version
+        self._unserved: set[int] = set()
+        self._held_up_s, self._held_up_at = 0.0, -inf  # in all, and when last; see `held_up`
+        # These two are times of `_serving_time`.
+        self._served = [inf] * SLOTS  # since when
+        self._since = [inf] * SLOTS  # since when no change of a lock is unknown; see `prepare`
+        self._open: dict[int, dict[bytes, Held]] = {}
+        self._asked: dict[str, tuple[int, float, float]] = {}  # slot, first and last time
+        self._left: tuple[Locks, float] | None = None  # by an earlier process, and when
+        self._is_stopped = False
+        self._sweep_at, self._swept = -inf, 0
+        self.refused = 0  # locks that an unknown client may have held
+
+    @property
+    def count(self) -> int:
+        return sum(map(len, self._open.values()))
+
+    # --- requests, each after `prepare` ---------------------------------------------------------
+
+    def add(self, key: bytes, slot: int, holder: int, ttl: float, now: float) -> int | None:
+        """The version of the lock, also if ``holder`` has it already; REFUSED if another client
+        holds it, or may; None if there is no room."""
+        if (held := self._find(key, slot, now)) is not None:
+            return held.version if holder and held.holder == holder else REFUSED
+        if self._is_in_doubt(slot, now):
+            self.refused += 1
+            return REFUSED
+        if self._is_full(slot):
+            return None
+        return self._put(key, slot, Held(self._next_version(), holder, now + ttl))
+
+    def extend(self, key: bytes, slot: int, version: int, ttl: float, now: float) -> int:
+        """The new version; REFUSED unless the lock is known here with that version."""
+        held = self._find(key, slot, now)
+        if held is None or held.version != version:
+            return REFUSED
+        return self._put(key, slot, Held(self._next_version(), held.holder, now + ttl))
+
+    def renew(self, key: bytes, slot: int, own: Held, may_put_back: bool, now: float) -> int:
+        """The version of the lock if ``own.holder`` has it, else REFUSED. ``own``: the lock as the
+        holder knows it. Of two that put one lock back, the one that got it later has it."""
+        held = self._find(key, slot, now)
+        if held is not None and held.holder == own.holder:
+            if own.version < held.version:  # extended since this renewal was sent
+                return held.version
+            return self._put(key, slot, own if own.expires > held.expires else held)
+        has_place = held.version < own.version if held is not None else not self._is_full(slot)
+        is_taken = may_put_back and has_place and self._is_in_doubt(slot, now)
+        return self._put(key, slot, own) if is_taken else REFUSED
+
+    def release(self, key: bytes, slot: int, is_it: Callable[[Held], bool], now: float) -> int:
+        """The version of the lock that was released, else REFUSED."""
+        # This opens a slot that is in doubt, or a record that comes late would undo the release.
+        locks, held = self._open.setdefault(slot, {}), self._find(key, slot, now)
+        return locks.pop(key).version if held is not None and is_it(held) else REFUSED
+
+    def look(self, key: bytes, slot: int, now: float) -> tuple[int, float]:
+        """Version and seconds left; IN_DOUBT while it may have a holder; (0, 0.0) if it is free."""
+        if (held := self._find(key, slot, now)) is not None:
+            return held.version, held.expires - now
+        if self._is_in_doubt(slot, now):
+            return IN_DOUBT, self._since[slot] + LOCK_LEASE_S - self._serving_time(now)
+        return 0, 0.0
+
+    def _find(self, key: bytes, slot: int, now: float) -> Held | None:
+        held = self._open.get(slot, {}).get(key)
+        return held if held is not None and held.expires > now else None
+
+    def _put(self, key: bytes, slot: int, held: Held) -> int:
+        self._open.setdefault(slot, {})[key] = held
+        return held.version
+
+    def _is_in_doubt(self, slot: int, now: float) -> bool:
+        return self._serving_time(now) - self._since[slot] < LOCK_LEASE_S
+
+    def _is_full(self, slot: int) -> bool:
+        return len(self._open.get(slot, ())) >= MAX_TOLD or self.count >= MAX_LOCKS
+
+    # --- what earlier owners granted ------------------------------------------------------------
+
+    def prepare(self, slot: int, now: float) -> bool:
+        """Find out what is known of a served slot's locks; False while members are being asked. If
+        they are not known, the slot stays unopened until one is changed: a member that was only
+        frozen may report them yet."""
+        if slot in self._open:
+            return True
+        self._served[slot] = min(self._served[slot], self._serving_time(now))
+        record, needed = self._records.of[slot], self._needed(slot, now)
+        if needed is None:
+            return False
+        clear_s = record.clear_s if record.through >= needed else 0.0
+        self._since[slot] = self._served[slot] - clear_s
+        if record.exact >= needed:
+            self._open[slot] = dict(record.locks)
+        return True
+
+    def _needed(self, slot: int, now: float) -> int | None:
+        """The version up to which a record must reach to lack nothing; None: not known yet."""
+        gained, records = self._gained.get(slot, EVER), self._records
+        if records.of[slot].exact >= gained:
+            return gained
+        others = [member for member in self._view.map.members if member.id != self._me.id]
+        forgotten = {member.id: records.forgotten_by(member, slot, gained) for member in others}
+        silent = [node for node, version in forgotten.items() if version is None]
+        for node in silent:
+            self._asked.setdefault(node, (slot, now, -inf))
+        self._ask_due(now)
+        if any(now - self._asked[node][1] < PATIENCE_S for node in silent):
+            return None
+        versions = [gained if version is None else version for version in forgotten.values()]
+        return min(gained, max([records.forgot, *versions]))
+
+    def _ask_due(self, now: float) -> None:
+        for node, (slot, first, last) in list(self._asked.items()):
+            if node not in self._view.others_up:
+                del self._asked[node]
+            elif now - last >= ASK_S:
+                self._asked[node] = slot, first, now
+                self._ask(node, slot, now)
+
+    def hear(self, said: Locks, now: float) -> None:
+        """Take a report. A process that the map does not show may be of another cluster."""
+        member = self._view.map.member(said.node)
+        if member is None or not member.process or member.process != process_of(said.incarnation):
+            return
+        self._records.hear(said, now)
+        if (asked := self._asked.get(member.id)) is not None:
+            gained = self._gained.get(asked[0])
+            if gained is None or self._records.forgotten_by(member, asked[0], gained) is not None:
+                del self._asked[member.id]
+
+    def report(self, now: float, wanted: int | None = None) -> Locks:
+        """The records that fit into a message, with that of the slot ``wanted``."""
+        slots = self._records.page([s for s in range(SLOTS) if s not in self._open], wanted)
+        version = EVER if self._is_stopped else self._view.version
+        return self._records.report(self._me, version, slots, now)
+
+    def stop(self, now: float) -> None:
+        """This process changes no lock any more."""
+        self._is_stopped = True
+        for slot, gained in self._gained.items():
+            self._close(slot, gained, self._view.version + 1, now)
+
+    def for_successor(self, now: float) -> tuple[Locks, float]:
+        """All records after `stop`, and their time. A process that never joined passes on what it
+        found."""
+        return self._left or (self._records.report(self._me, EVER, range(SLOTS), now), now)
+
+    def succeed(self, said: Locks, said_at: float, now: float) -> None:
+        """Take what an earlier process left for its successor. Only the map can tell whether that
+        was the last one of this node, so it counts once this process has joined."""
+        self._left = said, min(said_at, now)
+        if self._me.incarnation:
+            self._inherit()
+
+    def _inherit(self) -> None:
+        left, self._left = self._left, None
+        if left is not None and process_of(left[0].incarnation) == self._view.predecessor != "":
+            self._records.merge(*left)
+            self._records.forgot = left[0].forgot
+
+    # --- the map and time -----------------------------------------------------------------------
+
+    def use_map(self, ownership: SlotOwnership, now: float) -> bool:
+        """Take a map in which slots may have moved. True if the other members need a `report`: a
+        slot was lost, or this node has rejoined and may have reached nobody when it lost its
+        slots."""
+        me, before, shown = self._view.me, self._gained, self._shown
+        self._shown = me.incarnation if me is not None else ""
+        if me is not None and me.incarnation == ownership.incarnation != "":
+            self._joined(me)
+        self._gained = _gained(ownership.slots, ownership.gained)
+        for slot, gained in before.items() - self._gained.items():
+            # Not the new version: maps may have been skipped, in which another served the slot.
+            self._close(slot, gained, self._view.previous.version + 1, now)
+        for slot, _ in self._gained.items() - before.items():
+            self._served[slot] = inf
+            self._unserved.add(slot)
+        self._records.keep_reports_of(self._view.map.members)
+        self._asked.clear()
+        return bool(before.keys() - self._gained.keys()) or shown not in ("", self._shown)
+
+    def _joined(self, me: Member) -> None:
+        is_first, self._me = not self._me.incarnation, me
+        if not is_first:
+            return
+        old, new = self._view.previous, self._view.map
+        is_newcomer = new.follows(old) and old.member(me.id) is None
+        self._records.forgot = 0 if is_newcomer else me.since_version
+        if new.founded == me.incarnation:
+            self._records.of = [Record(me.since_version, {}, me.since_version, inf)] * SLOTS
+        self._inherit()
+
+    def _close(self, slot: int, gained: int, version: int, now: float) -> None:
+        """Make the record of a slot in which only this node can have changed a lock, from the
+        version ``gained`` up to ``version``."""
+        record, at = self._records.of[slot], self._serving_time(now)
+        served_s, self._served[slot] = max(at - self._served[slot], 0.0), inf
+        if slot in self._open:
+            record = Record(version, self._open.pop(slot), version, at - self._since[slot])
+        if gained <= record.exact < version:
+            record = record._replace(exact=version)
+        if gained <= record.through < version:
+            record = record._replace(through=version, clear_s=record.clear_s + served_s)
+        elif record.through < gained and served_s >= LOCK_LEASE_S:
+            record = record._replace(through=version, clear_s=served_s)
+        self._records.of[slot] = record
+
+    def settled(self, now: float) -> None:
+        """Every slot of this node is served, so no other node changes its locks."""
+        while self._unserved:
+            slot = self._unserved.pop()
+            self._served[slot] = min(self._served[slot], self._serving_time(now))
+
+    def held_up(self, since: float, now: float) -> None:
+        """This node was frozen, or refused writes. No holder could put its lock back meanwhile, so
+        that time does not count towards the end of a doubt."""
+        self._held_up_s += now - max(since, self._held_up_at)
+        self._held_up_at = now
+
+    def _serving_time(self, now: float) -> float:
+        """A clock that stands still while this node is `held_up`."""
+        return now - self._held_up_s
+
+    def tick(self, now: float) -> None:
+        self._ask_due(now)
+        if now < self._sweep_at:
+            return
+        self._sweep_at = now + SWEEP_S
+        for _ in range(SWEEP_SLOTS):
+            self._swept = slot = (self._swept + 1) % SLOTS
+            self._records.sweep(slot, now)
+            if self._open.get(slot):
+                self._open[slot] = alive(self._open[slot], now)
+
+
+def _gained(slots: Sequence[int], gained: Sequence[int]) -> dict[int, int]:
+    return {slot: gained[slot] for slot in range(SLOTS) if slots[slot] != SlotState.NOT_MINE}
+
+
+# --- Handover -------------------------------------------------------------------------------------
+# What a node knows of the locks of slots that it does not serve, and when that is all. Pure.
+#
+# Each node keeps the newest `Record` of each slot that it has made or heard of. A record is dated
+# by a map version, and is the truth for a later owner if no change of a lock can lie in between:
+#
+#     it reaches up to the version at which that owner gained the slot (the usual move), or
+#     all members have reported, and none has forgotten anything after it (a whole restart)
+#
+# Members report when they lose slots, when they stop, and when they are asked. A process that stops
+# cleanly leaves its report to the next one, so only a crash makes a node forget.
+
+MAX_TOLD = 5000  # locks in one message, and so in one slot
+MAX_KEPT = 200_000  # locks in all records; a report that would exceed it is not taken
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """``holder``: a number that the client chose before it asked; 0: none."""
+
+    version: int
+    holder: int
+    expires: float
+
+
+class Record(NamedTuple):
+    """Of the changes made under maps before version ``exact``, ``locks`` lacks none. Of those made
+    before version ``through``, no record lacks one of the last ``clear_s`` seconds in which the
+    slot was served. The two versions differ once an owner that had no record has served for a whole
+    lease."""
+
+    exact: int
+    locks: Mapping[bytes, Held]
+    through: int
+    clear_s: float
+
+
+class _Report(NamedTuple):
+    process: str
+    version: int
+    forgot: int
+    slots: frozenset[int]
+
+
+class Records:
+    """``forgot``: under maps before this version, this node may have changed locks that it does not
+    remember. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self.of = [Record(0, {}, 0, 0.0)] * SLOTS
+        self.forgot = EVER
+        self._reports: dict[str, _Report] = {}
+
+    def forgotten_by(self, member: Member, slot: int, gained: int) -> int | None:
+        """The version before which this member may have made changes in the slot that no record
+        here has; None: it runs, and has not reported since version ``gained``."""
+        report = self._reports.get(member.id)
+        is_told = report is not None and report.process == member.process and slot in report.slots
+        if report is not None and is_told and report.version >= gained:
+            return report.forgot
+        return None if member.state is NodeState.UP else member.since_version
+
+    def keep_reports_of(self, members: Iterable[Member]) -> None:
+        self._reports = {m.id: self._reports[m.id] for m in members if m.id in self._reports}
+
+    def hear(self, said: Locks, now: float) -> None:
+        """Take a member's report."""
+        kept = sum([len(record.locks) for record in self.of])
+        if kept + len(said.keys) <= MAX_KEPT and _is_whole(said):
+            self.merge(said, now)
+            process, slots = process_of(said.incarnation), frozenset(said.slots)
+            known = self._reports.get(said.node)
+            if known is not None and (known.process, known.version) == (process, said.version):
+                slots |= known.slots  # another page: one request may need several at once
+            self._reports[said.node] = _Report(process, said.version, said.forgot, slots)
+
+    def merge(self, said: Locks, said_at: float) -> None:
+        """Keep the newer records. The time since ``said_at`` counts against the locks."""
+        locks = _by_slot(said, said_at)
+        rows = zip(said.slots, said.exact, said.through, said.clear_ms, strict=True)
+        for slot, exact, through, clear_ms in rows:
+            if exact > self.of[slot].exact:
+                self.of[slot] = self.of[slot]._replace(exact=exact, locks=locks.get(slot, {}))
+            if through > self.of[slot].through:
+                clear_s = inf if clear_ms >= EVER else clear_ms / 1000
+                self.of[slot] = self.of[slot]._replace(through=through, clear_s=clear_s)
+
+    def page(self, slots: Sequence[int], wanted: int | None) -> list[int]:
+        """Those of the slots that share a message with ``wanted``, else with the newest record. No
+        two pages have a lock in common, so few questions fetch them all."""
+        pages: list[list[int]] = [[]]
+        room = MAX_TOLD
+        for slot in sorted(slots, key=lambda slot: -self.of[slot].exact):
+            if (count := len(self.of[slot].locks)) > room:
+                pages.append([])
+                room = MAX_TOLD
+            pages[-1].append(slot)
+            room -= count
+        chosen = set(next((page for page in pages if wanted in page), pages[0]))
+        return [slot for slot in slots if slot in chosen or not self.of[slot].locks]
+
+    def report(self, me: Member, version: int, slots: Iterable[int], now: float) -> Locks:
+        slots = tuple(slots)
+        records = [self.of[slot] for slot in slots]
+        locks = [pair for record in records for pair in record.locks.items()]
+        return Locks(
+            node=me.id,
+            incarnation=me.incarnation,
+            version=version,
+            forgot=self.forgot,
+            slots=slots,
+            exact=tuple([record.exact for record in records]),
+            through=tuple([record.through for record in records]),
+            clear_ms=tuple([_ms(record.clear_s) for record in records]),
+            keys=tuple([key for key, _ in locks]),
+            versions=tuple([held.version for _, held in locks]),
+            holders=tuple([held.holder for _, held in locks]),
+            # Rounded up: the next owner must not treat a held lock as expired.
+            left_ms=tuple([_ms(held.expires - now + 0.001) for _, held in locks]),
+        )
+
+    def sweep(self, slot: int, now: float) -> None:
+        if self.of[slot].locks:
+            self.of[slot] = self.of[slot]._replace(locks=alive(self.of[slot].locks, now))
+
+
+def alive(locks: Mapping[bytes, Held], now: float) -> dict[bytes, Held]:
+    return {key: held for key, held in locks.items() if held.expires > now}
+
+
+def _ms(seconds: float) -> int:
+    return EVER if seconds > 2 * MAX_TTL_S else int(seconds * 1000) if seconds > 0 else 0
+
+
+def _is_whole(said: Locks) -> bool:
+    of_slots = {*map(len, (said.slots, said.exact, said.through, said.clear_ms))}
+    of_locks = {*map(len, (said.keys, said.versions, said.holders, said.left_ms))}
+    return len(of_slots) == len(of_locks) == 1 and all(0 <= slot < SLOTS for slot in said.slots)
+
+
+def _by_slot(said: Locks, said_at: float) -> dict[int, dict[bytes, Held]]:
+    slots: dict[int, dict[bytes, Held]] = {}
+    rows = zip(said.keys, said.versions, said.holders, said.left_ms, strict=True)
+    for key, version, holder, left_ms in rows:
+        expires = said_at + min(left_ms / 1000, MAX_TTL_S)
+        slots.setdefault(slot_of(key), {})[key] = Held(version, holder, expires)
+    return slots

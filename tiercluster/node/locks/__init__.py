@@ -1,1 +1,0 @@
-"""Locks that clients hold. Pure."""

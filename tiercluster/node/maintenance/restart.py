@@ -1,0 +1,273 @@
+"""A clean stop: move the entries in memory to cold, then close the store with a marker.
+
+    begin --> sweeping --> moving --all moved, or the grace is over--> settling --> closing --> over
+
+The marker says that the index beside it is valid. Replicas of other nodes' entries are left out:
+their owners may still change them, and this node confirms no writes once it begins to close its
+store.
+
+Only the last node's disk is used again, so only that node goes on for as long as entries move. Any
+other would just keep its keys from their next owners.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from io import BytesIO
+from typing import Any
+
+import cbor2
+
+from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.cold_messages import ColdClose, ColdOpen, ColdOpened
+from tiercluster.node.entries.block_writer import BlockWriter
+from tiercluster.node.entries.clears import Mark
+from tiercluster.node.entries.cold_queue import (
+    SERVICE_DEADLINE_S,
+    SLOWEST_BYTES_PER_S,
+    Answered,
+    ColdQueue,
+)
+from tiercluster.node.entries.packed_index import Part
+from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.sweep import ExpirySweep
+from tiercluster.node.entries.tiering import Tiering
+from tiercluster.node.failures import Failure
+from tiercluster.node.tiers.entry import COLD
+
+from .drain import Evacuation, HotEvacuation, WarmEvacuation
+
+SWEEP_A_TICK = 128  # slots
+STOP_STEP_BYTES = 4 * 2**20  # per tick
+
+
+class _Phase(Enum):
+    SERVING = auto()
+    SWEEPING = auto()
+    MOVING = auto()
+    SETTLING = auto()
+    CLOSING = auto()
+    OVER = auto()
+
+
+_SERVING, _CLOSING, _OVER = _Phase.SERVING, _Phase.CLOSING, _Phase.OVER  # asked for in each turn
+
+
+class Shutdown:
+    """``wall_offset_s``: the wall clock minus the monotonic one. ``unsaved``: the entries that the
+    next process will lack, if this node owned keys to the end."""
+
+    def __init__(
+        self, store: EntryStore, tiering: Tiering, writer: BlockWriter, queue: ColdQueue,
+        sweep: ExpirySweep, incarnation: str, saved_locks: Callable[[float, float], bytes],
+    ) -> None:  # fmt: skip
+        self._store = store
+        self._tiering = tiering
+        self._writer = writer
+        self._queue = queue
+        self._sweep = sweep
+        self._incarnation = incarnation
+        self._saved_locks = saved_locks
+        self._phase = _Phase.SERVING
+        self._deadline = self._grace_s = 0.0
+        self._is_last = False
+        self._swept = self._moved = self._left_before = self.unsaved = 0
+        self._work: list[Evacuation] = []
+        self.wall_offset_s = 0.0
+
+    @property
+    def is_begun(self) -> bool:
+        return self._phase is not _SERVING
+
+    @property
+    def is_over(self) -> bool:
+        return self._phase is _OVER
+
+    @property
+    def _cold_is_usable(self) -> bool:
+        return self._store.tier_health.tiers[COLD].is_usable
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether the store's content is final, for the next process to take over."""
+        return self._phase in (_CLOSING, _OVER)
+
+    def begin(self, now: float, grace_s: float, is_last: bool) -> None:
+        if self._phase is _Phase.SERVING:
+            self._deadline, self._grace_s, self._is_last = now + grace_s, grace_s, is_last
+            self._left_before = self._store.left.total()
+            self._phase = _Phase.SWEEPING
+
+    def _is_late(self, now: float) -> bool:
+        moved = sum(work.moved for work in self._work)
+        if self._is_last and moved > self._moved:
+            self._moved, self._deadline = moved, now + self._grace_s
+        return now >= self._deadline
+
+    def tick(self, now: float) -> None:
+        match self._phase:
+            case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
+                pass
+            case _Phase.SWEEPING:
+                self._sweep_some(now)
+            case _Phase.MOVING:
+                self._move_some(now)
+            case _Phase.SETTLING:
+                is_idle = self._writer.is_idle and self._queue.is_idle
+                if is_idle or self._is_late(now) or not self._cold_is_usable:
+                    self._close(now)
+
+    def _sweep_some(self, now: float) -> None:
+        for _ in range(SWEEP_A_TICK):
+            self._sweep.sweep_slot(now)
+        self._swept += SWEEP_A_TICK
+        if not self._cold_is_usable:
+            self._close(now)
+        elif self._swept >= SLOTS:
+            self._phase = _Phase.MOVING
+            self._work = [
+                HotEvacuation(self._store, self._tiering),
+                WarmEvacuation(self._store, self._writer),
+            ]
+
+    def _move_some(self, now: float) -> None:
+        for work in self._work:
+            work.step(STOP_STEP_BYTES, now)
+        is_done = all(work.is_done for work in self._work)
+        if is_done or self._is_late(now) or not self._cold_is_usable:
+            self._phase = _Phase.SETTLING
+
+    def _close(self, now: float) -> None:
+        self._phase = _Phase.CLOSING
+        store = self._store
+        marker, index = None, b""
+        on_disk = store.packed.disk.count
+        if any(store.directory.owned):
+            self.unsaved = store.held + store.left.total() - self._left_before
+        if self._cold_is_usable:  # the index does not know the blocks of a write under way
+            marker = (self._incarnation, store.tier_health.generation(COLD))
+            index = saved(store, self.wall_offset_s, self._saved_locks(now, self.wall_offset_s))
+
+        def closed(outcome: Answered, now: float) -> None:
+            self._phase = _Phase.OVER
+            if marker and self._is_last and not isinstance(outcome, Failure):
+                self.unsaved = max(0, self.unsaved - on_disk)
+
+        deadline_s = SERVICE_DEADLINE_S + len(index) / SLOWEST_BYTES_PER_S
+        self._queue.serve(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
+
+
+# --- Saved index ----------------------------------------------------------------------------------
+# Saves the index of the packed entries at a clean stop, and restores it at the next start.
+
+_ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares"
+_COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
+_FIGURES = "size_bytes", "live_bytes", "ahead_bytes", "count", "first", "oldest", "hand", "longest"
+
+
+def saved(store: EntryStore, wall_offset_s: float, locks: bytes) -> bytes:
+    """The serialized index. ``wall_offset_s``: the wall clock minus the monotonic clock, which
+    expiry times use. ``locks``: kept with it, for `locks_in`."""
+    packed, disk, index = store.packed, store.packed.disk, store.packed.index
+    dead = [*packed.unreleased, *(part for mark in store.clears for part in mark.cut)]
+    return cbor2.dumps(
+        {
+            "locks": locks,
+            "version": store.directory.version,
+            "wall": wall_offset_s + index.shift_s,
+            "last": packed.numbers.last,
+            "owned": store.directory.owned,
+            "figures": [getattr(disk, name) for name in _FIGURES],
+            "columns": [getattr(disk, name).tobytes() for name in _COLUMNS],
+            "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
+            "parts": {slot: list(map(_plain, parts)) for slot, parts in index.parts.items()},
+            "dead": list(map(_plain, dead)),
+        }
+    )
+
+
+def locks_in(data: bytes) -> bytes:
+    """The locks of a saved index. They come first, so that the rest need not be decoded."""
+    stream = BytesIO(data)
+    stream.seek(1)  # past the head of a map of fewer than 24 items
+    decoder = cbor2.CBORDecoder(stream)
+    locks: Any = decoder.decode() if data and decoder.decode() == "locks" else b""
+    return bytes(locks)
+
+
+def restore(
+    store: EntryStore, data: bytes, is_mine: Callable[[int], bool], wall_offset_s: float
+) -> bool:
+    """Restore the previous process's entries in the slots that it owned and that this one owns.
+    False, with nothing restored, if there are none."""
+    found: dict[str, Any] = cbor2.loads(data)
+    packed, disk, index = store.packed, store.packed.disk, store.packed.index
+    store.directory.version = max(store.directory.version, found["version"])
+    others = [slot for slot in found["parts"] if not (found["owned"][slot] and is_mine(slot))]
+    if len(others) == len(found["parts"]) or packed.numbers.last:
+        return False
+    packed.numbers.last, packed.dropped_from = found["last"], 1  # some blocks were left in memory
+    for name, figure in zip(_FIGURES, found["figures"], strict=True):
+        setattr(disk, name, figure)
+    for name, column in zip(_COLUMNS, found["columns"], strict=True):
+        getattr(disk, name).frombytes(column)
+    for prefix, slots, version in found["marks"]:
+        store.clears.add(Mark(prefix, bytearray(slots), version))
+    index.shift_s = found["wall"] - wall_offset_s  # each process has its own monotonic clock
+    index.parts = {slot: list(map(_part, parts)) for slot, parts in found["parts"].items()}
+    index.count = sum(len(part.words) for parts in index.parts.values() for part in parts)
+    packed.unreleased += map(_part, found["dead"])
+    packed.forget_slots(others)
+    return True
+
+
+def _plain(part: Part) -> tuple[object, ...]:
+    columns = part.words, part.locations, part.expiries
+    return part.first, part.earliest, *(column.tobytes() for column in columns)
+
+
+def _part(plain: list[Any]) -> Part:
+    part = Part(*plain[:2])
+    words, locations, expiries = plain[2:]
+    part.words.frombytes(words)
+    part.locations.frombytes(locations)
+    part.expiries.frombytes(expiries)
+    return part
+
+
+# --- Cold adoption --------------------------------------------------------------------------------
+# Takes over the cold store of a clean stop at the next start; any other store is wiped.
+
+
+class ColdAdoption:
+    def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
+        self._store = store
+        self._queue = queue
+
+    def adopt(
+        self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float, wall_offset_s: float
+    ) -> None:
+        """Restore the index of the entries on disk, except those in other nodes' slots. Call this
+        before anything is stored."""
+        if restore(self._store, opened.index, is_mine, wall_offset_s):
+            self._close_if_drained(now)
+        else:
+            self.wipe(now)
+
+    def wipe(self, now: float) -> None:
+        if self._store.count(COLD):
+            self._store.abandon(COLD)
+        self._queue.serve(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
+
+    def _wiped(self, outcome: Answered, now: float) -> None:
+        if isinstance(outcome, Failure):
+            self._store.tier_health.failed(COLD, outcome, now, is_write=True)
+        self._close_if_drained(now)
+
+    def _close_if_drained(self, now: float) -> None:
+        """Close the tier if an operator had drained it before this start: its disk may be removed,
+        as if this process had drained it."""
+        if self._store.tier_health.is_drained(COLD):
+            self._store.tier_health.close(COLD)
+            self._queue.close_store(now)

@@ -1,0 +1,366 @@
+"""Communication with the other members: pings, lease grants, latency reports, broadcasts."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from contextlib import suppress
+
+from tiercluster.addresses import split
+from tiercluster.cluster.protocol.messages import (
+    Ack,
+    Fields,
+    Kind,
+    Paced,
+    Ping,
+    Pong,
+    Recovered,
+    Refusal,
+    Result,
+    Status,
+)
+from tiercluster.node.effects import Effect, ToControl, ToPeer
+from tiercluster.node.latency import Pace
+from tiercluster.node.map_view import MapView
+from tiercluster.node.messages import Overruled, PeerHeard, PeerPaced, RivalMet, ShardStats
+from tiercluster.node.replication.replica_state import ReplicaState
+from tiercluster.node.replication.sender import ReplicationSender
+from tiercluster.node.settings import DetectorSettings, NodeSettings
+from tiercluster.tiermap import TIERS, History, NodeState, Tier, are_strangers
+from tiercluster.tiermap.types import LEAP
+
+from .patience import LONGEST, MANY
+from .serving_lease import ServingLease
+from .slots import SlotOwnership
+
+
+class Heartbeats:
+    """Pings the other members and grants them leases. Their messages update the lease, the slot
+    ownership and the control worker. ``withheld``: members that get no grant; if ``grants`` is
+    False, none does."""
+
+    def __init__(self, settings: NodeSettings, view: MapView, outbox: list[Effect],
+                 lease: ServingLease, ownership: SlotOwnership,
+                 sender: ReplicationSender, replica_state: ReplicaState) -> None:  # fmt: skip
+        self._settings = settings
+        self._outbox = outbox
+        self._lease = lease
+        self._ownership = ownership
+        self._sender = sender
+        self._replica_state = replica_state
+        self._view = view
+        self._grants = Grants(settings.detector)
+        self._renewals = Renewals(settings.detector)
+        self.withheld: frozenset[str] = frozenset()
+        self.grants = False
+        self.is_leaving = self.hands_over = False
+
+    def update_members(self, now: float) -> None:
+        """Forget the grants of members that have left or restarted with the newest map."""
+        new, others = self._view.map, self._view.others_up
+        before = {m.id: m.incarnation for m in self._view.previous.members}
+        joined = [m for m in new.members if before.get(m.id) != m.incarnation]
+        self._grants.use_members(others, [m.id for m in joined])
+        self._renewals.keep(set(others).difference(m.id for m in joined))
+        for member in joined:
+            self._lease.joined(member.id, member.since_version)
+        if voters := new.raft_voters:
+            self._lease.is_voter = self._settings.id in dict(voters)
+        self._lease.use_map(new.version, others, now, self._other_voters(), new.is_on_etcd)
+
+    def be_patient(self, factor: float) -> None:
+        """Set the patience with silent members and late answers."""
+        self._grants.patience = self._lease.patience = factor
+
+    def _long_ms(self, now: float) -> int:
+        """Return `Grants.long_ms`, and tell the slot ownership how long leases may last."""
+        long_ms = self._grants.long_ms(now)
+        self._ownership.leases_until = self._grants.long_until
+        return long_ms
+
+    def _other_voters(self) -> list[str]:
+        if self._view.map.is_on_etcd:
+            return [m.id for m in self._view.map.present if m.id != self._settings.id]
+        # Members that LEFT are still voters: Raft counts them.
+        voters = self._view.map.raft_voters or self._settings.voters
+        ids = [node for node, _ in voters] or [m.id for m in self._view.map.voters]
+        return [node for node in ids if node != self._settings.id]
+
+    # --- outgoing -------------------------------------------------------------------------------
+
+    def tell_all(self, kind: Kind, fields: Fields) -> None:
+        for node in self._view.others_up:
+            self._outbox.append(ToPeer(node, kind, fields, b"", 0))
+
+    def ping_all(self, now: float, is_whole: bool = False) -> None:
+        self._ping(self._view.others_up, now, is_whole)
+
+    def ping_due(self, now: float, next_beat: float, is_whole: bool) -> None:
+        """Ping the members whose grants are due for renewal."""
+        due = self._renewals.due(self._view.others_up, self._lease.patience, next_beat)
+        self._ping(due, now, is_whole)
+        if self._view.map.recovered_in:
+            for member in self._view.map.members:
+                if member.state is not NodeState.UP:
+                    self._tell_recovered(member.id)
+
+    def _tell_recovered(self, node: str) -> None:
+        """Voters that were given up may come back with their log, and elect a leader in it. They
+        may never ask us, so we tell them."""
+        if self._view.me is not None and self._view.me.votes:
+            self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, self.history(), b"", 0))
+
+    def history(self) -> Recovered:
+        mine, address = self._view.map, self._settings.address
+        return Recovered(address, mine.founded, mine.recovered_in, mine.recovery, mine.version)
+
+    def _ping(self, nodes: list[str], now: float, is_whole: bool) -> None:
+        me = self._ownership.incarnation
+        if not me:
+            return
+        self._lease.pinged(now)
+        version = self._view.version
+        ping = Ping(self._settings.id, me, int(now * 1000), version, self._view.map.digest,
+                    self.is_leaving, is_whole, self._long_ms(now), self.hands_over,
+                    self._replica_state.missing)  # fmt: skip
+        for node in nodes:
+            self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
+            self._renewals.asked(node, now)
+
+    def not_pinged(self, node: str) -> None:
+        """The link did not take a ping: try again with the next heartbeat."""
+        self._renewals.asked(node, -math.inf)
+
+    def tell_paces(self, stats: ShardStats) -> None:
+        """Send our tiers' latencies to the other members, for comparison with theirs."""
+        me = self._ownership.incarnation
+        for paced in told(self._settings.id, me, stats, self._settings.slowness.samples):
+            self.tell_all(Kind.PEER_PACE, paced)
+
+    # --- incoming -------------------------------------------------------------------------------
+
+    def pinged(self, ping: Ping, now: float) -> Pong:
+        member = self._view.map.member(ping.node)
+        known = member is not None and member.incarnation == ping.incarnation
+        is_up = member is not None and known and member.state is NodeState.UP
+        is_granted = is_up and self.grants and ping.node not in self.withheld
+        lease_s = self._grants.lease_s(self._view.others_up) if is_granted else 0.0
+        self._grants.heard(ping.long_ms, now)
+        long_ms = self._long_ms(now)
+        if known:
+            report = PeerHeard(ping.node, ping.incarnation, now, ping.map_version, ping.digest,
+                               ping.leaving, ping.whole, now + lease_s, ping.lacking)  # fmt: skip
+            self._outbox.append(ToControl(report))
+            whole_in = ping.map_version if ping.whole and not ping.leaving else 0
+            self._sender.contact.pinged(ping.node, whole_in, ping.hands_over)
+            self._ownership.confirm(ping.node, ping.incarnation, ping.map_version, now)
+        return Pong(self._settings.id, self._ownership.incarnation, ping.sent_ms,
+                    self._view.version, self._view.map.digest, int(lease_s * 1000),
+                    long_ms, self._view.map.founded)  # fmt: skip
+
+    def ponged(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
+        if are_strangers(pong.founded, self._view.map.founded):
+            return
+        if pong.map_version >= self._view.version + LEAP:
+            # After a recovery our id may have another address, so nobody would tell us.
+            self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, self.history(), b"", 0))
+        elif self._view.map.recovered_in and pong.digest != self._view.map.digest:
+            self._tell_recovered(node)
+        trusted = node not in self.withheld
+        sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
+        self._grants.answered(node, sent_at)
+        self._grants.heard(pong.long_ms, now)
+        self._long_ms(now)
+        # No member grants a longer lease than this.
+        lease_s = min(pong.lease_ms / 1000, LONGEST * self._settings.detector.lease_s)
+        self._renewals.granted(node, lease_s)
+        self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
+        self._ownership.confirm(node, pong.incarnation, pong.map_version, now)
+        self._sender.contact.heard(node, now, pong.map_version)
+        if self._sender.is_suspended and pong.digest == self._view.map.digest:
+            self._sender.resume_to(node, pong.incarnation, now)
+        self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
+
+    def compare(self, told: Recovered) -> None:
+        """Tell control if our history has to give way to that one, or to overrule it."""
+        mine, theirs = (
+            self._view.map.history,
+            History(told.recovered_in, told.recovery, told.version),
+        )
+        if are_strangers(told.founded, self._view.map.founded):
+            return
+        if mine.must_overrule(theirs):
+            self._outbox.append(ToControl(RivalMet(mine.recovered_in, theirs.version)))
+        elif mine.gives_way_to(theirs):
+            with suppress(ValueError):
+                split(told.address)
+                self._outbox.append(ToControl(Overruled(told.address, theirs.recovered_in)))
+
+    def paced(self, paced: Paced) -> tuple[Status, Result]:
+        """Forward a peer's latency report to control, unless it is invalid."""
+        try:
+            self._outbox.append(ToControl(heard(paced)))
+        except ValueError as error:
+            return Status.BAD_REQUEST, Refusal(str(error))
+        return Status.OK, Ack()
+
+
+# --- Grants ---------------------------------------------------------------------------------------
+# The length of the serving leases that this node grants: longer on a busy host. Pure.
+#
+#     usual --patience rises, and every member that is UP knows--> long --it falls--> usual
+#
+# A new owner that cannot tell when the old owner's lease ended waits until it must have ended
+# (`slots`). So this node grants longer leases only once all other members know that such leases
+# may exist.
+
+MOST_LONG_MS = 600_000  # that another member is believed; far above any lease
+
+
+class Grants:
+    """``patience``: how much longer than usual this node waits for others, as a factor.
+    ``long_until``: when every longer lease, of any member, has ended, in monotonic seconds."""
+
+    def __init__(self, settings: DetectorSettings) -> None:
+        self._usual_s = settings.lease_s
+        self._told_since = 0.0  # when it began to announce longer leases; 0: not announcing
+        self._know: set[str] = set()
+        self.patience = 1.0
+        self.long_until = 0.0
+
+    def long_ms(self, now: float) -> int:
+        """For how long longer leases may exist; sent with each ping and each answer to one."""
+        if self.patience > 1.0:
+            self._told_since = self._told_since or now
+            self.long_until = max(self.long_until, now + LONGEST * self._usual_s)
+        elif now > self.long_until:
+            self._told_since = 0.0
+            self._know.clear()
+        return max(0, int((self.long_until - now) * 1000) + 1) if self.long_until > now else 0
+
+    def heard(self, long_ms: int, now: float) -> None:
+        """Record the `long_ms` that another member has sent."""
+        self.long_until = max(self.long_until, now + min(long_ms, MOST_LONG_MS) / 1000)
+
+    def answered(self, node: str, sent_at: float) -> None:
+        """Note that the node has received our ping of that time."""
+        if self._told_since and sent_at >= self._told_since:
+            self._know.add(node)
+
+    def use_members(self, others: Collection[str], joined: Collection[str]) -> None:
+        """``others``: the other members that are UP; ``joined``: those with a new incarnation."""
+        self._know.intersection_update(others)
+        self._know.difference_update(joined)
+
+    def lease_s(self, others: Collection[str]) -> float:
+        """The length of a lease granted now."""
+        do_all_know = self.patience > 1.0 and self._know.issuperset(others)
+        return self._usual_s * (self.patience if do_all_know else 1.0)
+
+
+# --- Pulse ----------------------------------------------------------------------------------------
+# When this node pings the others: with every heartbeat, or half as often while that is enough.
+#
+#     HURRIED --neither for QUIET_S--> QUIET --a data request, or a heartbeat came late--> HURRIED
+#
+# A pure core. Times are monotonic seconds.
+
+QUIET_S = 5.0
+ROUNDED_S = 0.001  # leases travel as whole milliseconds
+LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet pace
+
+
+def _rarest(settings: DetectorSettings) -> int:
+    """Every second heartbeat is enough for a ping if a lease survives one late ping."""
+    return 2 if 4 * settings.heartbeat_s <= settings.lease_s else 1
+
+
+class Pulse:
+    """``due``: the next heartbeat; ``hurried_at``: the last data request or late heartbeat."""
+
+    def __init__(self, settings: DetectorSettings, now: float) -> None:
+        self._usual_s = settings.heartbeat_s
+        self._quiet_s = settings.heartbeat_s * _rarest(settings)
+        self._interval_s = self._usual_s
+        self.due = 0.0
+        self.hurried_at = now
+
+    def beat(self, now: float) -> None:
+        """Note a heartbeat and schedule the next one."""
+        if now > self.due + LATE_S:
+            self.hurried_at = now
+        self._interval_s = self._quiet_s if now > self.hurried_at + QUIET_S else self._usual_s
+        self.due = now + self._interval_s
+
+    def join(self, now: float) -> None:
+        """Another member pings: ping now too if our heartbeat is due soon. Members that ping at the
+        same time wake up once for all messages of the others. Only while quiet: on a busy host they
+        never fall into step, and would all ping twice as often."""
+        if self._interval_s > self._usual_s and now > self.due - self._interval_s / 2:
+            self.due = now
+
+
+class Renewals:
+    """Chooses the members to ping at each heartbeat. A lease four times the usual length is renewed
+    a quarter as often, so the pings, quadratic in the number of members, back off on a busy host.
+    With more than MANY peers, each is pinged at most every second heartbeat: a majority grants even
+    if some pings are late."""
+
+    def __init__(self, settings: DetectorSettings) -> None:
+        self._settings = settings
+        self._asked_at: dict[str, float] = {}
+        self._factors: dict[str, int] = {}  # each member's last grant, in multiples of lease_s
+
+    def keep(self, nodes: set[str]) -> None:
+        """Forget all other members."""
+        self._asked_at = {node: at for node, at in self._asked_at.items() if node in nodes}
+        self._factors = {node: factor for node, factor in self._factors.items() if node in nodes}
+
+    def asked(self, node: str, now: float) -> None:
+        self._asked_at[node] = now
+
+    def granted(self, node: str, lease_s: float) -> None:
+        self._factors[node] = int((lease_s + ROUNDED_S) / self._settings.lease_s)
+
+    def due(self, nodes: list[str], patience: float, next_beat: float) -> list[str]:
+        """The members that cannot wait for the next heartbeat. Our own ``patience`` also caps the
+        interval, because we expect answers that often. Gaps between pings count as silences, so
+        they must stay well below the timeout, or patience would never fall again."""
+        quarter = self._settings.down_after_s / 4 / self._settings.heartbeat_s
+        most = int(patience * min(1.0, quarter))
+        least = _rarest(self._settings) if len(nodes) > MANY else 1
+        return [node for node in nodes if next_beat > self._due_at(node, least, most)]
+
+    def _due_at(self, node: str, least: int, most: int) -> float:
+        factor = self._factors.get(node, 0)
+        heartbeats = max(least, min(factor, most))
+        if not factor or heartbeats == 1:
+            return -math.inf
+        return self._asked_at.get(node, -math.inf) + (heartbeats + 0.5) * self._settings.heartbeat_s
+
+
+# --- Pace talk ------------------------------------------------------------------------------------
+# Converts tier latencies to and from the messages that members exchange.
+
+
+def told(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[Paced]:
+    """One message for each tier with at least ``samples`` operations: an idle cluster is quiet."""
+    return [
+        Paced(
+            node,
+            incarnation,
+            str(tier),
+            int(read.p95_s * 1e6),
+            read.operations,
+            int(write.p95_s * 1e6),
+            write.operations,
+        )
+        for tier, (read, write) in zip(TIERS, stats.paces, strict=True)
+        if max(read.operations, write.operations) >= samples
+    ]
+
+
+def heard(said: Paced) -> PeerPaced:
+    """Decode a peer's message; ValueError if its tier is invalid."""
+    read, write = Pace(said.read_us / 1e6, said.reads), Pace(said.write_us / 1e6, said.writes)
+    return PeerPaced(said.node, said.incarnation, Tier(said.tier), (read, write))

@@ -1,1 +1,0 @@
-"""Tells clients which of their cached values have changed. Pure."""

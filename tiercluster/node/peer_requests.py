@@ -1,0 +1,81 @@
+"""Requests to other nodes, such as those for values that only a replica has: bounded, with
+deadlines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tiercluster.cluster.protocol.messages import Fields, Kind, Reply
+
+from .effects import Effects, ToPeer
+
+MAX_ASKED = 64  # requests in progress
+MAX_BYTES = 16 * 2**20  # of values in transit
+
+Finish = Callable[[Reply | None, float], None]
+
+
+@dataclass(slots=True)
+class _Pending:
+    finish: Finish
+    due: float
+    size: int
+    node: str
+
+
+class PeerRequests:
+    """The requests in progress. ``finish`` is called exactly once, with None if the peer failed or
+    was late."""
+
+    def __init__(self, deadline_s: float, effects: Effects) -> None:
+        self._deadline_s = deadline_s
+        self._effects = effects
+        self._asked: dict[int, _Pending] = {}
+        self._bytes = 0
+        self._token = 0
+        self.failures = self.refused = 0
+
+    def ask(
+        self,
+        node: str,
+        kind: Kind,
+        fields: Fields,
+        body: bytes,
+        finish: Finish,
+        now: float,
+        patience_s: float = 0.0,
+    ) -> bool:
+        """Send a request. False, without a call of ``finish``, if too much is in progress.
+        ``patience_s`` extends the usual deadline, for an answer that may need a disk."""
+        if len(self._asked) >= MAX_ASKED or self._bytes + len(body) > MAX_BYTES:
+            self.refused += 1
+            return False
+        self._token += 1
+        due = now + max(self._deadline_s, patience_s)
+        self._asked[self._token] = _Pending(finish, due, len(body), node)
+        self._bytes += len(body)
+        self._effects.waiting.append(ToPeer(node, kind, fields, body, self._token))
+        return True
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._asked
+
+    def answered(self, token: int, reply: Reply | None, now: float) -> None:
+        asked = self._asked.pop(token, None)
+        if asked is None:
+            return
+        self._bytes -= asked.size
+        self.failures += reply is None
+        asked.finish(reply, now)
+
+    def give_up(self, is_gone: Callable[[str], bool], now: float) -> None:
+        """Wait no longer for the nodes that are gone."""
+        for token in [token for token, asked in self._asked.items() if is_gone(asked.node)]:
+            self.answered(token, None, now)
+
+    def tick(self, now: float) -> None:
+        late = [token for token, asked in self._asked.items() if asked.due <= now]
+        for token in late:
+            self.answered(token, None, now)

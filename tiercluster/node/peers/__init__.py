@@ -1,1 +1,0 @@
-"""Connections and requests to the other nodes."""

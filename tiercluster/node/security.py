@@ -1,0 +1,238 @@
+"""The keys of a node, from the directory that `tiercluster keygen` makes.
+
+    cluster.key, .key_secret        the server key that every node presents
+    client.key, .key_secret         the operator's: may do everything
+    clients/NAME/client.key, ...    one application's: may read and write; a directory to hand over
+    nodes/ID.key, .key_secret       one node's, for connecting to other nodes
+
+A node needs cluster.*, its own nodes/ID.key_secret and the .key files of all others. Each of these
+folders may hold ``next/`` and ``old/`` with files of the same names, for a key rotation. Their
+public keys are accepted like the others, but a node itself uses only its current keys.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import structlog
+import zmq
+from zmq.auth.thread import ThreadAuthenticator
+
+from tiercluster.cluster.net.curve_keys import (
+    CLIENT,
+    GENERATIONS,
+    SERVER,
+    check_directory,
+    read_pair,
+    read_public,
+    server_keys,
+)
+from tiercluster.cluster.protocol.messages import Role
+
+NODES, CLIENTS = "nodes", "clients"
+PUBLIC, SECRET = ".key", ".key_secret"
+MAX_KEYS = 10_000  # per folder
+
+
+@dataclass(frozen=True, slots=True)
+class KeyPair:
+    """A CURVE key pair in Z85."""
+
+    public: bytes
+    secret: bytes
+
+    def __repr__(self) -> str:
+        return f"KeyPair(public={self.public.decode()})"
+
+
+@dataclass(frozen=True, slots=True)
+class NodeKeys:
+    """The keys that a node presents and accepts. ``servers``: the public keys that other nodes may
+    present, the current one first. ``nodes``: (id, public key) of all nodes including this one,
+    sorted by id. During a rotation a node has several, the current one first."""
+
+    server: KeyPair
+    own: KeyPair
+    servers: tuple[bytes, ...]
+    nodes: tuple[tuple[str, bytes], ...]
+    clients: frozenset[bytes]
+    admins: frozenset[bytes]
+
+    @property
+    def known(self) -> frozenset[bytes]:
+        """Every public key that is accepted."""
+        return self.clients | self.admins | {public for _, public in self.nodes}
+
+
+def load_node_keys(directory: Path, node: str) -> NodeKeys:
+    """Load the keys of this node; ValueError says which file is missing or malformed."""
+    check_directory(directory)
+    clients = _at_most(sorted((directory / CLIENTS).glob("*")))
+    return NodeKeys(
+        server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
+        own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
+        servers=server_keys(directory),
+        nodes=tuple(sorted(_nodes(directory / NODES), key=lambda known: known[0])),
+        clients=frozenset(key for folder in clients for key in _client_keys(folder)),
+        admins=frozenset(_client_keys(directory)) or frozenset({read_public(_client(directory))}),
+    )
+
+
+def _nodes(folder: Path) -> Iterator[tuple[str, bytes]]:
+    for generation in GENERATIONS:
+        for file in _at_most(list((folder / generation).glob(f"*{PUBLIC}"))):
+            yield file.name.removesuffix(PUBLIC), read_public(file)
+
+
+def _client_keys(folder: Path) -> Iterator[bytes]:
+    for generation in GENERATIONS:
+        file = _client(folder / generation)
+        if file.exists():
+            yield read_public(file)
+
+
+def _client(folder: Path) -> Path:
+    return folder / f"{CLIENT}{PUBLIC}"
+
+
+def _at_most(files: list[Path]) -> list[Path]:
+    if len(files) > MAX_KEYS:
+        raise ValueError(f"{files[0].parent} has more than {MAX_KEYS} keys")
+    return files
+
+
+# --- Permissions ----------------------------------------------------------------------------------
+# Access control: CURVE keys checked by ZAP, and a role for each key.
+#
+# Without keys (loopback, or --insecure) everybody may do everything.
+
+SAY_EACH_S = 10.0
+
+log = structlog.get_logger("tiercluster.access")
+
+
+class Strangers:
+    """Logs keys that are not known, and what to do about them. Any thread may use it; ``directory``
+    and ``node`` are those of this node's keys."""
+
+    def __init__(self, directory: Path, node: str) -> None:
+        self._directory, self._node = directory, node
+        self._say_at = 0.0
+
+    def came(self, key: bytes) -> None:
+        """Log an unknown key, but rarely enough not to flood the log."""
+        if (now := time.monotonic()) < self._say_at:
+            return
+        self._say_at = now + SAY_EACH_S
+        whose = self._whose(key)
+        missing = "" if whose else f"copy its .key file into {self._directory}, then "
+        log.warning("key_not_known", whose=whose or "somebody", key=key.decode(),
+                    remedy=f"{missing}kill -HUP {os.getpid()}")  # fmt: skip
+
+    def _whose(self, key: bytes) -> str:
+        """The node with this key, if the key was added to the directory after this node last read
+        it."""
+        try:
+            known = load_node_keys(self._directory, self._node).nodes
+        except ValueError:
+            return ""
+        return next((node for node, public in known if public == key), "")
+
+
+class Access:
+    """The roles of the known public keys. As a ZAP credentials provider it admits only those
+    keys."""
+
+    def __init__(self, keys: NodeKeys, strangers: Strangers) -> None:
+        self._roles = _roles(keys)
+        self._strangers = strangers
+
+    def use_keys(self, keys: NodeKeys) -> None:
+        """Accept exactly these keys from now on. This is one assignment, so the authenticator's
+        thread never sees half of it."""
+        self._roles = _roles(keys)
+
+    def role(self, public: bytes) -> Role | None:
+        return self._roles.get(public)
+
+    def callback(self, domain: str, key: bytes) -> bool:
+        """Called by the authenticator for each new connection."""
+        is_known = key in self._roles
+        if not is_known:
+            self._strangers.came(key)
+        return is_known
+
+    def guard(self, context: zmq.Context[zmq.Socket[bytes]]) -> ThreadAuthenticator:
+        """Start to check the CURVE sockets of this context; stop() ends that."""
+        authenticator = ThreadAuthenticator(context)
+        authenticator.start()
+        authenticator.configure_curve_callback(domain="*", credentials_provider=self)
+        return authenticator
+
+
+def _roles(keys: NodeKeys) -> Mapping[bytes, Role]:
+    roles = dict.fromkeys(keys.clients, Role.CLIENT)
+    roles |= dict.fromkeys(keys.admins, Role.ADMIN)
+    return roles | {public: Role.NODE for _, public in keys.nodes}
+
+
+# --- Redis secrets --------------------------------------------------------------------------------
+# The secrets of the Redis port: a password, and a certificate for TLS.
+#
+#     password           one line; Redis clients give it with AUTH
+#     tls.crt, tls.key   the certificate with its chain, and its key, in PEM
+#
+# These are the names that Kubernetes gives to the files of a TLS secret.
+
+PASSWORD, CERTIFICATE, KEY = "password", "tls.crt", "tls.key"
+MAX_PASSWORD_BYTES = 4096
+
+Stamp = tuple[tuple[int, int], ...]  # of each file: when it changed, and its size
+
+
+@dataclass(frozen=True, slots=True)
+class RedisSecrets:
+    """If ``tls`` is None, connections are not encrypted."""
+
+    password: bytes = field(default=b"", repr=False)
+    tls: ssl.SSLContext | None = None
+
+
+def load_redis_secrets(directory: Path, *, needs_tls: bool) -> RedisSecrets:
+    """ValueError names a missing or unusable file, but never quotes its content."""
+    password = _password(directory / PASSWORD)
+    certificate, key = directory / CERTIFICATE, directory / KEY
+    if not needs_tls and not certificate.exists():
+        return RedisSecrets(password)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    try:
+        # With an empty password, an encrypted key fails instead of prompting at the terminal.
+        context.load_cert_chain(certificate, key, password="")
+    except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
+        why = error.strerror if isinstance(error, FileNotFoundError) else "not a key pair in PEM"
+        raise ValueError(f"cannot use {certificate} with {key}: {why}") from None
+    return RedisSecrets(password, context)
+
+
+def stamp(directory: Path) -> Stamp:
+    """Changes when one of the files does."""
+    files = [directory / name for name in (PASSWORD, CERTIFICATE, KEY)]
+    found = [file.stat() for file in files if file.exists()]
+    return tuple((one.st_mtime_ns, one.st_size) for one in found)
+
+
+def _password(file: Path) -> bytes:
+    try:
+        with file.open("rb") as stream:
+            password = stream.read(MAX_PASSWORD_BYTES + 1).rstrip(b"\r\n")
+    except OSError as error:
+        raise ValueError(f"cannot read {file}: {error.strerror}") from None
+    if not 0 < len(password) <= MAX_PASSWORD_BYTES:
+        raise ValueError(f"{file} must contain a password of 1 to {MAX_PASSWORD_BYTES} bytes")
+    return password

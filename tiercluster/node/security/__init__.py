@@ -1,1 +1,0 @@
-"""The keys of connections, and what each role may do."""

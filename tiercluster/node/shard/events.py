@@ -1,0 +1,79 @@
+"""The inputs of `ShardCore.step`. Its outputs are in `effects`.
+
+Events stay within the shard thread. They are not frozen, which would triple the time to make one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tiercluster.cluster.protocol.messages import Kind, Reply, Request, Result, Status
+from tiercluster.node.cold_messages import ColdAnswer
+from tiercluster.node.effects import Effect
+from tiercluster.node.messages import ShardOrder
+
+
+@dataclass(slots=True)
+class Started:
+    """The process has started."""
+
+
+@dataclass(slots=True)
+class TurnBegan:
+    """A turn of the loop begins. ``wall`` is the wall clock, in seconds."""
+
+    wall: float
+
+
+@dataclass(slots=True)
+class TurnEnded:
+    """A turn of the loop ends. ``is_answered``: answers arrived in it, not only requests."""
+
+    is_answered: bool
+
+
+@dataclass(slots=True)
+class Requested:
+    """A request of a client or a peer. A connection over the limit (``has_room`` False) can get
+    the map but no data."""
+
+    identity: bytes
+    request: Request
+    has_room: bool = True
+
+
+@dataclass(slots=True)
+class Intercepted:
+    """The shell's own answer to a request that is malformed, forbidden, or injects a node fault."""
+
+    identity: bytes
+    rid: int
+    kind: Kind
+    status: Status
+    fields: Result
+
+
+@dataclass(slots=True)
+class Revoked:
+    """The key of this connection is no longer valid."""
+
+    identity: bytes
+
+
+@dataclass(slots=True)
+class PeerReplied:
+    node: str
+    reply: Reply
+
+
+@dataclass(slots=True)
+class NotSent:
+    """The queue for this effect was full, or its connection was down."""
+
+    effect: Effect
+
+
+Event = (
+    Started | TurnBegan | TurnEnded | Requested | Intercepted | Revoked | PeerReplied | NotSent
+    | ShardOrder | ColdAnswer
+)  # fmt: skip

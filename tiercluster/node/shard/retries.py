@@ -1,0 +1,288 @@
+"""Recently handled writes, so that a retry gets its answer and is not applied again."""
+
+from __future__ import annotations
+
+import math
+from array import array
+from collections import OrderedDict, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import compress
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import (
+    Flags,
+    Mode,
+    Request,
+    Result,
+    Status,
+    Store,
+    Stored,
+)
+from tiercluster.node.effects import SetKeys
+
+from .engine import ShardEngine
+
+LIMIT = 65_536  # of each kind
+KEYS_LIMIT = 1_000_000  # in the answers of each kind; 8 MB
+LONG_S = 10.0  # writes with a later deadline are kept separately
+
+
+@dataclass(slots=True)
+class SavedAnswer:
+    """An answer to remember. ``slot``: the slot of a write of one key, else -1; ``era``: the era of
+    this process when the answer was recorded."""
+
+    status: Status
+    fields: Result
+    body: bytes
+    slot: int = -1
+    era: int = 0
+
+
+_Write = tuple[float, SavedAnswer | None, float, int]
+
+
+class _Writes:
+    """Writes in order of arrival, each with its deadline, answer, time of arrival and number of
+    keys. ``forgotten_until``, ``forgotten_at``: the last deadline and arrival of those dropped for
+    lack of room; 0: none."""
+
+    def __init__(self, limit: int, keys_limit: int) -> None:
+        self.by_name: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
+        self._limit, self._keys_limit = limit, keys_limit
+        self._keys = self.forgotten = 0
+        self.forgotten_until = self.forgotten_at = 0.0
+
+    def put(
+        self, name: tuple[bytes, int], deadline: float, answer: SavedAnswer | None, at: float
+    ) -> None:
+        """Add or update a write."""
+        by_name, keys = self.by_name, 0
+        if answer is not None:
+            fields = answer.fields
+            if type(fields) is Flags:
+                keys = len(fields.found)
+            elif type(fields) is Stored and (keys := len(fields.versions)) > 1:
+                fields = Stored(_compact(fields.versions))
+                answer = SavedAnswer(answer.status, fields, answer.body, answer.slot, answer.era)
+        self._keys += keys - by_name[name][3] if name in by_name else keys
+        by_name[name] = deadline, answer, at, keys
+        while len(by_name) > self._limit or self._keys > self._keys_limit:
+            dropped, _, self.forgotten_at, _ = self._drop_oldest()
+            self.forgotten += 1
+            self.forgotten_until = max(self.forgotten_until, dropped)
+
+    def expire(self, now: float, most: int) -> None:
+        for _ in range(most):
+            oldest = next(iter(self.by_name.values()), None)
+            if oldest is None or oldest[0] >= now:
+                return
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> _Write:
+        _, write = self.by_name.popitem(last=False)
+        self._keys -= write[3]
+        return write
+
+
+def _compact(versions: Sequence[int]) -> Sequence[int]:
+    """A bulk write's versions as a range (the usual case) or an array."""
+    run = range(versions[0], versions[0] + len(versions))
+    return run if versions == tuple(run) else array("q", versions)
+
+
+class RequestDedup:
+    """Answers by (client, request id), kept until the request's deadline; after that the request
+    itself is refused. Past LIMIT or KEYS_LIMIT the oldest are forgotten, and a retry that may be
+    one of them is answered "unknown" (`may_have_forgotten`).
+
+    Writes with a distant deadline are kept separately. Among the others they would delay the expiry
+    of later writes, and forgetting one would make every retry up to its deadline unknown."""
+
+    def __init__(self, limit: int = LIMIT, keys_limit: int = KEYS_LIMIT) -> None:
+        self._soon = _Writes(limit, keys_limit)
+        self._late = _Writes(limit, keys_limit)
+
+    def __len__(self) -> int:
+        return len(self._soon.by_name) + len(self._late.by_name)
+
+    @property
+    def forgotten(self) -> int:
+        """How many writes were dropped for lack of room."""
+        return self._soon.forgotten + self._late.forgotten
+
+    def begin(
+        self,
+        client: bytes,
+        rid: int,
+        deadline: float,
+        now: float,
+        answer: SavedAnswer | None = None,
+    ) -> None:
+        """Record a write, with its answer if that is known; ``deadline`` in monotonic seconds."""
+        writes = self._soon if deadline <= now + LONG_S else self._late
+        writes.put((client, rid), deadline, answer, now)
+
+    def finish(self, client: bytes, rid: int, answer: SavedAnswer) -> None:
+        name = client, rid
+        writes = self._soon if name in self._soon.by_name else self._late
+        known = writes.by_name.get(name)
+        if known is not None:
+            writes.put(name, known[0], answer, known[2])
+
+    def knows(self, client: bytes, rid: int) -> bool:
+        """True if this write was begun, even if it has no answer yet."""
+        return (client, rid) in self._soon.by_name or (client, rid) in self._late.by_name
+
+    def answer(self, client: bytes, rid: int) -> SavedAnswer | None:
+        """The answer to this write; None if the write is unknown or not answered yet."""
+        name = client, rid
+        writes = self._soon if name in self._soon.by_name else self._late
+        answer = writes.by_name.get(name, (0.0, None))[1]
+        if answer is not None and type(answer.fields) is Stored:
+            return replace(answer, fields=Stored(tuple(answer.fields.versions)))
+        return answer
+
+    def may_have_forgotten(self, deadline: float) -> bool:
+        return deadline <= max(self._soon.forgotten_until, self._late.forgotten_until)
+
+    def has_forgotten_since(self, began: float) -> bool:
+        """More exact than `may_have_forgotten`, for a retry that says when it was first sent."""
+        return began < max(self._soon.forgotten_at, self._late.forgotten_at)
+
+    def expire(self, now: float, most: int = 4000) -> None:
+        """Forget writes past their deadline, oldest first, at most ``most`` of each kind."""
+        self._soon.expire(now, most)
+        self._late.expire(now, most)
+
+
+# --- Set retries ----------------------------------------------------------------------------------
+# Decides, key by key, how to retry a SET whose earlier attempt may have been applied.
+#
+#     this node saw it stored, and has kept the key since          done
+#     it did not, and has seen every write since that attempt      store it
+#     it saw it stored, and the key holds nothing newer than that  store it, unless it is there
+#     anything else                                                unknown
+#
+# In the last case, storing the value might overwrite a later write.
+
+MAX_SET_KEYS = 1_000_000  # 16 MB
+RUN_KEYS = 40  # the memory overhead of a run, in keys
+NO_ERA = -1  # below every floor: the key's next owner may not have got the write
+
+
+class _Run(NamedTuple):
+    """Keys that were stored together, by their hashes."""
+
+    hashes: Sequence[int]
+    versions: Sequence[int]
+    era: int
+    at: float = 0.0
+    until: float = 0.0
+
+
+class SetRetries:
+    """The keys of recent SETs for which `RequestDedup` has no complete answer."""
+
+    def __init__(self, engine: ShardEngine) -> None:
+        self._engine = engine
+        self._state = engine.replica_state
+        self._runs: OrderedDict[tuple[bytes, int], list[_Run]] = OrderedDict()
+        self._keys = 0
+        self.forgotten = 0  # SETs evicted for lack of room
+        self._forgotten_at = -math.inf  # the time of the newest run evicted for lack of room
+
+    def remember(self, stored: SetKeys, era: int, now: float) -> None:
+        hashes, versions = array("q", map(hash, stored.keys)), array("q", stored.versions)
+        run = _Run(hashes, versions, era, now, now + stored.left_s)
+        self._runs.setdefault((stored.client, stored.rid), []).append(run)
+        self._keys += len(hashes) + RUN_KEYS
+        while self._keys > MAX_SET_KEYS:
+            self.forgotten += 1
+            self._forgotten_at = max(self._forgotten_at, self._drop_oldest().at)
+
+    def moved(self, stored: SetKeys, stayed: Sequence[bool], now: float) -> None:
+        """Remember a SET of this node that ends with MOVED; ``stayed``: which keys did not move."""
+        self.remember(stored, NO_ERA, now)
+        keys, versions = [*compress(stored.keys, stayed)], [*compress(stored.versions, stayed)]
+        self.remember(stored._replace(keys=keys, versions=versions), self._state.era, now)
+
+    def expire(self, now: float) -> None:
+        while self._runs and next(iter(self._runs.values()))[-1].until < now:
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> _Run:
+        _, runs = self._runs.popitem(last=False)
+        self._keys -= sum([len(run.hashes) + RUN_KEYS for run in runs])
+        return runs[-1]
+
+    def done(self, request: Request, slots: Sequence[int], first: SavedAnswer | None,
+             now: float) -> list[int] | None:  # fmt: skip
+        """The version that an earlier attempt gave each key, 0 where it is yet to be stored; None
+        if that is unknown for any. ``first``: the answer to the first attempt, if it is known."""
+        assert isinstance(request.fields, Store)
+        keys, began = request.fields.keys, request.began_ms / 1000
+        runs = self._runs.get((request.client, request.prior), [])
+        if first is not None and isinstance(first.fields, Stored):
+            if len(first.fields.versions) != len(keys):
+                return None
+            runs = [_Run([*map(hash, keys)], first.fields.versions, first.era), *runs]
+        seen = _eras_by_version(runs)
+        done = []
+        for key, slot in zip(keys, slots, strict=True):
+            version = self._done(key, slot, seen[hash(key)], began, now)
+            if version is None:
+                return None
+            seen[hash(key)].pop(version, None)  # a batch may have a key more than once
+            done.append(version)
+        return done
+
+    def _done(self, key: bytes, slot: int, eras: dict[int, int], began: float,
+              now: float) -> int | None:  # fmt: skip
+        if not eras:
+            return 0 if began > max(self._state.witness.since[slot], self._forgotten_at) else None
+        kept = [version for version, era in eras.items() if era >= self._state.since[slot]]
+        if kept:
+            return min(kept)
+        entry = self._engine.in_hot(key, slot, now)
+        if entry is None:
+            return None
+        if entry.version not in eras:
+            return 0 if entry.version < min(eras) else None
+        # It came back with the slot, so a replica may never have got it.
+        self._engine.sender.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
+        return entry.version
+
+
+def _eras_by_version(runs: list[_Run]) -> defaultdict[int, dict[int, int]]:
+    seen: defaultdict[int, dict[int, int]] = defaultdict(dict)
+    for run in runs:
+        for key, version in zip(run.hashes, run.versions, strict=True):
+            if version > 0:
+                seen[key][version] = run.era
+    return seen
+
+
+def is_set(request: Request) -> bool:
+    return isinstance(request.fields, Store) and request.fields.mode == Mode.SET
+
+
+def rest_of(request: Request, done: Sequence[int]) -> Request:
+    """The request for the keys that are not done."""
+    asked, left = request.fields, [not version for version in done]
+    assert isinstance(asked, Store)
+    ttls = tuple(compress(asked.ttls, left)) or asked.ttls
+    keys, sizes = tuple(compress(asked.keys, left)), tuple(compress(asked.sizes, left))
+    fields = Store(asked.mode, keys, sizes, bytes(compress(asked.flags, left)), ttls)
+    body = b"".join(compress(values_of(request.body, asked.sizes), left))
+    return replace(request, fields=fields, body=body)
+
+
+def whole(rest: Result, done: Sequence[int]) -> Result:
+    """The answer for all keys, from the answer to `rest_of`."""
+    if not done or not isinstance(rest, Stored):
+        return rest
+    versions = iter(rest.versions)
+    return Stored(tuple([version or next(versions) for version in done]))

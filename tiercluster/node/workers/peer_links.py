@@ -1,0 +1,208 @@
+"""The shard's links to the other members: one DEALER socket each, for all requests between
+nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import zmq
+
+from tiercluster.cluster.net.dialer import Dialer, Open, Way
+from tiercluster.cluster.net.sockets import receive_parts
+from tiercluster.cluster.protocol.codec import decode_reply, encode_request
+from tiercluster.cluster.protocol.messages import (
+    CLIENT_ID_BYTES,
+    MAX_BODY_BYTES,
+    MAX_HEADER_BYTES,
+    Fields,
+    Kind,
+    Request,
+    WireError,
+)
+from tiercluster.node.security import NodeKeys
+from tiercluster.node.shard.events import PeerReplied
+from tiercluster.tiermap import TierMap
+
+
+class _Link(NamedTuple):
+    address: str
+    dialer: Dialer
+
+
+class PeerLinks:
+    """Links to every other member, opened and closed as the map changes. ``on_bad_reply`` is called
+    for each malformed reply.
+
+    Another node may take over a member's address. So each node identifies itself when a peer
+    connects, and replies from the wrong node are ignored.
+    """
+
+    def __init__(
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        poller: zmq.Poller,
+        node: str,
+        curve: Curve | None,
+        on_bad_reply: Callable[[], None],
+    ) -> None:
+        self._context = context
+        self._poller = poller
+        self._node = node
+        self._curve = curve
+        self._links: dict[str, _Link] = {}
+        self._by_socket: dict[zmq.Socket[bytes], str] = {}
+        self._on_bad_reply = on_bad_reply
+
+    def use_map(self, tier_map: TierMap) -> None:
+        wanted = {m.id: m.address for m in tier_map.members if m.id != self._node}
+        for node in list(self._links):
+            if wanted.get(node) != self._links[node].address:
+                self._drop(node)
+        for node, address in wanted.items():
+            if node not in self._links:
+                self._connect(node, address)
+
+    def use_keys(self, curve: Curve | None) -> None:
+        """Use these keys from now on; an old connection is closed once its successor works."""
+        self._curve = curve
+        for link in self._links.values():
+            link.dialer.renew(self._opener(), servers_of(curve))
+
+    def _connect(self, node: str, address: str) -> None:
+        def opened(socket: zmq.Socket[bytes]) -> None:
+            self._by_socket[socket] = node
+            self._poller.register(socket, zmq.POLLIN)
+
+        keys = servers_of(self._curve)
+        dialer = Dialer(self._opener(), address, keys, opened, self._closing)
+        self._links[node] = _Link(address, dialer)
+
+    def _opener(self) -> Open:
+        context, curve = self._context, self._curve
+        return lambda way: dealer(context, curve, way)
+
+    def _closing(self, socket: zmq.Socket[bytes]) -> None:
+        del self._by_socket[socket]
+        self._poller.unregister(socket)
+
+    def _drop(self, node: str) -> None:
+        self._links.pop(node).dialer.close()
+
+    def send(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
+             body: bytes = b"") -> bool:  # fmt: skip
+        """Send a request. False if no link takes it now; it is not queued then."""
+        link = self._links.get(node)
+        if link is None:
+            return False
+        request = Request(kind, rid, version, 0, bytes(CLIENT_ID_BYTES), False, fields, body)
+        return link.dialer.send(encode_request(request))
+
+    def sockets_to(self, node: str) -> Iterable[zmq.Socket[bytes]]:
+        """The sockets that `send` may use."""
+        link = self._links.get(node)
+        return link.dialer.sockets if link is not None else ()
+
+    def owns(self, socket: object) -> bool:
+        return socket in self._by_socket
+
+    def receive(self, socket: zmq.Socket[bytes]) -> PeerReplied | None:
+        """The next reply on this link; None if there is none, or it is invalid."""
+        node = self._by_socket[socket]
+        try:
+            parts = receive_parts(socket)
+            if parts[0].get("Identity") == node:
+                return PeerReplied(node, decode_reply([part.bytes for part in parts]))
+        except zmq.Again:
+            pass
+        except WireError:
+            self._on_bad_reply()
+        else:
+            self._links[node].dialer.reconnect()
+        return None
+
+    def close(self) -> None:
+        for node in list(self._links):
+            self._drop(node)
+
+
+# --- Sockets --------------------------------------------------------------------------------------
+# How every ZeroMQ socket of a node is set up: queues, heartbeats, size limits, keys.
+#
+# libzmq 4.3.5 ends the process ("Assertion failed: !_io_error") if a connection is lost while its
+# queue of received messages is full, and a heartbeat falls due or was received before the queue is
+# read. So that queue is long, and only the connecting side sends heartbeats. They also tell the
+# other side after how much silence it may consider the connection lost.
+
+SEND_MESSAGES = 256  # per connection; above it a send fails
+RECEIVE_MESSAGES = 10_000  # per connection; above it the sender waits
+KEEPALIVE_S = 15  # idle time before TCP checks that the peer is alive
+HEARTBEAT_MS = 500  # of ZeroMQ, in addition to our own pings
+HEARTBEAT_TIMEOUT_MS = 1000
+SILENT_MS = 5000  # after which the other side may close the connection
+HANDSHAKE_MS = 1000
+BACKLOG = 512
+RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """The key pair (Z85) of a socket. ``servers`` are the cluster's public keys; every node must
+    present one of them. A server socket has the cluster's key pair, all others the node's own."""
+
+    public: bytes
+    secret: bytes = field(repr=False)
+    servers: tuple[bytes, ...]
+
+
+def server_curve(keys: NodeKeys | None) -> Curve | None:
+    """The keys that this node presents to clients and nodes that connect to it."""
+    server = keys.server if keys else None
+    return Curve(server.public, server.secret, (server.public,)) if server else None
+
+
+def own_curve(keys: NodeKeys | None) -> Curve | None:
+    """The keys with which this node connects to others."""
+    return Curve(keys.own.public, keys.own.secret, keys.servers) if keys else None
+
+
+def servers_of(curve: Curve | None) -> tuple[bytes | None, ...]:
+    """The public keys that another node may present."""
+    return curve.servers if curve else (None,)
+
+
+def tune(socket: zmq.Socket[bytes], curve: Curve | None, server: bytes | None = None) -> None:
+    """Limit everything that can grow, and set up CURVE if there are keys. ``server``: the key that
+    the peer must present, None for a server socket."""
+    socket.linger = 0
+    socket.sndhwm, socket.rcvhwm = SEND_MESSAGES, RECEIVE_MESSAGES
+    socket.maxmsgsize = max(MAX_BODY_BYTES, MAX_HEADER_BYTES)
+    socket.tcp_keepalive, socket.tcp_keepalive_idle = 1, KEEPALIVE_S
+    socket.handshake_ivl = HANDSHAKE_MS
+    socket.backlog = BACKLOG
+    if curve is None:
+        return
+    socket.curve_publickey = curve.public
+    socket.curve_secretkey = curve.secret
+    if server is None:
+        socket.curve_server = True
+    else:
+        socket.curve_serverkey = server
+
+
+def dealer(
+    context: zmq.Context[zmq.Socket[bytes]], curve: Curve | None, way: Way
+) -> zmq.Socket[bytes]:
+    """A socket that connects to a node. Sends fail while it is disconnected, because a message must
+    not be delivered late."""
+    socket = context.socket(zmq.DEALER)
+    tune(socket, curve, way.server)
+    socket.ipv6 = way.endpoint.startswith("[")
+    socket.rcvhwm = 0  # only replies to our requests arrive
+    socket.heartbeat_ivl = HEARTBEAT_MS
+    socket.heartbeat_timeout, socket.heartbeat_ttl = HEARTBEAT_TIMEOUT_MS, SILENT_MS
+    socket.immediate = True
+    socket.reconnect_ivl, socket.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
+    socket.connect(f"tcp://{way.endpoint}")
+    return socket

@@ -1,0 +1,256 @@
+"""Creates this node's Raft replica for each group of voters (`tiermap/raft/groups.py`)."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Protocol
+
+import structlog
+
+from tiercluster.node.security import NodeKeys
+from tiercluster.node.settings import NodeSettings
+from tiercluster.tiermap import (
+    MapState,
+    TierMap,
+    Voters,
+    apply,
+    decode_command,
+    decode_state,
+    encode_state,
+)
+from tiercluster.tiermap.raft import (
+    Applied,
+    JournalError,
+    Machine,
+    RaftKeys,
+    ReplicaEvent,
+    ReplicaSettings,
+    groups,
+)
+
+from .raft_learner import Learner
+from .raft_member import Replica
+
+NO_KEY = b"0" * 40  # placeholder for a voter's unknown key; never matches
+NO_VOTE_YET = "the voters have changed; this node votes once it has caught up with all others"
+
+log = structlog.get_logger("tiercluster.node")
+
+
+def _apply_frame(state: MapState, frame: bytes) -> MapState:
+    """A frame that does not decode changes nothing, on any member."""
+    try:
+        command = decode_command(frame)
+    except ValueError:
+        return state
+    return apply(state, command)
+
+
+def machine() -> Machine[MapState]:
+    """The tier map as the consensus sees it: the same on every node, whatever its settings."""
+    return Machine(
+        initial=MapState(),
+        apply=_apply_frame,
+        encode=encode_state,
+        decode=decode_state,
+        digest=lambda state: state.map.digest,
+        version=lambda state: state.map.version,
+        voters_since=lambda state: state.map.voters_since,
+        founded=lambda state: state.map.founded,
+    )
+
+
+def with_voters_on_disk(settings: NodeSettings) -> NodeSettings:
+    """The settings, with the voters from the disk if they were changed at runtime, or if no --peer
+    names any. JournalError if the disk cannot be read."""
+    if settings.map:
+        return settings
+    group = groups.newest_group(settings.data)
+    peers = groups.peers_of(settings.data, group) if group or not settings.peers else None
+    if peers:
+        return replace(settings, peers=peers)
+    return replace(settings, join="", peers=()) if group and peers is not None else settings
+
+
+def _known_before(settings: ReplicaSettings) -> MapState | None:
+    try:
+        known = groups.known_before(settings.directory)
+        return None if known is None else decode_state(known)
+    except (JournalError, ValueError) as error:
+        log.error("last_map_not_read", error=str(error))
+        return None
+
+
+def _leave(enter: Callable[[], None]) -> None:
+    try:
+        enter()
+    except JournalError as error:
+        log.error("old_log_not_removed", error=str(error))
+
+
+class _Worker(Protocol):
+    def is_alive(self) -> bool: ...
+    def join(self) -> None: ...
+
+
+class Replicas:
+    """``token`` is unique to this process. Late events from an earlier replica are dropped.
+    ``flags``: the addresses of --peer, which are tried beside those of the disk and the map."""
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        token: str,
+        keys: NodeKeys | None,
+        deliver: Callable[[ReplicaEvent[Any]], None],
+        flags: Voters = (),
+    ) -> None:
+        self._settings, self._token, self._deliver = settings, token, deliver
+        self.keys = keys
+        self.group = groups.newest_group(settings.data)
+        self._replica: Replica[MapState] | None = None
+        self._learner: Learner | None = None  # while this node is to get a vote
+        self._learners: Voters = ()  # another node that is
+        self._earlier: list[_Worker] = []  # stopped, but perhaps hanging in their disk
+        self._peers, self._flags = settings.peers, flags
+
+    def first(self) -> Replica[MapState] | None:
+        """The replica at the start of the process; None if this node does not vote."""
+        if self._settings.follows:
+            return None
+        settings = self._raft_settings()
+        known = _known_before(settings)
+        if known is not None:  # it names the members to follow until this one has its vote
+            self._deliver(Applied(known))
+        return self._made(settings, has_vote=known is None)
+
+    def fits(self, tier_map: TierMap) -> bool:
+        """Whether this node takes the part that the map gives it, or the map is out of date."""
+        if not tier_map.raft_voters or tier_map.voters_since != self.group:
+            return not tier_map.raft_voters or tier_map.voters_since < self.group
+        voters, me = set(dict(tier_map.raft_voters)), self._settings.id
+        if self._replica is None:
+            return me not in voters
+        return voters == {me, *dict(self._peers)}
+
+    def use_map(self, tier_map: TierMap) -> None:
+        """Look for the other voters also where the map has them, and help a change that waits."""
+        if tier_map.voters_since != self.group:
+            return
+        change = tier_map.voter_change
+        if self._replica is None:
+            self._learn(tier_map)
+            return
+        self._replica.use_addresses((*self._flags, *tier_map.raft_voters))
+        learners = ((change.node, change.raft),) if change.learner else ()
+        if learners != self._learners:
+            self._learners = learners
+            self._tell_keys()
+            self._replica.use_learner(change.learner, change.raft)
+
+    def _learn(self, tier_map: TierMap) -> None:
+        change = tier_map.voter_change
+        if self._learner is not None and self._learner.since == change.since:
+            return
+        wait = self._retire()
+        if change.learner == self._settings.id:
+            self._peers = tier_map.raft_voters
+            self._learner = Learner(self._raft_settings(), change.since, self._deliver, wait)
+            self._learner.start()
+
+    def _retire(self) -> Callable[[], None]:
+        """Give up the replica, which is stopped, or the learner. Returns a function that waits
+        until they and all earlier ones have ended."""
+        if self._learner is not None:
+            self._learner.stop()
+        workers = (*self._earlier, self._replica, self._learner)
+        self._earlier = earlier = [one for one in workers if one and one.is_alive()]
+        self._replica, self._learner, self._learners = None, None, ()
+
+        def wait() -> None:
+            for one in earlier:
+                one.join()
+
+        return wait
+
+    def next(self, state: MapState, had_vote: bool) -> Replica[MapState] | None:
+        """The replica for the map's new voters; None if this node has no vote. Stop the previous
+        replica first. ``had_vote``: this node voted in the previous group. The disk is left to the
+        new replica's thread."""
+        tier_map, me = state.map, state.map.member(self._settings.id)
+        is_overruled = self._replica is not None and tier_map.recovered_in > self.group
+        wait, is_new = self._retire(), tier_map.voters_since > self.group
+        self.group = tier_map.voters_since
+        self._peers = tuple(one for one in tier_map.raft_voters if one[0] != self._settings.id)
+        votes = self._peers != tier_map.raft_voters
+        if not votes and not is_overruled:
+            return None
+        settings, was_there = self._raft_settings(), me is not None and me.process == self._token
+        may_begin = groups.may_begin(self.group, tier_map.version, had_vote, was_there)
+        has_vote = votes and is_new and may_begin
+
+        def enter() -> None:
+            wait()
+            # Drop the outcomes, which differ on followers; a waiting proposer will propose again.
+            groups.enter(settings, encode_state(replace(state, outcomes=())), has_vote)
+            groups.forget_earlier(self._settings.data, settings.group)
+
+        if votes:
+            return self._made(settings, has_vote, enter)
+        # Our log has no end. At each start it could elect a leader again, so the map replaces it.
+        leaving = threading.Thread(target=_leave, args=(enter,), name="leaving", daemon=True)
+        leaving.start()
+        self._earlier = [leaving]
+        return None
+
+    def _made(
+        self, settings: ReplicaSettings, has_vote: bool, prepare: Callable[[], None] | None = None
+    ) -> Replica[MapState]:
+        def deliver(event: ReplicaEvent[Any]) -> None:
+            if self._replica is replica:
+                self._deliver(event)
+
+        its_machine = machine().until_succeeded(settings.group)
+        replica = Replica(settings, its_machine, deliver, "" if has_vote else NO_VOTE_YET, prepare)
+        replica.use_addresses(self._flags)
+        self._replica = replica
+        return replica
+
+    def _raft_settings(self) -> ReplicaSettings:
+        settings = self._settings
+        return ReplicaSettings(
+            node_id=settings.id,
+            raft_address=settings.raft,
+            advertised=settings.raft_address,
+            peers=self._peers,
+            directory=groups.directory_of(settings.data, self.group),
+            cluster=settings.cluster,
+            group=self.group,
+            keys=raft_keys_of(self.keys, self._peers),
+        )
+
+    def use_keys(self, keys: NodeKeys) -> None:
+        """Use these newly read keys, also for later replicas."""
+        self.keys = keys
+        self._tell_keys()
+
+    def _tell_keys(self) -> None:
+        worker = self._replica or self._learner
+        if worker and (keys := raft_keys_of(self.keys, (*self._peers, *self._learners))):
+            worker.use_keys(keys)
+
+
+def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> RaftKeys | None:
+    """The keys for a replica; a voter whose key is missing cannot connect."""
+    if keys is None:
+        return None
+    voters = {node for node, _ in peers}
+    known = tuple((node, public) for node, public in keys.nodes if node in voters)
+    missing = sorted(voters - {node for node, _ in known})
+    for node in missing:
+        log.error("key_not_known", node=node, remedy=f"copy nodes/{node}.key into the --keys "
+                  "directory, then send this process SIGHUP")  # fmt: skip
+    own = keys.own
+    return RaftKeys(own.public, own.secret, (*known, *((node, NO_KEY) for node in missing)))

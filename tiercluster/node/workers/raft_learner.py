@@ -1,0 +1,123 @@
+"""A node that is to get a vote shows that it could use it, while it counts for nothing.
+
+It writes to its disk, opens its Raft port, and greets the voters. Each answers at the address that
+the map has for the learner, with the keys that the two will use. So an answer proves both ways.
+It needs no log: it follows the map, from which the next log begins (groups.py).
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from tiercluster.tiermap.raft.events import Reached, ReplicaEvent
+from tiercluster.tiermap.raft.files import JournalError, replace_durably, wrote
+from tiercluster.tiermap.raft.links import Links, OwnStatus
+from tiercluster.tiermap.raft.settings import RaftKeys, ReplicaSettings
+
+from .raft_transport import ZmqWire
+
+AGAIN_S = 1.0  # until a port, a disk or a voter that has refused is tried again
+
+
+class Learner:
+    """A thread that delivers `Reached` whenever that changes. ``settings`` name the voters as
+    peers; ``since``: the version that asked for the change. ``wait`` returns once the port is no
+    longer held by this process."""
+
+    def __init__(
+        self,
+        settings: ReplicaSettings,
+        since: int,
+        deliver: Callable[[ReplicaEvent[Any]], None],
+        wait: Callable[[], None],
+    ) -> None:
+        self.since = since
+        self._settings, self._deliver, self._wait = settings, deliver, wait
+        self._told: Reached | None = None
+        self._stopping = threading.Event()
+        self._wire: ZmqWire | None = None
+        self._thread = threading.Thread(target=self._run, name="learner", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def use_keys(self, keys: RaftKeys) -> None:
+        self._settings = replace(self._settings, keys=keys)
+
+    def stop(self) -> None:
+        """Returns at once; `join` waits for the port to be free."""
+        self._stopping.set()
+        if (wire := self._wire) is not None:
+            wire.wake()
+
+    def join(self) -> None:
+        self._thread.join()
+
+    def is_alive(self) -> bool:
+        return self._thread.is_alive()
+
+    def _run(self) -> None:
+        self._tell(Reached(self.since, problem="its disk does not answer"))
+        self._wait()
+        while not self._stopping.is_set():
+            try:
+                self._try_disk()
+                self._greet()
+            except JournalError as error:
+                self._tell(Reached(self.since, problem=str(error)))
+                self._stopping.wait(AGAIN_S)
+
+    def _try_disk(self) -> None:
+        path = self._settings.directory.with_name("raft.trial")
+        replace_durably(path, b"trial", self._settings.fsync)
+        try:
+            path.unlink()
+        except OSError as error:
+            raise wrote(path, error) from error
+
+    def _greet(self) -> None:
+        wire = self._wire = ZmqWire(self._settings)
+        try:
+            links, redial_at = self._links(wire), time.monotonic() + AGAIN_S
+            while not self._stopping.is_set():
+                links.tick()
+                self._tell(Reached(self.since, links.linked))
+                wire.poll(self._settings.keep_warm_s)
+                keys = self._settings.keys
+                # ZeroMQ gives up on a voter that refused our key before it had heard of us.
+                is_missed = len(links.linked) < len(self._settings.peers)
+                if keys and is_missed and time.monotonic() > redial_at:
+                    redial_at = time.monotonic() + AGAIN_S
+                    wire.use_keys(keys)
+        finally:
+            self._wire = None
+            wire.close()
+
+    def _links(self, wire: ZmqWire) -> Links:
+        settings = self._settings
+        links = Links(
+            settings.node_id,
+            frozenset(dict(settings.peers)),
+            settings.cluster,
+            settings.group,
+            wire,
+            time.monotonic,
+            time.time_ns(),
+            settings.keep_warm_s,
+            settings.link_timeout_s,
+        )
+        links.status = lambda: OwnStatus(0, 0, 0, "")
+        links.on_hello = lambda peer, hello: None
+        links.on_successor = lambda peer: None
+        links.on_new_session = lambda: None
+        wire.deliver = links.receive
+        return links
+
+    def _tell(self, reached: Reached) -> None:
+        if reached != self._told:
+            self._told = reached
+            self._deliver(reached)

@@ -1,0 +1,267 @@
+"""The wire between members: a ZeroMQ DEALER receives from all peers, and one per peer sends.
+
+With keys, every connection uses CURVE, only the peers' keys are accepted, and the sender of a
+message is the peer whose key the connection has proven. Without keys (loopback only), the
+connection's routing id names the sender. Frames are limited in size before they are read, and
+passed on as bytes.
+
+A ROUTER cannot be the receiver: if two connections have the same name, it refuses one or hands the
+name over. After a handover, libzmq 4.3.5 never reads the older connection again, misses its end if
+data was still unread, and keeps its descriptor and 33 KiB until the socket is closed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import time
+from collections.abc import Callable
+from ipaddress import ip_address
+
+import zmq
+from zmq.utils import z85
+
+from tiercluster.addresses import is_wildcard, split, versions
+from tiercluster.cluster.net.dialer import Dialer, Open, Way
+from tiercluster.cluster.net.listener import Connections, Listener, Places, hang_up
+from tiercluster.tiermap.raft.files import JournalError
+from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, ReplicaSettings
+
+log = logging.getLogger(__name__)
+
+MAX_QUEUED = 1000  # messages to or from one peer; more are lost, which Raft tolerates
+MAX_DRAINED = 2000  # messages in one go, so that a flood does not stop the ticks
+RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
+# After a partition, TCP takes long to give up its connections; heartbeats find the dead ones.
+HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 1000, 1500
+HANDSHAKE_MS = 1000
+MAX_UNREAD = 10_000  # messages of one peer
+MAX_UNREAD_BYTES = 64 * 1024
+# Enough for five reconnecting voters, plus unknown peers during their handshake.
+MAX_CONNECTIONS = 256
+ZAP_VERSION, ZAP_OK, ZAP_DENIED = b"1.0", b"200", b"400"
+
+
+class ZmqWire:
+    """One thread owns it; others may only call ``wake``. JournalError if it cannot listen."""
+
+    def __init__(self, settings: ReplicaSettings) -> None:
+        self.deliver: Callable[[str, bytes], None] = lambda sender, data: None
+        self.cut_until = 0.0  # monotonic; until then all messages are lost, as in a partition
+        self.denied = 0
+        self._node_id = settings.node_id
+        self._peers = dict(settings.peers)
+        self._told: tuple[tuple[str, str], ...] = ()  # more addresses of peers
+        self._found: dict[str, str] = {}  # the address in each peer's last hello
+        self._learner = ("", "")
+        self._keys = settings.keys
+        self._by_key = _by_key(settings.keys)
+        self._woken, self._waker = os.pipe()
+        os.set_blocking(self._woken, False)
+        os.set_blocking(self._waker, False)
+        self._context = zmq.Context()
+        try:
+            self._zap = self._open_zap() if settings.keys else None
+            self._listener = self._open_listener()
+            self._connections = Connections(self._listener, Places(MAX_CONNECTIONS))
+            self._port = Listener(self._listener, settings.raft_address)
+            self._port.bind()
+            self._outlets = {
+                peer: Dialer(self._opener(), address, self._keys_of(peer))
+                for peer, address in settings.peers
+            }
+        except zmq.ZMQError as error:
+            self.close()
+            raise JournalError(f"cannot listen on {settings.raft_address}: {error}") from error
+        self._poller = zmq.Poller()
+        for source in (self._listener, self._zap, self._woken, self._connections.monitor):
+            if source is not None:
+                self._poller.register(source, zmq.POLLIN)
+
+    def send(self, peer: str, data: bytes) -> bool:
+        if time.monotonic() < self.cut_until:
+            return True
+        return self._outlets[peer].send([data])
+
+    def reconnect(self, peer: str) -> None:
+        """Messages for this peer reach another node: resolve its address again."""
+        self._outlets[peer].reconnect()
+
+    def found(self, peer: str, address: str) -> None:
+        """This peer says that it is reached at this address."""
+        if self._found.get(peer) != address:
+            self._found[peer] = address
+            self._dial(peer)
+
+    def use_addresses(self, addresses: tuple[tuple[str, str], ...]) -> None:
+        """Where else to look for the peers, by id."""
+        if addresses != self._told:
+            self._told = addresses
+            for peer in self._peers:
+                self._dial(peer)
+
+    def use_learner(self, node: str, address: str) -> None:
+        """Exchange messages with this node too, in place of the last one; with none if it is ""."""
+        if (node, address) == self._learner:
+            return
+        if last := self._learner[0]:
+            del self._peers[last]
+            self._outlets.pop(last).close()
+        self._learner = ("", "")
+        if node and node not in self._peers and _is_address(address):
+            self._learner, self._peers[node] = (node, address), address
+            self._outlets[node] = Dialer(self._opener(), address, self._keys_of(node))
+
+    def _dial(self, peer: str) -> None:
+        """Settings, map and hellos may each be out of date, so all their addresses are tried."""
+        told = (address for node, address in self._told if node == peer)
+        others = filter(_is_address, (*told, self._found.get(peer, "")))
+        self._outlets[peer].use_addresses((self._peers[peer], *others))
+
+    def use_keys(self, keys: RaftKeys) -> None:
+        """Accept exactly the keys of these peers from now on, and present our new key."""
+        shown, self._keys = self._keys, keys
+        self._by_key = _by_key(keys)
+        if shown is not None and shown.public != keys.public:
+            self._port.show(keys.public, keys.secret)
+        for peer, dialer in self._outlets.items():
+            dialer.renew(self._opener(), self._keys_of(peer))
+
+    def poll(self, timeout_s: float) -> None:
+        """Wait for at most ``timeout_s``, and deliver the messages that have arrived."""
+        self._port.mend()
+        for source, _ in self._poller.poll(max(0, math.ceil(timeout_s * 1000))):
+            if source == self._woken:
+                self._unwake()
+            elif self._zap is not None and source is self._zap:
+                self._authenticate(self._zap)
+            elif source is self._connections.monitor:
+                self._connections.read_monitor()
+            else:
+                self._drain()
+
+    def wake(self) -> None:
+        """Make ``poll`` return; from any thread."""
+        with contextlib.suppress(BlockingIOError, OSError):  # awake already, or closed
+            os.write(self._waker, b"w")
+
+    def close(self) -> None:
+        self._context.destroy(linger=0)
+        os.close(self._woken)
+        waker, self._waker = self._waker, -1
+        os.close(waker)
+
+    # --- sockets ----------------------------------------------------------------------------------
+
+    def _open_zap(self) -> zmq.Socket[bytes]:
+        # It must exist before the listener: without it ZeroMQ accepts every key.
+        zap = self._context.socket(zmq.REP)
+        zap.linger = 0
+        zap.bind("inproc://zeromq.zap.01")
+        return zap
+
+    def _open_listener(self) -> zmq.Socket[bytes]:
+        listener = self._socket(zmq.DEALER, self._keys)
+        listener.handshake_ivl = HANDSHAKE_MS
+        # Losing a connection whose queue is full aborts the process (`node/workers/peer_links.py`).
+        listener.rcvhwm = MAX_UNREAD
+        if self._keys:
+            listener.curve_server = True
+            listener.zap_domain = b"raft"
+        return listener
+
+    def _keys_of(self, peer: str) -> tuple[bytes | None, ...]:
+        """The keys that this peer may present."""
+        return (
+            tuple(key for node, key in self._keys.peers if node == peer) if self._keys else (None,)
+        )
+
+    def _opener(self) -> Open:
+        keys = self._keys
+
+        def open_dialer(way: Way) -> zmq.Socket[bytes]:
+            dialer = self._socket(zmq.DEALER, keys)
+            dialer.immediate = True  # do not queue for a disconnected peer
+            dialer.rcvhwm, dialer.maxmsgsize = 1, MAX_UNREAD_BYTES  # answers arrive at the listener
+            dialer.reconnect_ivl, dialer.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
+            dialer.heartbeat_ivl, dialer.heartbeat_timeout = HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
+            dialer.ipv6 = way.endpoint.startswith("[")
+            if way.server is not None:
+                dialer.curve_serverkey = way.server
+            else:
+                dialer.routing_id = self._node_id.encode()
+            dialer.connect(f"tcp://{way.endpoint}")
+            return dialer
+
+        return open_dialer
+
+    def _socket(self, kind: int, keys: RaftKeys | None) -> zmq.Socket[bytes]:
+        socket = self._context.socket(kind)
+        socket.linger = 0
+        socket.sndhwm = socket.rcvhwm = MAX_QUEUED
+        socket.maxmsgsize = MAX_MESSAGE_BYTES
+        if keys:
+            socket.curve_publickey, socket.curve_secretkey = keys.public, keys.secret
+        return socket
+
+    # --- receiving --------------------------------------------------------------------------------
+
+    def _drain(self) -> None:
+        for _ in range(MAX_DRAINED):
+            try:
+                frames = self._listener.recv_multipart(zmq.NOBLOCK, copy=False)
+            except zmq.Again:
+                return
+            sender = self._sender(frames)
+            if sender in self._peers:
+                if time.monotonic() >= self.cut_until:
+                    self.deliver(sender, frames[0].bytes)
+            elif self._keys:  # its key was revoked, or its messages are malformed
+                hang_up(frames[-1])
+
+    def _sender(self, frames: list[zmq.Frame]) -> str:
+        """The peer that the connection has proven to be (or claims to be, without keys); empty if
+        none."""
+        if len(frames) != 1:
+            return ""
+        try:
+            if not self._keys:
+                return str(frames[0].get("Identity"))
+            return self._by_key.get(str(frames[0].get("User-Id")).encode(), "")
+        except (zmq.ZMQError, UnicodeDecodeError):
+            return ""
+
+    def _authenticate(self, zap: zmq.Socket[bytes]) -> None:
+        """Answer one ZAP request (RFC 27): exactly the keys of the peers are accepted."""
+        version, request, _domain, _address, _identity, mechanism, *credentials = (
+            zap.recv_multipart()
+        )
+        key = z85.encode(credentials[0]) if mechanism == b"CURVE" and credentials else b""
+        is_known = version == ZAP_VERSION and key in self._by_key
+        if not is_known:
+            self.denied += 1
+            log.warning("a connection with an unknown key was refused")
+        status, user = (ZAP_OK, key) if is_known else (ZAP_DENIED, b"")
+        zap.send_multipart([ZAP_VERSION, request, status, b"", user, b""])
+
+    def _unwake(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            while os.read(self._woken, 4096):
+                pass
+
+
+def _is_address(text: str) -> bool:
+    """Whether it can be dialled: ZeroMQ raises for what only looks like an IP address."""
+    try:
+        host, _ = split(text)
+        if len(versions(text)) == 1:
+            ip_address(host)
+    except ValueError:
+        return False
+    return not is_wildcard(host) and "%" not in host
+
+
+def _by_key(keys: RaftKeys | None) -> dict[bytes, str]:
+    return {key: node for node, key in keys.peers} if keys else {}

@@ -1,0 +1,1235 @@
+"""The state machine of the tier map: the next state depends only on the state and the command.
+
+Pure and total: no clock, no I/O, no randomness, and no decodable command makes it raise. Every
+member applies the same commands in the same order, and local settings have no influence, so all
+members hold the same map. ``digest``, a hash chain over the effective commands, proves it.
+
+A command is first judged (`node_commands`, `tier_commands`, `replica_commands`), which gives the
+new map. Then the change is committed: version and digest advance, changed members and tiers are
+stamped with version and proposer, events record the changes, and an outcome records the result of
+the command."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import assert_never
+
+from tiercluster.tiermap.encoding.codec import encode_command
+
+from .commands import (
+    Barrier,
+    ChangeVoters,
+    Command,
+    CopiesApart,
+    CopiesTogether,
+    Drain,
+    Drained,
+    HandedOver,
+    NodeFilled,
+    NodeJoined,
+    NodeStopped,
+    Overrule,
+    Rebalanced,
+    RecoverVoters,
+    RemoveNode,
+    ReportReachable,
+    ReportUnreachable,
+    Restore,
+    TierFailed,
+    TierRecovered,
+    TierRecovering,
+    VoterReady,
+)
+from .types import (
+    DEFAULT_MAX_UNAVAILABLE,
+    FORCED,
+    LEAP,
+    MAX_EVENTS,
+    MAX_MEMBERS,
+    MAX_OUTCOMES,
+    MAX_RIVAL_VERSION,
+    MAX_VOTERS,
+    NO_CHANGE,
+    STOPPED,
+    TIERS,
+    AdminState,
+    Event,
+    Evidence,
+    Health,
+    MapState,
+    Member,
+    NodeState,
+    Outcome,
+    OutcomeCode,
+    Tier,
+    TierMap,
+    TierRecord,
+    TierRef,
+    VoterChange,
+    brief,
+)
+
+DIGEST_CHARS = 32
+
+
+def apply(state: MapState, command: Command) -> MapState:
+    """The state after ``command``; the same state if the command's id is among the outcomes
+    already. Otherwise it has one more outcome and, if the command takes effect, the next version of
+    the map and its events."""
+    if any(outcome.command_id == command.id for outcome in state.outcomes):
+        return state
+    verdict = _judge(state.map, command)
+    after = _committed(state.map, verdict, command)
+    events = tuple(_events(state.map, after, command))
+    changes = brief(", ".join(f"{e.ref} {e.to_state}" for e in events))
+    reason = verdict.reason or changes or "recorded"
+    outcome = Outcome(command.id, verdict.code, reason, after.version)
+    return MapState(
+        map=after,
+        events=(*state.events, *events)[-MAX_EVENTS:],
+        outcomes=(*state.outcomes, outcome)[-MAX_OUTCOMES:],
+    )
+
+
+def outcome_of(state: MapState, command_id: str) -> Outcome | None:
+    """The result of a command; None if it was not applied, or more than MAX_OUTCOMES ago."""
+    return next((o for o in reversed(state.outcomes) if o.command_id == command_id), None)
+
+
+def _judge(tier_map: TierMap, command: Command) -> Verdict:
+    match command:
+        case NodeJoined():
+            return node_joined(tier_map, command)
+        case NodeStopped():
+            return node_stopped(tier_map, command)
+        case ReportUnreachable():
+            return report_unreachable(tier_map, command)
+        case ReportReachable():
+            return report_reachable(tier_map, command)
+        case RemoveNode():
+            return remove_node(tier_map, command)
+        case ChangeVoters():
+            return change_voters(tier_map, command)
+        case VoterReady():
+            return voter_ready(tier_map, command)
+        case RecoverVoters():
+            return recover_voters(tier_map, command)
+        case Overrule():
+            return overrule(tier_map, command)
+        case TierFailed():
+            return tier_failed(tier_map, command)
+        case TierRecovering():
+            return tier_recovering(tier_map, command)
+        case TierRecovered():
+            return tier_recovered(tier_map, command)
+        case Drain():
+            return drain(tier_map, command)
+        case Drained():
+            return drained(tier_map, command)
+        case Restore():
+            return restore(tier_map, command)
+        case NodeFilled():
+            return node_filled(tier_map, command)
+        case Rebalanced():
+            return rebalanced(tier_map, command)
+        case HandedOver():
+            return handed_over(tier_map, command)
+        case CopiesApart():
+            return copies_apart(tier_map, command)
+        case CopiesTogether():
+            return copies_together(tier_map, command)
+        case Barrier():
+            return Verdict(OutcomeCode.DONE, "applied")
+        case _:
+            assert_never(command)
+
+
+def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
+    """The next version of the map, or the same map if the verdict changes nothing."""
+    if verdict.after is None or verdict.after == before:
+        return before
+    version = max(before.version + 1, verdict.after.recovered_in)
+    settled = settle_replicas(before, settle_reports(verdict.after), version)
+    earlier = {member.id: member for member in before.members}
+    members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in settled.members)
+    is_new_ring = (before.ring, _serving(before.members)) != (settled.ring, _serving(members))
+    return replace(
+        settled,
+        version=version,
+        ring_version=version if is_new_ring else before.ring_version,
+        members=members,
+        digest=_digest(before.digest, command, version),
+    )
+
+
+def _stamped(before: Member | None, after: Member, version: int, by: str) -> Member:
+    """Stamp a new incarnation or state with the version, and changed tiers with version and
+    proposer."""
+    if before == after:
+        return after
+    olds = before.tiers if before else (None,) * len(after.tiers)
+    return replace(
+        after,
+        since_version=version if _is_new_incarnation(before, after) else after.since_version,
+        tiers=tuple(
+            new if old == new else replace(new, since_version=version, by=by)
+            for old, new in zip(olds, after.tiers, strict=True)
+        ),
+    )
+
+
+def _is_new_incarnation(before: Member | None, after: Member) -> bool:
+    return before is None or (before.state, before.incarnation) != (after.state, after.incarnation)
+
+
+def _serving(members: tuple[Member, ...]) -> list[tuple[str, str]]:
+    return [(m.id, m.incarnation) for m in members if m.serves]
+
+
+def _digest(previous: str, command: Command, version: int) -> str:
+    chained = previous.encode() + encode_command(command) + str(version).encode()
+    return hashlib.sha256(chained).hexdigest()[:DIGEST_CHARS]
+
+
+def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event]:
+    """One event per new incarnation or state of a node, and per new state or suspicion of a
+    tier."""
+    if before.version == after.version:
+        return
+    earlier = {member.id: member for member in before.members}
+    evidence: Evidence = getattr(command, "evidence", ())
+    for member in after.members:
+        old = earlier.get(member.id)
+        if _is_new_incarnation(old, member):
+            was = old.state if old else NodeState.LEFT
+            yield _event(after, command, member.id, was, member.state, member.reason, evidence)
+        if after.voters_since == after.version and old and bool(old.raft) != bool(member.raft):
+            yield _vote_event(after, command, old, member)
+        for record, new in zip(old.tiers if old else (), member.tiers, strict=False):
+            if (record.state, record.suspect) != (new.state, new.suspect):
+                yield _tier_event(after, command, member.id, record, new)
+
+
+def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:
+    was, is_now = ("VOTER" if member.raft else "FOLLOWER" for member in (old, new))
+    return _event(after, command, new.id, was, is_now, told(after), ())
+
+
+def _tier_event(
+    after: TierMap, command: Command, node: str, old: TierRecord, new: TierRecord
+) -> Event:
+    ref = str(TierRef(node, new.tier))
+    return _event(after, command, ref, old.state, new.state, new.reason, new.evidence)
+
+
+def _event(
+    after: TierMap,
+    command: Command,
+    ref: str,
+    old: str,
+    new: str,
+    reason: str,
+    evidence: Evidence,
+) -> Event:
+    return Event(
+        version=after.version,
+        time=command.time,
+        ref=ref,
+        from_state=str(old),
+        to_state=str(new),
+        by=command.by,
+        reason=reason,
+        evidence=evidence,
+    )
+
+
+# --- Verdict --------------------------------------------------------------------------------------
+# Verdicts: the effect of a command on a map, before it is stamped and recorded.
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """``after`` is the new map, still with the old version and digest. None or an equal map means
+    that nothing changes."""
+
+    code: OutcomeCode
+    reason: str = ""
+    after: TierMap | None = None
+
+
+def done(after: TierMap, reason: str = "") -> Verdict:
+    """``reason`` is needed only if the changes do not explain themselves."""
+    return Verdict(OutcomeCode.DONE, reason, after)
+
+
+def noop(reason: str) -> Verdict:
+    return Verdict(OutcomeCode.NOOP, reason)
+
+
+def stale(reason: str) -> Verdict:
+    return Verdict(OutcomeCode.STALE, reason)
+
+
+def refused(reason: str, after: TierMap | None = None) -> Verdict:
+    return Verdict(OutcomeCode.REFUSED, reason, after)
+
+
+def unknown(node: str) -> Verdict:
+    return Verdict(OutcomeCode.UNKNOWN, f"no node {node} in this cluster")
+
+
+def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
+    """The member, or the verdict on a command about an unknown node or another incarnation."""
+    member = tier_map.member(node)
+    if member is None:
+        return unknown(node)
+    if member.incarnation != incarnation:
+        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    return member
+
+
+def with_member(tier_map: TierMap, member: Member) -> TierMap:
+    """The map with this member added or replaced, in the order of ids."""
+    members = {m.id: m for m in tier_map.members} | {member.id: member}
+    return replace(tier_map, members=tuple(members[node] for node in sorted(members)))
+
+
+def with_records(member: Member, *records: TierRecord) -> Member:
+    """The member with these tiers replaced."""
+    changed = {record.tier: record for record in records}
+    return replace(member, tiers=tuple(changed.get(t, member.tier(t)) for t in TIERS))
+
+
+def with_record(tier_map: TierMap, ref: TierRef, record: TierRecord) -> TierMap:
+    member = tier_map.member(ref.node)
+    return with_member(tier_map, with_records(member, record)) if member else tier_map
+
+
+# --- Guard ----------------------------------------------------------------------------------------
+# The guard: refuses a change that would take too many tiers of one class out of service.
+#
+# It is part of the state machine, so its limit comes from the map and not from local settings:
+# members with different limits would disagree about the map.
+#
+# The rules apply to each class (hot, warm, cold) in which the change makes another tier
+# unavailable. A tier is unavailable when it or its node is not usable; LEFT members do not count.
+#
+# 1. At most ``max(1, floor(members * max_unavailable))`` tiers of the class are unavailable.
+# 2. If more than one is unavailable, their weights are at most ``max_unavailable`` of all weights.
+#    So the survivors get at most ``1 / (1 - max_unavailable)`` times their share of the load (1.5
+#    times by default), however unequal the nodes are.
+# 3. A drain, which can wait, leaves at least one usable tier of any class in the cluster.
+# 4. A slow tier is taken out only if no other tier of its class is out, suspect or still being
+# filled
+#    (`refusal_of_slow`).
+
+SLOW_LEAVES = 2  # tiers of the class that stay in service when a slow one is taken out
+_ROUNDING = 1e-9  # a third of three is one, however the setting was rounded
+
+
+@dataclass(frozen=True, slots=True)
+class Guard:
+    """``max_unavailable``: the share of the tiers of a class that may be out, 0 to 1; one always
+    may."""
+
+    max_unavailable: float = DEFAULT_MAX_UNAVAILABLE
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.max_unavailable <= 1:
+            raise ValueError(f"max_unavailable is {self.max_unavailable}; 0 to 1")
+
+    @classmethod
+    def of(cls, tier_map: TierMap) -> Guard:
+        """The guard that the cluster of this map has agreed on."""
+        return cls(tier_map.max_unavailable)
+
+    def allowed_out(self, members: int) -> int:
+        """How many tiers of a class may be out in a cluster with this number of members."""
+        return max(1, math.floor(members * self.max_unavailable + _ROUNDING))
+
+    def refusal(self, before: TierMap, after: TierMap, *, is_wish: bool = False) -> str:
+        """The reason to refuse the step from ``before`` to ``after``; empty if it is allowed."""
+        reasons = (self._refusal_in(tier, before, after) for tier in TIERS)
+        found = next((reason for reason in reasons if reason), "")
+        return found or (_nothing_left(before, after) if is_wish else "")
+
+    def _refusal_in(self, tier: Tier, before: TierMap, after: TierMap) -> str:
+        were_out, are_out = unavailable(before, tier), unavailable(after, tier)
+        if not set(are_out) - set(were_out):
+            return ""
+        members = after.present
+        allowed = self.allowed_out(len(members))
+        if len(are_out) > allowed:
+            return _too_many(tier, were_out, len(members), allowed)
+        share = _share(members, are_out)
+        if len(are_out) > 1 and share > self.max_unavailable + _ROUNDING:
+            return f"{share:.0%} of the weight of all {tier} tiers would be out; " + (
+                f"max_unavailable allows {self.max_unavailable:.0%}"
+            )
+        return ""
+
+
+def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
+    """The reason to keep a slow tier in service; empty if it may be taken out. A slow tier is
+    better than none. So only one of a class is taken out at a time, only while no other of the
+    class is out for any reason, and only if at least two others are left. A member that is still
+    filling counts as out: the slow tier may have the only copies of what it lacks."""
+    others = [member for member in tier_map.present if member.id != ref.node]
+    for member in others:
+        if lack := _lack_of(member, ref.tier):
+            return f"{member.id}/{ref.tier} is {lack}; a slow tier stays unless all others are in"
+    if len(others) < SLOW_LEAVES:
+        return f"fewer than {SLOW_LEAVES} other {ref.tier} tiers would be left"
+    return ""
+
+
+def _lack_of(member: Member, tier: Tier) -> str:
+    """Why this tier cannot stand in for a slow one; empty if it can."""
+    if not is_available(member, tier):
+        return "out already"
+    if member.tier(tier).suspect:
+        return "failing"
+    return "still being filled" if member.filling else ""
+
+
+def is_available(member: Member, tier: Tier) -> bool:
+    """Whether new work may be placed on this tier of this member."""
+    return member.state is NodeState.UP and member.tier(tier).is_usable
+
+
+def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:
+    """The members, except LEFT ones, whose tier of this class is out of service."""
+    return tuple(m.id for m in tier_map.present if not is_available(m, tier))
+
+
+def _share(members: Sequence[Member], out: tuple[str, ...]) -> float:
+    return sum(m.weight for m in members if m.id in out) / sum(m.weight for m in members)
+
+
+def _too_many(tier: Tier, were_out: tuple[str, ...], members: int, allowed: int) -> str:
+    verb = "is" if len(were_out) == 1 else "are"
+    named = ", ".join(f"{node}/{tier}" for node in were_out[:3])
+    more = ", …" if len(were_out) > 3 else ""
+    already = f"{len(were_out)} of {members} {tier} tiers {verb} already out"
+    return f"{already} ({named}{more}); max_unavailable allows {allowed}"
+
+
+def _nothing_left(before: TierMap, after: TierMap) -> str:
+    if _count_usable(after) or not _count_usable(before):
+        return ""
+    return "no usable tier would be left in the whole cluster"
+
+
+def _count_usable(tier_map: TierMap) -> int:
+    return sum(is_available(m, tier) for m in tier_map.members for tier in TIERS)
+
+
+# --- Tier commands --------------------------------------------------------------------------------
+# The effects of the tier commands on the map: the two state diagrams in `types`, as code.
+
+_Reported = TierFailed | TierRecovering | TierRecovered
+
+
+def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
+    record = _current(tier_map, command)
+    if isinstance(record, Verdict):
+        return record
+    if record.health is Health.DOWN:
+        return noop(f"{command.ref} is DOWN already")
+    after = with_record(tier_map, command.ref, _failed(record, command))
+    refusal = refusal_of_slow(tier_map, command.ref) if command.is_slow else ""
+    refusal = refusal or Guard.of(tier_map).refusal(tier_map, after)
+    if not refusal:
+        return done(after)
+    reason = brief(f"refused by the guard: {refusal}")
+    if command.is_slow:
+        return refused(reason)
+    return refused(reason, _suspected(tier_map, record, command, reason))
+
+
+def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
+    return replace(
+        record,
+        health=Health.DOWN,
+        suspect=False,
+        reason=command.reason,
+        evidence=command.evidence,
+    )
+
+
+def _suspected(
+    tier_map: TierMap, record: TierRecord, command: TierFailed, reason: str
+) -> TierMap | None:
+    if record.suspect:
+        return None
+    marked = replace(record, suspect=True, reason=reason, evidence=command.evidence)
+    return with_record(tier_map, command.ref, marked)
+
+
+def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
+    record = _current(tier_map, command)
+    if isinstance(record, Verdict):
+        return record
+    if record.health is Health.RECOVERING:
+        return noop(f"{command.ref} is RECOVERING already")
+    if record.health is Health.UP:
+        return stale(f"{command.ref} is UP")
+    probed = replace(
+        record,
+        health=Health.RECOVERING,
+        reason="a probe succeeded",
+        evidence=command.evidence,
+    )
+    return done(with_record(tier_map, command.ref, probed))
+
+
+def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
+    record = _current(tier_map, command)
+    if isinstance(record, Verdict):
+        return record
+    if record.health is Health.UP and not record.suspect:
+        return noop(f"{command.ref} is UP already")
+    recovered = replace(
+        record,
+        health=Health.UP,
+        suspect=False,
+        generation=record.generation + (0 if command.keep else 1),
+        reason="probes succeeded" + (", its data is kept" if command.keep else ""),
+        evidence=command.evidence,
+    )
+    return done(with_record(tier_map, command.ref, recovered))
+
+
+def _current(tier_map: TierMap, command: _Reported) -> TierRecord | Verdict:
+    """The tier's record, or a verdict if the command is not about its current generation."""
+    member = tier_map.member(command.ref.node)
+    if member is None:
+        return unknown(command.ref.node)
+    if member.state is NodeState.LEFT:
+        return stale(f"{member.id} has left the cluster")
+    record = member.tier(command.ref.tier)
+    if record.generation != command.generation:
+        return stale(f"{command.ref} is at generation {record.generation}")
+    return record
+
+
+def drain(tier_map: TierMap, command: Drain) -> Verdict:
+    member = _present(tier_map, command.node)
+    if isinstance(member, Verdict):
+        return member
+    changed = _changed(member, command.tiers, lambda record: _drain(record, member, command))
+    if changed.is_going and command.force:
+        changed = replace(changed, handed_over=True)  # entries that only this node has are lost
+    if changed == member:
+        return noop(f"{_named(command.node, command.tiers)} drained or draining already")
+    after = with_member(tier_map, changed)
+    refusal = "" if command.force else _refusal_of_drain(tier_map, after, changed)
+    if refusal:
+        return refused(brief(f"refused by the guard: {refusal}; --force overrules it"))
+    return done(after)
+
+
+def _refusal_of_drain(before: TierMap, after: TierMap, member: Member) -> str:
+    reasons = [Guard.of(before).refusal(before, after, is_wish=True)]
+    if member.is_going and before.copies == 1:
+        reasons.append(f"all entries of {member.id} would be lost, as no other node has copies")
+    return "; ".join(filter(None, reasons))
+
+
+def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
+    if record.admin is AdminState.DRAINING and command.force:
+        return replace(record, reason=FORCED)
+    if record.admin is not AdminState.IN:
+        return record
+    if member.state is NodeState.UP:  # even a failed tier is DRAINED only once it is closed
+        admin, reason = AdminState.DRAINING, FORCED if command.force else "drain requested"
+    else:
+        admin, reason = AdminState.OUT, "drain requested; nothing there could be read"
+    return replace(record, admin=admin, reason=reason, evidence=command.evidence)
+
+
+def drained(tier_map: TierMap, command: Drained) -> Verdict:
+    member = _present(tier_map, command.node)
+    if isinstance(member, Verdict):
+        return member
+    if member.incarnation != command.incarnation:
+        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    changed = _changed(member, command.tiers, lambda record: _drained(record, command))
+    if changed != member:
+        return done(with_member(tier_map, changed))
+    if all(member.tier(tier).admin is AdminState.OUT for tier in command.tiers):
+        return noop(f"{_named(command.node, command.tiers)} drained already")
+    return stale(f"{_named(command.node, command.tiers)} not draining any more")
+
+
+def _drained(record: TierRecord, command: Drained) -> TierRecord:
+    if record.admin is not AdminState.DRAINING:
+        return record
+    return replace(record, admin=AdminState.OUT, reason="drained", evidence=command.evidence)
+
+
+def restore(tier_map: TierMap, command: Restore) -> Verdict:
+    member = tier_map.member(command.node)
+    if member is None:
+        return unknown(command.node)
+    if member.state is NodeState.LEFT:
+        is_whole = set(command.tiers) == set(TIERS)
+        return take_back(tier_map, member, command) if is_whole else _has_left(member.id)
+    changed = _changed(member, command.tiers, lambda record: _restore(record, member))
+    if changed == member:
+        return noop(f"{_named(command.node, command.tiers)} in service or recovering already")
+    return done(with_member(tier_map, changed))
+
+
+def _restore(record: TierRecord, member: Member) -> TierRecord:
+    match record.admin, record.health:
+        case AdminState.OUT, _:
+            return _put_back(record, Health.RECOVERING, record.generation + 1)
+        case AdminState.DRAINING, _ if member.handed_over:
+            # It may be closed by now.
+            return _put_back(record, Health.RECOVERING, record.generation + 1)
+        case AdminState.DRAINING, Health.UP:
+            return _put_back(record, Health.UP, record.generation)
+        case (AdminState.DRAINING, _) | (_, Health.DOWN):
+            return _put_back(record, Health.RECOVERING, record.generation)
+        case _:
+            return record
+
+
+def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord:
+    return replace(
+        record,
+        health=health,
+        admin=AdminState.IN,
+        generation=generation,
+        suspect=record.suspect and health is Health.UP,
+        reason="restore requested",
+        evidence=(),
+    )
+
+
+def _present(tier_map: TierMap, node: str) -> Member | Verdict:
+    member = tier_map.member(node)
+    if member is None:
+        return unknown(node)
+    if member.state is NodeState.LEFT:
+        return _has_left(node)
+    return member
+
+
+def _has_left(node: str) -> Verdict:
+    return stale(f"{node} has left the cluster")
+
+
+def _changed(
+    member: Member, tiers: tuple[Tier, ...], step: Callable[[TierRecord], TierRecord]
+) -> Member:
+    return with_records(member, *(step(member.tier(tier)) for tier in set(tiers)))
+
+
+def _named(node: str, tiers: tuple[Tier, ...]) -> str:
+    names = ", ".join(f"{node}/{tier}" for tier in tiers) or f"no tier of {node}"
+    return f"{names} {'are' if len(tiers) > 1 else 'is'}"
+
+
+# --- Node commands --------------------------------------------------------------------------------
+# The effects of the node commands on the map.
+#
+# (none) --NodeJoined--> UP --NodeStopped, a majority of reports--> DOWN --RemoveNode--> LEFT
+#                        ^--------------------NodeJoined--------------+ ^-Restore of the node--+
+
+
+def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
+    if tier_map.cluster and command.cluster != tier_map.cluster:
+        return refused(f"this is cluster {tier_map.cluster}, not {command.cluster or 'a new one'}")
+    if not tier_map.raft_voters:
+        tier_map = replace(tier_map, first_voters=command.voters)
+    member = tier_map.member(command.node)
+    if member is None:
+        return _join_first(tier_map, command)
+    if member.state is NodeState.LEFT:
+        return refused(f"{member.id} was {member.reason or 'removed'} for good")
+    if member.incarnation == command.incarnation:
+        return _joined_already(member)
+    if member.incarnation != command.expected:
+        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    return _join(tier_map, _rejoined(tier_map, member, command), command)
+
+
+def _joined_already(member: Member) -> Verdict:
+    if member.state is NodeState.UP:
+        return noop(f"{member.id} has joined as {member.incarnation} already")
+    return stale(f"{member.incarnation} of {member.id} is over; it needs a new incarnation")
+
+
+def _join_first(tier_map: TierMap, command: NodeJoined) -> Verdict:
+    if command.expected:
+        return stale(f"{command.node} is not a member, so it has no earlier incarnation")
+    roomy = _make_room(tier_map)
+    if len(roomy.members) >= MAX_MEMBERS:
+        return refused(f"the cluster has {MAX_MEMBERS} members, which is the limit")
+    return _join(roomy, _newcomer(replace(command, raft=_raft_of(tier_map, command))), command)
+
+
+def _raft_of(tier_map: TierMap, command: NodeJoined) -> str:
+    """A voter may move when it joins. But whatever its flags are, no node gets or loses a vote."""
+    voters = dict(tier_map.raft_voters)
+    if not voters:
+        return command.raft
+    return (command.raft or voters[command.node]) if command.node in voters else ""
+
+
+def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
+    if not tier_map.cluster and not tier_map.members:
+        founded = replace(
+            tier_map,
+            max_unavailable=command.max_unavailable,
+            replicas=command.replicas,
+            founded=command.incarnation,
+        )
+        return done(_with_joined(founded, member, command))
+    unused = [*_unused_limit(tier_map, command), *_unused_replicas(tier_map, command)]
+    if not unused:
+        return done(_with_joined(tier_map, member, command))
+    told = replace(member, reason="; ".join((member.reason, *unused)))
+    return done(_with_joined(tier_map, told, command), told.reason)
+
+
+def _with_joined(tier_map: TierMap, member: Member, command: NodeJoined) -> TierMap:
+    # Reports by an earlier incarnation of this node do not count for the new one.
+    after = _without_reports_of({member.id}, with_member(tier_map, member))
+    return replace(after, cluster=tier_map.cluster or command.cluster)
+
+
+def _unused_replicas(tier_map: TierMap, command: NodeJoined) -> list[str]:
+    """The notice for a node whose ``replicas`` differs from the cluster's."""
+    agreed = tier_map.replicas
+    if agreed == command.replicas:
+        return []
+    return [f"the cluster's replicas is {agreed}; this node's {command.replicas} is not used"]
+
+
+def _unused_limit(tier_map: TierMap, command: NodeJoined) -> list[str]:
+    """The notice for a node whose ``max_unavailable`` differs from the cluster's."""
+    # Compare as printed: a third may be written with more or fewer digits.
+    agreed, offered = f"{tier_map.max_unavailable:g}", f"{command.max_unavailable:g}"
+    if agreed == offered:
+        return []
+    return [f"the cluster's max_unavailable is {agreed}; this node's {offered} is not used"]
+
+
+def _make_room(tier_map: TierMap) -> TierMap:
+    """If the map is full, forget the member that left first."""
+    left = [m for m in tier_map.members if m.state is NodeState.LEFT and not m.votes]
+    if len(tier_map.members) < MAX_MEMBERS or not left:
+        return tier_map
+    oldest = min(left, key=lambda m: (m.since_version, m.id))
+    return replace(tier_map, members=tuple(m for m in tier_map.members if m is not oldest))
+
+
+def _newcomer(command: NodeJoined) -> Member:
+    return Member(
+        id=command.node,
+        address=command.address,
+        raft=command.raft,
+        weight=command.weight,
+        incarnation=command.incarnation,
+        reason="joined",
+    )
+
+
+def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
+    keeps_cold = command.keep_cold and _cold_is_current(tier_map, member)
+    return replace(
+        member,
+        address=command.address,
+        raft=_raft_of(tier_map, command),
+        weight=command.weight,
+        state=NodeState.UP,
+        incarnation=command.incarnation,
+        unreachable_by=(),
+        lost_by=(),
+        apart_version=0,
+        reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
+        tiers=tuple(_fresh(r, keeps_cold) for r in member.tiers),
+    )
+
+
+def _cold_is_current(tier_map: TierMap, member: Member) -> bool:
+    """Whether no other node can have owned the member's keys, or changed them without it, since its
+    last incarnation served."""
+    if member.apart_version or member.handed_over:
+        return False
+    if member.state is NodeState.UP:
+        return True
+    nobody_serves = not any(m.serves for m in tier_map.members)
+    # It was the last member that served, and none has served since.
+    return (
+        member.state is NodeState.DOWN
+        and nobody_serves
+        and tier_map.ring_version == member.since_version
+    )
+
+
+def _fresh(record: TierRecord, keeps_cold: bool) -> TierRecord:
+    """A tier after its process restarted: memory is empty and works, a disk keeps its health, and
+    an operator's drain stays in force."""
+    if record.tier is not Tier.COLD:
+        return _renewed(record)
+    generation = record.generation + (0 if keeps_cold else 1)
+    return replace(record, generation=generation, suspect=False)
+
+
+def _renewed(record: TierRecord) -> TierRecord:
+    return replace(
+        record,
+        health=Health.UP,
+        generation=record.generation + 1,
+        suspect=False,
+        reason="its node restarted",
+        evidence=(),
+    )
+
+
+def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    if member.state is not NodeState.UP:
+        return noop(f"{member.id} is {member.state} already")
+    return done(with_member(tier_map, gone(member, NodeState.DOWN, STOPPED)))
+
+
+def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
+    member = tier_map.member(command.node)
+    if member is None:
+        return unknown(command.node)
+    if member.state is NodeState.LEFT:
+        return noop(f"{member.id} has left already")
+    if member.state is NodeState.UP and not command.force:
+        return refused(f"{member.id} is UP: stop it first, or force the removal")
+    reason = brief(f"removed by {command.by}" if command.by else "removed")
+    after = with_member(tier_map, gone(member, NodeState.LEFT, reason))
+    return done(replace(after, voter_change=NO_CHANGE) if _waits_in_vain(after) else after)
+
+
+def _waits_in_vain(tier_map: TierMap) -> bool:
+    """Whether the change of the voters needs the word of members that have LEFT."""
+    left = [m.id for m in tier_map.next_voters if m.state is NodeState.LEFT]
+    return tier_map.voter_change.learner in left or 2 * len(left) >= len(tier_map.next_voters)
+
+
+def take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
+    """Let a member that LEFT join again, as if it were new: its old entries are invalid, and there
+    is no incarnation for a join to expect."""
+    reason = brief(f"taken back by {command.by}" if command.by else "taken back")
+    tiers = tuple(_renewed(replace(record, admin=AdminState.IN)) for record in member.tiers)
+    back = replace(member, state=NodeState.DOWN, incarnation="", apart_version=0, reason=reason,
+                   tiers=tiers)  # fmt: skip
+    return done(with_member(tier_map, back))
+
+
+def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    if member.state is not NodeState.UP:
+        return noop(f"{member.id} is {member.state} already")
+    reporter = tier_map.member(command.by)
+    if reporter is None or reporter is member or reporter.state is not NodeState.UP:
+        return stale(f"{command.by or 'nobody'} is not another member that is UP")
+    if command.by_incarnation not in ("", reporter.incarnation):
+        return stale(f"{reporter.id} has joined as {reporter.incarnation} meanwhile")
+    if reporter.id in (member.lost_by if command.lost else member.unreachable_by):
+        return noop(f"{reporter.id} has reported {member.id} already")
+    reports = tuple(sorted({*member.unreachable_by, reporter.id}))
+    lost_by = tuple(sorted({*member.lost_by, reporter.id})) if command.lost else member.lost_by
+    return done(with_member(tier_map, replace(member, unreachable_by=reports, lost_by=lost_by)))
+
+
+def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    if command.by not in member.unreachable_by:
+        return noop(f"{command.by or 'nobody'} does not report {member.id} unreachable")
+    return done(with_member(tier_map, _without_reports_by({command.by}, member)))
+
+
+def settle_reports(tier_map: TierMap) -> TierMap:
+    """Forget reports by members that are not UP. Then vote out each member that a majority of the
+    other UP members reports, one at a time in the order of ids. If as many members are out as the
+    guard allows, only ``lost`` reports count: a busy host must not empty the cluster.
+
+    A member is also out when a majority of the voters has lost it. It needs a grant from one of
+    them (decision 0004), and most other members may be dead, too."""
+    while True:
+        up = {m.id for m in tier_map.members if m.state is NodeState.UP}
+        tier_map = _without_reports_of({m.id for m in tier_map.members} - up, tier_map)
+        accused = next(
+            (m for m in tier_map.members if _is_voted_out(m, len(up) - 1, tier_map)), None
+        )
+        if accused is None:
+            return tier_map
+        tier_map = with_member(tier_map, _voted_out(accused, len(up) - 1))
+
+
+def _is_voted_out(member: Member, others: int, tier_map: TierMap) -> bool:
+    if member.state is not NodeState.UP or not member.unreachable_by:
+        return False
+    if 2 * len(member.unreachable_by) > others and _is_room_for(member, tier_map):
+        return True
+    return 2 * len(member.lost_by) > others or _is_lost_by_voters(member, tier_map)
+
+
+def _is_lost_by_voters(member: Member, tier_map: TierMap) -> bool:
+    voters = dict(tier_map.raft_voters)
+    return 2 * sum(node in voters for node in member.lost_by) > len(voters)
+
+
+def _is_room_for(member: Member, tier_map: TierMap) -> bool:
+    """Whether the guard allows one more member to be out. Others that are drained or still filling
+    count as out: this member may have the only copy of entries that they lack."""
+    present = tier_map.present
+    out = sum(not m.serves for m in present if m is not member)
+    return out < Guard.of(tier_map).allowed_out(len(present))
+
+
+def _voted_out(member: Member, others: int) -> Member:
+    named = ", ".join(member.unreachable_by[:5]) + (", …" if member.unreachable_by[5:] else "")
+    reason = f"unreachable for {len(member.unreachable_by)} of {others} other members ({named})"
+    return gone(member, NodeState.DOWN, reason)
+
+
+def _without_reports_of(nodes: set[str], tier_map: TierMap) -> TierMap:
+    if not any(nodes.intersection(m.unreachable_by) for m in tier_map.members):
+        return tier_map
+    kept = tuple(_without_reports_by(nodes, m) for m in tier_map.members)
+    return replace(tier_map, members=kept)
+
+
+def _without_reports_by(nodes: set[str], member: Member) -> Member:
+    return replace(
+        member,
+        unreachable_by=tuple(r for r in member.unreachable_by if r not in nodes),
+        lost_by=tuple(r for r in member.lost_by if r not in nodes),
+    )
+
+
+def gone(member: Member, state: NodeState, reason: str) -> Member:
+    """The member once it is DOWN or LEFT. Its draining tiers count as drained: nothing can be moved
+    off them any more."""
+    drained = (
+        replace(r, admin=AdminState.OUT, reason=f"drained when its node went {state}", evidence=())
+        for r in member.tiers
+        if r.admin is AdminState.DRAINING
+    )
+    out = replace(member, state=state, reason=reason, unreachable_by=(), lost_by=())
+    return with_records(out, *drained)
+
+
+# --- Replica commands -----------------------------------------------------------------------------
+# The effects of the replication commands on the map, if ``copies`` is more than one.
+#
+#     (out) --its first readable tier--> filling --NodeFilled--> serves
+#
+# A new member first receives copies of its keys, and owns them once it has them all. If no member
+# serves, there is nothing to copy, and all filling members serve at once.
+#
+#     reached --CopiesApart by an owner--> apart from it --CopiesTogether, or a restart--> reached
+#
+# When members join or leave for good, keys move between the other members too
+# (`cluster.routing.ring`). ``old_ring`` keeps them with their old owners until the new owners have
+# copies:
+#
+#     placed --a member is new, LEFT, or has another weight--> old_ring holds --Rebalanced--> placed
+#
+# New members serve from then on, too.
+#
+# In a planned exit (a clean stop, or a drain of all tiers), a member owns its keys until other
+# members have them:
+#
+#     serves --HandedOver--> keeps nothing --a new incarnation, or one of its tiers is back--> filling
+
+# The replicas of these keys may have started over for the new owners (`ReplicaState`).
+_MOVED_ON = "keys changed owner in version {}"
+
+
+def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    if not member.filling:
+        return noop(f"{member.id} serves already")
+    if member.apart_version > command.known:
+        return stale(f"{member.id} was cut off from an owner in version {member.apart_version}")
+    if tier_map.ring_version > command.known:
+        return stale(_MOVED_ON.format(tier_map.ring_version))
+    return done(with_member(tier_map, replace(member, filling=False)), f"{member.id} serves")
+
+
+def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
+    if not tier_map.old_ring:
+        return noop("all keys are already placed by the current ring")
+    late = next((m.id for m in tier_map.members if m.changed_in > command.known), None)
+    if late is not None:
+        return stale(f"{late} has changed since version {command.known}")
+    if tier_map.ring_version > command.known:
+        return stale(_MOVED_ON.format(tier_map.ring_version))
+    placed = {node for node, _ in tier_map.old_ring}
+    members = tuple(m if m.id in placed else replace(m, filling=False) for m in tier_map.members)
+    after = replace(tier_map, old_ring=(), members=members)
+    return done(after, "keys are placed among the present members")
+
+
+def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
+    member = tier_map.member(command.node)
+    if member is None:
+        return unknown(command.node)
+    if member.incarnation != command.incarnation or member.state is not NodeState.UP:
+        return stale(f"{member.id} has joined as {member.incarnation}, and is {member.state}")
+    if member.handed_over:
+        return noop(f"{member.id} has handed over already")
+    if not command.stops and not member.is_going:
+        return stale(f"{member.id} is in service again")
+    if tier_map.copies == 1:
+        return stale("the cluster has no replicas")
+    others = [m for m in tier_map.serving if m is not member]
+    if not member.serves:  # it has nothing that others lack
+        return done(with_member(tier_map, replace(member, handed_over=True)), f"{member.id} leaves")
+    if not others:
+        return stale("nobody else serves")
+    if any(member.id in m.apart for m in others):
+        return stale(f"writes of {member.id} do not reach all others")
+    newest = max(tier_map.ring_version, *(m.apart_version for m in others))
+    if newest > command.known:
+        return stale(_MOVED_ON.format(newest))
+    after = with_member(tier_map, replace(member, handed_over=True))
+    return done(after, f"others have the keys of {member.id}")
+
+
+def copies_apart(tier_map: TierMap, command: CopiesApart) -> Verdict:
+    reason = _not_these(tier_map, command)
+    if reason:
+        return stale(reason)
+    member = tier_map.member(command.node)
+    assert member is not None
+    if command.by in member.apart:
+        return noop(f"{member.id} is apart from {command.by} already")
+    apart = replace(member, apart=tuple(sorted((*member.apart, command.by))))
+    return done(
+        with_member(tier_map, apart), f"{member.id} is not replicating the keys of {command.by}"
+    )
+
+
+def copies_together(tier_map: TierMap, command: CopiesTogether) -> Verdict:
+    reason = _not_these(tier_map, command)
+    if reason:
+        return stale(reason)
+    member = tier_map.member(command.node)
+    assert member is not None
+    if command.by not in member.apart:
+        return noop(f"{member.id} is not apart from {command.by}")
+    together = replace(member, apart=tuple(a for a in member.apart if a != command.by))
+    return done(with_member(tier_map, together), f"{member.id} replicates the keys of {command.by}")
+
+
+def _not_these(tier_map: TierMap, command: CopiesApart | CopiesTogether) -> str:
+    """Why the command does not fit the members of this map; empty if it does."""
+    if tier_map.copies == 1:
+        return "the cluster has no replicas"
+    for node, incarnation in (
+        (command.node, command.incarnation),
+        (command.by, command.by_incarnation),
+    ):
+        member = tier_map.member(node)
+        if member is None or member.state is not NodeState.UP:
+            return f"{node or 'nobody'} is not a member that is UP"
+        if member.incarnation != incarnation:
+            return f"{node} has joined as {member.incarnation} meanwhile"
+    return "" if command.node != command.by else f"{command.node} cannot be apart from itself"
+
+
+def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
+    """Update ``filling`` and ``apart`` of all members, and the ring by which keys are placed. If
+    nobody serves, the filling members serve. ``version`` is that of ``after``."""
+    earlier = {m.id: m for m in before.members}
+    joined = {m.id for m in after.members if _has_joined(earlier.get(m.id), m)}
+    back = tuple(_back(earlier.get(m.id), m, joined) for m in after.members)
+    if after.copies == 1:
+        return replace(after, members=tuple(map(_plain, back)), old_ring=())
+    members = tuple(_one(earlier.get(m.id), m, joined, version) for m in back)
+    if not any(m.serves for m in members):
+        members = tuple(replace(m, filling=False) for m in members)
+    return replace(after, members=members, old_ring=_old_ring(before, after, members))
+
+
+def _old_ring(
+    before: TierMap, after: TierMap, members: tuple[Member, ...]
+) -> tuple[tuple[str, float], ...]:
+    """The ring in force until all members have the entries that the new ring assigns to them. Empty
+    if the rings are equal, or if no member of the old ring serves."""
+    ring = after.old_ring or before.new_ring
+    placed = {node for node, _ in ring}
+    is_served = any(m.serves and m.id in placed for m in members)
+    return ring if is_served and ring != after.new_ring else ()
+
+
+def _back(was: Member | None, member: Member, joined: set[str]) -> Member:
+    """Clear ``handed_over`` after a restart, or once one of the member's tiers is usable again."""
+    is_back = member.has_usable and not (was is not None and was.has_usable)
+    if member.handed_over and (member.id in joined or is_back):
+        return replace(member, handed_over=False)
+    return member
+
+
+def _plain(member: Member) -> Member:
+    """The member in a cluster without replication. A drain of all its tiers takes it out at once,
+    as no other node can take over its entries."""
+    if not member.filling and not member.apart and not member.is_going:
+        return member
+    gone = member.handed_over or member.is_going
+    return replace(member, filling=False, apart=(), handed_over=gone)
+
+
+def _has_joined(was: Member | None, member: Member) -> bool:
+    is_same = was is not None and was.incarnation == member.incarnation
+    return not is_same or member.state is NodeState.LEFT
+
+
+def _one(was: Member | None, member: Member, joined: set[str], version: int) -> Member:
+    begins = member.has_tier and (member.id in joined or was is None or not was.has_tier)
+    apart = () if member.id in joined else tuple(a for a in member.apart if a not in joined)
+    is_further = bool(set(apart) - set(was.apart if was is not None else ()))
+    return replace(
+        member,
+        filling=member.has_tier and (begins or member.filling),
+        apart=apart,
+        apart_version=version if is_further else member.apart_version,
+    )
+
+
+# --- Voter commands -------------------------------------------------------------------------------
+# The effects of the commands that change the voters.
+#
+#     none --ChangeVoters--> waiting --VoterReady of a majority of the resulting voters--> changed
+#       ^-----------------------+ ChangeVoters back, or RemoveNode of a member that it needs
+#
+# The last VoterReady ends the current Raft log, and the new voters start a new one
+# (raft/groups.py). So does RecoverVoters, but by one node's word alone, and Overrule, when two such
+# words have met (decision 0027).
+
+
+def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
+    member = tier_map.member(command.node)
+    if member is None:
+        return unknown(command.node)
+    if tier_map.is_on_etcd:
+        return refused("the map is on etcd, and no member votes")
+    if bool(member.raft) == bool(command.raft):
+        if tier_map.voter_change.node == member.id:
+            return done(replace(tier_map, voter_change=NO_CHANGE), "the change is called off")
+        return noop(f"{member.id} {'votes' if member.raft else 'has no vote'} already")
+    if command.raft and member.state is not NodeState.UP:
+        return refused(f"{member.id} is {member.state}: start it first")
+    if (tier_map.voter_change.node, tier_map.voter_change.raft) == (member.id, command.raft):
+        return noop("that change is waiting already")
+    change = VoterChange(tier_map.version + 1, member.id, command.raft)
+    waiting = replace(tier_map, voter_change=change)
+    if why := _refusal(waiting):
+        return refused(why)
+    return done(waiting, f"{member.id} is to {'get a' if command.raft else 'lose its'} vote")
+
+
+def _refusal(waiting: TierMap) -> str:
+    voters = waiting.next_voters
+    down = [m.id for m in voters if m.state is not NodeState.UP]
+    if len(voters) > MAX_VOTERS:
+        return f"there are {MAX_VOTERS} voters, which is the limit"
+    if not voters:
+        return f"{waiting.voter_change.node} is the only voter: add another one first"
+    if 2 * len(down) >= len(voters):
+        return (
+            f"of the {len(voters)} resulting voters, {', '.join(down)} would be out, "
+            "which leaves no majority: start them first, or remove them as voters"
+        )
+    return ""
+
+
+def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
+    member = current_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    change, voters = tier_map.voter_change, tier_map.next_voters
+    if not change.since or change.since != command.since or member not in voters:
+        return stale("that change of the voters no longer waits")
+    others = [m for m in voters if m is not member and tier_map.is_ready_to_vote(m)]
+    ready = tuple(sorted(m.incarnation for m in others + [member] * command.is_ready))
+    if ready == change.ready:
+        return noop(f"{member.id} has said so already")
+    waiting = replace(tier_map, voter_change=replace(change, ready=ready))
+    changing = tier_map.member(change.node)
+    if changing is None or not _are_enough_ready(waiting):
+        return done(waiting, f"{member.id} {'can' if command.is_ready else 'cannot'} vote")
+    changed = with_member(tier_map, replace(changing, raft=change.raft))
+    changed = _with_new_voters(changed, tier_map.version + 1)
+    return done(changed, told(changed))
+
+
+def _are_enough_ready(waiting: TierMap) -> bool:
+    voters, learner = waiting.next_voters, waiting.voter_change.learner
+    ready = [m.id for m in voters if waiting.is_ready_to_vote(m)]
+    return 2 * len(ready) > len(voters) and (not learner or learner in ready)
+
+
+def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
+    member = tier_map.member(command.node)
+    if member is None or member.state is NodeState.LEFT:
+        return unknown(command.node)
+    if tier_map.is_on_etcd:
+        return refused("the map is on etcd, and no member votes")
+    if not command.raft:
+        return refused(f"{member.id} needs a Raft address")
+    if tier_map.version != command.known:
+        return stale(f"its map has version {tier_map.version}, not {command.known}")
+    members = (replace(m, raft=command.raft if m is member else "") for m in tier_map.members)
+    alone = replace(tier_map, members=tuple(members))
+    why = brief(f"given up when {command.by} recovered the voters")
+    return _leap(alone, tier_map.version, command.id, command.survivors, why)
+
+
+def overrule(tier_map: TierMap, command: Overrule) -> Verdict:
+    if not command.since or command.since != tier_map.recovered_in:
+        return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
+    if command.known > MAX_RIVAL_VERSION:
+        return refused(f"no leap goes past version {MAX_RIVAL_VERSION}")
+    why = "emptied, as two parts of the cluster have served without each other"
+    return _leap(tier_map, max(tier_map.version, command.known), command.id, (), why)
+
+
+def _leap(
+    tier_map: TierMap, past: int, recovery: str, survivors: tuple[str, ...], why: str
+) -> Verdict:
+    """Begin a new log, far above version ``past``, and give up all members but the survivors."""
+    version = past + LEAP
+    members = tuple(
+        m if m.id in survivors else _given_up(m, version, why) for m in tier_map.members
+    )
+    after = replace(tier_map, members=members, recovered_in=version, recovery=recovery)
+    return done(_with_new_voters(after, version), told(after))
+
+
+def _given_up(member: Member, version: int, why: str) -> Member:
+    member = replace(member, apart_version=version)  # so that its cold tier is not kept
+    return gone(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
+
+
+def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:
+    return replace(tier_map, voters_since=since, first_voters=(), voter_change=NO_CHANGE)
+
+
+def told(tier_map: TierMap) -> str:
+    return f"the voters are {', '.join(m.id for m in tier_map.voters)}"

@@ -1,1 +1,0 @@
-"""Sockets that listen and dial, with limits on connections and keys that can be changed."""
