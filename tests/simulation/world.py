@@ -19,6 +19,8 @@ from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.entries import store
+from tiercluster.node.failover.recovery import SHRINK_QUIET_S
+from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import NodeState, TierState
 
 from .busy_host import HELD_UP_S
@@ -50,6 +52,12 @@ CALM_S = 0.5
 OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
 AGREE_S = 3.0  # until all copies are there after the last change
 APART_S = 2.5  # until nobody waits for a node that its owner does not reach
+
+
+def _has_shrunk_disk(node: SimNode) -> bool:
+    """A disk that was full keeps its lower limit for a while, and the copies may not fit in it."""
+    core: Any = node.core
+    return core is not None and core._engine._recovery.note(COLD) == "shrunk"
 
 
 @contextmanager
@@ -241,6 +249,7 @@ class World:
                 node.start()
             operators.restore(node.name)
         well_s = WELL_S + ALONE_S * bool(self.plan.voters)
+        well_s += SHRINK_QUIET_S * any(map(_has_shrunk_disk, self.nodes))
         removed: set[str] = set()
         self._wait(lambda: self._is_back(removed), well_s, "after everything was healed")
         self.loop.run(self.loop.now + CALM_S)
