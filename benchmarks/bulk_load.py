@@ -35,9 +35,13 @@ class Load(NamedTuple):
 
 
 LOADS = (
-    Load(1, 4, 16, 100, 1000), Load(1, 4, 1, 5000, 1000), Load(1, 64, 16, 1000, 1000),
-    Load(1, 64, 8, 10, 1_000_000), Load(3, 16, 8, 1000, 1000), Load(3, 16, 16, 5000, 1000),
-)  # fmt: skip
+    Load(1, 4, 16, 100, 1000),
+    Load(1, 4, 1, 5000, 1000),
+    Load(1, 64, 16, 1000, 1000),
+    Load(1, 64, 8, 10, 1_000_000),
+    Load(3, 16, 8, 1000, 1000),
+    Load(3, 16, 16, 5000, 1000),
+)
 
 
 @contextmanager
@@ -48,11 +52,26 @@ def cluster(nodes: int, memory_mib: int, cold_mib: int = 16 * 1024) -> Iterator[
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         for node, (port, raft) in ports.items():
             command = [
-                sys.executable, "-m", "tiercluster", "start", "--id", node, "--raft", raft,
-                "--listen", f"127.0.0.1:{port}", "--data", f"{directory}/{node}",
-                "--hot", size, "--warm", size, "--cold", f"{cold_mib}MiB",
+                sys.executable,
+                "-m",
+                "tiercluster",
+                "start",
+                "--id",
+                node,
+                "--raft",
+                raft,
+                "--listen",
+                f"127.0.0.1:{port}",
+                "--data",
+                f"{directory}/{node}",
+                "--hot",
+                size,
+                "--warm",
+                size,
+                "--cold",
+                f"{cold_mib}MiB",
                 *[f"--peer={other}={at}" for other, (_, at) in ports.items() if other != node],
-            ]  # fmt: skip
+            ]
             stack.enter_context(server(command, port))
         with Admin(f"127.0.0.1:{port}", timeout=30) as admin:
             while sum(member.serves for member in admin.hello().members) < nodes:
@@ -108,8 +127,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--mb", type=int, default=300, help="of values in each load")
     total_bytes = parser.parse_args().mb * 10**6
-    print("| nodes | MiB a tier | writers | batch | bytes | MB/s | acknowledged | kept | out |"
-          " longest get |\n" + "| --- " * 10 + "|")  # fmt: skip
+    print(
+        "| nodes | MiB a tier | writers | batch | bytes | MB/s | acknowledged | kept | out |"
+        " longest get |\n" + "| --- " * 10 + "|"
+    )
     for load in LOADS:
         cells = (*(f"{figure:,}" for figure in load), *measure(load, total_bytes))
         print(f"| {' | '.join(cells)} |", flush=True)

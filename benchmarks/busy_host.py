@@ -83,10 +83,24 @@ def tiercluster(stack: ExitStack) -> Subject:
     ports, rafts = {n: free_port() for n in ids}, {n: free_port() for n in ids}
     for node in ids:
         peers = [f"--peer={other}=127.0.0.1:{rafts[other]}" for other in ids if other != node]
-        commands.start(node, [
-            sys.executable, "-m", "tiercluster", "start", "--id", node, "--data", node,
-            "--listen", f"127.0.0.1:{ports[node]}", "--raft", f"127.0.0.1:{rafts[node]}", *peers,
-        ])  # fmt: skip
+        commands.start(
+            node,
+            [
+                sys.executable,
+                "-m",
+                "tiercluster",
+                "start",
+                "--id",
+                node,
+                "--data",
+                node,
+                "--listen",
+                f"127.0.0.1:{ports[node]}",
+                "--raft",
+                f"127.0.0.1:{rafts[node]}",
+                *peers,
+            ],
+        )
     addresses = tuple(f"127.0.0.1:{port}" for port in ports.values())
 
     def call() -> Callable[[str], None]:
@@ -105,8 +119,9 @@ def tiercluster(stack: ExitStack) -> Subject:
                     lost = sum(event.to_state == "DOWN" for event in admin.events(0))
                     return f"; {lost} times a member was voted out"
 
-    return Subject("tiercluster", lambda: commands.kill("n3"), lambda: commands.start("n3"),
-                   call, votes)  # fmt: skip
+    return Subject(
+        "tiercluster", lambda: commands.kill("n3"), lambda: commands.start("n3"), call, votes
+    )
 
 
 def redis_cluster(stack: ExitStack) -> Subject:
@@ -116,11 +131,26 @@ def redis_cluster(stack: ExitStack) -> Subject:
     commands = Commands(stack, folder)
     ports = random.sample(range(12000, 20000), 6)  # and +10,000, below the ephemeral range
     for port in ports:
-        commands.start(str(port), [
-            "redis-server", "--port", str(port), "--cluster-enabled", "yes", "--save", "",
-            "--cluster-config-file", f"{port}.conf", "--cluster-node-timeout", "1000",
-            "--bind", "127.0.0.1", "--protected-mode", "no",
-        ])  # fmt: skip
+        commands.start(
+            str(port),
+            [
+                "redis-server",
+                "--port",
+                str(port),
+                "--cluster-enabled",
+                "yes",
+                "--save",
+                "",
+                "--cluster-config-file",
+                f"{port}.conf",
+                "--cluster-node-timeout",
+                "1000",
+                "--bind",
+                "127.0.0.1",
+                "--protected-mode",
+                "no",
+            ],
+        )
     time.sleep(2)
     nodes = [f"127.0.0.1:{port}" for port in ports]
     create = ["redis-cli", "--cluster", "create", *nodes, "--cluster-replicas", "1"]
@@ -137,8 +167,9 @@ def redis_cluster(stack: ExitStack) -> Subject:
         return round_
 
     first = str(ports[0])
-    return Subject("Redis Cluster", lambda: commands.kill(first), lambda: commands.start(first),
-                   call)  # fmt: skip
+    return Subject(
+        "Redis Cluster", lambda: commands.kill(first), lambda: commands.start(first), call
+    )
 
 
 def measured(subject: Subject, seconds: int) -> str:
@@ -165,8 +196,10 @@ def measured(subject: Subject, seconds: int) -> str:
     for thread in threads:
         thread.join()
     steps = " ".join(f"{a}/{f}" for a, f in zip(answered, failed, strict=True))
-    return (f"{sum(answered)} answered, {sum(failed)} failed, at least {min(answered)} in "
-            f"{STEP_S} s{subject.votes()}\n    {steps}")  # fmt: skip
+    return (
+        f"{sum(answered)} answered, {sum(failed)} failed, at least {min(answered)} in "
+        f"{STEP_S} s{subject.votes()}\n    {steps}"
+    )
 
 
 def run(make: Callable[[ExitStack], Subject], busy: int, seconds: int) -> None:

@@ -108,8 +108,10 @@ def bulk_get() -> None:
             (median_us(ours, names), median_us(peer.calls["get 100"], names)) for _ in range(ROUNDS)
         ]
     floor, theirs = (statistics.median(column) for column in zip(*pairs, strict=True))
-    print(f"get of {BULK}: floor {floor:.0f} us, pymemcache {theirs:.0f} us, "
-          f"its time / floor {theirs / floor:.2f}")  # fmt: skip
+    print(
+        f"get of {BULK}: floor {floor:.0f} us, pymemcache {theirs:.0f} us, "
+        f"its time / floor {theirs / floor:.2f}"
+    )
 
 
 def replicate(port: int) -> None:
@@ -161,8 +163,10 @@ def replicated_set() -> None:
         ours, peer = repeated(bare_setter(stack)), redis_with_replica(stack, Path(directory))
         pairs = [(ours(ROUND_S), peer(ROUND_S)) for _ in range(ROUNDS)]
     floor, theirs = (statistics.median(column) * 1e6 for column in zip(*pairs, strict=True))
-    print(f"replicated set: floor {floor:.0f} us, redis-py with WAIT 1 {theirs:.0f} us, "
-          f"floor / its time {floor / theirs:.2f}")  # fmt: skip
+    print(
+        f"replicated set: floor {floor:.0f} us, redis-py with WAIT 1 {theirs:.0f} us, "
+        f"floor / its time {floor / theirs:.2f}"
+    )
 
 
 def serve_gets(listener: tcp_socket) -> None:

@@ -65,8 +65,12 @@ def threads(pid: int) -> dict[tuple[str, int], float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=20.0)
-    parser.add_argument("--assert-percent", type=float, default=100.0,
-                        help="exit code 1 if the nodes take more of a core")  # fmt: skip
+    parser.add_argument(
+        "--assert-percent",
+        type=float,
+        default=100.0,
+        help="exit code 1 if the nodes take more of a core",
+    )
     args = parser.parse_args()
     with ExitStack() as stack:
         program = (sys.executable, __file__, AS_NODE)

@@ -43,8 +43,15 @@ class World:
 
     def join(self, name: str, expected: str) -> None:
         number = int(expected.rpartition("#")[2] or 0) + 1
-        self.commit(NodeJoined, name, node=name, cluster="c", address=f"{name}:1",
-                    expected=expected, incarnation=f"{name}#{number}")  # fmt: skip
+        self.commit(
+            NodeJoined,
+            name,
+            node=name,
+            cluster="c",
+            address=f"{name}:1",
+            expected=expected,
+            incarnation=f"{name}#{number}",
+        )
 
     def incarnation(self, name: str) -> str:
         member = self.state.map.member(name)

@@ -96,8 +96,12 @@ def main() -> None:
     parser.add_argument("--replicas", type=int, default=2)
     parser.add_argument("--size", default="4MiB", help="of each tier of each node")
     parser.add_argument("--requests", type=int, default=0, help="of the trace; 0: all")
-    parser.add_argument("--assert-points", type=float, default=100.0,
-                        help="exit code 1 if more points of hit ratio are lost")  # fmt: skip
+    parser.add_argument(
+        "--assert-points",
+        type=float,
+        default=100.0,
+        help="exit code 1 if more points of hit ratio are lost",
+    )
     args = parser.parse_args()
     with gzip.open(args.trace, "rt") as lines:
         keys = [line.strip() for line in lines]

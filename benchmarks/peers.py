@@ -294,8 +294,11 @@ def ratios(figures: list[Figure]) -> dict[str, dict[str, float]]:
 
 def beside_redis(found: dict[str, dict[str, float]]) -> dict[str, float]:
     """For each verb: how much longer redis-py takes at our port than at Redis."""
-    return {verb: round(peers[PORT] / peers[REDIS], 2) for verb, peers in found.items()
-            if PORT in peers and REDIS in peers}  # fmt: skip
+    return {
+        verb: round(peers[PORT] / peers[REDIS], 2)
+        for verb, peers in found.items()
+        if PORT in peers and REDIS in peers
+    }
 
 
 def table(figures: list[Figure], found: dict[str, dict[str, float]]) -> str:
@@ -323,9 +326,11 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument("--seconds", type=float, default=0.05, help="of each verb in a round")
     parser.add_argument(
-        "--placement", choices=("split", "same", "free"), default="split",
+        "--placement",
+        choices=("split", "same", "free"),
+        default="split",
         help="servers on a CPU of their own (default), on the client's, or where they like",
-    )  # fmt: skip
+    )
     parser.add_argument("--servers", type=int, choices=(1, 3), default=1, help="of each kind")
     parser.add_argument("--before", type=Path, help="another checkout, which takes part too")
     parser.add_argument("--take-turns", help=argparse.SUPPRESS)  # the servers' CPU, as JSON

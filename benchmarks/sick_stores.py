@@ -27,8 +27,16 @@ from stores import BATCH, STORES, MiB, Store
 from tests.harness.lab.preload import Call, How, SickDisk
 
 VALUES, SIZE, READS = 20_000, 1024, 500
-COLUMNS = ("writes refused", "reads: right", "none", "error", "WRONG", "then writes", "then reads",
-           "after reopening")  # fmt: skip
+COLUMNS = (
+    "writes refused",
+    "reads: right",
+    "none",
+    "error",
+    "WRONG",
+    "then writes",
+    "then reads",
+    "after reopening",
+)
 
 
 def eio(disk: SickDisk) -> None:
@@ -70,10 +78,12 @@ def trial(name: str, fault: str, directory: Path) -> tuple[str, ...]:
     again = put(store, 2 * VALUES, 3 * VALUES)
     healed = read(store, 0, VALUES)
     return (
-        share(refused), *(str(sick[kind]) for kind in ("right", "none", "error", "WRONG")),
+        share(refused),
+        *(str(sick[kind]) for kind in ("right", "none", "error", "WRONG")),
         "work" if not again else f"{share(again)} refused",
-        f"{healed['right'] * 100 // READS} % right", reopened(name, store, directory / "store"),
-    )  # fmt: skip
+        f"{healed['right'] * 100 // READS} % right",
+        reopened(name, store, directory / "store"),
+    )
 
 
 def die(name: str, directory: Path) -> None:

@@ -196,10 +196,22 @@ def measure(name: str, directory: Path, entries: int, size: int, capacity: int) 
     store = STORES[name](directory, capacity)
     assert store.get(entries - 1) is not None
     open_s = time.perf_counter() - started
-    return dict(zip(COLUMNS, (
-        entries / took, cpu / entries * 1e6, gets[len(gets) // 2], gets[len(gets) * 99 // 100],
-        grown / live, written / (entries * size), close_s, open_s * 1e3,
-    ), strict=True))  # fmt: skip
+    return dict(
+        zip(
+            COLUMNS,
+            (
+                entries / took,
+                cpu / entries * 1e6,
+                gets[len(gets) // 2],
+                gets[len(gets) * 99 // 100],
+                grown / live,
+                written / (entries * size),
+                close_s,
+                open_s * 1e3,
+            ),
+            strict=True,
+        )
+    )
 
 
 def ingest(store: Store, entries: int, size: int) -> float:
@@ -253,8 +265,10 @@ def main() -> None:
     print("| |" + "|".join(COLUMNS) + "|\n|---|" + "---:|" * len(COLUMNS))
     for name in STORES:
         figures = apart(name, options)
-        cells = (f"{figures[column]:.3g}" if figures[column] < 1000 else f"{figures[column]:,.0f}"
-                 for column in COLUMNS)  # fmt: skip
+        cells = (
+            f"{figures[column]:.3g}" if figures[column] < 1000 else f"{figures[column]:,.0f}"
+            for column in COLUMNS
+        )
         print(f"|{name}|" + "|".join(cells) + "|", flush=True)
 
 

@@ -30,10 +30,23 @@ NODE = (
 def start(interval_s: float, port: int, data: Path) -> subprocess.Popen[str]:
     """A node that serves."""
     node = subprocess.Popen(
-        [sys.executable, "-c", NODE, str(interval_s), "start", "--listen", f"127.0.0.1:{port}",
-         "--raft", f"127.0.0.1:{port + 100}", "--data", str(data / str(port))],
-        stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-c",
+            NODE,
+            str(interval_s),
+            "start",
+            "--listen",
+            f"127.0.0.1:{port}",
+            "--raft",
+            f"127.0.0.1:{port + 100}",
+            "--data",
+            str(data / str(port)),
+        ],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+    )
     assert node.stdout is not None
     if not node.stdout.readline().startswith("ready"):
         raise SystemExit(f"no node on port {port}")
@@ -75,8 +88,10 @@ def report(clients: list[Client]) -> None:
     print(f"{'interval':>10} {'p50 us':>8} {'p99 us':>8} {'p99 ratio':>10}")
     for interval_s, p50, p99 in zip(INTERVALS_S, p50s, p99s, strict=True):
         ratio = median(p99) / median(p99s[0])
-        print(f"{interval_s * 1e3:>8g}ms {median(p50) * 1e6:>8.0f} {median(p99) * 1e6:>8.0f} "
-              f"{ratio:>10.2f}")  # fmt: skip
+        print(
+            f"{interval_s * 1e3:>8g}ms {median(p50) * 1e6:>8.0f} {median(p99) * 1e6:>8.0f} "
+            f"{ratio:>10.2f}"
+        )
     for client in clients:
         client.close()
 

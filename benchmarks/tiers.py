@@ -273,11 +273,15 @@ def warm() -> None:
         rng = random.Random(number)
         return json.dumps(
             {
-                "id": number, "name": f"user {rng.randrange(10**6)}", "active": rng.random() < 0.5,
-                "email": f"{rng.randrange(10**9):x}@example.com", "balance": rng.random() * 1e4,
-                "tags": rng.sample(["red", "green", "blue", "new"], 2), "city": "Springfield",
+                "id": number,
+                "name": f"user {rng.randrange(10**6)}",
+                "active": rng.random() < 0.5,
+                "email": f"{rng.randrange(10**9):x}@example.com",
+                "balance": rng.random() * 1e4,
+                "tags": rng.sample(["red", "green", "blue", "new"], 2),
+                "city": "Springfield",
             }
-        ).encode()  # fmt: skip
+        ).encode()
 
     with loaded("--hot", "8MiB", "--warm", "8MiB", "--cold", "64MiB") as (one, cache):
         load(cache, 200_000, made)

@@ -10,12 +10,26 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-KINDS = ("unit", "property", "cli", "harness", "scenario", "fuzz", "simulation", "contrib",
-         "integration", "chaos")  # fmt: skip
+KINDS = (
+    "unit",
+    "property",
+    "cli",
+    "harness",
+    "scenario",
+    "fuzz",
+    "simulation",
+    "contrib",
+    "integration",
+    "chaos",
+)
 
 # Each run of the quick suite tries the same examples, so that a merge repeats the tested run.
-settings.register_profile("tests", deadline=None, suppress_health_check=[HealthCheck.too_slow],
-                          derandomize="TIERCLUSTER_RANDOM" not in os.environ)  # fmt: skip
+settings.register_profile(
+    "tests",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize="TIERCLUSTER_RANDOM" not in os.environ,
+)
 settings.load_profile("tests")
 
 

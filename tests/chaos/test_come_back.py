@@ -133,9 +133,15 @@ def freeze(
             write_until_stored(client, oracle, keys)
             old += freeze_round(cluster, client, oracle, keys, frozen_s)
     report(
-        scenario, rounds=rounds, frozen_s=frozen_s, keys=count, reads=sum(oracle.counts.values()),
-        misses=oracle.counts[Verdict.MISS], stale=len(oracle.breaches), stale_old_client=old,
-    )  # fmt: skip
+        scenario,
+        rounds=rounds,
+        frozen_s=frozen_s,
+        keys=count,
+        reads=sum(oracle.counts.values()),
+        misses=oracle.counts[Verdict.MISS],
+        stale=len(oracle.breaches),
+        stale_old_client=old,
+    )
     assert oracle.is_kept, oracle.breaches
     assert old == 0
 
@@ -189,9 +195,13 @@ def tier_rounds(cluster: ClusterUnderTest, away: str, rounds: int) -> None:
         for _ in range(rounds):
             tier_round(cluster, client, oracle, keys, away)
     report(
-        f"come_back_{away}", rounds=rounds, keys=KEYS, reads=sum(oracle.counts.values()),
-        misses=oracle.counts[Verdict.MISS], stale=len(oracle.breaches),
-    )  # fmt: skip
+        f"come_back_{away}",
+        rounds=rounds,
+        keys=KEYS,
+        reads=sum(oracle.counts.values()),
+        misses=oracle.counts[Verdict.MISS],
+        stale=len(oracle.breaches),
+    )
     assert oracle.is_kept, oracle.breaches
     assert oracle.counts[Verdict.FRESH] > 0
 

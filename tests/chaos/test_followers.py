@@ -45,8 +45,9 @@ def test_many_nodes_on_one_host_come_to_rest_after_a_death_and_a_return(
             cluster.join(f"n{number}")
         assert cluster.order("status", "--wait").code == 0
         began = cluster.status()["version"]
-        with Clients(("c1", "c2"), LIGHT, seed=1, nodes=cluster.addresses,
-                     directory=tmp_path) as clients:  # fmt: skip
+        with Clients(
+            ("c1", "c2"), LIGHT, seed=1, nodes=cluster.addresses, directory=tmp_path
+        ) as clients:
             cluster.kill("n1")
             cluster.wait_state("n1", "DOWN")
             cluster.restart("n1")

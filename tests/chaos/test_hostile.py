@@ -70,9 +70,14 @@ def noisy(cluster: ClusterUnderTest, seconds: float, timeout_s: float, scenario:
         sent = noise(ports, seconds)
     decisions: int = cluster.status()["version"] - before["version"]
     report(
-        scenario, seconds=seconds, sent_mib=sent / 2**20, raised=len(traffic.errors),
-        reads=len(traffic.samples), stale=len(oracle.breaches), decisions=decisions,
-    )  # fmt: skip
+        scenario,
+        seconds=seconds,
+        sent_mib=sent / 2**20,
+        raised=len(traffic.errors),
+        reads=len(traffic.samples),
+        stale=len(oracle.breaches),
+        decisions=decisions,
+    )
     assert all(cluster.is_alive(n) for n in cluster.ids)
     assert traffic.errors == []
     assert oracle.is_kept

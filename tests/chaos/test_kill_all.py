@@ -112,9 +112,13 @@ def test_a_full_disk_below_the_journal_leaves_the_node_alive_and_says_so(tmp_pat
         cluster.restart("n1")
         agreed = wait_agreed(cluster)
     report(
-        "journal_full", alive=alive, decisions=operator.decisions, lines=len(said),
-        status_exit=reads.code, version_after=agreed.version,
-    )  # fmt: skip
+        "journal_full",
+        alive=alive,
+        decisions=operator.decisions,
+        lines=len(said),
+        status_exit=reads.code,
+        version_after=agreed.version,
+    )
     assert alive
     assert operator.decisions == 24, "the other two are a quorum"
     assert reads.code == 0

@@ -76,17 +76,23 @@ def kills(tmp_path: Path, rounds: int, scenario: str) -> list[Kill]:
     during = [s for k in done for s in k.during]
     windows = [k.window_s for k in done]
     report(
-        scenario, kills=rounds, leaders=sum(leaders), windows_s=windows,
+        scenario,
+        kills=rounds,
+        leaders=sum(leaders),
+        windows_s=windows,
         of_leaders_median_s=median(w for w, led in zip(windows, leaders, strict=True) if led),
         of_others_median_s=median(w for w, led in zip(windows, leaders, strict=True) if not led),
         proposed_median_s=median(k.decided_s for k in done),
-        window_median_s=median(windows), window_max_s=max(windows),
-        raised=sum(len(k.errors) for k in done), stale=len(oracle.breaches),
-        others_p50_before_ms=median(before) * 1e3, others_p50_during_ms=median(during) * 1e3,
+        window_median_s=median(windows),
+        window_max_s=max(windows),
+        raised=sum(len(k.errors) for k in done),
+        stale=len(oracle.breaches),
+        others_p50_before_ms=median(before) * 1e3,
+        others_p50_during_ms=median(during) * 1e3,
         others_p99_before_ms=percentile(before, 0.99) * 1e3,
         others_p99_during_ms=percentile(during, 0.99) * 1e3,
         others_longest_ms=max(during) * 1e3,
-    )  # fmt: skip
+    )
     assert oracle.is_kept, oracle.breaches
     assert [e for k in done for e in k.errors] == []
     assert sum(k.other_misses for k in done) == 0

@@ -83,10 +83,14 @@ def run(tmp_path: Path, seed: int, seconds: float, scenario: str) -> None:
     ops = history.ops()
     clash = history.clash()
     report(
-        scenario, seed=seed, operations=len(ops), faults=faults,
+        scenario,
+        seed=seed,
+        operations=len(ops),
+        faults=faults,
         of_redis_clients=sum(o.client >= OURS for o in ops),
-        unknown=sum(o.ret == float("inf") for o in ops), linearizable=clash is None,
-    )  # fmt: skip
+        unknown=sum(o.ret == float("inf") for o in ops),
+        linearizable=clash is None,
+    )
     assert clash is None, f"{clash}\n{history.before(clash)}"
 
 

@@ -139,10 +139,12 @@ def moved(cluster: ClusterUnderTest) -> None:
     "faults",
     [
         pytest.param((killed, frozen, moved), id="all"),
-        *(pytest.param((fault, fault), id=fault.__name__, marks=pytest.mark.slow)
-          for fault in (quiet, killed, frozen, moved)),
+        *(
+            pytest.param((fault, fault), id=fault.__name__, marks=pytest.mark.slow)
+            for fault in (quiet, killed, frozen, moved)
+        ),
     ],
-)  # fmt: skip
+)
 def test_copies_end_with_their_node_or_its_lease_or_when_keys_move(
     cluster: ClusterUnderTest, faults: tuple[Callable[[ClusterUnderTest], None], ...]
 ) -> None:

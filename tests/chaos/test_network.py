@@ -36,10 +36,16 @@ def run(name: str, seed: int, directory: Path, kind: str) -> None:
     outcome: dict[str, Any] = json.loads((directory / OUTCOME).read_text())
     verdict = outcome["verdict"]
     report(
-        f"{kind}/{name}", seed=seed, ops=verdict["ops"], errors=verdict["errors"],
-        longest_s=verdict["longest_s"], back_s=outcome["back_s"], excused=verdict["excused"],
-        violations=outcome["violations"], seconds=outcome["seconds"],
-    )  # fmt: skip
+        f"{kind}/{name}",
+        seed=seed,
+        ops=verdict["ops"],
+        errors=verdict["errors"],
+        longest_s=verdict["longest_s"],
+        back_s=outcome["back_s"],
+        excused=verdict["excused"],
+        violations=outcome["violations"],
+        seconds=outcome["seconds"],
+    )
     assert outcome["violations"] == 0, (verdict["clash"], verdict["examples"])
     assert outcome["broken"] == []
     shutil.rmtree(directory / "data", ignore_errors=True)

@@ -75,10 +75,13 @@ def test_a_cluster_client_goes_on_and_reads_nothing_old(
     verdict = judge([ClientHistory(name, calls)])
     failed = [call for call in calls if call.error]
     report(
-        f"node_client/{name}", calls=len(calls), errors=Counter(call.error for call in failed),
+        f"node_client/{name}",
+        calls=len(calls),
+        errors=Counter(call.error for call in failed),
         errors_until_s=max((call.end - killed for call in failed), default=0.0),
-        longest_s=max(call.end - call.start for call in calls), violations=verdict.violations,
-    )  # fmt: skip
+        longest_s=max(call.end - call.start for call in calls),
+        violations=verdict.violations,
+    )
     assert verdict.violations == 0, verdict.examples
     # ioredis resends the commands in flight to the dead node; the other client reports them.
     assert all(name == "redis" and killed < call.end < back for call in failed), failed

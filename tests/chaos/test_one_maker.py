@@ -129,10 +129,17 @@ def test_there_is_one_maker_and_one_holder_while_owners_are_killed(
             contenders.go_on()
             assert cluster.order("tier", "restore", "n1/*", "--wait").code == 0
     fences = [s for s in contenders.spans if s.fence]
-    report("one_maker", kills=kills, lease_s=LEASE_S, spans=len(contenders.spans),
-           made=sum(s.name.startswith("make") for s in contenders.spans), locked=len(fences),
-           overlaps=len(overlaps(contenders.spans)), raised=contenders.errors,
-           first_after_kill_s=waits)  # fmt: skip
+    report(
+        "one_maker",
+        kills=kills,
+        lease_s=LEASE_S,
+        spans=len(contenders.spans),
+        made=sum(s.name.startswith("make") for s in contenders.spans),
+        locked=len(fences),
+        overlaps=len(overlaps(contenders.spans)),
+        raised=contenders.errors,
+        first_after_kill_s=waits,
+    )
     assert not overlaps(contenders.spans)
     for name in {s.name for s in fences}:
         mine = [s.fence for s in sorted(fences, key=lambda s: s.began) if s.name == name]

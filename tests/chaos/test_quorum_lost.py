@@ -36,9 +36,12 @@ def quorum_lost(tmp_path: Path) -> float:
         drain = cluster.cli("tier", "drain", "n1/cold", at="n1")
         status = cluster.cli("status", "--json", at="n1")
     report(
-        "quorum_lost", served_after_s=served_after_s, drain_exit=drain.code,
-        drain_s=drain.seconds, stale=len(oracle.breaches),
-    )  # fmt: skip
+        "quorum_lost",
+        served_after_s=served_after_s,
+        drain_exit=drain.code,
+        drain_s=drain.seconds,
+        stale=len(oracle.breaches),
+    )
     assert drain.code == 3, (drain.out, drain.err)
     assert "quorum" in drain.err
     assert status.json["quorum"] is False

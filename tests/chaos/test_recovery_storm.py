@@ -90,8 +90,14 @@ def restart_node(cluster: ClusterUnderTest) -> float:
     return cluster.wait_state("n2", "UP")
 
 
-def storm(tmp_path: Path, warm_up_s: float, window_s: float, scenario: str,
-          fail: Break = fail_tier, heal: Break = heal_tier) -> None:  # fmt: skip
+def storm(
+    tmp_path: Path,
+    warm_up_s: float,
+    window_s: float,
+    scenario: str,
+    fail: Break = fail_tier,
+    heal: Break = heal_tier,
+) -> None:
     with ClusterUnderTest(tmp_path, sizes=SMALL) as cluster, Readers(cluster.addresses) as readers:
         time.sleep(warm_up_s)
         steady_at = time.monotonic()
@@ -110,11 +116,20 @@ def storm(tmp_path: Path, warm_up_s: float, window_s: float, scenario: str,
     back = readers.loads(back_at, until)
     at_once = readers.loads(back_at, back_at + 2.0)
     report(
-        scenario, window_s=window_s, down_s=down_s, steady_loads_per_s=steady[0],
-        out_loads_per_s=out[0], back_loads_per_s=back[0], first_2s_loads_per_s=at_once[0],
-        steady_share=steady[1], out_share=out[1], back_share=back[1], first_2s_share=at_once[1],
-        rise=back[1] / steady[1] - 1, rise_of_rate=back[0] / steady[0] - 1,
-    )  # fmt: skip
+        scenario,
+        window_s=window_s,
+        down_s=down_s,
+        steady_loads_per_s=steady[0],
+        out_loads_per_s=out[0],
+        back_loads_per_s=back[0],
+        first_2s_loads_per_s=at_once[0],
+        steady_share=steady[1],
+        out_share=out[1],
+        back_share=back[1],
+        first_2s_share=at_once[1],
+        rise=back[1] / steady[1] - 1,
+        rise_of_rate=back[0] / steady[0] - 1,
+    )
     assert steady[0] > 1, "nothing was loaded: there is nothing to compare"
     assert back[1] < MAX_RISE * steady[1]
 

@@ -76,9 +76,12 @@ def opened() -> Iterator[Callable[[Client], Client]]:
 
 
 def test_all_keys_are_rotated_and_no_call_fails(
-    cluster: ClusterUnderTest, keys: Path, tmp_path: Path, opened: Callable[[Client], Client],
+    cluster: ClusterUnderTest,
+    keys: Path,
+    tmp_path: Path,
+    opened: Callable[[Client], Client],
     monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
+) -> None:
     monkeypatch.setattr(Members._look_at_keys, "__defaults__", (LOOK_S,))
     web = {"keys": str(keys / "clients" / "web"), "timeout": PATIENCE_S}
     pids = [p.pid for p in cluster.processes.values()]
@@ -99,10 +102,12 @@ def test_all_keys_are_rotated_and_no_call_fails(
         rotate(cluster, keys, "finish")
         time.sleep(1)
     report(
-        "rotation", calls=len(traffic.samples), raised=len(traffic.errors),
+        "rotation",
+        calls=len(traffic.samples),
+        raised=len(traffic.errors),
         stale=len(traffic.oracle.breaches),
         longest_ms=1000 * max(sample.seconds for sample in traffic.samples),
-    )  # fmt: skip
+    )
     assert traffic.errors == []
     assert traffic.oracle.is_kept
     assert idle.get("idle") == 1

@@ -84,11 +84,15 @@ def hung_disk(tmp_path: Path, seconds: float, scenario: str) -> tuple[float, flo
         grown = memory_bytes(cluster.processes["n1"].pid) - memory
         state = cluster.states()["n1/cold"]
     report(
-        scenario, hang_ms=HANG_MS, before_p50_us=median(before) * 1e6,
-        during_p50_us=median(during) * 1e6, before_p99_us=percentile(before, 0.99) * 1e6,
-        during_p99_us=percentile(during, 0.99) * 1e6, failed_over_s=failed_over_s,
+        scenario,
+        hang_ms=HANG_MS,
+        before_p50_us=median(before) * 1e6,
+        during_p50_us=median(during) * 1e6,
+        before_p99_us=percentile(before, 0.99) * 1e6,
+        during_p99_us=percentile(during, 0.99) * 1e6,
+        failed_over_s=failed_over_s,
         grown_mib=grown / 2**20,
-    )  # fmt: skip
+    )
     assert failed_over_s, "the tier never failed over"
     assert state in ("DOWN", "RECOVERING")
     assert grown < 64 * 2**20
@@ -117,9 +121,13 @@ def burst(tmp_path: Path, mebibytes: int, scenario: str) -> None:
         events = cluster.cli("events", "--json", "--since", str(settled)).lines
         states = cluster.states()
     report(
-        scenario, mebibytes=mebibytes, seconds=took, stored=stored, not_stored=lost,
+        scenario,
+        mebibytes=mebibytes,
+        seconds=took,
+        stored=stored,
+        not_stored=lost,
         decisions=len([e for e in events if e["version"] > settled]),
-    )  # fmt: skip
+    )
     assert [e for e in events if e["version"] > settled] == []
     assert set(states.values()) == {"UP"}
     assert stored > 0

@@ -87,8 +87,16 @@ def test_one_slow_disk_is_taken_out_and_three_are_not(tmp_path: Path) -> None:
         events = cluster.cli("events", "--json").lines
     down = [e for e in events if e["to"] == "DOWN"]
     why = down[0]
-    report("slow_disk", slow_ms=SLOW_MS, out_s=out_s, back_s=back_s, reason=why["reason"],
-           evidence=why["evidence"], kept=kept, of=len(KEYS))  # fmt: skip
+    report(
+        "slow_disk",
+        slow_ms=SLOW_MS,
+        out_s=out_s,
+        back_s=back_s,
+        reason=why["reason"],
+        evidence=why["evidence"],
+        kept=kept,
+        of=len(KEYS),
+    )
     assert why["reason"].startswith("slow: p95 of ")
     assert states.pop("n2/cold") in ("DOWN", "RECOVERING")
     assert set(states.values()) == {"UP"}

@@ -36,12 +36,17 @@ def test_a_long_run_with_a_fault_each_minute_is_flat_and_serves_nothing_old(tmp_
     verdict = outcome["verdict"]
     memory_mib = {n: [b / 2**20 for b in quarters] for n, quarters in outcome["memory"].items()}
     report(
-        "soak", minutes=MINUTES, seed=SEED, ops=verdict["ops"], errors=verdict["errors"],
-        faults=len(outcome["faults"]), longest_s=verdict["longest_s"],
+        "soak",
+        minutes=MINUTES,
+        seed=SEED,
+        ops=verdict["ops"],
+        errors=verdict["errors"],
+        faults=len(outcome["faults"]),
+        longest_s=verdict["longest_s"],
         violations=verdict["stale"] + verdict["invented"] + bool(verdict["clash"]),
         **{f"{node}_mib_2nd_and_last_quarter": mib for node, mib in memory_mib.items()},
         **{f"{node}_files_2nd_and_last_quarter": n for node, n in outcome["files"].items()},
-    )  # fmt: skip
+    )
     assert verdict["stale"] + verdict["invented"] == 0, verdict["examples"]
     assert verdict["clash"] == ""
     assert outcome["broken"] == []

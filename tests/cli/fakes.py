@@ -118,8 +118,13 @@ class FakeCluster:
                     f"filled {member.incarnation}@{self.map.version}",
                     member.incarnation,
                 )
-                filled = NodeFilled(id=name, by=member.id, node=member.id, incarnation=incarnation,
-                                    known=self.map.version)  # fmt: skip
+                filled = NodeFilled(
+                    id=name,
+                    by=member.id,
+                    node=member.id,
+                    incarnation=incarnation,
+                    known=self.map.version,
+                )
                 self.state = apply(self.state, filled)
         if self.map.old_ring:
             name = f"rebalanced {self.map.version}"
@@ -128,18 +133,36 @@ class FakeCluster:
 
     def status_dict(self, node: str) -> dict[str, Any]:
         tiers = [
-            {"tier": tier, "entries": 10, "bytes": 2048, "capacity_bytes": 2**20, "hits": 30,
-             "misses": 10, "breaker": "closed"}
+            {
+                "tier": tier,
+                "entries": 10,
+                "bytes": 2048,
+                "capacity_bytes": 2**20,
+                "hits": 30,
+                "misses": 10,
+                "breaker": "closed",
+            }
             for tier in ("hot", "warm", "cold")
-        ]  # fmt: skip
+        ]
         told = {
-            "id": node, "version": self.map.version, "ring_version": self.map.ring_version,
+            "id": node,
+            "version": self.map.version,
+            "ring_version": self.map.ring_version,
             "raft": f"{node}:7801",
-            "leader": "n1", "quorum": True, "voting": True, "note": "", "serving": True,
-            "serving_reason": "", "map_age_s": 0.5, "uptime_s": 60.0, "tiers": tiers,
-            "counters": {}, "pid": 1, "digest": self.map.digest,
+            "leader": "n1",
+            "quorum": True,
+            "voting": True,
+            "note": "",
+            "serving": True,
+            "serving_reason": "",
+            "map_age_s": 0.5,
+            "uptime_s": 60.0,
+            "tiers": tiers,
+            "counters": {},
+            "pid": 1,
+            "digest": self.map.digest,
             "allows_faults": self.allows_faults,
-        }  # fmt: skip
+        }
         told |= self.said.get(node, {})
         return {"hears_quorum": told["quorum"]} | told
 

@@ -71,9 +71,14 @@ def test_get_json_tells_what_is_known(
 ) -> None:
     client.store["k"] = value
     assert run("get", "k", "--json").json == {
-        "key": "k", "value": shown, "version": 7, "ttl": None, "tier": "hot", "node": "n1",
+        "key": "k",
+        "value": shown,
+        "version": 7,
+        "ttl": None,
+        "tier": "hot",
+        "node": "n1",
         "degraded": False,
-    }  # fmt: skip
+    }
 
 
 def test_a_value_that_no_tier_took_is_1(run: Run, client: FakeClient) -> None:

@@ -16,11 +16,32 @@ from .conftest import Run
 ALL = list(commands())
 # The commands that the contract promises; there may be more.
 PROMISED = {
-    "start", "dev", "demo", "status", "top", "tier list", "tier drain", "tier restore",
-    "tier probe", "tier why", "node list", "node drain", "node restore", "node remove", "events",
-    "get", "set", "delete", "locate", "bench", "fault inject", "fault clear", "keygen",
-    "config check", "doctor",
-}  # fmt: skip
+    "start",
+    "dev",
+    "demo",
+    "status",
+    "top",
+    "tier list",
+    "tier drain",
+    "tier restore",
+    "tier probe",
+    "tier why",
+    "node list",
+    "node drain",
+    "node restore",
+    "node remove",
+    "events",
+    "get",
+    "set",
+    "delete",
+    "locate",
+    "bench",
+    "fault inject",
+    "fault clear",
+    "keygen",
+    "config check",
+    "doctor",
+}
 
 
 def test_every_promised_command_is_there() -> None:

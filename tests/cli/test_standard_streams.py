@@ -89,9 +89,13 @@ def test_a_port_that_is_lost_at_the_last_moment_is_said_in_one_line(tmp_path: Pa
     (port,) = free_ports(1)
     twice = ("--listen", f"localhost:{port}", "--http", f"127.0.0.1:{port}")
     ended = subprocess.run(
-        start(tmp_path, *twice), env=environment(), capture_output=True, timeout=START_S,
-        check=False, text=True,
-    )  # fmt: skip
+        start(tmp_path, *twice),
+        env=environment(),
+        capture_output=True,
+        timeout=START_S,
+        check=False,
+        text=True,
+    )
     assert ended.returncode == 1
     said = [line for line in ended.stderr.splitlines() if not line.startswith("{")]
     assert len(said) == 1, said
@@ -108,6 +112,10 @@ def test_a_full_disk_below_the_output_is_said_once() -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
             [sys.executable, "-m", "tiercluster", "--version"],
-            stdout=full, stderr=subprocess.PIPE, text=True, check=False, env=environment(),
-        )  # fmt: skip
+            stdout=full,
+            stderr=subprocess.PIPE,
+            text=True,
+            check=False,
+            env=environment(),
+        )
     assert (done.returncode, len(done.stderr.splitlines())) == (1, 1), done.stderr

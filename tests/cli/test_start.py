@@ -64,12 +64,37 @@ def test_a_map_on_etcd_takes_the_place_of_raft(
 def test_every_flag_reaches_the_node(run: Run, started: list[NodeSettings], tmp_path: Path) -> None:
     keys = tmp_path / "keys"
     ran = run(
-        "start", "--id", "n1", "--listen", "10.0.0.1:7701", "--raft", "10.0.0.1:7801",
-        "--peer", "n2=10.0.0.2:7801", "--peer", "n3=10.0.0.3:7801", "--data", str(tmp_path),
-        "--hot", "1GiB", "--warm", "2GiB", "--cold", "3GiB", "--http", "127.0.0.1:7901",
-        "--weight", "2", "--cluster-name", "prod", "--on-quorum-loss", "fence",
-        "--keys", str(keys), "--allow-faults",
-    )  # fmt: skip
+        "start",
+        "--id",
+        "n1",
+        "--listen",
+        "10.0.0.1:7701",
+        "--raft",
+        "10.0.0.1:7801",
+        "--peer",
+        "n2=10.0.0.2:7801",
+        "--peer",
+        "n3=10.0.0.3:7801",
+        "--data",
+        str(tmp_path),
+        "--hot",
+        "1GiB",
+        "--warm",
+        "2GiB",
+        "--cold",
+        "3GiB",
+        "--http",
+        "127.0.0.1:7901",
+        "--weight",
+        "2",
+        "--cluster-name",
+        "prod",
+        "--on-quorum-loss",
+        "fence",
+        "--keys",
+        str(keys),
+        "--allow-faults",
+    )
     assert ran.code == 0
     [settings] = started
     assert settings.peers == (("n2", "10.0.0.2:7801"), ("n3", "10.0.0.3:7801"))

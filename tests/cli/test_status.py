@@ -10,8 +10,16 @@ from .conftest import Run
 from .fakes import FakeCluster, failed, stopped
 
 TIER_FIELDS = {
-    "ref", "tier", "state", "generation", "entries", "bytes", "capacity_bytes", "hits", "misses",
-}  # fmt: skip
+    "ref",
+    "tier",
+    "state",
+    "generation",
+    "entries",
+    "bytes",
+    "capacity_bytes",
+    "hits",
+    "misses",
+}
 
 
 def test_status_tells_what_the_table_does_not_show(run: Run, cluster: FakeCluster) -> None:
@@ -68,8 +76,10 @@ def test_status_tells_how_much_a_node_still_takes(run: Run, cluster: FakeCluster
         "n2": {"counters": {"slots_kept": 600, "slots_to_fill": 402}, "serving": False},
         "n3": {"counters": {"copies_stale": 2}},
     }
-    members = [replace(m, filling=m.id == "n2", apart=("n1",) * (m.id == "n3"))
-               for m in cluster.map.members]  # fmt: skip
+    members = [
+        replace(m, filling=m.id == "n2", apart=("n1",) * (m.id == "n3"))
+        for m in cluster.map.members
+    ]
     cluster.state = replace(cluster.state, map=replace(cluster.map, members=tuple(members)))
     out = run("status").out
     assert "n1 lacks copies of 100 slots, and is copying (90% done)" in out

@@ -14,10 +14,17 @@ from tiercluster.units import exact_size, parse_seconds, parse_size, short_size,
 @pytest.mark.parametrize(
     ("text", "size"),
     [
-        ("1KB", 1000), ("1MB", 10**6), ("1GB", 10**9), ("1KiB", 1024), ("64MiB", 2**26),
-        ("1GiB", 2**30), ("1.5 GiB", 3 * 2**29), ("4096", 4096), ("0.5kib", 512),
+        ("1KB", 1000),
+        ("1MB", 10**6),
+        ("1GB", 10**9),
+        ("1KiB", 1024),
+        ("64MiB", 2**26),
+        ("1GiB", 2**30),
+        ("1.5 GiB", 3 * 2**29),
+        ("4096", 4096),
+        ("0.5kib", 512),
     ],
-)  # fmt: skip
+)
 def test_sizes(text: str, size: int) -> None:
     assert parse_size(text) == size
 
@@ -42,9 +49,17 @@ def test_short_sizes(size: int, text: str) -> None:
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("90", 90), ("-1", -1), ("500ms", 0.5), ("10m", 600), ("1.5 h", 5400), ("7d", 604_800),
-     ("1e3", 1000), ("inf", math.inf)],
-)  # fmt: skip
+    [
+        ("90", 90),
+        ("-1", -1),
+        ("500ms", 0.5),
+        ("10m", 600),
+        ("1.5 h", 5400),
+        ("7d", 604_800),
+        ("1e3", 1000),
+        ("inf", math.inf),
+    ],
+)
 def test_times(text: str, seconds: float) -> None:
     assert parse_seconds(text) == seconds
 

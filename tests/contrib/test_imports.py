@@ -11,9 +11,20 @@ from tests import ROOT
 from tests.harness.process import python_output
 
 FRAMEWORKS = {
-    "django", "dogpile", "flask", "flask_caching", "cachelib", "aiocache", "cashews", "requests",
-    "requests_cache", "limits", "fastapi", "starlette", "pydantic",
-}  # fmt: skip
+    "django",
+    "dogpile",
+    "flask",
+    "flask_caching",
+    "cachelib",
+    "aiocache",
+    "cashews",
+    "requests",
+    "requests_cache",
+    "limits",
+    "fastapi",
+    "starlette",
+    "pydantic",
+}
 MAX_IMPORT_S = 0.1
 TRIES = 3  # the fastest counts: caches may be cold, and processors shared
 

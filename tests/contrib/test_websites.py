@@ -61,9 +61,12 @@ def website(request: pytest.FixtureRequest, nodes: str) -> Iterator[Website]:
     (port,) = free_ports(1)
     program, *arguments = command.replace("PORT", str(port)).split()
     process = subprocess.Popen(
-        [str(BIN / program), *arguments], cwd=ROOT, env=environment(CACHE_URL=f"tier://{nodes}/?timeout={PATIENCE_S}"),
-        stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
+        [str(BIN / program), *arguments],
+        cwd=ROOT,
+        env=environment(CACHE_URL=f"tier://{nodes}/?timeout={PATIENCE_S}"),
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
     site = Website(port)
     try:
         wait_until(site.is_up, command)
@@ -113,10 +116,16 @@ def test_the_fastapi_example_makes_a_report_once(website: Website) -> None:
 async def _get(app: Any, path: str, **headers: str) -> tuple[int, bytes]:
     """One request, without a socket."""
     scope = {
-        "type": "http", "method": "GET", "path": path, "raw_path": path.encode(),
-        "query_string": b"", "scheme": "http", "server": ("shop", 80), "http_version": "1.1",
+        "type": "http",
+        "method": "GET",
+        "path": path,
+        "raw_path": path.encode(),
+        "query_string": b"",
+        "scheme": "http",
+        "server": ("shop", 80),
+        "http_version": "1.1",
         "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
-    }  # fmt: skip
+    }
     sent: list[Any] = []
 
     async def receive() -> dict[str, Any]:

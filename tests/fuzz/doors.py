@@ -44,9 +44,19 @@ COUNTS = (0, 0, 1, 1, 2, 255, 256, 1023, 1024, 2**31 - 1, 2**40, 2**63 - 1)
 INTEGERS = (*COUNTS, -1, -2, -(2**63))
 TIMES = (0, 0.001, 1.5, 100, -1.0, 5e-324, 1e15, 1e308, math.inf, -math.inf, 2**64 - 1)
 VALUES = (
-    b"", b"7", b"-9223372036854775808", b"9" * 5000, b"1e400", b'"\\ud800"', b'"', b"\xff" * 20_000,
-    cbor2.dumps(math.nan), cbor2.dumps(2**8191), cbor2.dumps(cbor2.CBORTag(2, [[]])), b"\x7b",
-)  # fmt: skip
+    b"",
+    b"7",
+    b"-9223372036854775808",
+    b"9" * 5000,
+    b"1e400",
+    b'"\\ud800"',
+    b'"',
+    b"\xff" * 20_000,
+    cbor2.dumps(math.nan),
+    cbor2.dumps(2**8191),
+    cbor2.dumps(cbor2.CBORTag(2, [[]])),
+    b"\x7b",
+)
 EDGES: dict[str, tuple[Any, ...]] = {
     "i": INTEGERS,
     "u": COUNTS,
@@ -62,11 +72,13 @@ EDGES: dict[str, tuple[Any, ...]] = {
     "K": KEYS,
 }
 WORDS = (
-    *NAMES, *VALUES, *(b"%d" % number for number in (*INTEGERS, 10**15, 10**18, 8 * 2**20 - 1)),
+    *NAMES,
+    *VALUES,
+    *(b"%d" % number for number in (*INTEGERS, 10**15, 10**18, 8 * 2**20 - 1)),
     *b"NX XX GT LT GET EX PX EXAT PXAT KEEPTTL PERSIST MATCH COUNT TYPE 3 ON OFF TRACKING OPTIN "
     b"CACHING YES SETNAME SETINFO LIB-NAME LIST INFO GETKEYS DOCS SLOTS SHARDS NODES KEYSLOT "
     b"RESETSTAT * [^\\]-\\ [a-]?*[ 1e255 -1e-255 1e99999999999999999999 nan".split(),
-)  # fmt: skip
+)
 
 
 def resp(*words: bytes) -> bytes:

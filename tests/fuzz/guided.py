@@ -35,10 +35,13 @@ def main() -> None:
         for number, seed in enumerate(TARGETS[given.target].seeds):
             (corpus / f"seed-{number}").write_bytes(seed)
         options = [
-            f"-max_total_time={given.seconds}", f"-rss_limit_mb={RSS_LIMIT_MIB}",
-            f"-timeout={RUN_LIMIT_S}", f"-max_len={MAX_BYTES}", "-print_final_stats=1",
+            f"-max_total_time={given.seconds}",
+            f"-rss_limit_mb={RSS_LIMIT_MIB}",
+            f"-timeout={RUN_LIMIT_S}",
+            f"-max_len={MAX_BYTES}",
+            "-print_final_stats=1",
             f"-artifact_prefix={Path.cwd()}/",
-        ]  # fmt: skip
+        ]
         atheris.Setup([sys.argv[0], *options, str(corpus)], TARGETS[given.target].run)
         atheris.Fuzz()
 

@@ -7,14 +7,47 @@ from collections.abc import Callable, Sequence
 
 MAX_BYTES = 1 << 16
 _HEADS = (
-    b"\x00", b"\x1b" + b"\xff" * 8, b"\x3b" + b"\xff" * 8, b"\x40", b"\x5b" + b"\xff" * 8,
-    b"\x5f", b"\x61\xff", b"\x7b" + b"\x7f" * 8, b"\x80", b"\x81", b"\x82", b"\x98\xff",
-    b"\x9a\xff\xff\xff\xff", b"\x9b" + b"\xff" * 8, b"\x9f", b"\xa1", b"\xbf", b"\xc0", b"\xc2",
-    b"\xc4\x82", b"\xd8\x1c", b"\xd8\x1d\x00", b"\xd8\x23", b"\xd9\x01\x00", b"\xd9\x01\x02",
-    b"\xf4", b"\xf5", b"\xf6", b"\xf7", b"\xf9\x7e\x00", b"\xfa\x7f\x80\x00\x00",
-    b"\xfb\x7f\xf8" + b"\0" * 6, b"\xfb\x7f\xef" + b"\xff" * 6, b"\xff", b"\x81" * 40,
-    b"\xc2\x59\x10\x00" + b"\xff" * 4096, b"\x80\x04", b"r\xff\xff\xff\xff", b"}", b"\x8e",
-)  # fmt: skip
+    b"\x00",
+    b"\x1b" + b"\xff" * 8,
+    b"\x3b" + b"\xff" * 8,
+    b"\x40",
+    b"\x5b" + b"\xff" * 8,
+    b"\x5f",
+    b"\x61\xff",
+    b"\x7b" + b"\x7f" * 8,
+    b"\x80",
+    b"\x81",
+    b"\x82",
+    b"\x98\xff",
+    b"\x9a\xff\xff\xff\xff",
+    b"\x9b" + b"\xff" * 8,
+    b"\x9f",
+    b"\xa1",
+    b"\xbf",
+    b"\xc0",
+    b"\xc2",
+    b"\xc4\x82",
+    b"\xd8\x1c",
+    b"\xd8\x1d\x00",
+    b"\xd8\x23",
+    b"\xd9\x01\x00",
+    b"\xd9\x01\x02",
+    b"\xf4",
+    b"\xf5",
+    b"\xf6",
+    b"\xf7",
+    b"\xf9\x7e\x00",
+    b"\xfa\x7f\x80\x00\x00",
+    b"\xfb\x7f\xf8" + b"\0" * 6,
+    b"\xfb\x7f\xef" + b"\xff" * 6,
+    b"\xff",
+    b"\x81" * 40,
+    b"\xc2\x59\x10\x00" + b"\xff" * 4096,
+    b"\x80\x04",
+    b"r\xff\xff\xff\xff",
+    b"}",
+    b"\x8e",
+)
 
 
 def _flip(rng: random.Random, data: bytearray) -> None:
@@ -53,8 +86,16 @@ def _noise(rng: random.Random, data: bytearray) -> None:
 
 
 _WAYS: tuple[Callable[[random.Random, bytearray], None], ...] = (
-    _flip, _flip, _set, _set, _cut, _copy, _insert, _replace, _noise,
-)  # fmt: skip
+    _flip,
+    _flip,
+    _set,
+    _set,
+    _cut,
+    _copy,
+    _insert,
+    _replace,
+    _noise,
+)
 
 
 def mutated(rng: random.Random, corpus: Sequence[bytes]) -> bytes:

@@ -8,7 +8,8 @@ from tests.unit.node.redis_world import RedisWorld
 from tiercluster.node.redis.resp import NoRequest, RequestReader
 
 SEEDS = tuple(
-    b"\x09" + b"".join(
+    b"\x09"
+    + b"".join(
         b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
         for words in (line.split() for line in lines)
     )
@@ -20,7 +21,7 @@ SEEDS = tuple(
         (b"SCAN 0 MATCH [a-z]*?\\x COUNT 5 TYPE string", b"KEYS *", b"FLUSHDB", b"DBSIZE"),
         (b"CLUSTER SLOTS", b"CLUSTER SHARDS", b"CLUSTER NODES", b"GET k", b"AUTH x", b"QUIT"),
     )
-)  # fmt: skip
+)
 
 
 def redis_port(data: bytes) -> None:

@@ -72,9 +72,19 @@ from tiercluster.tiermap.raft.messages import PeerHello, encode_hello, encode_ra
 from tiercluster.tiermap.raft.pysyncobj_setup import dumps
 
 _ONE: dict[str, Any] = {
-    "i": 1, "u": 2, "f": 1.5, "b": True, "s": "text", "y": b"\x01", "k": b"\x00key",
-    "t": 1.5, "p": b"\x00k", "K": (b"\x00a", b"\x00b"), "N": (3, 4), "V": (5, 6),
-}  # fmt: skip
+    "i": 1,
+    "u": 2,
+    "f": 1.5,
+    "b": True,
+    "s": "text",
+    "y": b"\x01",
+    "k": b"\x00key",
+    "t": 1.5,
+    "p": b"\x00k",
+    "K": (b"\x00a", b"\x00b"),
+    "N": (3, 4),
+    "V": (5, 6),
+}
 
 
 def _filled(cls: type[Any]) -> Any:
@@ -86,8 +96,9 @@ def _filled(cls: type[Any]) -> Any:
 
 def requests() -> list[list[bytes]]:
     client = bytes(CLIENT_ID_BYTES)
-    made = [Request(kind, 1, 2, 3, client, False, _filled(spec.request))
-            for kind, spec in KINDS.items()]  # fmt: skip
+    made = [
+        Request(kind, 1, 2, 3, client, False, _filled(spec.request)) for kind, spec in KINDS.items()
+    ]
     return [encode_request(r) for r in made] + [_store(), _replicate()]
 
 
@@ -98,13 +109,26 @@ def _store() -> list[bytes]:
 
 def _replicate() -> list[bytes]:
     asked = Replicate(
-        "n1", "a#1", "b#1", 1, 1, False, b"\x00\x01", (b"\x00a", b"\x00b"), (5, 0), (3, 0),
-        b"\x00\x01", (1.5, None), bytes(40), 0, b"\x00", (3,), (1, 2),
-    )  # fmt: skip
+        "n1",
+        "a#1",
+        "b#1",
+        1,
+        1,
+        False,
+        b"\x00\x01",
+        (b"\x00a", b"\x00b"),
+        (5, 0),
+        (3, 0),
+        b"\x00\x01",
+        (1.5, None),
+        bytes(40),
+        0,
+        b"\x00",
+        (3,),
+        (1, 2),
+    )
     client = bytes(CLIENT_ID_BYTES)
-    return encode_request(
-        Request(Kind.REPLICATE, 1, 2, 3, client, False, asked, b"abc")
-    )  # fmt: skip
+    return encode_request(Request(Kind.REPLICATE, 1, 2, 3, client, False, asked, b"abc"))
 
 
 def _request_of_store() -> Request:
@@ -130,11 +154,21 @@ def _commands() -> tuple[Command, ...]:
     who: dict[str, Any] = {"by": "n1", "time": 1.5}
     cold = TierRef("n1", Tier.COLD)
     joins = [
-        NodeJoined(id=f"j{n}", node=f"n{n}", cluster="c", address=f"h:{n}", raft=f"h:{n + 9}",
-                   weight=1.0, expected="", incarnation=f"i{n}", keep_cold=False,
-                   max_unavailable=0.4, **who)
+        NodeJoined(
+            id=f"j{n}",
+            node=f"n{n}",
+            cluster="c",
+            address=f"h:{n}",
+            raft=f"h:{n + 9}",
+            weight=1.0,
+            expected="",
+            incarnation=f"i{n}",
+            keep_cold=False,
+            max_unavailable=0.4,
+            **who,
+        )
         for n in (1, 2, 3)
-    ]  # fmt: skip
+    ]
     facts: dict[str, Any] = {"evidence": (("errors", 5), ("rate", 0.5), ("text", "EIO"))}
     return (
         *joins,
@@ -196,14 +230,24 @@ def raft_messages() -> tuple[bytes, ...]:
         {"type": "pre_vote_answer", "round": 1, "term": 2, "granted": True},
         {"type": "request_vote", "term": 1, "last_log_index": 2, "last_log_term": 3},
         {"type": "response_vote", "term": 4},
-        {"type": "append_entries", "term": 1, "commit_index": 2, "prevLogIdx": 3,
-         "prevLogTerm": None, "entries": [[b"\x00x", 4, 1], [b"\x01", 5, 1]]},
-        {"type": "append_entries", "term": 1, "commit_index": 2,
-         "serialized": [b"chunk", True, False]},
+        {
+            "type": "append_entries",
+            "term": 1,
+            "commit_index": 2,
+            "prevLogIdx": 3,
+            "prevLogTerm": None,
+            "entries": [[b"\x00x", 4, 1], [b"\x01", 5, 1]],
+        },
+        {
+            "type": "append_entries",
+            "term": 1,
+            "commit_index": 2,
+            "serialized": [b"chunk", True, False],
+        },
         {"type": "next_node_idx", "next_node_idx": 1, "reset": True, "success": False, "term": 1},
         {"type": "apply_command", "command": b"\x00x", "request_id": 5},
         {"type": "apply_command_response", "request_id": 5, "log_idx": 6, "log_term": 1},
-    ]  # fmt: skip
+    ]
     hello = encode_hello(PeerHello("c", "n1", 5, 6, 1, 2, 3, "digest"))
     return (hello, *(encode_raft(5, 6, body) for body in bodies))
 
@@ -238,10 +282,13 @@ def key_files() -> tuple[bytes, ...]:
 def configs() -> tuple[bytes, ...]:
     return (
         b'id = "n1"\nlisten = "127.0.0.1:7701"\npeers = ["n2=10.0.0.2:7801"]\nhot = "1GiB"\n',
-        b'[cold]\nsize = 1048576\ndeadline_s = 0.5\n[detector]\nlease_s = 0.4\n',
-        b"hot_size=1GiB", b"peers=n2=h:1,n3=h:2", b"allow_faults=true", b"weight=1.5",
+        b"[cold]\nsize = 1048576\ndeadline_s = 0.5\n[detector]\nlease_s = 0.4\n",
+        b"hot_size=1GiB",
+        b"peers=n2=h:1,n3=h:2",
+        b"allow_faults=true",
+        b"weight=1.5",
         b"h:1,h:2/ns?timeout=0.2&on_error=miss&default_ttl=none",
-    )  # fmt: skip
+    )
 
 
 def values() -> tuple[bytes, ...]:
@@ -287,6 +334,8 @@ def http_requests() -> tuple[bytes, ...]:
         b"GET /readyz?verbose=1 HTTP/1.0\r\n\r\n",
         b"GET http://n1:7901/healthz HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n",
         b"GET /healthz HTTP/1.1\r\nExpect: 100-continue\r\nX: a,\r\n b\r\n\r\nGET / HTTP/1.0\r\n",
-        b"HEAD /healthz HTTP/1.1\r\n\r\n", b"GET /healthz\r\n",
-        b"GET /cluster.json?since=17 HTTP/1.1\r\n\r\n", b"GET /page.css HTTP/1.0\r\n\r\n",
-    )  # fmt: skip
+        b"HEAD /healthz HTTP/1.1\r\n\r\n",
+        b"GET /healthz\r\n",
+        b"GET /cluster.json?since=17 HTTP/1.1\r\n\r\n",
+        b"GET /page.css HTTP/1.0\r\n\r\n",
+    )

@@ -253,8 +253,14 @@ class _Alone(MemberReports):
 
 _HTTP = _handler(seeds.view, StatusPage(seeds.view, _Alone("n1", None)), Counter())
 _STATUS = (200, 400, 404, 408, 414, 431, 501, 505)  # of a node that is ready
-_HEADERS = {b"Server", b"Date", b"Connection", b"Content-Type", b"Content-Length",
-            *(name.encode() for name in HEADERS)}  # fmt: skip
+_HEADERS = {
+    b"Server",
+    b"Date",
+    b"Connection",
+    b"Content-Type",
+    b"Content-Length",
+    *(name.encode() for name in HEADERS),
+}
 
 
 def http(data: bytes) -> None:

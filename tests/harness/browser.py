@@ -19,10 +19,17 @@ from typing import Any, Self
 
 FOUND = shutil.which("chromium") or shutil.which("google-chrome")
 FLAGS = (
-    "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--hide-scrollbars",
-    "--disable-background-networking", "--disable-component-update", "--disable-sync",
-    "--remote-debugging-pipe", *(("--no-sandbox",) if os.geteuid() == 0 else ()),
-)  # fmt: skip
+    "--headless",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--hide-scrollbars",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--remote-debugging-pipe",
+    *(("--no-sandbox",) if os.geteuid() == 0 else ()),
+)
 PATIENCE_S = 60.0
 
 
@@ -49,8 +56,11 @@ class Browser:
 
         self._process = subprocess.Popen(
             [FOUND, *FLAGS, f"--user-data-dir={directory}"],
-            pass_fds=(3, 4), preexec_fn=place, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
+            pass_fds=(3, 4),
+            preexec_fn=place,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
         os.close(read)
         os.close(write)
         self._buffer, self._count, self._session = b"", 0, ""
@@ -105,14 +115,20 @@ class Browser:
     ) -> None:
         scheme = {"name": "prefers-color-scheme", "value": "dark" if is_dark else "light"}
         self.call("Emulation.setEmulatedMedia", features=[scheme])
-        self.call("Emulation.setDeviceMetricsOverride", width=width, height=height,
-                  deviceScaleFactor=1, mobile=width < 500)  # fmt: skip
+        self.call(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=width < 500,
+        )
         self.call("Page.navigate", url=url)
 
     def run(self, script: str) -> Any:
         """The value of an expression; a promise is awaited."""
-        done = self.call("Runtime.evaluate", expression=script, returnByValue=True,
-                         awaitPromise=True)  # fmt: skip
+        done = self.call(
+            "Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True
+        )
         assert "exceptionDetails" not in done, done["exceptionDetails"]
         return done["result"].get("value")
 

@@ -116,9 +116,15 @@ class RedisCaller:
     is applied twice is none of the operations that the checker knows."""
 
     def __init__(
-        self, client: Any, recorder: Recorder, seed: int, *, at_once: int = 4,
-        values: Sequence[str] = VALUES, counters: Sequence[str] = COUNTERS,
-    ) -> None:  # fmt: skip
+        self,
+        client: Any,
+        recorder: Recorder,
+        seed: int,
+        *,
+        at_once: int = 4,
+        values: Sequence[str] = VALUES,
+        counters: Sequence[str] = COUNTERS,
+    ) -> None:
         self._client = client
         self._recorder = recorder
         self._rng = random.Random(f"{seed}/{recorder.client}")

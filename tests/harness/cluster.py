@@ -152,10 +152,22 @@ class ClusterUnderTest:
         if node in self._followers:
             peers = [f"--join={self.address(next(n for n in first if self.is_alive(n)))}"]
         return [
-            *self._program, "start", "--id", node, "--listen", f"{host}:{mine.client}",
-            "--raft", f"{host}:{mine.raft}", "--http", f"{host}:{mine.http}",
-            "--data", str(self.data(node)), *self._sizes, *peers, *self._flags,
-        ]  # fmt: skip
+            *self._program,
+            "start",
+            "--id",
+            node,
+            "--listen",
+            f"{host}:{mine.client}",
+            "--raft",
+            f"{host}:{mine.raft}",
+            "--http",
+            f"{host}:{mine.http}",
+            "--data",
+            str(self.data(node)),
+            *self._sizes,
+            *peers,
+            *self._flags,
+        ]
 
     def join(self, node: str) -> None:
         """Starts one more node, which has no vote yet, and waits until it is ready."""
@@ -239,8 +251,11 @@ class ClusterUnderTest:
         done = subprocess.run(
             [*self._program, *arguments],
             env=self._env | {"TIERCLUSTER_CLUSTER": self.addresses},
-            capture_output=True, text=True, timeout=timeout_s, check=False,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            timeout=timeout_s,
+            check=False,
+        )
         return CliResult(done.returncode, done.stdout, done.stderr, time.monotonic() - began)
 
     def order(self, *arguments: str, at: str | None = None) -> CliResult:

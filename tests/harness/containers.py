@@ -65,8 +65,13 @@ class ComposeProject:
         """Run commands and return their output. AssertionError with that output if one fails."""
         done = subprocess.run(
             ["bash", "-ec", commands],
-            cwd=ROOT, env=self._env, capture_output=True, text=True, timeout=COMMAND_S, check=False,
-        )  # fmt: skip
+            cwd=ROOT,
+            env=self._env,
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_S,
+            check=False,
+        )
         assert done.returncode == 0, f"{commands}\n{done.stdout}{done.stderr}"
         return done.stdout
 
@@ -84,11 +89,22 @@ class ComposeProject:
         here = self._directory
         mounts = (f"{ROOT}:{ROOT}:ro", f"{here}:{here}", f"{self.name}_keys:/keys:ro")
         program = [  # not by `compose run`, which does not pass signals on
-            "docker", "run", "--rm", "--no-healthcheck", f"--network={self.name}_default",
-            f"--env=PYTHONPATH={ROOT}", *(f"--volume={mount}" for mount in mounts),
-            "--entrypoint=python3", "tiercluster:dev",
-        ]  # fmt: skip
+            "docker",
+            "run",
+            "--rm",
+            "--no-healthcheck",
+            f"--network={self.name}_default",
+            f"--env=PYTHONPATH={ROOT}",
+            *(f"--volume={mount}" for mount in mounts),
+            "--entrypoint=python3",
+            "tiercluster:dev",
+        ]
         return Clients(
-            names, load, seed=1, nodes="n1:7701,n2:7701,n3:7701", keys=Path("/keys/clients/app"),
-            directory=self._directory, program=lambda _: program,
-        )  # fmt: skip
+            names,
+            load,
+            seed=1,
+            nodes="n1:7701,n2:7701,n3:7701",
+            keys=Path("/keys/clients/app"),
+            directory=self._directory,
+            program=lambda _: program,
+        )

@@ -25,11 +25,23 @@ class EtcdServer:
         mine, peers = f"{scheme}://{self.address}", f"http://127.0.0.1:{peer}"
         self._log = directory / "etcd"
         self._command = [
-            "etcd", "--name", "e1", "--data-dir", str(directory / "etcd-data"),
-            "--listen-client-urls", mine, "--advertise-client-urls", mine,
-            "--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers,
-            "--initial-cluster", f"e1={peers}", *flags,
-        ]  # fmt: skip
+            "etcd",
+            "--name",
+            "e1",
+            "--data-dir",
+            str(directory / "etcd-data"),
+            "--listen-client-urls",
+            mine,
+            "--advertise-client-urls",
+            mine,
+            "--listen-peer-urls",
+            peers,
+            "--initial-advertise-peer-urls",
+            peers,
+            "--initial-cluster",
+            f"e1={peers}",
+            *flags,
+        ]
         self.start()
 
     def start(self) -> None:

@@ -101,8 +101,11 @@ def _start(
     with out.open("ab") as stdout, err.open("ab") as stderr:
         return subprocess.Popen(
             [*_die_with_parent(), *command],
-            stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=dict(env),
-        )  # fmt: skip
+            stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
+            env=dict(env),
+        )
 
 
 def _die_with_parent() -> list[str]:
@@ -128,7 +131,11 @@ def python_output(*arguments: str | Path, timeout_s: float = PATIENCE_S, **env: 
     """The stdout of a new interpreter, which must exit with 0."""
     done = subprocess.run(
         [sys.executable, *arguments],
-        env=environment(**env), capture_output=True, text=True, timeout=timeout_s, check=False,
-    )  # fmt: skip
+        env=environment(**env),
+        capture_output=True,
+        text=True,
+        timeout=timeout_s,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr[-3000:]
     return done.stdout

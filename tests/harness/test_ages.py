@@ -17,9 +17,17 @@ def ages() -> Ages:
 
 @pytest.mark.parametrize(
     ("started", "number", "age"),
-    [(11.5, 1, 0.5), (12.5, 1, 1.5), (12.5, 2, 0.5), (12.5, 3, 0.5), (12.5, 4, 0.0),
-     (10.5, 1, 0.0), (12.5, 5, 0.0), (12.5, None, 0.0)],
-)  # fmt: skip
+    [
+        (11.5, 1, 0.5),
+        (12.5, 1, 1.5),
+        (12.5, 2, 0.5),
+        (12.5, 3, 0.5),
+        (12.5, 4, 0.0),
+        (10.5, 1, 0.0),
+        (12.5, 5, 0.0),
+        (12.5, None, 0.0),
+    ],
+)
 def test_a_value_is_as_old_as_the_write_that_followed_it(
     ages: Ages, started: float, number: int | None, age: float
 ) -> None:

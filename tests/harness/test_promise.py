@@ -103,5 +103,7 @@ def test_what_led_to_a_clash_is_told() -> None:
     clash = history.clash()
     assert clash is not None
     assert [line.split()[2:] for line in history.before(clash).splitlines()] == [
-        ["0", "w", "1", "->", "None"], ["0", "w", "2", "->", "None"], ["1", "r", "None", "->", "1"],
-    ]  # fmt: skip
+        ["0", "w", "1", "->", "None"],
+        ["0", "w", "2", "->", "None"],
+        ["1", "r", "None", "->", "1"],
+    ]

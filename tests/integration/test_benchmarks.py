@@ -41,8 +41,9 @@ SHORT: dict[str, tuple[str, ...]] = {
 NEEDS = {
     "floor": ("memcached redis-server", "pymemcache redis"),
     "speed": ("memcached redis-server", "pymemcache redis"),
-    "sick_stores": ("gcc", "rocksdict"), "stores": ("gcc", "rocksdict"),
-}  # fmt: skip
+    "sick_stores": ("gcc", "rocksdict"),
+    "stores": ("gcc", "rocksdict"),
+}
 
 
 def test_each_program_is_here() -> None:
@@ -74,9 +75,13 @@ def node_death(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 @pytest.mark.parametrize(("allowed", "fails"), [((), False), (("2",), False), (("1",), True)])
 def test_more_points_lost_than_allowed_are_exit_code_1(
-    node_death: Any, allowed: tuple[str, ...], fails: bool, tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
-) -> None:  # fmt: skip
+    node_death: Any,
+    allowed: tuple[str, ...],
+    fails: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     trace = tmp_path / "trace.gz"
     trace.write_bytes(gzip.compress(b"a\nb\n"))
     flags = [flag for points in allowed for flag in ("--assert-points", points)]

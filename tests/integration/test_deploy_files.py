@@ -29,9 +29,12 @@ def test_systemd_takes_the_unit(tmp_path: Path) -> None:
     unit = tmp_path / "tiercluster.service"
     unit.write_text(UNIT.replace("/opt/tiercluster/bin/tiercluster", sys.executable))
     done = subprocess.run(
-        ["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False,
+        ["systemd-analyze", "verify", unit],
+        capture_output=True,
+        text=True,
+        check=False,
         env=os.environ | {"SYSTEMD_LOG_LEVEL": "warning"},
-    )  # fmt: skip
+    )
     assert (done.returncode, done.stderr) == (0, "")
 
 

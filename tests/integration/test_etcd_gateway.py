@@ -40,10 +40,16 @@ def directory(tmp_path: Path) -> Path:
 def etcd(directory: Path) -> Iterator[EtcdServer]:
     own = directory.parent / "server"
     server = EtcdServer(
-        own, "--client-cert-auth", "--trusted-ca-file", str(own / "ca.crt"),
-        "--cert-file", str(own / "tls.crt"), "--key-file", str(own / "tls.key"),
+        own,
+        "--client-cert-auth",
+        "--trusted-ca-file",
+        str(own / "ca.crt"),
+        "--cert-file",
+        str(own / "tls.crt"),
+        "--key-file",
+        str(own / "tls.key"),
         scheme="https",
-    )  # fmt: skip
+    )
     yield server
     server.kill()
 

@@ -98,8 +98,19 @@ def test_every_scenario_holds(cluster: ClusterUnderTest) -> None:
 
 @pytest.mark.slow
 def test_a_killed_node_that_nobody_restarts_is_told_as_such(cluster: ClusterUnderTest) -> None:
-    ran = cluster.program("gameday", "--json", "--yes", "--scenario", "kill", "--target", "n2",
-                          "--duration", "1", "--timeout", "2")  # fmt: skip
+    ran = cluster.program(
+        "gameday",
+        "--json",
+        "--yes",
+        "--scenario",
+        "kill",
+        "--target",
+        "n2",
+        "--duration",
+        "1",
+        "--timeout",
+        "2",
+    )
     (kill,) = ran.json["scenarios"]
     assert ran.code == 1
     assert "nothing has restarted the process that was killed" in kill["problems"][0]

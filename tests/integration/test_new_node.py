@@ -31,8 +31,11 @@ def test_a_new_key_is_asked_for_on_both_sides_and_then_lets_the_node_in(tmp_path
         wait_until(lambda: _answering(cluster.ports["n1"].http) == ["n1", "n4"], "its page")
         # The same again, elsewhere: n4 may be only one.
         command[command.index("--listen") + 1] = f"127.0.0.1:{free_ports(1)[0]}"
-        second = NodeProcess([*command[:-1], str(tmp_path / "second")], tmp_path / "second.log",
-                             environment(TIERCLUSTER_KEYS=str(keys)))  # fmt: skip
+        second = NodeProcess(
+            [*command[:-1], str(tmp_path / "second")],
+            tmp_path / "second.log",
+            environment(TIERCLUSTER_KEYS=str(keys)),
+        )
         cluster.processes["second"] = second
         assert second.wait() == 1
         assert "n4 is already running at 127.0.0.1:" in second.tail()

@@ -34,8 +34,14 @@ def break_tiers(cluster: ClusterUnderTest) -> None:
 
 def press(browser: Browser, key: str, text: str = "") -> None:
     for kind in ("keyDown", "keyUp"):
-        browser.call("Input.dispatchKeyEvent", type=kind, key=key, code=key, text=text,
-                     windowsVirtualKeyCode={"Tab": 9, "Enter": 13}[key])  # fmt: skip
+        browser.call(
+            "Input.dispatchKeyEvent",
+            type=kind,
+            key=key,
+            code=key,
+            text=text,
+            windowsVirtualKeyCode={"Tab": 9, "Enter": 13}[key],
+        )
 
 
 def test_the_page_shows_what_is_out_why_and_what_to_do(tmp_path: Path) -> None:

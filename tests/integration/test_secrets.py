@@ -77,17 +77,29 @@ def commands(keys: str, tmp_path: Path) -> list[tuple[str, ...]]:
     (broken / "client.key_secret").write_text(f'secret-key = "{SECRET}"\n')
     (broken / "cluster.key").write_text(SECRET)
     return [
-        ("status",), ("status", "--json"), ("tier", "list", "--json"), ("events",),
-        ("doctor",), ("doctor", "--json"), ("locate", "k", "--json"),
-        ("config", "check", str(file)), ("config", "check", str(file), "--json"),
-        ("config", "check", str(fine)), ("config", "check", str(fine), "--json"),
-        ("keygen", "--out", keys, "--json"), ("keygen", "--out", keys, "--node", "n7"),
+        ("status",),
+        ("status", "--json"),
+        ("tier", "list", "--json"),
+        ("events",),
+        ("doctor",),
+        ("doctor", "--json"),
+        ("locate", "k", "--json"),
+        ("config", "check", str(file)),
+        ("config", "check", str(file), "--json"),
+        ("config", "check", str(fine)),
+        ("config", "check", str(fine), "--json"),
+        ("keygen", "--out", keys, "--json"),
+        ("keygen", "--out", keys, "--node", "n7"),
         ("keygen", "--out", keys, "--rotate", "start"),
         ("keygen", "--out", keys, "--rotate", "start", "--json"),
-        ("status", "--keys", str(broken)), ("start", "--keys", str(broken), "--id", "n1"),
-        ("status", "--keys", SECRET), ("start", "--keys", SECRET), ("get", "k", "--keys", SECRET),
-        ("start", "--config", str(file)), ("status", "--cluster", f"user:{SECRET}@h:1"),
-    ]  # fmt: skip
+        ("status", "--keys", str(broken)),
+        ("start", "--keys", str(broken), "--id", "n1"),
+        ("status", "--keys", SECRET),
+        ("start", "--keys", SECRET),
+        ("get", "k", "--keys", SECRET),
+        ("start", "--config", str(file)),
+        ("status", "--cluster", f"user:{SECRET}@h:1"),
+    ]
 
 
 def test_no_secret_is_shown_by_a_running_cluster_or_its_commands(
@@ -140,9 +152,14 @@ def test_no_secret_is_in_the_repr_of_anything_that_holds_keys(keys: Path) -> Non
     node = load_node_keys(keys, "n1")
     settings = NodeSettings(id="n1", peers=(("n2", "127.0.0.1:1"), ("n3", "127.0.0.1:2")))
     holders: tuple[Any, ...] = (
-        node, node.own, UseKeys(node), own_curve(node), server_curve(node),
-        raft_keys_of(node, settings.peers), load_client_keys(keys),
-    )  # fmt: skip
+        node,
+        node.own,
+        UseKeys(node),
+        own_curve(node),
+        server_curve(node),
+        raft_keys_of(node, settings.peers),
+        load_client_keys(keys),
+    )
     for holder in holders:
         seen.add(type(holder).__name__, repr(holder) + str(holder))
     assert seen.holding(secrets_of(keys)) == []

@@ -78,30 +78,72 @@ class History:
             case "remove":
                 return [RemoveNode(id=name, by="op", node=node, force=True)]
             case "tiers down":
-                return [TierFailed(id=f"{name}{r.tier}", by=node, ref=TierRef(node, r.tier),
-                                   generation=r.generation, reason="EIO")
-                        for r in member.tiers]  # fmt: skip
+                return [
+                    TierFailed(
+                        id=f"{name}{r.tier}",
+                        by=node,
+                        ref=TierRef(node, r.tier),
+                        generation=r.generation,
+                        reason="EIO",
+                    )
+                    for r in member.tiers
+                ]
             case "tiers up":
-                return [c(id=f"{name}{c.__name__}{r.tier}", by=node, ref=TierRef(node, r.tier),
-                          generation=r.generation)
-                        for r in member.tiers for c in (TierRecovering, TierRecovered)]  # fmt: skip
+                return [
+                    c(
+                        id=f"{name}{c.__name__}{r.tier}",
+                        by=node,
+                        ref=TierRef(node, r.tier),
+                        generation=r.generation,
+                    )
+                    for r in member.tiers
+                    for c in (TierRecovering, TierRecovered)
+                ]
             case "filled":
-                return [NodeFilled(id=name, by=node, node=node, incarnation=incarnation,
-                                   known=self.state.map.version)]  # fmt: skip
+                return [
+                    NodeFilled(
+                        id=name,
+                        by=node,
+                        node=node,
+                        incarnation=incarnation,
+                        known=self.state.map.version,
+                    )
+                ]
             case "apart" | "together":
                 kind = CopiesApart if what == "apart" else CopiesTogether
-                return [kind(id=name, by=more, node=node, incarnation=incarnation,
-                             by_incarnation=by.incarnation if by else "")]  # fmt: skip
+                return [
+                    kind(
+                        id=name,
+                        by=more,
+                        node=node,
+                        incarnation=incarnation,
+                        by_incarnation=by.incarnation if by else "",
+                    )
+                ]
         raise AssertionError(what)
 
 
-def joined(node: str, name: str, weight: float = 1.0, expected: str = "",
-           replicas: int = 2, number: int = 0) -> NodeJoined:  # fmt: skip
+def joined(
+    node: str,
+    name: str,
+    weight: float = 1.0,
+    expected: str = "",
+    replicas: int = 2,
+    number: int = 0,
+) -> NodeJoined:
     number = number or int(expected.partition("#")[2] or 0) + 1
     return NodeJoined(
-        id=name, by=node, node=node, cluster="c", address="a:1", weight=weight, expected=expected,
-        incarnation=f"{TOKEN}#{number}", max_unavailable=1.0, replicas=replicas,
-    )  # fmt: skip
+        id=name,
+        by=node,
+        node=node,
+        cluster="c",
+        address="a:1",
+        weight=weight,
+        expected=expected,
+        incarnation=f"{TOKEN}#{number}",
+        max_unavailable=1.0,
+        replicas=replicas,
+    )
 
 
 def begun(replicas: int) -> History:

@@ -190,8 +190,9 @@ def aimed(tier_map: TierMap, command: Command) -> Command:
             return replace(command, node=node, incarnation=incarnation(node))
         case CopiesApart() | CopiesTogether():
             by_incarnation = incarnation(command.by)
-            return replace(command, incarnation=incarnation(command.node),
-                           by_incarnation=by_incarnation)  # fmt: skip
+            return replace(
+                command, incarnation=incarnation(command.node), by_incarnation=by_incarnation
+            )
         case NodeStopped():
             return replace(command, incarnation=incarnation(command.node))
         case TierFailed():

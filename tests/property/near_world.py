@@ -85,11 +85,19 @@ class NearWorld:
 
     def run(self, count: int) -> None:
         actions = (
-            [self.find] * 12 + [self.send_read] * 3 + [self.answer_read] * 3 + [self.take_read] * 3
-            + [self.send_write] * 2 + [self.apply_write] * 2 + [self.acknowledge_write] * 2
-            + [self.ask_lease] * 2 + [self.grant_lease] * 2 + [self.deliver] * 6
-            + [self.pass_time] * 2 + [self.lose, self.reconnect, self.hand_over, self.forget]
-        )  # fmt: skip
+            [self.find] * 12
+            + [self.send_read] * 3
+            + [self.answer_read] * 3
+            + [self.take_read] * 3
+            + [self.send_write] * 2
+            + [self.apply_write] * 2
+            + [self.acknowledge_write] * 2
+            + [self.ask_lease] * 2
+            + [self.grant_lease] * 2
+            + [self.deliver] * 6
+            + [self.pass_time] * 2
+            + [self.lose, self.reconnect, self.hand_over, self.forget]
+        )
         for _ in range(count):
             action = self.rng.choice(actions)
             if action():
@@ -124,9 +132,17 @@ class NearWorld:
         key, node = reading.key, self.owner[reading.key]
         watching: Watching = node.watches.watch(CLIENT, [key], [slot_of(key)])
         version = self.version[key]
-        reading.read = Read(node.name, watching.subscription, watching.seq, key, b"%d" % version,
-                            RAW,
-                            version, FOREVER, reading.ticket)  # fmt: skip
+        reading.read = Read(
+            node.name,
+            watching.subscription,
+            watching.seq,
+            key,
+            b"%d" % version,
+            RAW,
+            version,
+            FOREVER,
+            reading.ticket,
+        )
         if not watching.subscription:
             self.reads.remove(reading)
         return True

@@ -71,8 +71,10 @@ class Cluster:
             assert member is not None
             ref, generation = TierRef(node, Tier.COLD), member.tier(Tier.COLD).generation
             self.proposed += 1
-            self.state = apply(self.state, TierRecovered(id=f"c{self.proposed}", by=node, ref=ref,
-                                                         generation=generation))  # fmt: skip
+            self.state = apply(
+                self.state,
+                TierRecovered(id=f"c{self.proposed}", by=node, ref=ref, generation=generation),
+            )
 
 
 @given(st.integers(1, len(NODES)), seconds)

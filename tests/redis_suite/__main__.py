@@ -20,9 +20,12 @@ from tests.harness.process import NodeProcess, environment
 ROOT = Path(__file__).parents[2]
 NEEDED = ("pytest-asyncio", "pytest-timeout", "PyJWT", "packaging", "numpy")
 FILES = (
-    "test_commands.py", "test_pipeline.py", "test_encoding.py", "test_lock.py",
+    "test_commands.py",
+    "test_pipeline.py",
+    "test_encoding.py",
+    "test_lock.py",
     "test_cache.py::TestCache",
-)  # fmt: skip
+)
 SECONDS = 20  # for one test
 
 
@@ -59,10 +62,25 @@ def main() -> int:
             url = f"redis://127.0.0.1:{port}/0"
             path = f"{folder / 'modules'}:{ROOT / 'tests' / 'redis_suite'}"
             return subprocess.run(
-                [sys.executable, "-m", "pytest", "-p", "left_out", "-p", "no:cacheprovider",
-                 "--redis-url", url, "--timeout", str(SECONDS), "--tb=line", *arguments],
-                cwd=suite, env=environment(PYTHONPATH=path), check=False,
-            ).returncode  # fmt: skip
+                [
+                    sys.executable,
+                    "-m",
+                    "pytest",
+                    "-p",
+                    "left_out",
+                    "-p",
+                    "no:cacheprovider",
+                    "--redis-url",
+                    url,
+                    "--timeout",
+                    str(SECONDS),
+                    "--tb=line",
+                    *arguments,
+                ],
+                cwd=suite,
+                env=environment(PYTHONPATH=path),
+                check=False,
+            ).returncode
         finally:
             node.stop()
 

@@ -33,8 +33,11 @@ from .outcomes import ALONE_CELLS, CELLS, COLUMNS
 
 VERSION = 1 << 40  # of a key that cannot be seen
 ROWS: dict[str, tuple[Tier, ...]] = {
-    "hot": (Tier.HOT,), "warm": (Tier.WARM,), "cold": (Tier.COLD,), "all": TIERS,
-}  # fmt: skip
+    "hot": (Tier.HOT,),
+    "warm": (Tier.WARM,),
+    "cold": (Tier.COLD,),
+    "all": TIERS,
+}
 
 
 # --- the key in its tier, the tier in its state ---------------------------------------------------
@@ -205,10 +208,22 @@ def hand_off(world: World, tier: Tier) -> str:
 
 
 VERBS: dict[str, Callable[[World, Tier], str]] = {
-    "get": get, "set": set_, "set-below": set_below, "add": add, "replace": replace, "cas": cas,
-    "delete": delete, "incr": incr, "touch": touch, "peek": peek, "scan": scan, "clear": clear,
-    "promote": promote, "demote": demote, "hand-off": hand_off,
-}  # fmt: skip
+    "get": get,
+    "set": set_,
+    "set-below": set_below,
+    "add": add,
+    "replace": replace,
+    "cas": cas,
+    "delete": delete,
+    "incr": incr,
+    "touch": touch,
+    "peek": peek,
+    "scan": scan,
+    "clear": clear,
+    "promote": promote,
+    "demote": demote,
+    "hand-off": hand_off,
+}
 # The newest value after this outcome; else it is 5. A SET that is not stored ends the old value.
 NEWEST = {"stored": b"6", "6": b"6", "not-stored": b"6"}
 

@@ -35,8 +35,15 @@ class Running:
 class SimClient:
     """``name`` is its host. A client never crashes here, but may be stopped or cut off."""
 
-    def __init__(self, loop: Loop, network: Network, checkers: Checkers, name: str,
-                 seeds: tuple[str, ...], is_direct: bool = False) -> None:  # fmt: skip
+    def __init__(
+        self,
+        loop: Loop,
+        network: Network,
+        checkers: Checkers,
+        name: str,
+        seeds: tuple[str, ...],
+        is_direct: bool = False,
+    ) -> None:
         self.name = name
         self.boot = 1
         self.is_up = self.is_running = self.is_in_time = True
@@ -68,8 +75,13 @@ class SimClient:
 
     # --- calls ----------------------------------------------------------------------------------
 
-    def begin(self, operation: Operation, call: Call, timeout_s: float,
-              done: Callable[[Call], None] | None = None) -> None:  # fmt: skip
+    def begin(
+        self,
+        operation: Operation,
+        call: Call,
+        timeout_s: float,
+        done: Callable[[Call], None] | None = None,
+    ) -> None:
         """Make a call; ``done`` when it has ended, one way or the other."""
         self._checkers.call_began(call, timeout_s)
         now = self.clock()

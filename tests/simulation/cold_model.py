@@ -71,8 +71,14 @@ class Disk:
 class ColdModel:
     """``tell`` receives the answers; ``is_running`` is False while the process is stopped."""
 
-    def __init__(self, loop: Loop, disk: Disk, tell: Callable[[ColdAnswer], None],
-                 is_running: Callable[[], bool], slow_close_s: float = 0.0) -> None:  # fmt: skip
+    def __init__(
+        self,
+        loop: Loop,
+        disk: Disk,
+        tell: Callable[[ColdAnswer], None],
+        is_running: Callable[[], bool],
+        slow_close_s: float = 0.0,
+    ) -> None:
         self._loop = loop
         self._slow_close_s = slow_close_s
         self._disk = disk

@@ -73,8 +73,9 @@ class Consensus:
 
     fallback_s = FALLBACK_S
 
-    def __init__(self, loop: Loop, network: Network,
-                 committed: Callable[[Command, MapState], None]) -> None:  # fmt: skip
+    def __init__(
+        self, loop: Loop, network: Network, committed: Callable[[Command, MapState], None]
+    ) -> None:
         self._loop = loop
         self._network = network
         self._committed = committed
@@ -201,8 +202,14 @@ class Consensus:
         delay_s = 0.001 if leader == node else self._network.delay(node, leader)
         self._later(delay_s, self._arrive, node, command, token, self.term)
 
-    def _later(self, delay_s: float, action: Callable[..., None], node: str, command: Command,
-               *args: object) -> None:  # fmt: skip
+    def _later(
+        self,
+        delay_s: float,
+        action: Callable[..., None],
+        node: str,
+        command: Command,
+        *args: object,
+    ) -> None:
         self._under_way[command.id] += 1
         self._loop.after(delay_s, action, node, command, *args)
 

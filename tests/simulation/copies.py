@@ -216,8 +216,9 @@ class ReplicationReceiver:
                 if not self._agree(key, owners, copy, all_of_them):
                     raise Violation(AGREE, f"{owner} has {key!r} as {owners}, {other} as {copy}")
 
-    def _agree(self, key: bytes, owners: Found | None, copy: Found | None,
-               all_of_them: bool) -> bool:  # fmt: skip
+    def _agree(
+        self, key: bytes, owners: Found | None, copy: Found | None, all_of_them: bool
+    ) -> bool:
         """The node that handed the slot over may hold a write that was never confirmed or
         acknowledged."""
         newest = max(self._least.get(key, 0), owners.version if owners is not None else 0)

@@ -82,8 +82,9 @@ class FakeDealer(FakeSocket):
             return
         address = url.removeprefix("tcp://")
         context = self._context
-        self._connection = Connection(context.network, context.host, address, CLIENT_TIMEOUT_S,
-                                      self._arrived, self._changed)  # fmt: skip
+        self._connection = Connection(
+            context.network, context.host, address, CLIENT_TIMEOUT_S, self._arrived, self._changed
+        )
 
     def _arrived(self, message: Any) -> None:
         self.waiting.append(message)

@@ -27,9 +27,17 @@ LOOK_S = 0.02  # between two checks of a condition
 class Nemesis:
     """Injects until `stop`, which also heals everything."""
 
-    def __init__(self, loop: Loop, plan: Plan, network: Network, consensus: Consensus,
-                 nodes: list[SimNode], clients: list[SimClient], operators: Operators,
-                 checkers: Checkers) -> None:  # fmt: skip
+    def __init__(
+        self,
+        loop: Loop,
+        plan: Plan,
+        network: Network,
+        consensus: Consensus,
+        nodes: list[SimNode],
+        clients: list[SimClient],
+        operators: Operators,
+        checkers: Checkers,
+    ) -> None:
         self._loop, self._plan = loop, plan
         self._network, self._consensus = network, consensus
         self._nodes, self._clients, self._operators = nodes, clients, operators
@@ -230,8 +238,12 @@ class Nemesis:
         one_path = self._loop.random.choice(([(client, node)], [(node, client)]))
         self._cut_all(one_path if self._loop.chance(0.5) else [(client, node), (node, client)])
 
-    def _once(self, is_so: Callable[[], bool], action: Callable[[], None],
-              longest_s: float = max(TIMEOUTS_S)) -> None:  # fmt: skip
+    def _once(
+        self,
+        is_so: Callable[[], bool],
+        action: Callable[[], None],
+        longest_s: float = max(TIMEOUTS_S),
+    ) -> None:
         """Run ``action`` as soon as the condition holds, or after the time-out."""
         if is_so() or longest_s <= 0:
             action()

@@ -71,9 +71,15 @@ class Connection:
     """The client's end, which reconnects. ``on_message`` receives the server's messages,
     ``on_state`` "up", "lost" or "failed"."""
 
-    def __init__(self, network: Network, host: Host, address: str, timeout_s: float,
-                 on_message: Callable[[Any], object],
-                 on_state: Callable[[str], object]) -> None:  # fmt: skip
+    def __init__(
+        self,
+        network: Network,
+        host: Host,
+        address: str,
+        timeout_s: float,
+        on_message: Callable[[Any], object],
+        on_state: Callable[[str], object],
+    ) -> None:
         self._network = network
         self.host = host
         self.boot = host.boot

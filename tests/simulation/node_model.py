@@ -45,9 +45,16 @@ WALL = 1_700_000_000.0
 class SimNode:
     """``name`` is the node's id; ``boot`` counts its processes."""
 
-    def __init__(self, loop: Loop, network: Network, consensus: Consensus, checkers: Checkers,
-                 settings: NodeSettings, uses_wire: bool,
-                 slow_close_s: float = 0.0) -> None:  # fmt: skip
+    def __init__(
+        self,
+        loop: Loop,
+        network: Network,
+        consensus: Consensus,
+        checkers: Checkers,
+        settings: NodeSettings,
+        uses_wire: bool,
+        slow_close_s: float = 0.0,
+    ) -> None:
         self.name = settings.id
         self.settings = settings
         self.boot = 0
@@ -97,8 +104,13 @@ class SimNode:
         self.shard = ShardSeat(
             self.core, self, self._loop, self._network, self._checkers, self._uses_wire
         )
-        self.cold = ColdModel(self._loop, self.disk, self.bound(self.shard.cold_says),
-                              lambda: self.is_running, self._slow_close_s)  # fmt: skip
+        self.cold = ColdModel(
+            self._loop,
+            self.disk,
+            self.bound(self.shard.cold_says),
+            lambda: self.is_running,
+            self._slow_close_s,
+        )
         self.core.reports.direct_port = self.direct_port
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
         self.control = ControlSeat(settings, token, self, now)

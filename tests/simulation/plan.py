@@ -20,9 +20,15 @@ SMALL_TIER_BYTES = 18_000  # a handful of entries: everything moves all the time
 
 # Times are shorter than by default where they only make a world last longer. The detector's are
 # those of the product.
-RECOVERY = RecoverySettings(probe_interval_s=0.1, successes=2, stable_s=0.3, hold_down_s=0.8,
-                            hold_down_max_s=2.0, attempt_timeout_s=1.0,
-                            routine_probe_s=600.0)  # fmt: skip
+RECOVERY = RecoverySettings(
+    probe_interval_s=0.1,
+    successes=2,
+    stable_s=0.3,
+    hold_down_s=0.8,
+    hold_down_max_s=2.0,
+    attempt_timeout_s=1.0,
+    routine_probe_s=600.0,
+)
 IDLE_PROBE_S = 1.0  # in place of that, where the cluster is idle; other worlds end sooner
 
 # In every eighth world members compare their disks, and call one slow soon.
@@ -38,11 +44,26 @@ WORK = ("restart", "restart", "drain_node", "drain_tier", "drain_tier", "remove"
 MISHAPS = ("crash", "sicken", "sicken", "sicken_heir", "sicken_heir")
 PAUSES_S = (0.05, 0.3, 0.7, 1.5, 4.0)  # how long a process is stopped by a signal
 FAULTS = (
-    ("crash", 10), ("pause", 14), ("isolate", 8), ("cut", 8), ("one_way", 10), ("halves", 4),
-    ("cut_client", 6), ("slow", 6), ("depose", 5), ("disk", 10), ("stop", 5), ("operator", 22),
-    ("pause_client", 2), ("kill_all", 1), ("pause_many", 2), ("past", 4), ("kill", 10), ("two", 3),
+    ("crash", 10),
+    ("pause", 14),
+    ("isolate", 8),
+    ("cut", 8),
+    ("one_way", 10),
+    ("halves", 4),
+    ("cut_client", 6),
+    ("slow", 6),
+    ("depose", 5),
+    ("disk", 10),
+    ("stop", 5),
+    ("operator", 22),
+    ("pause_client", 2),
+    ("kill_all", 1),
+    ("pause_many", 2),
+    ("past", 4),
+    ("kill", 10),
+    ("two", 3),
     ("flap", 5),
-)  # fmt: skip
+)
 OF_ONE_NODE = ("crash", "pause", "isolate", "stop", "cut_client", "kill")
 OF_A_BUSY_HOST = tuple(fault for fault in FAULTS if fault[0] in ("crash", "kill", "stop"))
 ALL_STOP = (*FAULTS, ("stop_all", 10))
@@ -172,19 +193,34 @@ def roomy_plan(plan: Plan, late: int = 0) -> Plan:
     single node."""
     if late:  # some of many keys move between the others, too
         plan = replace(plan, keys=tuple(wire_key(b"", b"k%d" % i) for i in range(MANY)))
-    return replace(plan, nodes=3 + late, late=late, replicas=max(2, plan.replicas),
-                   on_quorum_loss="fence",
-                   # A node that skips a map gives up its copies, and the owner may be out.
-                   snapshots=0.0,
-                   rough_s=6.0, spikes=0.0, lags=0.0, is_roomy=True, victims=("n2",),
-                   faults=tuple(f for f in FAULTS if f[0] in OF_ONE_NODE))  # fmt: skip
+    return replace(
+        plan,
+        nodes=3 + late,
+        late=late,
+        replicas=max(2, plan.replicas),
+        on_quorum_loss="fence",
+        # A node that skips a map gives up its copies, and the owner may be out.
+        snapshots=0.0,
+        rough_s=6.0,
+        spikes=0.0,
+        lags=0.0,
+        is_roomy=True,
+        victims=("n2",),
+        faults=tuple(f for f in FAULTS if f[0] in OF_ONE_NODE),
+    )
 
 
 def planned_plan(plan: Plan, late: int = 0) -> Plan:
     """The same roomy world with planned work only: operators drain, restore and restart nodes in
     quick succession, without waiting."""
-    return replace(roomy_plan(plan, late), faults=PLANNED, victims=(), fault_every_s=0.4,
-                   touches=False, stop_grace_s=8.0)  # fmt: skip
+    return replace(
+        roomy_plan(plan, late),
+        faults=PLANNED,
+        victims=(),
+        fault_every_s=0.4,
+        touches=False,
+        stop_grace_s=8.0,
+    )
 
 
 def mixed_plan(plan: Plan) -> Plan:
@@ -279,9 +315,18 @@ def many_plan(plan: Plan) -> Plan:
 def starved_plan(plan: Plan) -> Plan:
     """The same world on a busy host: every process is held up all the time, while members join, die
     and return."""
-    return replace(plan, nodes=max(3, plan.nodes), is_starved=True, rough_s=12.0, lags=0.0,
-                   fault_every_s=4.0, spikes=0.0, replicas=2, ends_apart=False,
-                   faults=OF_A_BUSY_HOST)  # fmt: skip
+    return replace(
+        plan,
+        nodes=max(3, plan.nodes),
+        is_starved=True,
+        rough_s=12.0,
+        lags=0.0,
+        fault_every_s=4.0,
+        spikes=0.0,
+        replicas=2,
+        ends_apart=False,
+        faults=OF_A_BUSY_HOST,
+    )
 
 
 def direct_plan(plan: Plan) -> Plan:
@@ -302,9 +347,14 @@ def voters_plan(plan: Plan) -> Plan:
     trials = TRIALS[:2] if plan.is_roomy else TRIALS
     trial = "" if plan.is_starved or plan.ends_apart else random.choice(("", *trials))
     a_third = sum(weight for _, weight in plan.faults) // 2
-    return replace(plan, nodes=nodes, voters=min(voters, nodes - plan.late),
-                   rough_s=max(plan.rough_s, 6.0), trial=trial,
-                   faults=(*plan.faults, ("voters", a_third)))  # fmt: skip
+    return replace(
+        plan,
+        nodes=nodes,
+        voters=min(voters, nodes - plan.late),
+        rough_s=max(plan.rough_s, 6.0),
+        trial=trial,
+        faults=(*plan.faults, ("voters", a_third)),
+    )
 
 
 def idle_plan(plan: Plan) -> Plan:

@@ -136,64 +136,139 @@ def _forgetful(original: Any) -> Any:
     return send
 
 
-BUGS: dict[str, Bug] = COPY_BUGS | CHECK_BUGS | LOSS_BUGS | PROBE_BUGS | LOCK_BUGS | VOTER_BUGS | {
-    "no settling": Bug(
-        set_to(SlotOwnership, "_has_confirmed", lambda self, member: True), 1, only(OWNER),
-        lags=0.3),
-    "a lease too long": Bug(wrapped(ServingLease, "_recompute", _longer_lease), 41, only(OWNER)),
-    "grants to the reported": Bug(wrapped(Heartbeats, "pinged", _grants_all), 23, only(OWNER),
-                                    ("doubt",), every_s=3.0),
-    "late requests served": Bug(wrapped(Gate, "check", _no_deadline), 3, only(STALE),
-                                ("cut_client",)),
-    "one report is a majority": Bug(
-        set_to(machine, "_is_voted_out",
-               lambda member, others, is_room: bool(member.unreachable_by)),
-        23, only(OWNER)),
-    "writes applied twice": Bug(
-        set_to(RequestDedup, "knows", lambda self, client, rid: False), 6, only(COUNTED)),
-    "a client that forgets its ids": Bug(
-        wrapped(session.Session, "_send", _forgetful), 3, only(COUNTED)),
-    "cas without a look": Bug(
-        set_to(verbs, "_is_allowed", lambda asked, index, found: True), 1, only(CAS)),
-    "versions start anew": Bug(SAME_VERSIONS, 0, only(OLDER)),
-    "times to live ignored": Bug(
-        set_to(verbs, "expires_at", lambda ttl, now: NEVER), 3, only(EXPIRED),
-        ("pause_client",), every_s=3.0, touches=True),
-    "requests under an old map served": Bug(
-        wrapped(Gate, "_check_slots", _any_map), 1, only(STALE, COUNTED), ("past",), ("n2",), 2.0),
-    "a packed entry outlives its key's next write": Bug(
-        set_to(PackedEntries, "forget", lambda self, key, slot: False), 0, only(OLDER),
-        ("disk", "operator")),
-    "a second chance for an entry that was replaced": Bug(
-        wrapped(SecondChance, "_arrived", _takes_the_dead), 8, only(OLDER), ("disk",),
-        is_full=True),
-    "reports about an earlier incarnation count": Bug(
-        wrapped(machine, "report_unreachable", _any_incarnation), 5,
-        only("votes of this incarnation"), lags=0.3),
-    "no floors": Bug(NO_FLOORS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
-    "a lease without voters": Bug(
-        all_of(set_to(serving_lease, "voters_needed", lambda others, is_voter: 0),
-             set_to(SlotOwnership, "_may_be_leased", lambda self, old, new: False)),
-        2, only(OWNER), ("alone",), every_s=2.0),
-    "a lease that counts the first voters": Bug(
-        wrapped(Heartbeats, "_other_voters", _first_voters), 21, only(OWNER), ("alone",), ("n1",),
-        every_s=2.0, replicas=1, voters=1),
-    "who was away when the voters changed asks nobody": Bug(
-        set_to(quorum, "ALONE_S", math.inf), 34, only(WELL), ("isolate", "pause", "stop"),
-        every_s=0.6, voters=3),
-    "a stop taken for silence": Bug(
-        set_to(ServingLease, "stalled", lambda self, now: None), 12,
-        only("alone is who hears nobody"), ("pause",), on_quorum_loss="serve"),
-    "generation kept": Bug(
-        wrapped(machine, "tier_recovered", _keeps_generation), 2, only("generations grow")),
-    "no hold-down": Bug(wrapped(tier_failover.Prober, "_hold", _no_hold_down), 2, only("hold-down"),
-                        ("disk", "operator")),
-    "tiers used without a commit": Bug(
-        set_to(LocalTier, "is_readable", property(lambda self: self.record is not None)), 9,
-        only("tiers as the map says"), ("disk", "operator")),
-    "a breaker that never closes": Bug(
-        set_to(Breaker, "reset", lambda self, now: None), 1, only(WELL), ("disk", "operator")),
-}  # fmt: skip
+BUGS: dict[str, Bug] = (
+    COPY_BUGS
+    | CHECK_BUGS
+    | LOSS_BUGS
+    | PROBE_BUGS
+    | LOCK_BUGS
+    | VOTER_BUGS
+    | {
+        "no settling": Bug(
+            set_to(SlotOwnership, "_has_confirmed", lambda self, member: True),
+            1,
+            only(OWNER),
+            lags=0.3,
+        ),
+        "a lease too long": Bug(
+            wrapped(ServingLease, "_recompute", _longer_lease), 41, only(OWNER)
+        ),
+        "grants to the reported": Bug(
+            wrapped(Heartbeats, "pinged", _grants_all), 23, only(OWNER), ("doubt",), every_s=3.0
+        ),
+        "late requests served": Bug(
+            wrapped(Gate, "check", _no_deadline), 3, only(STALE), ("cut_client",)
+        ),
+        "one report is a majority": Bug(
+            set_to(
+                machine,
+                "_is_voted_out",
+                lambda member, others, is_room: bool(member.unreachable_by),
+            ),
+            23,
+            only(OWNER),
+        ),
+        "writes applied twice": Bug(
+            set_to(RequestDedup, "knows", lambda self, client, rid: False), 6, only(COUNTED)
+        ),
+        "a client that forgets its ids": Bug(
+            wrapped(session.Session, "_send", _forgetful), 3, only(COUNTED)
+        ),
+        "cas without a look": Bug(
+            set_to(verbs, "_is_allowed", lambda asked, index, found: True), 1, only(CAS)
+        ),
+        "versions start anew": Bug(SAME_VERSIONS, 0, only(OLDER)),
+        "times to live ignored": Bug(
+            set_to(verbs, "expires_at", lambda ttl, now: NEVER),
+            3,
+            only(EXPIRED),
+            ("pause_client",),
+            every_s=3.0,
+            touches=True,
+        ),
+        "requests under an old map served": Bug(
+            wrapped(Gate, "_check_slots", _any_map),
+            1,
+            only(STALE, COUNTED),
+            ("past",),
+            ("n2",),
+            2.0,
+        ),
+        "a packed entry outlives its key's next write": Bug(
+            set_to(PackedEntries, "forget", lambda self, key, slot: False),
+            0,
+            only(OLDER),
+            ("disk", "operator"),
+        ),
+        "a second chance for an entry that was replaced": Bug(
+            wrapped(SecondChance, "_arrived", _takes_the_dead),
+            8,
+            only(OLDER),
+            ("disk",),
+            is_full=True,
+        ),
+        "reports about an earlier incarnation count": Bug(
+            wrapped(machine, "report_unreachable", _any_incarnation),
+            5,
+            only("votes of this incarnation"),
+            lags=0.3,
+        ),
+        "no floors": Bug(NO_FLOORS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
+        "a lease without voters": Bug(
+            all_of(
+                set_to(serving_lease, "voters_needed", lambda others, is_voter: 0),
+                set_to(SlotOwnership, "_may_be_leased", lambda self, old, new: False),
+            ),
+            2,
+            only(OWNER),
+            ("alone",),
+            every_s=2.0,
+        ),
+        "a lease that counts the first voters": Bug(
+            wrapped(Heartbeats, "_other_voters", _first_voters),
+            21,
+            only(OWNER),
+            ("alone",),
+            ("n1",),
+            every_s=2.0,
+            replicas=1,
+            voters=1,
+        ),
+        "who was away when the voters changed asks nobody": Bug(
+            set_to(quorum, "ALONE_S", math.inf),
+            34,
+            only(WELL),
+            ("isolate", "pause", "stop"),
+            every_s=0.6,
+            voters=3,
+        ),
+        "a stop taken for silence": Bug(
+            set_to(ServingLease, "stalled", lambda self, now: None),
+            12,
+            only("alone is who hears nobody"),
+            ("pause",),
+            on_quorum_loss="serve",
+        ),
+        "generation kept": Bug(
+            wrapped(machine, "tier_recovered", _keeps_generation), 2, only("generations grow")
+        ),
+        "no hold-down": Bug(
+            wrapped(tier_failover.Prober, "_hold", _no_hold_down),
+            2,
+            only("hold-down"),
+            ("disk", "operator"),
+        ),
+        "tiers used without a commit": Bug(
+            set_to(LocalTier, "is_readable", property(lambda self: self.record is not None)),
+            9,
+            only("tiers as the map says"),
+            ("disk", "operator"),
+        ),
+        "a breaker that never closes": Bug(
+            set_to(Breaker, "reset", lambda self, now: None), 1, only(WELL), ("disk", "operator")
+        ),
+    }
+)
 
 
 @contextmanager

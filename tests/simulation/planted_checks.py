@@ -119,29 +119,56 @@ def _without_flags(original: Any) -> Any:
 
 CHECK_BUGS: dict[str, Bug] = {
     "what a node proposes is decided for it": Bug(
-        wrapped(Coordinator, "_propose", _taken_for_decided), 0, only("one version, one map")),
+        wrapped(Coordinator, "_propose", _taken_for_decided), 0, only("one version, one map")
+    ),
     "one version for all of a turn": Bug(
-        _one_version_a_turn, 1, only("one version, two values"), ("pause",), every_s=0.6),
+        _one_version_a_turn, 1, only("one version, two values"), ("pause",), every_s=0.6
+    ),
     "a value cut short": Bug(
-        wrapped(ReadVerbs, "get", _cut_short), 1, only("a value nobody wrote")),
+        wrapped(ReadVerbs, "get", _cut_short), 1, only("a value nobody wrote")
+    ),
     "no gate for requests of one key": Bug(
-        set_to(Gate, "is_clear", lambda self, slot, request, now: True), 2, only(GROW),
-        ("cut", "one_way", "kill", "flap"), every_s=0.5, spikes=0.1),
+        set_to(Gate, "is_clear", lambda self, slot, request, now: True),
+        2,
+        only(GROW),
+        ("cut", "one_way", "kill", "flap"),
+        every_s=0.5,
+        spikes=0.1,
+    ),
     "the shortest read waits for no replica": Bug(
-        wrapped(HotReads, "answer", _hasty), 38, only(STALE), ("isolate",), every_s=1.0,
-        spikes=0.0, clients=10, mute=COPIES),
+        wrapped(HotReads, "answer", _hasty),
+        38,
+        only(STALE),
+        ("isolate",),
+        every_s=1.0,
+        spikes=0.0,
+        clients=10,
+        mute=COPIES,
+    ),
     "a batch in another order": Bug(
-        wrapped(Gathering, "answer", _in_another_order), 5, only("another key's value")),
+        wrapped(Gathering, "answer", _in_another_order), 5, only("another key's value")
+    ),
     "flags are not copied": Bug(
-        wrapped(ReplicationSender, "put", _without_flags), 0, only(AGREE), ("pause_client",),
-        every_s=3.0),
+        wrapped(ReplicationSender, "put", _without_flags),
+        0,
+        only(AGREE),
+        ("pause_client",),
+        every_s=3.0,
+    ),
     "answers that do not wait, by what is kept": Bug(
-        NO_WAIT, 0, only(KEPT), OWNERS_GO, mute=(OLDER,)),
+        NO_WAIT, 0, only(KEPT), OWNERS_GO, mute=(OLDER,)
+    ),
     "answers that do not wait, by what is read": Bug(
-        NO_WAIT, 23, only(STALE), ("cut", "one_way", "kill", "flap"), every_s=0.5, spikes=0.1,
-        mute=COPIES),
+        NO_WAIT,
+        23,
+        only(STALE),
+        ("cut", "one_way", "kill", "flap"),
+        every_s=0.5,
+        spikes=0.1,
+        mute=COPIES,
+    ),
     "no floors, by what is read": Bug(
-        NO_FLOORS, 2, only(STALE), ("pause",), ("n2",), 1.0, replicas=1, mute=COPIES),
-    "versions start anew, by what is written": Bug(
-        SAME_VERSIONS, 1, only(GROW), mute=COPIES),
-}  # fmt: skip
+        NO_FLOORS, 2, only(STALE), ("pause",), ("n2",), 1.0, replicas=1, mute=COPIES
+    ),
+    "versions start anew, by what is written": Bug(SAME_VERSIONS, 1, only(GROW), mute=COPIES),
+}

@@ -100,52 +100,111 @@ NO_WAIT = set_to(ReplicationSender, "concerns", lambda self, origin: False)
 COPY_BUGS: dict[str, Bug] = {
     "answers that do not wait": Bug(NO_WAIT, 0, only(OLDER), OWNERS_GO),
     "copies taken out of order": Bug(
-        wrapped(ReplicationReceiver, "replicate", _in_any_order), 3, only(OLDER), CUTS),
+        wrapped(ReplicationReceiver, "replicate", _in_any_order), 3, only(OLDER), CUTS
+    ),
     "copies taken from who owns no more": Bug(
-        wrapped(ReplicationReceiver, "_refusal", _from_anybody), 4, only(OLDER),
-        ("crash", "kill", "past"), every_s=1.0, replicas=3, spikes=0.2),
-    "eras that do not rise": Bug(wrapped(ReplicaState, "_begin", _same_era), 0, only(OLDER),
-        ("cut",), every_s=1.5),
-    "who is apart keeps its copies": Bug(
-        wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5),
-    "let go, and the peers not told": Bug(
-        wrapped(ReplicationSender, "_begin", _as_if_nothing_was_lost), 40, only(OLDER),
-        ("pause_many",),
-        every_s=1.5, on_quorum_loss="serve"),
-    "an absent key is not dropped": Bug(
-        wrapped(WriteVerbs, "_remove", _drops_what_is_there), 6, only(OLDER), ("depose",),
-        every_s=2.0),
-    "a clear is not copied": Bug(
-        set_to(ReplicationSender, "clear", lambda self, *args: None), 0, only(OLDER),
-        ("depose",),
-        every_s=2.0),
-    "the name of a write is not copied": Bug(
-        set_to(ReplicationReceiver, "_remember", lambda self, *args: None), 39, only(COUNTED),
-        ("kill",),
-        every_s=3.0, counts=0.6),
-    "what another copy may lack is shown": Bug(
-        set_to(ReplicationSender, "send_tail", lambda self: None), 40, only(OLDER),
-        ("kill",), every_s=1.0, replicas=3, spikes=0.1),
-    "maps passed over are no gap": Bug(
-        wrapped(ReplicaState, "_compare", _knows_of_no_gap), 0, only(OLDER),
-        ("crash", "kill"), ("n3",), every_s=0.6, lags=0.6, snapshots=1.0),
-    "a write that moved is said to be done": Bug(
-        set_to(ReplicationSender, "_give_up_moved", lambda self, is_same_ring: None), 3,
+        wrapped(ReplicationReceiver, "_refusal", _from_anybody),
+        4,
         only(OLDER),
-        ("crash", "kill"), every_s=1.0, spikes=0.1),
+        ("crash", "kill", "past"),
+        every_s=1.0,
+        replicas=3,
+        spikes=0.2,
+    ),
+    "eras that do not rise": Bug(
+        wrapped(ReplicaState, "_begin", _same_era), 0, only(OLDER), ("cut",), every_s=1.5
+    ),
+    "who is apart keeps its copies": Bug(
+        wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
+    ),
+    "let go, and the peers not told": Bug(
+        wrapped(ReplicationSender, "_begin", _as_if_nothing_was_lost),
+        40,
+        only(OLDER),
+        ("pause_many",),
+        every_s=1.5,
+        on_quorum_loss="serve",
+    ),
+    "an absent key is not dropped": Bug(
+        wrapped(WriteVerbs, "_remove", _drops_what_is_there),
+        6,
+        only(OLDER),
+        ("depose",),
+        every_s=2.0,
+    ),
+    "a clear is not copied": Bug(
+        set_to(ReplicationSender, "clear", lambda self, *args: None),
+        0,
+        only(OLDER),
+        ("depose",),
+        every_s=2.0,
+    ),
+    "the name of a write is not copied": Bug(
+        set_to(ReplicationReceiver, "_remember", lambda self, *args: None),
+        39,
+        only(COUNTED),
+        ("kill",),
+        every_s=3.0,
+        counts=0.6,
+    ),
+    "what another copy may lack is shown": Bug(
+        set_to(ReplicationSender, "send_tail", lambda self: None),
+        40,
+        only(OLDER),
+        ("kill",),
+        every_s=1.0,
+        replicas=3,
+        spikes=0.1,
+    ),
+    "maps passed over are no gap": Bug(
+        wrapped(ReplicaState, "_compare", _knows_of_no_gap),
+        0,
+        only(OLDER),
+        ("crash", "kill"),
+        ("n3",),
+        every_s=0.6,
+        lags=0.6,
+        snapshots=1.0,
+    ),
+    "a write that moved is said to be done": Bug(
+        set_to(ReplicationSender, "_give_up_moved", lambda self, is_same_ring: None),
+        3,
+        only(OLDER),
+        ("crash", "kill"),
+        every_s=1.0,
+        spikes=0.1,
+    ),
     "a touch is not copied": Bug(
-        set_to(ReplicationSender, "touch", lambda self, *args: None), 12, only(EXPIRED),
-        ("kill", "crash"), every_s=0.8, touches=True),
+        set_to(ReplicationSender, "touch", lambda self, *args: None),
+        12,
+        only(EXPIRED),
+        ("kill", "crash"),
+        every_s=0.8,
+        touches=True,
+    ),
     "said to be filled, and nothing sent": Bug(
-        set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True,
-        mute=(COMPLETE,)),
+        set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True, mute=(COMPLETE,)
+    ),
     "whole from the start": Bug(
-        set_to(ReplicaState, "is_whole", property(lambda self: True)), 101, only(LOST),
-        is_roomy=True),
+        set_to(ReplicaState, "is_whole", property(lambda self: True)),
+        101,
+        only(LOST),
+        is_roomy=True,
+    ),
     "keys move before their new owners have them": Bug(
-        set_to(machine, "_old_ring", lambda before, after, members: ()), 2, only(LOST),
-        is_roomy=True, late=1, mute=(COMPLETE,)),
+        set_to(machine, "_old_ring", lambda before, after, members: ()),
+        2,
+        only(LOST),
+        is_roomy=True,
+        late=1,
+        mute=(COMPLETE,),
+    ),
     "nobody is ever called apart": Bug(
-        wrapped(ReplicaHealth, "desires", _never_called_apart), 5, only(WELL),
-        ("depose",), every_s=2.0, ends_apart=True),
-}  # fmt: skip
+        wrapped(ReplicaHealth, "desires", _never_called_apart),
+        5,
+        only(WELL),
+        ("depose",),
+        every_s=2.0,
+        ends_apart=True,
+    ),
+}

@@ -114,11 +114,20 @@ class Bug(NamedTuple):
             plan = users_plan(plan_of(seed))
             return replace(plan, has_near_cache=self.has_near_cache, has_surges=False)
         plan = rough_plan(seed, *self.faults, victims=self.victims)
-        plan = replace(plan, fault_every_s=self.every_s, lags=self.lags, replicas=self.replicas,
-                       on_quorum_loss=self.on_quorum_loss, ends_apart=self.ends_apart,
-                       counts=self.counts, touches=self.touches,
-                       slow_close_s=self.slow_close_s, memory_bytes=self.memory_bytes,
-                       snapshots=self.snapshots, clients=self.clients)  # fmt: skip
+        plan = replace(
+            plan,
+            fault_every_s=self.every_s,
+            lags=self.lags,
+            replicas=self.replicas,
+            on_quorum_loss=self.on_quorum_loss,
+            ends_apart=self.ends_apart,
+            counts=self.counts,
+            touches=self.touches,
+            slow_close_s=self.slow_close_s,
+            memory_bytes=self.memory_bytes,
+            snapshots=self.snapshots,
+            clients=self.clients,
+        )
         if self.is_full:
             plan = full_plan(plan)
         if self.spikes is not None:

@@ -55,12 +55,20 @@ def main() -> int:
     parser.add_argument("--idle", action="store_true", help="tiers fail while nobody calls")
     parser.add_argument("--locks", action="store_true", help="clients take and extend locks")
     arguments = parser.parse_args()
-    kinds = {arguments.starved: starved_plan, arguments.planned: planned_plan,
-             arguments.direct: direct_plan, arguments.etcd: etcd_plan, arguments.many: many_plan,
-             arguments.voters: voters_plan, arguments.rough: _rough,
-             arguments.full: full_plan, arguments.users: users_plan,
-             arguments.mixed: mixed_plan, arguments.idle: idle_plan,
-             arguments.locks: locks_plan}  # fmt: skip
+    kinds = {
+        arguments.starved: starved_plan,
+        arguments.planned: planned_plan,
+        arguments.direct: direct_plan,
+        arguments.etcd: etcd_plan,
+        arguments.many: many_plan,
+        arguments.voters: voters_plan,
+        arguments.rough: _rough,
+        arguments.full: full_plan,
+        arguments.users: users_plan,
+        arguments.mixed: mixed_plan,
+        arguments.idle: idle_plan,
+        arguments.locks: locks_plan,
+    }
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:
         return _run_many(arguments.seed, arguments.count, kind)

@@ -36,8 +36,15 @@ _NOBODY = bytes(CLIENT_ID_BYTES)
 class ShardSeat:
     """The queues and the links of the thread; they end with its process."""
 
-    def __init__(self, core: ShardCore, node: SimNode, loop: Loop, network: Network,
-                 checkers: Checkers, uses_wire: bool) -> None:  # fmt: skip
+    def __init__(
+        self,
+        core: ShardCore,
+        node: SimNode,
+        loop: Loop,
+        network: Network,
+        checkers: Checkers,
+        uses_wire: bool,
+    ) -> None:
         self._core, self._node = core, node
         self._loop, self._network, self._checkers = loop, network, checkers
         self._uses_wire = uses_wire
@@ -146,8 +153,9 @@ class ShardSeat:
         self._network.reply(identity, reply if plain else encode_reply(reply))
         return True
 
-    def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
-                  body: bytes) -> bool:  # fmt: skip
+    def send_peer(
+        self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
+    ) -> bool:
         link = self._links.get(node)
         if link is None:
             return False
@@ -164,8 +172,9 @@ class ShardSeat:
         for node, address in wanted.items():
             if node not in self._links:
                 says = self._node.bound(lambda message, node=node: self._peer_says(node, message))
-                self._links[node] = Connection(self._network, self._node, address, PEER_TIMEOUT_S,
-                                               says, lambda state: None)  # fmt: skip
+                self._links[node] = Connection(
+                    self._network, self._node, address, PEER_TIMEOUT_S, says, lambda state: None
+                )
 
     def tell_cold(self, command: ColdCommand) -> bool:
         self._checkers.cold_asked(self._node, command)

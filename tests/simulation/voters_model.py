@@ -64,8 +64,13 @@ class Part:
 class ConsensusOfGroups(Consensus):
     """``voters`` are the first ones."""
 
-    def __init__(self, loop: Loop, network: Network, committed: Callable[[Command, MapState], None],
-                 voters: tuple[str, ...]) -> None:  # fmt: skip
+    def __init__(
+        self,
+        loop: Loop,
+        network: Network,
+        committed: Callable[[Command, MapState], None],
+        voters: tuple[str, ...],
+    ) -> None:
         super().__init__(loop, network, committed)
         self._parts: dict[str, Part] = {}
         self._logs = {0: Log(voters, 0)}
@@ -143,8 +148,14 @@ class ConsensusOfGroups(Consensus):
         if self._hears_leader(self.seats[node]):
             super()._send(node, command, token)
 
-    def _later(self, delay_s: float, action: Callable[..., None], node: str, command: Command,
-               *args: object) -> None:  # fmt: skip
+    def _later(
+        self,
+        delay_s: float,
+        action: Callable[..., None],
+        node: str,
+        command: Command,
+        *args: object,
+    ) -> None:
         """Proposals in flight when the log ends have no effect."""
 
         def act(*told: object) -> None:

@@ -57,8 +57,9 @@ THEIR_WEIGHTS = (30, 15)
 class Workload:
     """Keeps the clients busy until `stop`."""
 
-    def __init__(self, loop: Loop, plan: Plan, clients: list[SimClient],
-                 checkers: Checkers) -> None:  # fmt: skip
+    def __init__(
+        self, loop: Loop, plan: Plan, clients: list[SimClient], checkers: Checkers
+    ) -> None:
         self._loop = loop
         self._plan = plan
         self._clients = clients
@@ -208,8 +209,7 @@ class Operators:
         node = random.choice(self._plan.names)
         tiers = tuple(TIERS) if random.random() < 0.25 else (random.choice(TIERS),)
         force = random.random() < 0.2
-        what = random.choices(("drain", "restore", "remove", "fault", "clear"),
-                              (4, 4, 1, 4, 2))[0]  # fmt: skip
+        what = random.choices(("drain", "restore", "remove", "fault", "clear"), (4, 4, 1, 4, 2))[0]
         match what:
             case "drain":
                 self.propose(Drain(**self._envelope(), node=node, tiers=tiers, force=force))
@@ -308,8 +308,13 @@ class Operators:
         node = self._loop.random.choice(self._plan.names)
         self._ask(Kind.PROPOSE, node, Propose(encode_command(command)), done)
 
-    def _ask(self, kind: Kind, node: str, fields: Fault | Propose,
-             done: Callable[[Call], None] | None = None) -> None:  # fmt: skip
+    def _ask(
+        self,
+        kind: Kind,
+        node: str,
+        fields: Fault | Propose,
+        done: Callable[[Call], None] | None = None,
+    ) -> None:
         client = self._loop.random.choice(self._clients)
         said = getattr(fields, "kind", "") or ""
         tier = getattr(fields, "tier", "")

@@ -12,10 +12,13 @@ from tiercluster.addresses import join, resolve, split, versions
 @pytest.mark.parametrize(
     ("text", "parts"),
     [
-        ("h:1", ("h", 1)), ("127.0.0.1:7701", ("127.0.0.1", 7701)), ("[::1]:80", ("::1", 80)),
-        ("[fe80::1%eth0]:7701", ("fe80::1%eth0", 7701)), ("*:1", ("*", 1)),
+        ("h:1", ("h", 1)),
+        ("127.0.0.1:7701", ("127.0.0.1", 7701)),
+        ("[::1]:80", ("::1", 80)),
+        ("[fe80::1%eth0]:7701", ("fe80::1%eth0", 7701)),
+        ("*:1", ("*", 1)),
     ],
-)  # fmt: skip
+)
 def test_addresses(text: str, parts: tuple[str, int]) -> None:
     assert split(text) == parts
     assert join(*parts) == text
@@ -23,21 +26,28 @@ def test_addresses(text: str, parts: tuple[str, int]) -> None:
 
 def test_a_port_that_is_left_out_is_the_default() -> None:
     assert [split(text, 7701) for text in ("h", "[::1]", "h:1")] == [
-        ("h", 7701), ("::1", 7701), ("h", 1),
-    ]  # fmt: skip
+        ("h", 7701),
+        ("::1", 7701),
+        ("h", 1),
+    ]
 
 
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("::1", "needs brackets"), ("fe80::1:7701", "needs brackets"),
-        ("[::1]", "is not an address"), ("[h]:1", "brackets are for IPv6"),
+        ("::1", "needs brackets"),
+        ("fe80::1:7701", "needs brackets"),
+        ("[::1]", "is not an address"),
+        ("[h]:1", "brackets are for IPv6"),
         ("[::1:80", "not an address"),
-        ("[1.2.3.4]:1", "brackets are for IPv6"), ("u:p@h:1", "a user or password"),
-        ("h:0", "1 to 65535"), ("h:70000", "1 to 65535"), ("", "not an address"),
+        ("[1.2.3.4]:1", "brackets are for IPv6"),
+        ("u:p@h:1", "a user or password"),
+        ("h:0", "1 to 65535"),
+        ("h:70000", "1 to 65535"),
+        ("", "not an address"),
         (":1", "not an address"),
     ],
-)  # fmt: skip
+)
 def test_what_is_wrong_with_an_address_is_said(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=rf"{why}.*PORT"):
         split(text)

@@ -185,8 +185,12 @@ def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: b
 @click.option(
     "--by", type=integer, default=1, show_default=True, metavar="N", help="May be negative."
 )
-@click.option("--ttl", type=lifetime, metavar="S",
-              help="TTL, if this creates the counter. [default: never expires]")  # fmt: skip
+@click.option(
+    "--ttl",
+    type=lifetime,
+    metavar="S",
+    help="TTL, if this creates the counter. [default: never expires]",
+)
 @namespace_flag
 @deadline_flag
 @reach_cluster
@@ -218,9 +222,13 @@ def incr(
 @json_flag
 @click.pass_context
 def scan(
-    ctx: click.Context, prefix: str, limit: int | None, namespace: str, timeout: float,
+    ctx: click.Context,
+    prefix: str,
+    limit: int | None,
+    namespace: str,
+    timeout: float,
     as_json: bool,
-) -> None:  # fmt: skip
+) -> None:
     """Print the keys that start with PREFIX, one per line, unordered; --json quotes them.
 
     Keys written during the scan may be missing or appear twice.

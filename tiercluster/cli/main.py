@@ -131,10 +131,23 @@ PLACES: dict[str, LazyCommand] = {
 }
 # Names that other caches and tools use for our commands.
 ELSEWHERE = {
-    "del": "delete", "rm": "delete", "unlink": "delete", "put": "set", "keys": "scan", "ls": "scan",
-    "expire": "set", "increment": "incr", "info": "status", "stats": "status", "ps": "status",
-    "monitor": "events", "log": "events", "run": "start", "serve": "start", "server": "start",
-}  # fmt: skip
+    "del": "delete",
+    "rm": "delete",
+    "unlink": "delete",
+    "put": "set",
+    "keys": "scan",
+    "ls": "scan",
+    "expire": "set",
+    "increment": "incr",
+    "info": "status",
+    "stats": "status",
+    "ps": "status",
+    "monitor": "events",
+    "log": "events",
+    "run": "start",
+    "serve": "start",
+    "server": "start",
+}
 
 
 class _ReaderLeft(Exception):

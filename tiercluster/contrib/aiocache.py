@@ -63,9 +63,13 @@ class TierclusterCache(BaseCache):
         return None if item is None else item.version
 
     async def _set(
-        self, key: str, value: Any, ttl: float | None = None, _cas_token: Any = None,
+        self,
+        key: str,
+        value: Any,
+        ttl: float | None = None,
+        _cas_token: Any = None,
         _conn: Any = None,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         if _cas_token is not None:
             return await self._client.cas(key, _written(value), _cas_token, ttl or None)
         return await self._client.set(key, _written(value), ttl or None)
@@ -102,9 +106,13 @@ class TierclusterCache(BaseCache):
         return True
 
     async def _raw(
-        self, command: str, *args: Any, encoding: str | None = "utf-8", _conn: Any = None,
+        self,
+        command: str,
+        *args: Any,
+        encoding: str | None = "utf-8",
+        _conn: Any = None,
         **kwargs: Any,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         """Any method of `AsyncClient`, with keys as they are in the cluster."""
         return await getattr(self._client, command)(*args, **kwargs)
 

@@ -78,8 +78,16 @@ class Replication(Protocol):
     @property
     def is_on(self) -> bool: ...  # some node has replicas of our slots
 
-    def put(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
-            name: bytes = NO_NAME) -> None: ...  # fmt: skip
+    def put(
+        self,
+        slot: int,
+        key: bytes,
+        version: int,
+        flags: int,
+        expires: float,
+        value: bytes,
+        name: bytes = NO_NAME,
+    ) -> None: ...
 
     def put_all(self, batch: Batch, name: bytes) -> None: ...
 

@@ -301,6 +301,13 @@ class UseRedisSecrets:
 
 
 ShardOrder = (
-    UseKeys | UseRedisSecrets | UseMap | Withhold | RunProbe | AdminAnswer | LeaderKnown
-    | HandOver | StopServing
-)  # fmt: skip
+    UseKeys
+    | UseRedisSecrets
+    | UseMap
+    | Withhold
+    | RunProbe
+    | AdminAnswer
+    | LeaderKnown
+    | HandOver
+    | StopServing
+)

@@ -131,8 +131,12 @@ class Strangers:
         self._say_at = now + SAY_EACH_S
         whose = self._whose(key)
         missing = "" if whose else f"copy its .key file into {self._directory}, then "
-        log.warning("key_not_known", whose=whose or "somebody", key=key.decode(),
-                    remedy=f"{missing}kill -HUP {os.getpid()}")  # fmt: skip
+        log.warning(
+            "key_not_known",
+            whose=whose or "somebody",
+            key=key.decode(),
+            remedy=f"{missing}kill -HUP {os.getpid()}",
+        )
 
     def _whose(self, key: bytes) -> str:
         """The node with this key, if the key was added to the directory after this node last read

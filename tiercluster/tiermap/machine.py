@@ -827,8 +827,9 @@ def take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
     is no incarnation for a join to expect."""
     reason = brief(f"taken back by {command.by}" if command.by else "taken back")
     tiers = tuple(_renewed(replace(record, admin=AdminState.IN)) for record in member.tiers)
-    back = replace(member, state=NodeState.DOWN, incarnation="", apart_version=0, reason=reason,
-                   tiers=tiers)  # fmt: skip
+    back = replace(
+        member, state=NodeState.DOWN, incarnation="", apart_version=0, reason=reason, tiers=tiers
+    )
     return done(with_member(tier_map, back))
 
 

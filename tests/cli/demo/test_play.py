@@ -87,9 +87,11 @@ def test_the_story_has_what_was_done_and_what_came_of_it() -> None:
     marks = [Mark(12.0, "n2/cold broken"), Mark(14.0, "n2/cold healed")]
     scene = Scene("", "0 failed", Timeline(10.0), 20.0, tiers, marks)
     assert [line.strip() for line in story(scene)] == [
-        "2.0 s  you: n2/cold broken", "2.5 s  n2/cold is DOWN", "4.0 s  you: n2/cold healed",
+        "2.0 s  you: n2/cold broken",
+        "2.5 s  n2/cold is DOWN",
+        "4.0 s  you: n2/cold healed",
         "0 failed",
-    ]  # fmt: skip
+    ]
 
 
 def test_it_needs_a_terminal(run: Run) -> None:

@@ -169,9 +169,15 @@ def write(key: str, call: float, ret: float) -> HistoryOp:
 
 def test_the_longest_time_for_which_a_key_could_not_be_written() -> None:
     writes = [
-        write("a", 0, 1), write("a", 2, INF), write("a", 3, INF), write("a", 4, 4.5),
-        write("b", 2, INF), write("b", 3, 3.1), write("a", 6, INF), write("a", 7, 7.1),
-    ]  # fmt: skip
+        write("a", 0, 1),
+        write("a", 2, INF),
+        write("a", 3, INF),
+        write("a", 4, 4.5),
+        write("b", 2, INF),
+        write("b", 3, 3.1),
+        write("a", 6, INF),
+        write("a", 7, 7.1),
+    ]
     assert longest_refusal(writes) == ("a", 2.5)
 
 

@@ -88,13 +88,22 @@ def pressed(
 @pytest.mark.parametrize(
     ("keys", "chosen"),
     [
-        ("", "n1/hot"), ("j", "n1/warm"), ("down down k", "n1/warm"), ("up", "n1/hot"),
-        ("G", "n3/cold"), ("end down", "n3/cold"), ("G g", "n1/hot"),
-        ("s s", "n3/hot"), ("s s i", "n1/hot"), ("s left j", "n1/warm"), ("s", "n2/cold"),
-        ("/ w a r m enter j", "n2/warm"), ("/ d o w n enter", "n2/cold"),
+        ("", "n1/hot"),
+        ("j", "n1/warm"),
+        ("down down k", "n1/warm"),
+        ("up", "n1/hot"),
+        ("G", "n3/cold"),
+        ("end down", "n3/cold"),
+        ("G g", "n1/hot"),
+        ("s s", "n3/hot"),
+        ("s s i", "n1/hot"),
+        ("s left j", "n1/warm"),
+        ("s", "n2/cold"),
+        ("/ w a r m enter j", "n2/warm"),
+        ("/ d o w n enter", "n2/cold"),
         ("/ x x backspace backspace esc", "n1/hot"),
     ],
-)  # fmt: skip
+)
 def test_keys_move_sort_and_filter(keys: str, chosen: str) -> None:
     assert pressed(keys)[:2] == (chosen, [])
 
@@ -102,13 +111,23 @@ def test_keys_move_sort_and_filter(keys: str, chosen: str) -> None:
 @pytest.mark.parametrize(
     ("keys", "orders"),
     [
-        ("d", []), ("d n", []), ("d enter", []), ("d d", []), ("d y", ["drain n1/hot"]),
-        ("j d j y", []), ("j r", ["restore n1/warm"]),
+        ("d", []),
+        ("d n", []),
+        ("d enter", []),
+        ("d d", []),
+        ("d y", ["drain n1/hot"]),
+        ("j d j y", []),
+        ("j r", ["restore n1/warm"]),
         ("G p", ["probe n3/cold"]),
-        ("w", ["why n1/hot"]), ("q", ["quit"]), ("? q", []), ("? q q", ["quit"]),
-        ("/ q enter d y r p", []), ("/ d y", []), ("z", []),
+        ("w", ["why n1/hot"]),
+        ("q", ["quit"]),
+        ("? q", []),
+        ("? q q", ["quit"]),
+        ("/ q enter d y r p", []),
+        ("/ d y", []),
+        ("z", []),
     ],
-)  # fmt: skip
+)
 def test_what_takes_a_tier_out_of_service_needs_a_yes(keys: str, orders: list[str]) -> None:
     assert pressed(keys)[1] == orders
 
@@ -202,10 +221,14 @@ def test_a_terminal_is_painted_on_obeyed_and_given_back(
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
     before = termios.tcgetattr(theirs)
     process = subprocess.Popen(
-        [sys.executable, "-c", SCRIPT], stdin=theirs, stdout=theirs, stderr=theirs,
-        env=environment(TERM="xterm-256color", **colours), start_new_session=True,
+        [sys.executable, "-c", SCRIPT],
+        stdin=theirs,
+        stdout=theirs,
+        stderr=theirs,
+        env=environment(TERM="xterm-256color", **colours),
+        start_new_session=True,
         preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
-    )  # fmt: skip
+    )
     os.set_blocking(ours, False)
     seen = ""
 

@@ -61,9 +61,13 @@ def _run(name: str, suite: Suite, workshop: Workshop, is_disturbed: bool) -> boo
         began = time.monotonic()
         done = subprocess.run(
             [str(workshop.python), *suite.command],
-            cwd=source / suite.folder, env=_environment(suite, cluster),
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
-        )  # fmt: skip
+            cwd=source / suite.folder,
+            env=_environment(suite, cluster),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
         seconds = time.monotonic() - began
     log = workshop.directory / f"{name}.log"
     log.write_text(done.stdout)

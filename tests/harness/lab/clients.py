@@ -73,15 +73,22 @@ class Clients:
         all_own = tuple(key for name in names for key in own_keys(name, load))
         self._plans = [
             ClientPlan(
-                name=name, nodes=nodes, keys=str(keys or ""), seed=seed,
-                out=str(directory / f"{name}.history"), own=own_keys(name, load), all_own=all_own,
+                name=name,
+                nodes=nodes,
+                keys=str(keys or ""),
+                seed=seed,
+                out=str(directory / f"{name}.history"),
+                own=own_keys(name, load),
+                all_own=all_own,
                 shared=tuple(f"s{i}" for i in range(SHARED_KEYS)),
                 counters=tuple(f"n{i}" for i in range(COUNTERS)),
-                value_bytes=load.value_bytes, threads=load.threads, pause_s=load.pause_s,
+                value_bytes=load.value_bytes,
+                threads=load.threads,
+                pause_s=load.pause_s,
                 timeout_s=load.timeout_s,
             )
             for name in names
-        ]  # fmt: skip
+        ]
         self.histories: list[ClientHistory] = []
         self._processes = [_start(plan, directory, program(plan.name)) for plan in self._plans]
         for process in self._processes:

@@ -40,8 +40,10 @@ class LabCluster(ClusterUnderTest):
         names = [f"--node={node}" for node in self.ids]
         subprocess.run(
             [*PROGRAM, "keygen", "--out", str(self.keys), *names, "--client", "app"],
-            env=environment(), check=True, capture_output=True,
-        )  # fmt: skip
+            env=environment(),
+            check=True,
+            capture_output=True,
+        )
 
     @property
     def client_keys(self) -> Path:

@@ -113,8 +113,10 @@ class BadLinks(Network):
         plugs = [f"{host}={number_of(host)}" for host in everyone]
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tests.harness.lab.switch", str(seed), *plugs],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
         self._answer()
 
     def link(self, link: Link, pairs: Pairs) -> None:

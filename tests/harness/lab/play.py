@@ -37,9 +37,13 @@ def play(scenario: Scenario, seed: int, directory: Path) -> Outcome:
     network = scenario.network([*names, *(f"c{name[1:]}" for name in names)], seed)
     try:
         cluster = LabCluster(
-            directory, network, nodes=scenario.nodes, sizes=dict(scenario.load.sizes),
-            flags=scenario.flags, env=dict(scenario.env),
-        )  # fmt: skip
+            directory,
+            network,
+            nodes=scenario.nodes,
+            sizes=dict(scenario.load.sizes),
+            flags=scenario.flags,
+            env=dict(scenario.env),
+        )
         stage = Stage(cluster, network, random.Random(f"{scenario.name}/{seed}"), directory)
         scenario.prepare(stage)
         with cluster:

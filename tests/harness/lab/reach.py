@@ -28,8 +28,10 @@ def arrives(network: Network, source: str, target: str) -> bool:
     python = [sys.executable, "-c"]
     listener = subprocess.Popen(
         [*network.entry(target), *python, LISTEN],
-        stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
-    )  # fmt: skip
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+    )
     assert listener.stdout is not None
     listener.stdout.readline()
     subprocess.run([*network.entry(source), *python, SEND, address_of(target)], check=True)

@@ -17,8 +17,15 @@ from tests.harness.process import NodeProcess, environment
 
 TOOLS = ("unshare", "nsenter", "mount", "ip", "nft", "gcc", "mkfs.ext4")
 UNSHARE = (
-    "unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "--",
-)  # fmt: skip
+    "unshare",
+    "--net",
+    "--mount",
+    "--pid",
+    "--fork",
+    "--kill-child",
+    "--mount-proc",
+    "--",
+)
 TRIAL = """
 mount -t tmpfs tmpfs /run && ip netns add trial && ip link add br0 type bridge &&
 ip link add h0 type veth peer name eth0 netns trial && nft add table bridge trial &&

@@ -36,9 +36,11 @@ SAMPLE_S, BACK_S, ROUND_S, HOLD_S = 1.0, 60.0, 60.0, (2.0, 12.0)
 WARM_SHARE, LAST_SHARE = 0.25, 0.75  # of the time: the second quarter begins, the last one does
 # three clients write 108 MB, three nodes hold 72: something is evicted all the time
 NEAR_CAPACITY = Load(
-    keys=4500, value_bytes=8000, pause_s=0.02,
+    keys=4500,
+    value_bytes=8000,
+    pause_s=0.02,
     sizes=(("hot", "4MiB"), ("warm", "4MiB"), ("cold", "16MiB")),
-)  # fmt: skip
+)
 FENCE = ("--on-quorum-loss=fence",)
 # else the hold-down doubles with each fault, and latches the tier after ten, as it should
 PATIENT = {

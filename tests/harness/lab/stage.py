@@ -19,8 +19,11 @@ from .network import Bridge, Network
 
 METRICS_S = 5.0
 MUST_BE_ZERO = (
-    "digest_mismatches", "raft_digest_mismatches", "raft_failed_frames", "copies_stale",
-)  # fmt: skip
+    "digest_mismatches",
+    "raft_digest_mismatches",
+    "raft_failed_frames",
+    "copies_stale",
+)
 T = TypeVar("T")
 
 
@@ -64,10 +67,14 @@ class Stage:
         """One on each client host, and perhaps Redis clients on the nodes' own, when they work."""
         beside = {f"{REDIS}{node[1:]}": node for node in self.cluster.ids if load.redis}
         return Clients(
-            [*self.clients, *beside], load, seed, nodes=self.cluster.addresses,
-            keys=self.cluster.client_keys, directory=self.directory,
+            [*self.clients, *beside],
+            load,
+            seed,
+            nodes=self.cluster.addresses,
+            keys=self.cluster.client_keys,
+            directory=self.directory,
             program=lambda c: [*self.network.entry(beside.get(c, c)), sys.executable],
-        )  # fmt: skip
+        )
 
 
 Fault = Callable[[Stage], AbstractContextManager[frozenset[str]]]  # yields the clients cut off

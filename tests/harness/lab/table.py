@@ -14,9 +14,14 @@ from typing import Any
 
 PREFIX = "lab/"
 HEAD = (
-    "scenario", "runs", "operations", "errors seen by clients", "longest window", "all back after",
+    "scenario",
+    "runs",
+    "operations",
+    "errors seen by clients",
+    "longest window",
+    "all back after",
     "violations",
-)  # fmt: skip
+)
 Figures = Mapping[str, Any]
 
 

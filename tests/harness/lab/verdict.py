@@ -68,9 +68,13 @@ class Verdict:
 
     def report(self, scenario: str) -> None:
         report(
-            scenario, ops=self.ops, errors=self.errors, longest_s=self.longest_s,
-            violations=self.violations, lost=self.lost,
-        )  # fmt: skip
+            scenario,
+            ops=self.ops,
+            errors=self.errors,
+            longest_s=self.longest_s,
+            violations=self.violations,
+            lost=self.lost,
+        )
 
 
 def judge(

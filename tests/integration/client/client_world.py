@@ -52,8 +52,9 @@ class Coherent:
         assert isinstance(asked, WatchGet)
         status, values, body = self.node._get(_AsGet(asked.keys), b"")
         assert isinstance(values, Values)
-        watched = Watched(values.sizes, values.flags, values.versions, values.ttls,
-                          self.subscription, self.seq)  # fmt: skip
+        watched = Watched(
+            values.sizes, values.flags, values.versions, values.ttls, self.subscription, self.seq
+        )
         return status, watched, body
 
 

@@ -189,8 +189,11 @@ def test_cached_coroutine_functions(fake: FakeCluster) -> None:
             return id if id != 3 else "bad"
 
         assert [await load(1), await load(id=1), await load(3), await load(3)] == [
-            1, 1, "bad", "bad",
-        ]  # fmt: skip
+            1,
+            1,
+            "bad",
+            "bad",
+        ]
         assert calls == [1, 3, 3]
         assert load.key_for(1) == "user:1"
         assert await client.get("user:1") == 1

@@ -17,10 +17,25 @@ from tiercluster import Item, errors
 @pytest.mark.parametrize(
     "value",
     [
-        "text", b"bytes", b"", "", 0, 1, -5, 2**63 - 1, -(2**63), 2**70, 1.5, True, False, None,
-        [1, "a", None], {"a": {"b": [1, 2]}}, datetime.datetime(2024, 1, 2, tzinfo=datetime.UTC),
+        "text",
+        b"bytes",
+        b"",
+        "",
+        0,
+        1,
+        -5,
+        2**63 - 1,
+        -(2**63),
+        2**70,
+        1.5,
+        True,
+        False,
+        None,
+        [1, "a", None],
+        {"a": {"b": [1, 2]}},
+        datetime.datetime(2024, 1, 2, tzinfo=datetime.UTC),
     ],
-)  # fmt: skip
+)
 def test_a_value_comes_back_as_it_was(client: Any, value: Any) -> None:
     assert client.set("k", value) is True
     found = client.get("k", "default")
@@ -256,8 +271,11 @@ def test_namespaces_do_not_meet(make: Make, namespace: str) -> None:
 def test_each_serializer_reads_what_it_wrote(make: Make, serializer: str) -> None:
     client = make(serializer=serializer)
     value: Any = {
-        "json": {"a": [1, None]}, "bytes": b"raw", "pickle": {1, 2}, "cbor": {"a": b"b"},
-    }[serializer]  # fmt: skip
+        "json": {"a": [1, None]},
+        "bytes": b"raw",
+        "pickle": {1, 2},
+        "cbor": {"a": b"b"},
+    }[serializer]
     client.set("k", value)
     client.set("n", 41)
     assert client.get("k") == value

@@ -158,9 +158,10 @@ def test_a_map_of_another_cluster_is_ignored_while_ours_lives(
     connect_to_all(fake, caller)
     foreign = replace(fake.map, cluster="foreign", version=99, ring_version=99)
     node = fake["n1"]
-    node.script(Kind.GET, once(
-        (Status.STALE_MAP, MapUpdate(0, encode_map(foreign)), b""), then=node.apply_once
-    ))  # fmt: skip
+    node.script(
+        Kind.GET,
+        once((Status.STALE_MAP, MapUpdate(0, encode_map(foreign)), b""), then=node.apply_once),
+    )
     assert caller.get(fake.key_of("n1")) == "n1"
     assert caller.stats().map_version == fake.map.version
 
@@ -205,10 +206,14 @@ def test_events_are_told_in_order(fake: FakeCluster, caller: Client) -> None:
         event = Event(version, 0.0, "n3/cold", "UP", "DOWN", "n3", "sick")
         for node in fake.nodes.values():
             node.do(lambda node=node, event=event: node.events.append(event))
-        fake.change("n3", tiers=tuple(
-            TierRecord(t.tier, Health.DOWN) if t.tier == "cold" else t
-            for t in fake.map.members[2].tiers
-        ), reason=str(version))  # fmt: skip
+        fake.change(
+            "n3",
+            tiers=tuple(
+                TierRecord(t.tier, Health.DOWN) if t.tier == "cold" else t
+                for t in fake.map.members[2].tiers
+            ),
+            reason=str(version),
+        )
     assert arrived.wait(5)
     assert [event.version for event in told] == [11, 12]
 

@@ -44,23 +44,34 @@ def cluster(
     directory = tmp_path_factory.mktemp("cluster")
     keys = directory / "keys"
     made = RedisClusterUnderTest(
-        directory, nodes=2, faults=False, flags=["--redis-secrets", str(secrets)],
+        directory,
+        nodes=2,
+        faults=False,
+        flags=["--redis-secrets", str(secrets)],
         env={"TIERCLUSTER_KEYS": str(keys)},
-    )  # fmt: skip
+    )
     assert made.cli("keygen", "--out", str(keys)).code == 0
     with made:
         yield made
 
 
 def connect(
-    cluster: RedisClusterUnderTest, secrets: Path, password: str = PASSWORD, node: str = "n1",
+    cluster: RedisClusterUnderTest,
+    secrets: Path,
+    password: str = PASSWORD,
+    node: str = "n1",
     **more: Any,
-) -> redis.Redis:  # fmt: skip
+) -> redis.Redis:
     return redis.Redis(
-        port=cluster.redis_port(node), host="127.0.0.1", password=password, ssl=True,
-        ssl_ca_certs=str(secrets / "tls.crt"), socket_timeout=20,
-        retry=Retry(ConstantBackoff(0.2), 100, (redis.exceptions.ClusterDownError,)), **more,
-    )  # fmt: skip
+        port=cluster.redis_port(node),
+        host="127.0.0.1",
+        password=password,
+        ssl=True,
+        ssl_ca_certs=str(secrets / "tls.crt"),
+        socket_timeout=20,
+        retry=Retry(ConstantBackoff(0.2), 100, (redis.exceptions.ClusterDownError,)),
+        **more,
+    )
 
 
 def test_any_node_serves_any_key(cluster: RedisClusterUnderTest, secrets: Path) -> None:
@@ -110,9 +121,13 @@ def test_only_a_client_that_has_the_map_is_sent_to_another_node(
 def test_a_cluster_client_finds_both_owners(cluster: RedisClusterUnderTest, secrets: Path) -> None:
     def ports() -> set[int]:
         with redis.RedisCluster(
-            host="127.0.0.1", port=cluster.redis_port(), password=PASSWORD, ssl=True,
-            ssl_ca_certs=str(secrets / "tls.crt"), socket_timeout=20,
-        ) as client:  # fmt: skip
+            host="127.0.0.1",
+            port=cluster.redis_port(),
+            password=PASSWORD,
+            ssl=True,
+            ssl_ca_certs=str(secrets / "tls.crt"),
+            socket_timeout=20,
+        ) as client:
             assert client.set("x", 1)
             assert client.get("x") == b"1"
             assert client.keyslot("{a}b") == client.cluster_keyslot("{a}b")

@@ -99,10 +99,16 @@ class VotersWorld(World):
     def _settings(self, name: str, group: int, peers: Peers) -> ReplicaSettings:
         directory = groups.directory_of(self.path / name, group)
         return ReplicaSettings(
-            node_id=name, raft_address=ADDRESS, peers=peers, directory=directory, cluster="sim",
-            group=group, fsync=False, batch_bytes=self.weather.batch_bytes,
+            node_id=name,
+            raft_address=ADDRESS,
+            peers=peers,
+            directory=directory,
+            cluster="sim",
+            group=group,
+            fsync=False,
+            batch_bytes=self.weather.batch_bytes,
             bootstrap_patience_s=1e9,
-        )  # fmt: skip
+        )
 
     def _open(self, name: str, group: int, peers: Peers) -> None:
         self.sessions += 1

@@ -54,9 +54,20 @@ COMMANDS = (
     "node replace NODE n4 --timeout 4",
 )
 FAULTS = (
-    "none", "disk", "hung disk", "all disks", "all memories", "crash", "pause", "isolated",
-    "hidden", "another crashes", "no majority", "no etcd", "no etcd + all memories",
-)  # fmt: skip
+    "none",
+    "disk",
+    "hung disk",
+    "all disks",
+    "all memories",
+    "crash",
+    "pause",
+    "isolated",
+    "hidden",
+    "another crashes",
+    "no majority",
+    "no etcd",
+    "no etcd + all memories",
+)
 PAIRS = len(COMMANDS) * len(FAULTS)
 STARTS = {
     "in service": (),

@@ -28,9 +28,7 @@ def test_a_miss_is_always_right() -> None:
 def test_a_read_older_than_an_acknowledged_write_is_stale() -> None:
     (found,) = breaches([write(1, 0, 1), write(2, 2, 3), read(1, 4, 5)])
     assert found.is_stale
-    assert str(found) == (
-        "k: a read returned 1 though 2 was acknowledged or read before it began"
-    )  # fmt: skip
+    assert str(found) == ("k: a read returned 1 though 2 was acknowledged or read before it began")
 
 
 def test_a_read_that_overlaps_the_write_may_return_either() -> None:

@@ -71,8 +71,9 @@ class CoreWorld:
         self.replies[identity, reply.rid] = reply
         return True
 
-    def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
-                  body: bytes) -> bool:  # fmt: skip
+    def send_peer(
+        self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
+    ) -> bool:
         return True
 
     def link_peers(self, tier_map: TierMap) -> None:
@@ -86,9 +87,18 @@ class CoreWorld:
 
     # --- requests -------------------------------------------------------------------------------
 
-    def ask(self, rid: int, fields: Fields, body: bytes = b"", *, client: bytes = CLIENT,
-            retry: bool = False, version: int | None = None, deadline: float = 200.0,
-            connection: bytes = b"new") -> Reply:  # fmt: skip
+    def ask(
+        self,
+        rid: int,
+        fields: Fields,
+        body: bytes = b"",
+        *,
+        client: bytes = CLIENT,
+        retry: bool = False,
+        version: int | None = None,
+        deadline: float = 200.0,
+        connection: bytes = b"new",
+    ) -> Reply:
         kind, version = (
             KINDS[type(fields).__name__],
             self.map.version if version is None else version,

@@ -50,8 +50,13 @@ class ShardAgainstHistories(KeyHistories):
     @rule(chosen=several, big=st.booleans(), ttl=st.sampled_from([None, None, 0.5, 30.0]))
     def set(self, chosen: list[int], big: bool, ttl: float | None) -> None:
         values = [self.fresh(big) for _ in chosen]
-        fields = Store(int(Mode.SET), tuple(map(key, chosen)), tuple(map(len, values)),
-                       (1,) * len(chosen), (ttl,))  # fmt: skip
+        fields = Store(
+            int(Mode.SET),
+            tuple(map(key, chosen)),
+            tuple(map(len, values)),
+            (1,) * len(chosen),
+            (ttl,),
+        )
         expires = INF if ttl is None else self.world.now + ttl
         was = [Was(value, expires) for value in values]
         for name, one in zip(chosen, was, strict=True):

@@ -82,8 +82,16 @@ class Replicas(ReplicationSender):
         for row in zip(*batch, strict=True):
             self.put(*row)
 
-    def put(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
-            name: bytes = NO_NAME) -> None:  # fmt: skip
+    def put(
+        self,
+        slot: int,
+        key: bytes,
+        version: int,
+        flags: int,
+        expires: float,
+        value: bytes,
+        name: bytes = NO_NAME,
+    ) -> None:
         assert self.peer is not None
         self._change(key)
         self.peer.rows[key] = version, flags, expires, value

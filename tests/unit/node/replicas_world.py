@@ -73,8 +73,9 @@ class World(CoreWorld):
                 reply = Reply(Kind.PEER_PING, 0, version, 0, Status.OK, pong)
                 self.step(PeerReplied(member.id, reply))
 
-    def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
-                  body: bytes) -> bool:  # fmt: skip
+    def send_peer(
+        self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
+    ) -> bool:
         self.sent.append((node, fields))
         return True
 
@@ -106,13 +107,29 @@ class World(CoreWorld):
                     self.step(PeerReplied(node, reply))
             self.flush()
 
-    def begin(self, rid: int, fields: Fields, body: bytes = b"", *, prior: int = 0,
-              retry: bool = False, began: float = 100.001,
-              ) -> Callable[[], Reply | None]:  # fmt: skip
+    def begin(
+        self,
+        rid: int,
+        fields: Fields,
+        body: bytes = b"",
+        *,
+        prior: int = 0,
+        retry: bool = False,
+        began: float = 100.001,
+    ) -> Callable[[], Reply | None]:
         """The answer, when there is one. By default the call began just after the world did."""
-        request = Request(KINDS[type(fields).__name__], rid, self.map.version,
-                          int((self.now + 5.0) * 1000), CLIENT, retry or bool(prior), fields, body,
-                          prior, round(began * 1000))  # fmt: skip
+        request = Request(
+            KINDS[type(fields).__name__],
+            rid,
+            self.map.version,
+            int((self.now + 5.0) * 1000),
+            CLIENT,
+            retry or bool(prior),
+            fields,
+            body,
+            prior,
+            round(began * 1000),
+        )
         self.step(Requested(b"me", request))
         return lambda: self.replies.get((b"me", rid))
 
@@ -129,9 +146,22 @@ def replicated(
     world: World, name: bytes, value: bytes, names: bytes, seq: int = 1, position: int = 0
 ) -> None:
     message = Replicate(
-        "n3", "i3", "boot#1", 1, seq, False, b"\0", (name,), (7,), (len(value),), b"\0", (None,),
-        names, 0, position=position,
-    )  # fmt: skip
+        "n3",
+        "i3",
+        "boot#1",
+        1,
+        seq,
+        False,
+        b"\0",
+        (name,),
+        (7,),
+        (len(value),),
+        b"\0",
+        (None,),
+        names,
+        0,
+        position=position,
+    )
     request = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-n3-", False, message, value)
     world.step(Requested(b"n3", request))
     reply = world.replies[b"n3", seq]

@@ -49,10 +49,16 @@ from .fake_replica import ME, OTHER, FakePeer, Replicas
 
 CLIENT = b"client-1"
 KINDS = {
-    "Get": Kind.GET, "Store": Kind.STORE, "Delete": Kind.DELETE, "Incr": Kind.INCR,
-    "Touch": Kind.TOUCH, "Peek": Kind.PEEK, "Scan": Kind.SCAN,
-    "DeletePrefix": Kind.DELETE_PREFIX, "Fault": Kind.FAULT,
-}  # fmt: skip
+    "Get": Kind.GET,
+    "Store": Kind.STORE,
+    "Delete": Kind.DELETE,
+    "Incr": Kind.INCR,
+    "Touch": Kind.TOUCH,
+    "Peek": Kind.PEEK,
+    "Scan": Kind.SCAN,
+    "DeletePrefix": Kind.DELETE_PREFIX,
+    "Fault": Kind.FAULT,
+}
 
 
 def key(name: str | int) -> bytes:
@@ -215,8 +221,15 @@ class World:
         assert status is Status.OK, (status, result)
         return result
 
-    def store(self, name: str | int, value: bytes, mode: Mode = Mode.SET, flags: int = 0,
-              ttl: float | None = None, version: int | None = None) -> int:  # fmt: skip
+    def store(
+        self,
+        name: str | int,
+        value: bytes,
+        mode: Mode = Mode.SET,
+        flags: int = 0,
+        ttl: float | None = None,
+        version: int | None = None,
+    ) -> int:
         versions = () if version is None else (version,)
         fields = Store(int(mode), (key(name),), (len(value),), bytes((flags,)), (ttl,), versions)
         result = self.ask(fields, value)
@@ -246,8 +259,9 @@ class World:
         result = self.ask(Delete((key(name),)))
         return result.found[0]  # type: ignore[union-attr]
 
-    def incr(self, name: str | int, delta: int = 1, initial: int | None = None,
-             ttl: float | None = None) -> Counter:  # fmt: skip
+    def incr(
+        self, name: str | int, delta: int = 1, initial: int | None = None, ttl: float | None = None
+    ) -> Counter:
         result = self.ask(Incr(key(name), delta, initial, ttl))
         assert isinstance(result, Counter)
         return result

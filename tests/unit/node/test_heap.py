@@ -65,8 +65,11 @@ def printed(program: str, *arguments: str, **more: str) -> str:
     plain = {k: v for k, v in environment().items() if k != "MALLOC_ARENA_MAX"}
     return subprocess.run(
         [sys.executable, "-c", program, *arguments],
-        env={**plain, **more}, capture_output=True, text=True, check=True,
-    ).stdout  # fmt: skip
+        env={**plain, **more},
+        capture_output=True,
+        text=True,
+        check=True,
+    ).stdout
 
 
 def heaps(which: str, **more: str) -> int:

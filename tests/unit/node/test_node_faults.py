@@ -44,9 +44,15 @@ def test_nothing_is_done_unless_the_node_allows_it(
 
 @pytest.mark.parametrize(
     ("kind", "for_ms"),
-    [("freeze", 0), ("freeze", 60_001), ("partition", 0), ("partition", float("nan")),
-     ("freeze", -1), ("melt", 10)],
-)  # fmt: skip
+    [
+        ("freeze", 0),
+        ("freeze", 60_001),
+        ("partition", 0),
+        ("partition", float("nan")),
+        ("freeze", -1),
+        ("melt", 10),
+    ],
+)
 def test_what_would_not_end_by_itself_is_refused(world: World, kind: str, for_ms: float) -> None:
     assert world.ask(10.0, kind, for_ms) is Status.BAD_REQUEST
     world.faults.tick(11.0)

@@ -7,15 +7,33 @@ import pytest
 from tiercluster.cluster.protocol.messages import KINDS, Kind, Role
 
 EVERYBODY = {
-    Kind.GET, Kind.STORE, Kind.DELETE, Kind.INCR, Kind.TOUCH, Kind.PEEK, Kind.SCAN,
-    Kind.DELETE_PREFIX, Kind.WATCH_GET, Kind.HELLO, Kind.SUBSCRIBE, Kind.STATUS, Kind.EVENTS,
+    Kind.GET,
+    Kind.STORE,
+    Kind.DELETE,
+    Kind.INCR,
+    Kind.TOUCH,
+    Kind.PEEK,
+    Kind.SCAN,
+    Kind.DELETE_PREFIX,
+    Kind.WATCH_GET,
+    Kind.HELLO,
+    Kind.SUBSCRIBE,
+    Kind.STATUS,
+    Kind.EVENTS,
     Kind.NEAR_LEASE,
-}  # fmt: skip
+}
 ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT}
 NODES = {
-    Kind.PEER_PING, Kind.PEER_PACE, Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICATE,
-    Kind.FILL, Kind.LOCKS_ASK, Kind.LOCKS_TELL, Kind.PEER_RECOVERED,
-}  # fmt: skip
+    Kind.PEER_PING,
+    Kind.PEER_PACE,
+    Kind.REPLICA_GET,
+    Kind.REPLICA_KEYS,
+    Kind.REPLICATE,
+    Kind.FILL,
+    Kind.LOCKS_ASK,
+    Kind.LOCKS_TELL,
+    Kind.PEER_RECOVERED,
+}
 
 
 @pytest.mark.parametrize("kind", KINDS)

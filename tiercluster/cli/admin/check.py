@@ -62,13 +62,33 @@ class _Plugin(click.Command):
 
 
 @click.command(cls=_Plugin)
-@click.option("--warning", "-w", type=click.IntRange(0), default=0, show_default=True,
-              metavar="N", help="WARNING if more than N tiers are out.")  # fmt: skip
-@click.option("--critical", "-c", type=click.IntRange(0), default=2, show_default=True,
-              metavar="N", help="CRITICAL if more than N tiers are out.")  # fmt: skip
-@click.option("--timeout", "-t", type=Seconds(min=0, min_open=True), default=5.0,
-              show_default=True, metavar="S",
-              help="Overall timeout in seconds; then CRITICAL.")  # fmt: skip
+@click.option(
+    "--warning",
+    "-w",
+    type=click.IntRange(0),
+    default=0,
+    show_default=True,
+    metavar="N",
+    help="WARNING if more than N tiers are out.",
+)
+@click.option(
+    "--critical",
+    "-c",
+    type=click.IntRange(0),
+    default=2,
+    show_default=True,
+    metavar="N",
+    help="CRITICAL if more than N tiers are out.",
+)
+@click.option(
+    "--timeout",
+    "-t",
+    type=Seconds(min=0, min_open=True),
+    default=5.0,
+    show_default=True,
+    metavar="S",
+    help="Overall timeout in seconds; then CRITICAL.",
+)
 @reach_cluster
 @click.pass_context
 def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> None:

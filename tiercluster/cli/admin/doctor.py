@@ -30,8 +30,14 @@ from tiercluster.tiermap.etcd import EtcdError, EtcdPlace, Gateway
 
 
 @click.command()
-@click.option("--config", "file", type=Location(), envvar="TIERCLUSTER_CONFIG",
-              metavar="FILE", help="Configuration of the local node.")  # fmt: skip
+@click.option(
+    "--config",
+    "file",
+    type=Location(),
+    envvar="TIERCLUSTER_CONFIG",
+    metavar="FILE",
+    help="Configuration of the local node.",
+)
 @reach_cluster
 @json_flag
 @click.pass_context
@@ -81,8 +87,12 @@ def machine(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
     if settings.map:
         yield _etcd(settings)
     running = _node_at(admin, settings.address)
-    wanted = (("listen", settings.listen), ("raft", settings.raft), ("http", settings.http),
-              ("redis", settings.redis))  # fmt: skip
+    wanted = (
+        ("listen", settings.listen),
+        ("raft", settings.raft),
+        ("http", settings.http),
+        ("redis", settings.redis),
+    )
     for name, where in wanted:
         if where:
             yield _port(name, where, running)

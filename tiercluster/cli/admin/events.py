@@ -47,8 +47,9 @@ def pictures(found: Iterable[Event]) -> Iterator[Group]:
         last_day = day
         change = Text.assemble(
             f"{event.version:>5}  {time_of_day}  {event.ref}  {event.from_state or '-'} -> ",
-            styled(event.to_state), f"  by {event.by}",
-        )  # fmt: skip
+            styled(event.to_state),
+            f"  by {event.by}",
+        )
         below = [
             Padding(text, (0, 0, 0, INDENT)) for text in (event.reason, _evidence(event)) if text
         ]

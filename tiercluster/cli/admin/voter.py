@@ -33,9 +33,13 @@ KEPT = (
     "{kept}, it has old values: add --forget if you cannot rule that out."
 )
 timeout_flag = click.option(
-    "--timeout", type=Seconds(min=0), default=DEFAULT_WAIT_S, show_default=True, metavar="S",
+    "--timeout",
+    type=Seconds(min=0),
+    default=DEFAULT_WAIT_S,
+    show_default=True,
+    metavar="S",
     help="Seconds to wait for the new voters to agree; then exit 5.",
-)  # fmt: skip
+)
 
 
 @click.group()

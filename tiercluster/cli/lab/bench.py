@@ -92,31 +92,76 @@ def _first(source: Iterator[list[str]], count: int) -> Iterator[list[str]]:
     show_default=True,
     help="Keys per request.",
 )
-@click.option("--trace", type=Location(), metavar="FILE",
-              help="Replay these keys: one per line, gzip accepted.")  # fmt: skip
-@click.option("--keys-count", type=click.IntRange(min=1, max=10_000_000), default=10_000,
-              show_default=True, metavar="N", help="Without a trace: how many keys.")  # fmt: skip
-@click.option("--skew", type=Number(0, 5), default=0.99, show_default=True,
-              help="Without a trace: the Zipf exponent; 0 is uniform.")  # fmt: skip
-@click.option("--value-size", default="1KiB", show_default=True, type=size(MAX_VALUE_BYTES),
-              metavar="SIZE", help="Size of each value.")  # fmt: skip
-@click.option("--ttl", type=Seconds(min=0, min_open=True), metavar="S",
-              help="TTL of each value. [default: never expires]")  # fmt: skip
-@click.option("--writes", type=Number(0, 1), default=0.0, show_default=True,
-              metavar="P", help="Share of requests that write without reading first.")  # fmt: skip
-@click.option("--timeout", type=Seconds(min=0, min_open=True), default=1.0,
-              show_default=True, metavar="S", help="Deadline of one request.")  # fmt: skip
+@click.option(
+    "--trace",
+    type=Location(),
+    metavar="FILE",
+    help="Replay these keys: one per line, gzip accepted.",
+)
+@click.option(
+    "--keys-count",
+    type=click.IntRange(min=1, max=10_000_000),
+    default=10_000,
+    show_default=True,
+    metavar="N",
+    help="Without a trace: how many keys.",
+)
+@click.option(
+    "--skew",
+    type=Number(0, 5),
+    default=0.99,
+    show_default=True,
+    help="Without a trace: the Zipf exponent; 0 is uniform.",
+)
+@click.option(
+    "--value-size",
+    default="1KiB",
+    show_default=True,
+    type=size(MAX_VALUE_BYTES),
+    metavar="SIZE",
+    help="Size of each value.",
+)
+@click.option(
+    "--ttl",
+    type=Seconds(min=0, min_open=True),
+    metavar="S",
+    help="TTL of each value. [default: never expires]",
+)
+@click.option(
+    "--writes",
+    type=Number(0, 1),
+    default=0.0,
+    show_default=True,
+    metavar="P",
+    help="Share of requests that write without reading first.",
+)
+@click.option(
+    "--timeout",
+    type=Seconds(min=0, min_open=True),
+    default=1.0,
+    show_default=True,
+    metavar="S",
+    help="Deadline of one request.",
+)
 @click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
-@click.option("--namespace", metavar="NAME",
-              help="Namespace to use and keep. [default: a new one, then cleared]")  # fmt: skip
+@click.option(
+    "--namespace",
+    metavar="NAME",
+    help="Namespace to use and keep. [default: a new one, then cleared]",
+)
 @picture_flag
 @reach_cluster
 @json_flag
 @click.pass_context
 def bench(
-    ctx: click.Context, /, timeout: float, namespace: str | None, picture: Path | None,
-    as_json: bool, **params: Any,
-) -> None:  # fmt: skip
+    ctx: click.Context,
+    /,
+    timeout: float,
+    namespace: str | None,
+    picture: Path | None,
+    as_json: bool,
+    **params: Any,
+) -> None:
     """Generate load and measure operations per second, latencies and the hit ratio.
 
     Each request reads keys and writes the ones that miss, as an application fills its cache. Values

@@ -133,10 +133,17 @@ MAX_FILE_BYTES = 2**20
 OTHER_ENV = frozenset(
     ENV_PREFIX + name
     for name in (
-        "CLUSTER", "CONFIG", "DEBUG", "DEFAULT_TTL", "NAMESPACE", "NEAR_CACHE", "ON_ERROR",
-        "SERIALIZER", "TIMEOUT",
+        "CLUSTER",
+        "CONFIG",
+        "DEBUG",
+        "DEFAULT_TTL",
+        "NAMESPACE",
+        "NEAR_CACHE",
+        "ON_ERROR",
+        "SERIALIZER",
+        "TIMEOUT",
     )
-)  # fmt: skip
+)
 # Kubernetes sets these in every pod if there is a service called "tiercluster".
 _FOREIGN_ENV = re.compile(ENV_PREFIX + r"(SERVICE_\w+|PORT(_\w+)?)")
 
@@ -375,9 +382,11 @@ def _made(values: Mapping[str, Any]) -> NodeSettings:
 
 def _conflicts(settings: NodeSettings) -> Iterable[str]:
     ports = {
-        "listen": settings.listen, "raft": settings.raft, "http": settings.http,
+        "listen": settings.listen,
+        "raft": settings.raft,
+        "http": settings.http,
         "redis": settings.redis,
-    }  # fmt: skip
+    }
     used: dict[str, str] = {}
     for name, where in ports.items():
         if where and where in used:

@@ -60,11 +60,34 @@ class Link:
     after a success; ``refusal``: why the member cannot be used, judging by its answers."""
 
     __slots__ = (
-        "_has_said_why", "_is_doubted", "_keys", "_looked_at", "_retry_at", "_shown", "_tried",
-        "_turns_at", "address", "cluster", "direct", "direct_at", "endpoint", "epoch", "failed_at",
-        "greeted_at", "has_sent", "is_closed", "is_key_refused", "is_up", "monitor", "node",
-        "offer", "offset_ms", "refusal", "silent_since", "socket",
-    )  # fmt: skip
+        "_has_said_why",
+        "_is_doubted",
+        "_keys",
+        "_looked_at",
+        "_retry_at",
+        "_shown",
+        "_tried",
+        "_turns_at",
+        "address",
+        "cluster",
+        "direct",
+        "direct_at",
+        "endpoint",
+        "epoch",
+        "failed_at",
+        "greeted_at",
+        "has_sent",
+        "is_closed",
+        "is_key_refused",
+        "is_up",
+        "monitor",
+        "node",
+        "offer",
+        "offset_ms",
+        "refusal",
+        "silent_since",
+        "socket",
+    )
 
     def __init__(self, context: Context, address: str, keys: CurveKeys | None) -> None:
         self.address = address

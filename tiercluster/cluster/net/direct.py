@@ -50,8 +50,17 @@ def connect(endpoint: str, port: int) -> _socket.socket:
 class Direct:
     """``process``: the process expected at the other end; ``client``: our id."""
 
-    __slots__ = ("__weakref__", "_arrived", "_greeting", "_process", "_reader", "began",
-                 "is_broken", "is_ready", "socket")  # fmt: skip
+    __slots__ = (
+        "__weakref__",
+        "_arrived",
+        "_greeting",
+        "_process",
+        "_reader",
+        "began",
+        "is_broken",
+        "is_ready",
+        "socket",
+    )
 
     def __init__(self, connecting: _socket.socket, process: str, client: bytes, now: float) -> None:
         self.socket = connecting

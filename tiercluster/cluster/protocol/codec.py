@@ -304,8 +304,31 @@ def _refuse(*_: object) -> Any:
 
 # Decoding these tags can cost seconds per kilobyte (regular expressions), unbounded memory (shared
 # values), or an integer of megabytes. A header needs no tags, and no maps.
-_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004,
-         43000, 55799)  # fmt: skip
+_TAGS = (
+    0,
+    1,
+    2,
+    3,
+    4,
+    5,
+    25,
+    28,
+    29,
+    30,
+    35,
+    36,
+    37,
+    52,
+    54,
+    100,
+    256,
+    258,
+    260,
+    261,
+    1004,
+    43000,
+    55799,
+)
 _DECODERS: dict[int, Callable[..., Any]] = dict.fromkeys(_TAGS, _refuse)
 _REQUEST_FIELDS, _REPLY_FIELDS = 8, 7  # of a header
 _DEPTH = 3  # header, fields, list
@@ -329,9 +352,14 @@ def _header(frames: Sequence[bytes], length: int) -> tuple[Any, ...]:
         _count_items(frames[0])
     try:
         header = cbor2.loads(
-            frames[0], tag_hook=_refuse, object_hook=_refuse, semantic_decoders=_DECODERS,
-            max_depth=_DEPTH, allow_indefinite=False, immutable=True,
-        )  # fmt: skip
+            frames[0],
+            tag_hook=_refuse,
+            object_hook=_refuse,
+            semantic_decoders=_DECODERS,
+            max_depth=_DEPTH,
+            allow_indefinite=False,
+            immutable=True,
+        )
     except (cbor2.CBORError, ValueError, TypeError, OverflowError, MemoryError) as error:
         raise WireError(f"invalid header: {error}") from None
     if type(header) is tuple and len(header) == length:
@@ -375,9 +403,13 @@ def decode_plain(data: bytes) -> Any:
     """Decode arrays, maps and plain values from any source; WireError for anything else."""
     try:
         return cbor2.loads(
-            data, tag_hook=_refuse, semantic_decoders=_DECODERS, max_depth=_PLAIN_DEPTH,
-            allow_indefinite=False, strict_hashable_types=True,
-        )  # fmt: skip
+            data,
+            tag_hook=_refuse,
+            semantic_decoders=_DECODERS,
+            max_depth=_PLAIN_DEPTH,
+            allow_indefinite=False,
+            strict_hashable_types=True,
+        )
     except (cbor2.CBORError, ValueError, TypeError, OverflowError, MemoryError) as error:
         raise WireError(f"invalid plain data: {error}") from None
 

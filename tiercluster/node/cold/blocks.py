@@ -60,8 +60,14 @@ class Segment:
 
     __slots__ = ("_deltas", "_offsets", "end", "first", "serial")
 
-    def __init__(self, serial: int, first: int = NOWHERE, end: int = 0,
-                 deltas: bytes = b"", offsets: bytes = b"") -> None:  # fmt: skip
+    def __init__(
+        self,
+        serial: int,
+        first: int = NOWHERE,
+        end: int = 0,
+        deltas: bytes = b"",
+        offsets: bytes = b"",
+    ) -> None:
         self.serial = serial  # of the file
         self.first = first  # number of the first block
         self.end = end  # where the next block goes

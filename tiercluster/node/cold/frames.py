@@ -46,9 +46,22 @@ class ColdNote:
 Message = ColdCommand | ColdAnswer | ColdNote
 
 _TYPES: tuple[type[Any], ...] = (
-    ColdWrite, ColdTrim, ColdRead, ColdProbe, ColdOpen, ColdClose, ColdFault, ColdStop,
-    ColdDone, ColdWritten, ColdBlocks, ColdOpened, ColdFailed, ColdDied, ColdNote,
-)  # fmt: skip
+    ColdWrite,
+    ColdTrim,
+    ColdRead,
+    ColdProbe,
+    ColdOpen,
+    ColdClose,
+    ColdFault,
+    ColdStop,
+    ColdDone,
+    ColdWritten,
+    ColdBlocks,
+    ColdOpened,
+    ColdFailed,
+    ColdDied,
+    ColdNote,
+)
 _INDEX = {kind: index for index, kind in enumerate(_TYPES)}
 
 

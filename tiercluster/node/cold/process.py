@@ -103,8 +103,12 @@ class ColdWorker:
             self._tell(ColdNote("warning", "cold_fault_rejected", (("error", str(error)),)))
             return
         self._faults.use(plan)
-        fields = (("kind", fault.kind or "cleared"), ("ms", fault.ms), ("rate", fault.rate),
-                  ("for_ms", fault.for_ms))  # fmt: skip
+        fields = (
+            ("kind", fault.kind or "cleared"),
+            ("ms", fault.ms),
+            ("rate", fault.rate),
+            ("for_ms", fault.for_ms),
+        )
         self._tell(ColdNote("warning", "cold_fault", fields))
 
     def _hold_up(self, seconds: float) -> None:
@@ -175,9 +179,15 @@ class ColdWorker:
             return
         if opened.note:
             self._tell(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
-        self._tell(ColdOpened(
-            command.token, opened.marker, opened.index, self._store.oldest, self._store.size_bytes
-        ))  # fmt: skip
+        self._tell(
+            ColdOpened(
+                command.token,
+                opened.marker,
+                opened.index,
+                self._store.oldest,
+                self._store.size_bytes,
+            )
+        )
 
     def _finish(self, token: int, failure: Failure | None, started: float) -> None:
         took_s = time.monotonic() - started

@@ -213,6 +213,11 @@ def _probe_report(probed: Probed) -> Result:
 
 
 def _report(tier: Tier, ok: bool, failure: str, detail: str, took_s: float) -> Result:
-    plain = {"tier": str(tier), "ok": ok, "failure": failure, "detail": detail,
-             "took_ms": round(took_s * 1000, 3)}  # fmt: skip
+    plain = {
+        "tier": str(tier),
+        "ok": ok,
+        "failure": failure,
+        "detail": detail,
+        "took_ms": round(took_s * 1000, 3),
+    }
     return Report(cbor2.dumps(plain))

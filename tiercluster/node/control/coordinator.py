@@ -205,8 +205,14 @@ class Coordinator:
             self._tiers.settled(wish.command, wish.outcome)
             if ejected := self._slow.settled(wish.command, wish.outcome):
                 self._tiers.ejected(*ejected, now)
-            self._decided("info", "decided", subject=wish.subject, outcome=wish.outcome.code,
-                          reason=wish.outcome.reason, version=wish.outcome.version)  # fmt: skip
+            self._decided(
+                "info",
+                "decided",
+                subject=wish.subject,
+                outcome=wish.outcome.code,
+                reason=wish.outcome.reason,
+                version=wish.outcome.version,
+            )
         self._answer(self._admin.applied(state))
         self._actions.append(TellShard(UseMap(state)))
         if state.map.version == before.version:
@@ -229,16 +235,22 @@ class Coordinator:
 
     def _peer_heard(self, heard: PeerHeard) -> None:
         self._consensus.heard_of(heard.map_version, heard.node)
-        self._rebalance.heard(heard.node, heard.incarnation, heard.map_version, heard.whole,
-                              heard.leaving)  # fmt: skip
+        self._rebalance.heard(
+            heard.node, heard.incarnation, heard.map_version, heard.whole, heard.leaving
+        )
         self._lifecycle.heard(heard)
         if heard.map_version > self._state.map.version:
             self._rests_until = 0.0
         if self._peers.heard(heard, self._state.map, self._consensus.has_quorum):
             self.counters["digest_mismatches"] += 1
-            self._decided("critical", "maps_differ_at_one_version", peer=heard.node,
-                          version=heard.map_version, mine=self._state.map.digest,
-                          theirs=heard.digest)  # fmt: skip
+            self._decided(
+                "critical",
+                "maps_differ_at_one_version",
+                peer=heard.node,
+                version=heard.map_version,
+                mine=self._state.map.digest,
+                theirs=heard.digest,
+            )
 
     def _asked(self, asked: AdminAsked, now: float) -> None:
         answer = self._admin.asked(asked, self._state, now)
@@ -363,8 +375,14 @@ class Coordinator:
     def _find_slow(self, now: float) -> None:
         for found in self._slow.tick(self._state.map, now):
             facts = dict(found.slow.evidence)
-            self._decided("warning", "tier_slow", tier=found.slow.tier, goes=not found.refusal,
-                          stays_because=found.refusal, evidence=facts)  # fmt: skip
+            self._decided(
+                "warning",
+                "tier_slow",
+                tier=found.slow.tier,
+                goes=not found.refusal,
+                stays_because=found.refusal,
+                evidence=facts,
+            )
         self.counters["slow_tiers"] = self._slow.found
         self.counters["slow_tiers_kept"] = self._slow.refused
 
@@ -379,9 +397,14 @@ class Coordinator:
         for ended in self._tiers.ended(self._state.map, now):
             ok = ended.verdict.ok
             self.counters["failovers_done" if ok else "failovers_not_done"] += 1
-            self._decided("info" if ok else "error", "recovery_attempted", ref=str(ended.ref),
-                          ok=ok, reason=ended.verdict.reason,
-                          took_s=round(ended.took_s, 3))  # fmt: skip
+            self._decided(
+                "info" if ok else "error",
+                "recovery_attempted",
+                ref=str(ended.ref),
+                ok=ok,
+                reason=ended.verdict.reason,
+                took_s=round(ended.took_s, 3),
+            )
 
     def _tick_admin(self, now: float) -> None:
         frames, answers = self._admin.tick(

@@ -111,8 +111,14 @@ class Lifecycle:
             if not self._is_held_down:
                 desire = self._membership.join_desire(state.map, self.cold, now)
             elif not was_held_down:
-                actions.append(decided("warning", "waits_to_join", seconds=round(wait_s, 1),
-                                       because="it failed several times recently"))  # fmt: skip
+                actions.append(
+                    decided(
+                        "warning",
+                        "waits_to_join",
+                        seconds=round(wait_s, 1),
+                        because="it failed several times recently",
+                    )
+                )
         return [desire] if desire is not None else [], actions
 
     def _may_join(self, now: float) -> bool:
@@ -132,8 +138,15 @@ class Lifecycle:
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
         self._stays, self._refusal = me is not None and me.votes, ""
-        return [decided(level, f"membership_{stage}", incarnation=self._membership.incarnation,
-                        map_version=tier_map.version, reason=why)]  # fmt: skip
+        return [
+            decided(
+                level,
+                f"membership_{stage}",
+                incarnation=self._membership.incarnation,
+                map_version=tier_map.version,
+                reason=why,
+            )
+        ]
 
     def _removed(self, tier_map: TierMap, now: float) -> list[Action]:
         """A voter keeps running, because Raft counts it. So does the last node on etcd, as no other

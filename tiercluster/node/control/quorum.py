@@ -64,8 +64,14 @@ class QuorumStatus:
                 return [decided("warning", "replica_stalled" if is_stalled else "replica_goes_on")]
             case BarrierDone(token, ok):
                 if self.barrier_done(token, ok, now):
-                    return [decided("info", "caught_up", map_version=state.map.version,
-                                    after_s=round(now - self._started_at, 3))]  # fmt: skip
+                    return [
+                        decided(
+                            "info",
+                            "caught_up",
+                            map_version=state.map.version,
+                            after_s=round(now - self._started_at, 3),
+                        )
+                    ]
             case Overruled(address, version) if version > state.map.version:
                 return self._overruled(address, version, state, now)
             case RivalMet(since, version):
@@ -160,8 +166,10 @@ class QuorumStatus:
         if not self.is_news(version, now) or self.sick:
             return []
         if not self.is_left_behind:
-            return [decided("warning", "hears_the_leader_again", map_version=version),
-                    FollowReplica()]  # fmt: skip
+            return [
+                decided("warning", "hears_the_leader_again", map_version=version),
+                FollowReplica(),
+            ]
         through = state.map.member(self.heard_from)
         first = through.address if through is not None else self._seed
         return [decided("warning", "left_behind", map_version=version), FollowFeed(state, first)]

@@ -81,8 +81,14 @@ class ReplicaHealth:
         gives_up = self._is_full or now > self._phase_at + FILL_PATIENCE_S
         if is_filled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
             facts = evidence(whole=int(self._is_whole))
-            filled = NodeFilled(id="", by=self._node, node=self._node, incarnation=incarnation,
-                                known=tier_map.version, evidence=facts)  # fmt: skip
+            filled = NodeFilled(
+                id="",
+                by=self._node,
+                node=self._node,
+                incarnation=incarnation,
+                known=tier_map.version,
+                evidence=facts,
+            )
             found.append(Desire("filled", (incarnation, me.apart_version), filled))
         changes = self._changes(tier_map, me, now)
         return found + self._damper.due(changes, tier_map, patience, now)
@@ -97,14 +103,21 @@ class ReplicaHealth:
             wanted = is_out and not (is_apart or is_cut_off or self._is_spared(member.id, now))
             if wanted:
                 command: CopiesApart | CopiesTogether = CopiesApart(
-                    id="", by=self._node, node=member.id, incarnation=member.incarnation,
-                    by_incarnation=incarnation, evidence=evidence(reason="confirms no writes"),
-                )  # fmt: skip
+                    id="",
+                    by=self._node,
+                    node=member.id,
+                    incarnation=member.incarnation,
+                    by_incarnation=incarnation,
+                    evidence=evidence(reason="confirms no writes"),
+                )
             elif is_apart and self._is_back(member.id, now):
                 command = CopiesTogether(
-                    id="", by=self._node, node=member.id, incarnation=member.incarnation,
+                    id="",
+                    by=self._node,
+                    node=member.id,
+                    incarnation=member.incarnation,
                     by_incarnation=incarnation,
-                )  # fmt: skip
+                )
             else:
                 continue
             found.append(Desire(f"copies:{member.id}", (member.incarnation, wanted), command))
@@ -262,8 +275,14 @@ class Rebalancer:
             return []
         if me.serves and not self._is_kept_beside(me, tier_map):
             return []
-        command = HandedOver(id="", by=self._node, node=self._node, incarnation=me.incarnation,
-                             known=tier_map.version, stops=is_stopping)  # fmt: skip
+        command = HandedOver(
+            id="",
+            by=self._node,
+            node=self._node,
+            incarnation=me.incarnation,
+            known=tier_map.version,
+            stops=is_stopping,
+        )
         return [Desire("hand over", tier_map.version, command)]
 
     def _is_kept_beside(self, me: Member, tier_map: TierMap) -> bool:

@@ -216,17 +216,32 @@ class TierFailover:
                 return self._down(record, f"a probe failed: {reason}", evidence(probe=reason))
             case WantRecovering():
                 facts = evidence(probe="succeeded")
-                return self._up(record, "recovering", TierRecovering(
-                    id="", by=self._node, ref=TierRef(self._node, record.tier),
-                    generation=record.generation, evidence=facts,
-                ))  # fmt: skip
+                return self._up(
+                    record,
+                    "recovering",
+                    TierRecovering(
+                        id="",
+                        by=self._node,
+                        ref=TierRef(self._node, record.tier),
+                        generation=record.generation,
+                        evidence=facts,
+                    ),
+                )
             case WantRecovered(successes=successes, stable_s=stable_s):
                 keep = self._keeps(record.tier)
                 facts = evidence(probes=successes, stable_s=round(stable_s, 3), keep=int(keep))
-                return self._up(record, "recovered", TierRecovered(
-                    id="", by=self._node, ref=TierRef(self._node, record.tier),
-                    generation=record.generation, keep=keep, evidence=facts,
-                ))  # fmt: skip
+                return self._up(
+                    record,
+                    "recovered",
+                    TierRecovered(
+                        id="",
+                        by=self._node,
+                        ref=TierRef(self._node, record.tier),
+                        generation=record.generation,
+                        keep=keep,
+                        evidence=facts,
+                    ),
+                )
             case AskProbe():
                 return None
 

@@ -103,9 +103,15 @@ class ColdQueue:
     # --- asking ---------------------------------------------------------------------------------
 
     def read(
-        self, numbers: Sequence[int], ordinals: Sequence[int], take: Take, now: float, until: float,
-        size_bytes: int = 0, heads: bool = False,
-    ) -> bool:  # fmt: skip
+        self,
+        numbers: Sequence[int],
+        ordinals: Sequence[int],
+        take: Take,
+        now: float,
+        until: float,
+        size_bytes: int = 0,
+        heads: bool = False,
+    ) -> bool:
         """Queue a read of one entry per block, from ``size_bytes`` of blocks in all. ``take`` gets
         them or a Failure. False, without calling ``take``, if the queue is full. While the disk
         responds, the read may stay queued up to ``until``, but at least for one operation's

@@ -122,9 +122,14 @@ class Replicas(Protocol):
         """Whether this node owns the slot, and has a replica to ask."""
 
     def get(
-        self, keys: Keys, told: Told, heads: bool, then: Callable[[float], None], now: float,
+        self,
+        keys: Keys,
+        told: Told,
+        heads: bool,
+        then: Callable[[float], None],
+        now: float,
         until: float,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         """Put the replicas' entries into ``told``, then call ``then``; False if there is nobody to
         ask. Until `forget`, a key is removed from ``told`` as soon as it changes."""
 

@@ -77,9 +77,15 @@ class EntryStore:
         return LACKING
 
     def _find_packed(
-        self, key: bytes, slot: int, address: int, expires: float, now: float, seen: Seen,
+        self,
+        key: bytes,
+        slot: int,
+        address: int,
+        expires: float,
+        now: float,
+        seen: Seen,
         may_unpack: bool,
-    ) -> Sight:  # fmt: skip
+    ) -> Sight:
         place, serial, size_bytes = self.packed.locate(address)
         if place == GONE:
             return self._absent(slot)

@@ -58,8 +58,7 @@ class Gathering:
 
     __slots__ = ("chunks", "entries", "flags", "meta", "sizes")
 
-    def __init__(self, meta: bool, sizes: list[int], flags: list[int],
-                 chunks: list[bytes]) -> None:  # fmt: skip
+    def __init__(self, meta: bool, sizes: list[int], flags: list[int], chunks: list[bytes]) -> None:
         self.meta = meta
         self.sizes, self.flags, self.chunks = sizes, flags, chunks
         self.entries: dict[int, Found] = {}
@@ -169,9 +168,14 @@ class ReadVerbs:
         return self._gather(gathering, asked, slots, holes, origin, now)
 
     def _gather(
-        self, gathering: Gathering, asked: Get, slots: Sequence[int], holes: Sequence[int],
-        origin: Origin, now: float,
-    ) -> Answered | None:  # fmt: skip
+        self,
+        gathering: Gathering,
+        asked: Get,
+        slots: Sequence[int],
+        holes: Sequence[int],
+        origin: Origin,
+        now: float,
+    ) -> Answered | None:
         """Look up the keys at these indices, then answer the whole request. Those that are not read
         within half of its time, or for ``at_once`` without a wait, are left out."""
         wanted = [(asked.keys[index], slots[index]) for index in holes]
@@ -275,13 +279,21 @@ class WriteVerbs:
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (
-            ("stored", self.stored), ("not_stored", self.not_stored), ("deleted", self.deleted),
-        )  # fmt: skip
+            ("stored", self.stored),
+            ("not_stored", self.not_stored),
+            ("deleted", self.deleted),
+        )
 
     def _change(
-        self, keys: Keys, change: Change, origin: Origin, now: float, *, heads: bool = True,
+        self,
+        keys: Keys,
+        change: Change,
+        origin: Origin,
+        now: float,
+        *,
+        heads: bool = True,
         is_blind: bool = False,
-    ) -> Answered | None:  # fmt: skip
+    ) -> Answered | None:
         """Apply a change that depends on the current entries. It is refused if one is unknown; with
         ``is_blind``, only if it is unknown whether there is one."""
 
@@ -348,9 +360,14 @@ class WriteVerbs:
         return version
 
     def _store_all(
-        self, asked: Store, slots: Sequence[int], body: bytes, origin: Origin,
-        found: list[Found | None] | None, now: float,
-    ) -> Answered | None:  # fmt: skip
+        self,
+        asked: Store,
+        slots: Sequence[int],
+        body: bytes,
+        origin: Origin,
+        found: list[Found | None] | None,
+        now: float,
+    ) -> Answered | None:
         """``found``: the current entries, for a conditional write."""
         name, count, failed = self._name(origin, now), len(slots), UNSTORED if found else NOT_STORED
         values, versions, on_disk = values_of(body, asked.sizes), [NOT_STORED] * count, _OnDisk()
@@ -399,9 +416,15 @@ class WriteVerbs:
         return place
 
     def _answer(
-        self, versions: list[int], failed: int, slots: Sequence[int], on_disk: _OnDisk,
-        answer: Callable[[list[int]], Answered], origin: Origin, now: float,
-    ) -> Answered | None:  # fmt: skip
+        self,
+        versions: list[int],
+        failed: int,
+        slots: Sequence[int],
+        on_disk: _OnDisk,
+        answer: Callable[[list[int]], Answered],
+        origin: Origin,
+        now: float,
+    ) -> Answered | None:
         """Hold back the answer, and so the client's next write, until the disks have caught up. A
         value that only cold took has ``failed`` if the disk goes out before it has it."""
         store, tiering, replication = self._store, self._tiering, self._replication

@@ -84,9 +84,11 @@ class Probes:
         """``token`` is that of the breaker, None if it is closed."""
         if place == COLD:
             self._queue.serve(
-                ColdProbe, lambda outcome, at: self._cold_probed(token, outcome, at), now,
+                ColdProbe,
+                lambda outcome, at: self._cold_probed(token, outcome, at),
+                now,
                 self._deadline_s + SYNC_S,
-            )  # fmt: skip
+            )
         else:
             self._end(place, token, probe_memory(self._store, place), 0.0, now)
 

@@ -59,9 +59,15 @@ class Shutdown:
     next process will lack, if this node owned keys to the end."""
 
     def __init__(
-        self, store: EntryStore, tiering: Tiering, writer: BlockWriter, queue: ColdQueue,
-        sweep: ExpirySweep, incarnation: str, saved_locks: Callable[[float, float], bytes],
-    ) -> None:  # fmt: skip
+        self,
+        store: EntryStore,
+        tiering: Tiering,
+        writer: BlockWriter,
+        queue: ColdQueue,
+        sweep: ExpirySweep,
+        incarnation: str,
+        saved_locks: Callable[[float, float], bytes],
+    ) -> None:
         self._store = store
         self._tiering = tiering
         self._writer = writer

@@ -39,9 +39,16 @@ class Heartbeats:
     ownership and the control worker. ``withheld``: members that get no grant; if ``grants`` is
     False, none does."""
 
-    def __init__(self, settings: NodeSettings, view: MapView, outbox: list[Effect],
-                 lease: ServingLease, ownership: SlotOwnership,
-                 sender: ReplicationSender, replica_state: ReplicaState) -> None:  # fmt: skip
+    def __init__(
+        self,
+        settings: NodeSettings,
+        view: MapView,
+        outbox: list[Effect],
+        lease: ServingLease,
+        ownership: SlotOwnership,
+        sender: ReplicationSender,
+        replica_state: ReplicaState,
+    ) -> None:
         self._settings = settings
         self._outbox = outbox
         self._lease = lease
@@ -120,9 +127,18 @@ class Heartbeats:
             return
         self._lease.pinged(now)
         version = self._view.version
-        ping = Ping(self._settings.id, me, int(now * 1000), version, self._view.map.digest,
-                    self.is_leaving, is_whole, self._long_ms(now), self.hands_over,
-                    self._replica_state.missing)  # fmt: skip
+        ping = Ping(
+            self._settings.id,
+            me,
+            int(now * 1000),
+            version,
+            self._view.map.digest,
+            self.is_leaving,
+            is_whole,
+            self._long_ms(now),
+            self.hands_over,
+            self._replica_state.missing,
+        )
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
             self._renewals.asked(node, now)
@@ -148,15 +164,31 @@ class Heartbeats:
         self._grants.heard(ping.long_ms, now)
         long_ms = self._long_ms(now)
         if known:
-            report = PeerHeard(ping.node, ping.incarnation, now, ping.map_version, ping.digest,
-                               ping.leaving, ping.whole, now + lease_s, ping.lacking)  # fmt: skip
+            report = PeerHeard(
+                ping.node,
+                ping.incarnation,
+                now,
+                ping.map_version,
+                ping.digest,
+                ping.leaving,
+                ping.whole,
+                now + lease_s,
+                ping.lacking,
+            )
             self._outbox.append(ToControl(report))
             whole_in = ping.map_version if ping.whole and not ping.leaving else 0
             self._sender.contact.pinged(ping.node, whole_in, ping.hands_over)
             self._ownership.confirm(ping.node, ping.incarnation, ping.map_version, now)
-        return Pong(self._settings.id, self._ownership.incarnation, ping.sent_ms,
-                    self._view.version, self._view.map.digest, int(lease_s * 1000),
-                    long_ms, self._view.map.founded)  # fmt: skip
+        return Pong(
+            self._settings.id,
+            self._ownership.incarnation,
+            ping.sent_ms,
+            self._view.version,
+            self._view.map.digest,
+            int(lease_s * 1000),
+            long_ms,
+            self._view.map.founded,
+        )
 
     def ponged(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
         if are_strangers(pong.founded, self._view.map.founded):

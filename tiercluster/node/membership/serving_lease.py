@@ -130,8 +130,10 @@ class ServingLease:
         needs_all = self._is_on_etcd and not self._has_quorum
         needed = max(1, others) if needs_all else grants_needed(others)
         voters = voters_needed(len(self._voters), self.is_voter or self._is_on_etcd)
-        return min(_newest(times, self._others, needed),
-                   _newest(times, self._others & self._voters, voters))  # fmt: skip
+        return min(
+            _newest(times, self._others, needed),
+            _newest(times, self._others & self._voters, voters),
+        )
 
     def pinged(self, now: float) -> None:
         """Record that the due pings were sent. If they were late, the peers' silence since the

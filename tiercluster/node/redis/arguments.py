@@ -57,9 +57,12 @@ class SetOptions(NamedTuple):
 
 
 def options(
-    given: Sequence[bytes], known: Sequence[bytes], lasting: tuple[bytes, float | None],
-    wall: float, command: str,
-) -> SetOptions:  # fmt: skip
+    given: Sequence[bytes],
+    known: Sequence[bytes],
+    lasting: tuple[bytes, float | None],
+    wall: float,
+    command: str,
+) -> SetOptions:
     """Parse the options of SET and GETEX. ``lasting``: KEEPTTL or PERSIST, and its ttl."""
     ttls: list[float | None] = []
     words: set[bytes] = set()

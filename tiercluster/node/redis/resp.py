@@ -89,10 +89,12 @@ def _many(mark: bytes, items: Sequence[Answer], protocol: int) -> bytes:
 
 
 def encode_each(items: Sequence[Answer], protocol: int) -> bytes:
-    return b"".join([
-        b"$%d\r\n%b\r\n" % (len(item), item) if type(item) is bytes else encode(item, protocol)
-        for item in items
-    ])  # fmt: skip
+    return b"".join(
+        [
+            b"$%d\r\n%b\r\n" % (len(item), item) if type(item) is bytes else encode(item, protocol)
+            for item in items
+        ]
+    )
 
 
 def _one_line(text: str) -> bytes:

@@ -278,8 +278,10 @@ def _choose(talk: Talk, word: bytes) -> None:
         )
     if CACHING[word] not in talk.tracking_mode:
         mode = CACHING[word].decode().upper()
-        raise CommandError(f"ERR CLIENT CACHING {word.decode()} is only valid when tracking is "
-                           f"enabled in {mode} mode.")  # fmt: skip
+        raise CommandError(
+            f"ERR CLIENT CACHING {word.decode()} is only valid when tracking is "
+            f"enabled in {mode} mode."
+        )
 
 
 def _name(name: bytes) -> bytes:

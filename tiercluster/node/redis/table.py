@@ -44,8 +44,9 @@ def queue(talk: Talk, command: Command, args: list[bytes]) -> Answer:
     assert talk.queued is not None
     size_bytes = talk.queued_bytes + size_of(args)
     if len(talk.queued) >= MAX_QUEUED or size_bytes > MAX_REQUEST_BYTES:
-        raise CommandError(f"ERR a batch has at most {MAX_QUEUED} commands and "
-                           f"{MAX_REQUEST_BYTES} bytes")  # fmt: skip
+        raise CommandError(
+            f"ERR a batch has at most {MAX_QUEUED} commands and {MAX_REQUEST_BYTES} bytes"
+        )
     talk.queued.append((command, args))
     talk.queued_bytes = size_bytes
     return QUEUED

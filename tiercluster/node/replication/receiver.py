@@ -237,12 +237,19 @@ class ReplicationReceiver:
                 continue
             name = asked.names[at * NAME_BYTES : (at + 1) * NAME_BYTES]
             if name != NO_NAME:
-                self._remember(name, slots[at], asked.kinds[at], asked.versions[at],
-                               asked.flags[at], values[at])  # fmt: skip
+                self._remember(
+                    name,
+                    slots[at],
+                    asked.kinds[at],
+                    asked.versions[at],
+                    asked.flags[at],
+                    values[at],
+                )
         return columns
 
-    def _remember(self, name: bytes, slot: int, kind: int, version: int, flags: int,
-                  value: bytes) -> None:  # fmt: skip
+    def _remember(
+        self, name: bytes, slot: int, kind: int, version: int, flags: int, value: bytes
+    ) -> None:
         client, rid, left_s, is_incr = read_name(name)
         fields: Result
         if kind == _DROP:
@@ -297,9 +304,10 @@ class ReplicationReceiver:
             return _STALE_FILL
         table = self._replica_state.table
         good = tuple(
-            s for s in asked.slots
+            s
+            for s in asked.slots
             if 0 <= s < len(table) and table[s][:1] == (self._node,) and asked.node in table[s]
-        )  # fmt: skip
+        )
         if good:
             self._refill.begin(asked.node, good, asked.ticket)
         return _ACK

@@ -58,9 +58,15 @@ class Refill:
     """``entries`` and ``bytes`` count what was copied, in either direction."""
 
     def __init__(
-        self, store: EntryStore, tiering: Tiering, placer: Placer, lookup: Lookup, walk: Walk,
-        replicas: ReplicaReads, sender: ReplicationSender,
-    ) -> None:  # fmt: skip
+        self,
+        store: EntryStore,
+        tiering: Tiering,
+        placer: Placer,
+        lookup: Lookup,
+        walk: Walk,
+        replicas: ReplicaReads,
+        sender: ReplicationSender,
+    ) -> None:
         self._store = store
         self._completeness = store.completeness
         self._tiering = tiering

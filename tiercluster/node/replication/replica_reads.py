@@ -68,9 +68,14 @@ class ReplicaReads:
         return bool(self._sender.replicas_of(slot))
 
     def get(
-        self, keys: Keys, told: Told, heads: bool, then: Callable[[float], None], now: float,
+        self,
+        keys: Keys,
+        told: Told,
+        heads: bool,
+        then: Callable[[float], None],
+        now: float,
         until: float,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         by_node = defaultdict[str, list[bytes]](list)
         for key, slot in keys:
             for node in self._sender.replicas_of(slot):
@@ -177,9 +182,14 @@ class ReplicaAnswers:
     ``gives_up`` is that of `Refill`."""
 
     def __init__(
-        self, lookup: Lookup, walk: Walk, tail: Tail, effects: Effects,
-        may_tell: Callable[[Sequence[int], int], bool], gives_up: Callable[[float], bool],
-    ) -> None:  # fmt: skip
+        self,
+        lookup: Lookup,
+        walk: Walk,
+        tail: Tail,
+        effects: Effects,
+        may_tell: Callable[[Sequence[int], int], bool],
+        gives_up: Callable[[float], bool],
+    ) -> None:
         self._lookup = lookup
         self._walk = walk
         self._tail = tail

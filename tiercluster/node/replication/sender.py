@@ -230,8 +230,16 @@ class ReplicationSender:
     def _has_several(self, slots: Sequence[int]) -> bool:
         return any(len(self.owned.replicas.get(slot, ())) > 1 for slot in slots)
 
-    def put(self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
-            name: bytes = NO_NAME) -> None:  # fmt: skip
+    def put(
+        self,
+        slot: int,
+        key: bytes,
+        version: int,
+        flags: int,
+        expires: float,
+        value: bytes,
+        name: bytes = NO_NAME,
+    ) -> None:
         """Replicate the key's new value."""
         self._queue(_op((_PUT, slot, key, version, flags, expires, value, name)))
 
@@ -274,8 +282,16 @@ class ReplicationSender:
             its = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
             stream.message(self.now).clear = prefix, its, version
 
-    def fill(self, node: str, slot: int, key: bytes, version: int, flags: int, expires: float,
-             value: bytes) -> None:  # fmt: skip
+    def fill(
+        self,
+        node: str,
+        slot: int,
+        key: bytes,
+        version: int,
+        flags: int,
+        expires: float,
+        value: bytes,
+    ) -> None:
         """Send an existing entry to one node, as part of a refill."""
         if node in self._streams and self.owned.is_kept_by(node, slot):
             self._queue(Op(_PUT, slot, key, version, flags, expires, value, NO_NAME), (node,))

@@ -84,8 +84,21 @@ class Stream:
     """A stream to one incarnation of one peer. ``resync``: the peer lacks writes that were
     acknowledged. ``position``: the sender's, as of its last flush."""
 
-    __slots__ = ("resync", "epoch", "first_at", "node", "open", "ops", "paused_until", "position",
-                 "resends", "seq", "size", "to", "unconfirmed")  # fmt: skip
+    __slots__ = (
+        "resync",
+        "epoch",
+        "first_at",
+        "node",
+        "open",
+        "ops",
+        "paused_until",
+        "position",
+        "resends",
+        "seq",
+        "size",
+        "to",
+        "unconfirmed",
+    )
 
     def __init__(self, node: str, to: str, epoch: int, now: float, resync: bool) -> None:
         self.node, self.to, self.epoch = node, to, epoch
@@ -227,20 +240,43 @@ class Stream:
         return taken
 
 
-def packed(stream: Stream, message: Message, node: str, incarnation: str,
-           now: float, sent_ms: int, position: int,
-           settled: int) -> tuple[Replicate, bytes]:  # fmt: skip
+def packed(
+    stream: Stream,
+    message: Message,
+    node: str,
+    incarnation: str,
+    now: float,
+    sent_ms: int,
+    position: int,
+    settled: int,
+) -> tuple[Replicate, bytes]:
     """A message of ``node`` in its wire format: fields and body."""
     prefix, cleared, version = message.clear or (b"", (), 0)
     columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
     kinds, _, keys, versions, flags, expiries, values, names = columns
     fields = Replicate(
-        node, incarnation, stream.to, stream.epoch, message.seq, stream.resync,
-        bytes(kinds), keys, versions, tuple(map(len, values)), bytes(flags),
+        node,
+        incarnation,
+        stream.to,
+        stream.epoch,
+        message.seq,
+        stream.resync,
+        bytes(kinds),
+        keys,
+        versions,
+        tuple(map(len, values)),
+        bytes(flags),
         _ttls(expiries, now),
         b"" if names.count(NO_NAME) == len(names) else b"".join(names),
-        sent_ms, prefix, cleared, message.filled, version, message.ticket, position, settled,
-    )  # fmt: skip
+        sent_ms,
+        prefix,
+        cleared,
+        message.filled,
+        version,
+        message.ticket,
+        position,
+        settled,
+    )
     return fields, values[0] if len(values) == 1 else b"".join(values)
 
 

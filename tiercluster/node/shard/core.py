@@ -210,8 +210,16 @@ class ShardCore:
             self._pulse.hurried_at = now
             return
         is_data = request.kind in DATA
-        origin = Origin(identity, request.rid, request.kind, request.deadline_ms / 1000, None,
-                        keys_of(request) if is_data else (), None, self.view.version)  # fmt: skip
+        origin = Origin(
+            identity,
+            request.rid,
+            request.kind,
+            request.deadline_ms / 1000,
+            None,
+            keys_of(request) if is_data else (),
+            None,
+            self.view.version,
+        )
         if is_data:
             self._pulse.hurried_at = now
             self._pipeline.serve(origin, request, now, has_room)
@@ -544,8 +552,9 @@ class Outbound(Protocol):
 
     def reply(self, identity: bytes, reply: Reply) -> bool: ...
 
-    def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
-                  body: bytes) -> bool: ...  # fmt: skip
+    def send_peer(
+        self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
+    ) -> bool: ...
 
     def link_peers(self, tier_map: TierMap) -> None: ...
 

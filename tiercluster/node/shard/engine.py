@@ -111,9 +111,18 @@ class ShardEngine:
         self._scan = ScanVerbs(store, walk, self._purge, self.sender, self._effects)
         self._refill = Refill(store, self._tiering, placer, lookup, walk, replicas, self.sender)
         self._receiver = ReplicationReceiver(
-            settings.id, self.view, store, self._tiering, placer, self.replica_state, self._effects,
-            self._purge, self._refill, self.sender.contact, self.sender.tail,
-        )  # fmt: skip
+            settings.id,
+            self.view,
+            store,
+            self._tiering,
+            placer,
+            self.replica_state,
+            self._effects,
+            self._purge,
+            self._refill,
+            self.sender.contact,
+            self.sender.tail,
+        )
         self._as_replica = ReplicaAnswers(
             lookup,
             walk,
@@ -128,9 +137,15 @@ class ShardEngine:
         self._routine = RoutineProbes(store, self._queue, self._recovery, settings)
         self._sweep = ExpirySweep(store)
         self._drains = Drains(
-            self.view, store, self._tiering, self._writer, self._queue, self.sender,
-            self._effects, self._read.count,
-        )  # fmt: skip
+            self.view,
+            store,
+            self._tiering,
+            self._writer,
+            self._queue,
+            self.sender,
+            self._effects,
+            self._read.count,
+        )
         self._restart = ColdAdoption(store, self._queue)
         self._stopping = Shutdown(
             store, self._tiering, self._writer, self._queue, self._sweep, token, self.locks.saved
@@ -374,9 +389,16 @@ class ShardEngine:
 
     def _counters(self) -> tuple[tuple[str, int], ...]:
         parts = (
-            self._read, self._write, self._tiering, self._writer, self.sender, self._receiver,
-            self._refill, self._auditor, self._recovery,
-        )  # fmt: skip
+            self._read,
+            self._write,
+            self._tiering,
+            self._writer,
+            self.sender,
+            self._receiver,
+            self._refill,
+            self._auditor,
+            self._recovery,
+        )
         return (
             ("entries", self._store.held),
             *(counter for part in parts for counter in part.counters()),
@@ -430,8 +452,10 @@ def shard_stats(
     now: float,
 ) -> ShardStats:
     tiers: tuple[HotTier | WarmTier | ColdDisk, ...] = (
-        store.hot, store.packed.warm, store.packed.disk,
-    )  # fmt: skip
+        store.hot,
+        store.packed.warm,
+        store.packed.disk,
+    )
     return ShardStats(
         tiers=tuple(
             # A lookup that ends in a later tier is a miss in this one.

@@ -74,6 +74,14 @@ class NotSent:
 
 
 Event = (
-    Started | TurnBegan | TurnEnded | Requested | Intercepted | Revoked | PeerReplied | NotSent
-    | ShardOrder | ColdAnswer
-)  # fmt: skip
+    Started
+    | TurnBegan
+    | TurnEnded
+    | Requested
+    | Intercepted
+    | Revoked
+    | PeerReplied
+    | NotSent
+    | ShardOrder
+    | ColdAnswer
+)

@@ -31,12 +31,19 @@ class Replies:
         self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
         self.subscribers = Subscribers()
 
-    def send(self, origin: Origin, status: Status, fields: Result, body: bytes,
-             now: float) -> None:  # fmt: skip
+    def send(self, origin: Origin, status: Status, fields: Result, body: bytes, now: float) -> None:
         self.say(origin.identity, origin.rid, origin.kind, status, fields, body, now)
 
-    def say(self, identity: bytes, rid: int, kind: Kind, status: Status, fields: Result,
-            body: bytes, now: float) -> None:  # fmt: skip
+    def say(
+        self,
+        identity: bytes,
+        rid: int,
+        kind: Kind,
+        status: Status,
+        fields: Result,
+        body: bytes,
+        now: float,
+    ) -> None:
         """Like `send`, but without an Origin."""
         reply = Reply(kind, rid, self._view.version, int(now * 1000), status, fields, body)
         self._outbox.append(ToClient(identity, reply))

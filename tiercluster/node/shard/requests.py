@@ -253,8 +253,9 @@ class RequestPipeline:
             return self._writes.has_forgotten_since(request.began_ms / 1000)
         return self._writes.may_have_forgotten(deadline)
 
-    def _apply(self, origin: Origin, request: Request, slots: Sequence[int], deadline: float,
-               now: float) -> None:  # fmt: skip
+    def _apply(
+        self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
+    ) -> None:
         if request.kind in WRITES:
             if self._sender.is_full(slots):
                 self._reports.count_refused(Status.SHED)
@@ -270,8 +271,9 @@ class RequestPipeline:
             return  # other effects can wait for the end of the turn
         self.carry_out(now)
 
-    def _is_answered(self, origin: Origin, request: Request, slots: Sequence[int],
-                     deadline: float, now: float) -> bool:  # fmt: skip
+    def _is_answered(
+        self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
+    ) -> bool:
         """Answer a write that a lost owner may have applied; False if it must be handled as new. If
         that owner replicated the write here, its answer is repeated, unless our copy of the key was
         replaced since. If it may have applied the write without our knowledge, the outcome is
@@ -310,8 +312,9 @@ class RequestPipeline:
     def _say(self, origin: Origin, known: SavedAnswer, now: float) -> None:
         self._replies.send(origin, known.status, known.fields, known.body, now)
 
-    def _turn_down(self, origin: Origin, request: Request, status: Status, text: str,
-                   now: float) -> None:  # fmt: skip
+    def _turn_down(
+        self, origin: Origin, request: Request, status: Status, text: str, now: float
+    ) -> None:
         """Refuse a data request. The client continues under a new id, so a refused write must never
         be applied under the old one. Another copy of it may still arrive: an earlier one, from a
         connection that was given up, or a retry sent before the refusal reached the client."""
@@ -388,8 +391,9 @@ class RequestPipeline:
         else:
             self._replies.refuse(origin, Status.MOVED, text, now)
 
-    def _finish(self, origin: Origin, status: Status, fields: Result, body: bytes,
-                now: float) -> None:  # fmt: skip
+    def _finish(
+        self, origin: Origin, status: Status, fields: Result, body: bytes, now: float
+    ) -> None:
         if origin.client:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
             answered = SavedAnswer(status, fields, body, slot, self._engine.replica_state.era)

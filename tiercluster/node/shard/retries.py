@@ -218,8 +218,9 @@ class SetRetries:
         self._keys -= sum([len(run.hashes) + RUN_KEYS for run in runs])
         return runs[-1]
 
-    def done(self, request: Request, slots: Sequence[int], first: SavedAnswer | None,
-             now: float) -> list[int] | None:  # fmt: skip
+    def done(
+        self, request: Request, slots: Sequence[int], first: SavedAnswer | None, now: float
+    ) -> list[int] | None:
         """The version that an earlier attempt gave each key, 0 where it is yet to be stored; None
         if that is unknown for any. ``first``: the answer to the first attempt, if it is known."""
         assert isinstance(request.fields, Store)
@@ -239,8 +240,9 @@ class SetRetries:
             done.append(version)
         return done
 
-    def _done(self, key: bytes, slot: int, eras: dict[int, int], began: float,
-              now: float) -> int | None:  # fmt: skip
+    def _done(
+        self, key: bytes, slot: int, eras: dict[int, int], began: float, now: float
+    ) -> int | None:
         if not eras:
             return 0 if began > max(self._state.witness.since[slot], self._forgotten_at) else None
         kept = [version for version, era in eras.items() if era >= self._state.since[slot]]

@@ -85,9 +85,19 @@ class S3Fifo:
     """
 
     __slots__ = (
-        "_costs", "_free", "_ghosts", "_newer", "_older", "_queues", "_share", "_small_bytes",
-        "count", "freq", "keys", "size_bytes",
-    )  # fmt: skip
+        "_costs",
+        "_free",
+        "_ghosts",
+        "_newer",
+        "_older",
+        "_queues",
+        "_share",
+        "_small_bytes",
+        "count",
+        "freq",
+        "keys",
+        "size_bytes",
+    )
 
     def __init__(self) -> None:
         self._share = SMALL_SHARE

@@ -31,9 +31,17 @@ class HotTier:
     (born, generation), one pair that many rows share."""
 
     __slots__ = (
-        "_stamp", "capacity", "expires", "faults", "flags", "largest", "policy", "stamps",
-        "values", "versions",
-    )  # fmt: skip
+        "_stamp",
+        "capacity",
+        "expires",
+        "faults",
+        "flags",
+        "largest",
+        "policy",
+        "stamps",
+        "values",
+        "versions",
+    )
 
     def __init__(self, settings: TierSettings) -> None:
         self.capacity = settings.capacity_bytes
@@ -56,10 +64,18 @@ class HotTier:
 
     def entry(self, row: int) -> Entry:
         born, generation = self.stamps[row]
-        return tuple.__new__(Entry, (
-            self.policy.keys[row], self.versions[row], self.flags[row], self.expires[row],
-            self.values[row], born, generation,
-        ))  # fmt: skip
+        return tuple.__new__(
+            Entry,
+            (
+                self.policy.keys[row],
+                self.versions[row],
+                self.flags[row],
+                self.expires[row],
+                self.values[row],
+                born,
+                generation,
+            ),
+        )
 
     def store(self, entry: Entry, proven: bool = False) -> int | Failure:
         """Take in an entry; return its row. ``proven``: as in `S3Fifo.add`."""
@@ -75,8 +91,17 @@ class HotTier:
             self._stamp = born, generation
         return self._stamp
 
-    def put(self, row: int, key: bytes, version: int, flags: int, expires: float, value: bytes,
-            stamp: Stamp, proven: bool = False) -> int:  # fmt: skip
+    def put(
+        self,
+        row: int,
+        key: bytes,
+        version: int,
+        flags: int,
+        expires: float,
+        value: bytes,
+        stamp: Stamp,
+        proven: bool = False,
+    ) -> int:
         """Overwrite the key's row, or fill a new one if ``row`` is 0; return it."""
         values = self.values
         if not row:

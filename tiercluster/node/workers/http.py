@@ -119,8 +119,11 @@ def _map_metrics(view: NodeView) -> Iterator[Metric]:
     yield nodes
 
 
-_TIER_GAUGES = (("entries", "Entries held"), ("bytes", "Bytes held, overhead included"),
-                ("capacity_bytes", "Limit in bytes"))  # fmt: skip
+_TIER_GAUGES = (
+    ("entries", "Entries held"),
+    ("bytes", "Bytes held, overhead included"),
+    ("capacity_bytes", "Limit in bytes"),
+)
 _TIER_COUNTERS = (
     ("hits", "Reads answered by this tier"),
     ("misses", "Reads that missed this tier"),

@@ -181,8 +181,10 @@ class MapFollower:
             log.error(
                 "%s does not know the key of %s: copy nodes/%s.key into the --keys directory of "
                 "every member, then send each of them SIGHUP",
-                link.address, self._node, self._node,
-            )  # fmt: skip
+                link.address,
+                self._node,
+                self._node,
+            )
 
     def _hang_up(self) -> None:
         if self._link is not None:

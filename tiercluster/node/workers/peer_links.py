@@ -90,8 +90,9 @@ class PeerLinks:
     def _drop(self, node: str) -> None:
         self._links.pop(node).dialer.close()
 
-    def send(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
-             body: bytes = b"") -> bool:  # fmt: skip
+    def send(
+        self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes = b""
+    ) -> bool:
         """Send a request. False if no link takes it now; it is not queued then."""
         link = self._links.get(node)
         if link is None:

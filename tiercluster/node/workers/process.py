@@ -165,9 +165,13 @@ class Node:
         if self._http is not None:
             self._http.use_keys(keys)
         log.info(
-            "keys_renewed", own=keys.own.public.decode(), shown=keys.server.public.decode(),
-            nodes=len(keys.nodes), admins=len(keys.admins), clients=len(keys.clients),
-        )  # fmt: skip
+            "keys_renewed",
+            own=keys.own.public.decode(),
+            shown=keys.server.public.decode(),
+            nodes=len(keys.nodes),
+            admins=len(keys.admins),
+            clients=len(keys.clients),
+        )
 
     def renew_redis_secrets(self, is_first: bool = False) -> None:
         """Use the password and the certificate of the Redis port if their files have changed. If

@@ -250,7 +250,11 @@ def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> R
     known = tuple((node, public) for node, public in keys.nodes if node in voters)
     missing = sorted(voters - {node for node, _ in known})
     for node in missing:
-        log.error("key_not_known", node=node, remedy=f"copy nodes/{node}.key into the --keys "
-                  "directory, then send this process SIGHUP")  # fmt: skip
+        log.error(
+            "key_not_known",
+            node=node,
+            remedy=f"copy nodes/{node}.key into the --keys "
+            "directory, then send this process SIGHUP",
+        )
     own = keys.own
     return RaftKeys(own.public, own.secret, (*known, *((node, NO_KEY) for node in missing)))

@@ -146,8 +146,9 @@ class Operations:
 
     def _request(self, kind: Kind, rid: int, fields: Fields, body: bytes, deadline: float) -> None:
         version = self._here.router.version
-        request = Request(kind, rid, version, int(deadline * 1000), self._client, False, fields,
-                          body)  # fmt: skip
+        request = Request(
+            kind, rid, version, int(deadline * 1000), self._client, False, fields, body
+        )
         self._core.request(b"", request, self.now)
 
     def answered(self, reply: Reply) -> bool:

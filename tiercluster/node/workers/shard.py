@@ -112,9 +112,12 @@ class ShardWorker:
         )
         self._authenticator = self._access.guard(self._context) if self._access else None
         self._peers = PeerLinks(
-            self._context, self._poller, settings.id, own_curve(keys),
+            self._context,
+            self._poller,
+            settings.id,
+            own_curve(keys),
             on_bad_reply=lambda: self._core.reports.count("bad_replies"),
-        )  # fmt: skip
+        )
         self._core = ShardCore(settings, token, time.monotonic())
         self._unread = UnreadAnswers(self._router, self._core.reports.counters)
         self._queued = UnreadRequests(
@@ -123,14 +126,23 @@ class ShardWorker:
         self._backlog = Backlog(self.request, time.monotonic, self._is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._redis = (
-            RedisPort(settings, self._context, self._poller, self, keys,
-                      self._core.reports.counters, tcp_places())
-            if settings.redis else None
-        )  # fmt: skip
+            RedisPort(
+                settings,
+                self._context,
+                self._poller,
+                self,
+                keys,
+                self._core.reports.counters,
+                tcp_places(),
+            )
+            if settings.redis
+            else None
+        )
         self._direct = (
             DirectPort(self._poller, self._serve, tcp_places(), self._core.reports.counters)
-            if keys is None else None
-        )  # fmt: skip
+            if keys is None
+            else None
+        )
         self._faults = NodeFaults(settings.allow_faults, tell_control)
         self._thread = threading.Thread(target=self._run, name="shard", daemon=True)
 
@@ -387,8 +399,9 @@ class ShardWorker:
     def tell_control(self, report: ShardReport) -> object:
         return self._tell_control(report)
 
-    def send_peer(self, node: str, kind: Kind, rid: int, version: int, fields: Fields,
-                  body: bytes) -> bool:  # fmt: skip
+    def send_peer(
+        self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
+    ) -> bool:
         if self._faults.is_cut_off(time.monotonic()):
             return True  # dropped silently, as in a real partition
         self._poller.used.update(self._peers.sockets_to(node))

@@ -79,8 +79,17 @@ class TcpClient:
     """``events``: the events polled for; ``held``: the bytes buffered for the client at the last
     count; ``moved_at``: when it connected or, once authenticated, last accepted output."""
 
-    __slots__ = ("address", "events", "held", "home", "is_gone", "moved_at", "socket", "speaker",
-                 "unsent")  # fmt: skip
+    __slots__ = (
+        "address",
+        "events",
+        "held",
+        "home",
+        "is_gone",
+        "moved_at",
+        "socket",
+        "speaker",
+        "unsent",
+    )
 
     speaker: Speaker
 
@@ -141,9 +150,14 @@ class TcpClients:
     """``greet`` makes the speaker for a new connection."""
 
     def __init__(
-        self, name: str, poller: Poller, limit: int, greet: Callable[[TcpClient], Speaker],
-        counters: Counter[str], full: bytes = b"",
-    ) -> None:  # fmt: skip
+        self,
+        name: str,
+        poller: Poller,
+        limit: int,
+        greet: Callable[[TcpClient], Speaker],
+        counters: Counter[str],
+        full: bytes = b"",
+    ) -> None:
         """``limit``: the maximum number of connections; further clients are sent ``full`` and
         closed. ``name`` is the prefix of log events and counters."""
         self._name = name

@@ -120,8 +120,11 @@ class MapLog:
     def _find(self, since: int) -> Content:
         """Read the log from this revision on; 0 also reads the snapshot."""
         state = {"key": b64(self._state_key), "keys_only": since > 0}
-        log = {"key": b64(self._log), "range_end": b64(after(self._log)),
-               "min_create_revision": str(since)}  # fmt: skip
+        log = {
+            "key": b64(self._log),
+            "range_end": b64(after(self._log)),
+            "min_create_revision": str(since),
+        }
         answer = self._call(
             "/v3/kv/txn", {"success": [{"request_range": state}, {"request_range": log}]}
         )
@@ -135,8 +138,12 @@ class MapLog:
     def _keep(self, state: MapState, old: list[EtcdEntry]) -> int:
         """Replace the snapshot and delete the entries it covers. Returns its revision, or 0 if
         another node replaced it first."""
-        unchanged = {"key": b64(self._state_key), "target": "MOD", "result": "EQUAL",
-                     "mod_revision": str(self._kept)}  # fmt: skip
+        unchanged = {
+            "key": b64(self._state_key),
+            "target": "MOD",
+            "result": "EQUAL",
+            "mod_revision": str(self._kept),
+        }
         put = _pair(self._state_key, zlib.compress(encode_state(state)))
         deletes = [{"request_delete_range": {"key": b64(entry.key)}} for entry in old]
         answer = self._call(

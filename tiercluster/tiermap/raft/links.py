@@ -226,8 +226,11 @@ class Links(Transport):  # type: ignore[misc]
         self.on_successor(peer.node.id)
         if not peer.is_other_told:
             peer.is_other_told = True
-            log.warning("%s has a newer set of voters. If this node's disk is new, start it with "
-                        "--join and the address of any member", peer.node.id)  # fmt: skip
+            log.warning(
+                "%s has a newer set of voters. If this node's disk is new, start it with "
+                "--join and the address of any member",
+                peer.node.id,
+            )
 
     def _raft(self, peer: _Peer, message: Raft) -> None:
         if message.session != peer.session or message.to_session != self._session:

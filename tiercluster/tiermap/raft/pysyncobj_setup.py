@@ -36,16 +36,31 @@ MAX_STEPS = 64  # a call of the one replicated method takes nine
 
 # Each opcode is followed by a fixed number of bytes, or (_COUNTED) a length and that many bytes.
 _PLAIN = {
-    pickle.PROTO: 1, pickle.FRAME: 8, pickle.STOP: 0, pickle.MARK: 0, pickle.MEMOIZE: 0,
-    pickle.NONE: 0, pickle.NEWTRUE: 0, pickle.NEWFALSE: 0,
-    pickle.BININT: 4, pickle.BININT1: 1, pickle.BININT2: 2, pickle.BINFLOAT: 8,
-    pickle.EMPTY_TUPLE: 0, pickle.TUPLE: 0, pickle.TUPLE1: 0, pickle.TUPLE2: 0, pickle.TUPLE3: 0,
-}  # fmt: skip
+    pickle.PROTO: 1,
+    pickle.FRAME: 8,
+    pickle.STOP: 0,
+    pickle.MARK: 0,
+    pickle.MEMOIZE: 0,
+    pickle.NONE: 0,
+    pickle.NEWTRUE: 0,
+    pickle.NEWFALSE: 0,
+    pickle.BININT: 4,
+    pickle.BININT1: 1,
+    pickle.BININT2: 2,
+    pickle.BINFLOAT: 8,
+    pickle.EMPTY_TUPLE: 0,
+    pickle.TUPLE: 0,
+    pickle.TUPLE1: 0,
+    pickle.TUPLE2: 0,
+    pickle.TUPLE3: 0,
+}
 _COUNTED = {
-    pickle.SHORT_BINBYTES: struct.Struct("<B"), pickle.BINBYTES: struct.Struct("<I"),
-    pickle.SHORT_BINUNICODE: struct.Struct("<B"), pickle.BINUNICODE: struct.Struct("<I"),
+    pickle.SHORT_BINBYTES: struct.Struct("<B"),
+    pickle.BINBYTES: struct.Struct("<I"),
+    pickle.SHORT_BINUNICODE: struct.Struct("<B"),
+    pickle.BINUNICODE: struct.Struct("<I"),
     pickle.LONG1: struct.Struct("<B"),
-}  # fmt: skip
+}
 
 
 class _PlainUnpickler(pickle.Unpickler):

@@ -47,11 +47,18 @@ def test_an_invalid_address_is_a_value_error(nodes: Any) -> None:
 @pytest.mark.parametrize(
     "arguments",
     [
-        {"on_error": "ignore"}, {"timeout": 0}, {"timeout": -1}, {"timeout": "1"},
-        {"timeout": float("nan")}, {"near_cache": -1}, {"serializer": "yaml"},
-        {"namespace": "x" * 201}, {"namespace": "\0x"}, {"keys": "/nowhere"},
+        {"on_error": "ignore"},
+        {"timeout": 0},
+        {"timeout": -1},
+        {"timeout": "1"},
+        {"timeout": float("nan")},
+        {"near_cache": -1},
+        {"serializer": "yaml"},
+        {"namespace": "x" * 201},
+        {"namespace": "\0x"},
+        {"keys": "/nowhere"},
     ],
-)  # fmt: skip
+)
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_wrong_arguments_are_a_value_error(kind: Any, arguments: dict[str, Any]) -> None:
     with pytest.raises(ValueError):
@@ -66,8 +73,11 @@ def test_a_near_cache_of_no_number_is_a_type_error(entries: Any) -> None:
 
 def test_a_url_names_everything() -> None:
     assert arguments_of_url("tier://h:1,g:2/name%20space?timeout=0.2&on_error=miss") == {
-        "nodes": "h:1,g:2", "namespace": "name space", "timeout": 0.2, "on_error": "miss",
-    }  # fmt: skip
+        "nodes": "h:1,g:2",
+        "namespace": "name space",
+        "timeout": 0.2,
+        "on_error": "miss",
+    }
     client = Client.from_url("tier://127.0.0.1:1/ns?serializer=json&default_ttl=60")
     assert client.namespace == "ns"
     assert repr(client) == "Client('127.0.0.1:1', namespace='ns')"
@@ -85,12 +95,20 @@ def test_a_wrong_url_is_a_value_error(url: str) -> None:
 def test_the_environment_names_everything(monkeypatch: pytest.MonkeyPatch) -> None:
     assert arguments_of_environment({}) == {}
     environment = {
-        "TIERCLUSTER_CLUSTER": "h:1", "TIERCLUSTER_NAMESPACE": "ns", "TIERCLUSTER_TIMEOUT": "0.5",
-        "TIERCLUSTER_ON_ERROR": "miss", "TIERCLUSTER_DEFAULT_TTL": "60", "TIERCLUSTER_OTHER": "x",
-    }  # fmt: skip
+        "TIERCLUSTER_CLUSTER": "h:1",
+        "TIERCLUSTER_NAMESPACE": "ns",
+        "TIERCLUSTER_TIMEOUT": "0.5",
+        "TIERCLUSTER_ON_ERROR": "miss",
+        "TIERCLUSTER_DEFAULT_TTL": "60",
+        "TIERCLUSTER_OTHER": "x",
+    }
     assert arguments_of_environment(environment) == {
-        "nodes": "h:1", "namespace": "ns", "timeout": 0.5, "on_error": "miss", "default_ttl": 60.0,
-    }  # fmt: skip
+        "nodes": "h:1",
+        "namespace": "ns",
+        "timeout": 0.5,
+        "on_error": "miss",
+        "default_ttl": 60.0,
+    }
     for name, text in environment.items():
         monkeypatch.setenv(name, text)
     assert Client.from_env().namespace == "ns"
@@ -100,8 +118,17 @@ def test_the_environment_names_everything(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_importing_the_client_imports_little() -> None:
-    heavy = ["pysyncobj", "click", "rich", "prometheus_client", "structlog", "zstandard",
-             "http.server", "aiohttp", "opentelemetry"]  # fmt: skip
+    heavy = [
+        "pysyncobj",
+        "click",
+        "rich",
+        "prometheus_client",
+        "structlog",
+        "zstandard",
+        "http.server",
+        "aiohttp",
+        "opentelemetry",
+    ]
     code = (
         "import sys; from tiercluster import AsyncClient, Client; "
         f"print([m for m in {heavy} if m in sys.modules])"

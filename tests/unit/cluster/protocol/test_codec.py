@@ -122,9 +122,17 @@ def requests(draw: st.DrawFn) -> Request:
     fields, body = draw(whole.get(kind, others))
     prior = draw(st.just(0) | COUNTS)
     return Request(
-        kind, draw(COUNTS), draw(COUNTS), draw(COUNTS), draw(st.binary(min_size=8, max_size=8)),
-        bool(prior) or draw(st.booleans()), fields, body, prior, prior and draw(COUNTS),
-    )  # fmt: skip
+        kind,
+        draw(COUNTS),
+        draw(COUNTS),
+        draw(COUNTS),
+        draw(st.binary(min_size=8, max_size=8)),
+        bool(prior) or draw(st.booleans()),
+        fields,
+        body,
+        prior,
+        prior and draw(COUNTS),
+    )
 
 
 @st.composite
@@ -132,8 +140,15 @@ def replies(draw: st.DrawFn) -> Reply:
     kind = draw(st.sampled_from(list(REPLIES)))
     status = draw(st.sampled_from(list(Status)))
     cls = {Status.OK: REPLIES[kind], Status.STALE_MAP: MapUpdate}.get(status, Refusal)
-    return Reply(kind, draw(COUNTS), draw(COUNTS), draw(COUNTS), status, draw(messages(cls)),
-                 draw(st.binary(max_size=9)))  # fmt: skip
+    return Reply(
+        kind,
+        draw(COUNTS),
+        draw(COUNTS),
+        draw(COUNTS),
+        status,
+        draw(messages(cls)),
+        draw(st.binary(max_size=9)),
+    )
 
 
 @given(requests())

@@ -141,11 +141,19 @@ def test_an_object_that_is_no_serializer_is_a_type_error() -> None:
 @pytest.mark.parametrize(
     ("ttl", "expected"),
     [
-        (None, None), (math.inf, None), (5, 5.0), (0.25, 0.25), (timedelta(minutes=2), 120.0),
-        (0, 0.0), (-3, -1.0), (-math.inf, -1.0), (timedelta(seconds=-1), -1.0), (1e300, 1e15),
+        (None, None),
+        (math.inf, None),
+        (5, 5.0),
+        (0.25, 0.25),
+        (timedelta(minutes=2), 120.0),
+        (0, 0.0),
+        (-3, -1.0),
+        (-math.inf, -1.0),
+        (timedelta(seconds=-1), -1.0),
+        (1e300, 1e15),
         (timedelta.max, timedelta.max.total_seconds()),
     ],
-)  # fmt: skip
+)
 def test_a_ttl_is_seconds_or_none_for_never(ttl: Any, expected: float | None) -> None:
     assert seconds(ttl) == expected
 

@@ -73,14 +73,28 @@ def there_and_back(value: Any) -> Any:
 @pytest.mark.parametrize(
     "value",
     [
-        datetime(2026, 1, 2, 3, 4, 5, 6), datetime(2026, 1, 2, tzinfo=UTC), date(2026, 1, 2),
-        time(1, 2, 3), time(1, tzinfo=UTC), timedelta(days=-1, microseconds=5), (), (1, "a"),
-        [(1, (2, [3]))], Point(1, (2,)), Row(1, datetime(2026, 1, 1)), Colour.RED, Level.HIGH,
-        frozenset({(1, 2)}), {(1, 2): (3,)}, {Point(1, 2): {Money(5)}}, Money(5),
-        User("Ada", date(1815, 12, 10), [User("Charles")]), {"rows": [(1, None), (2, 2.5)]},
+        datetime(2026, 1, 2, 3, 4, 5, 6),
+        datetime(2026, 1, 2, tzinfo=UTC),
+        date(2026, 1, 2),
+        time(1, 2, 3),
+        time(1, tzinfo=UTC),
+        timedelta(days=-1, microseconds=5),
+        (),
+        (1, "a"),
+        [(1, (2, [3]))],
+        Point(1, (2,)),
+        Row(1, datetime(2026, 1, 1)),
+        Colour.RED,
+        Level.HIGH,
+        frozenset({(1, 2)}),
+        {(1, 2): (3,)},
+        {Point(1, 2): {Money(5)}},
+        Money(5),
+        User("Ada", date(1815, 12, 10), [User("Charles")]),
+        {"rows": [(1, None), (2, 2.5)]},
     ],
     ids=repr,
-)  # fmt: skip
+)
 def test_a_value_comes_back_as_what_it_was(value: Any) -> None:
     found = there_and_back(value)
     assert found == value
@@ -120,15 +134,21 @@ def local_class() -> Any:
 @pytest.mark.parametrize(
     ("make", "why"),
     [
-        (row_of_sqlite, "something else"), (lambda: deque([1]), "something else"),
-        (lambda: range(3), "pickle"), (lambda: SimpleNamespace(a=1), "pickle"),
-        (lambda: Text("x"), "something else"), (lambda: re.compile("a"), "pickle"),
-        (lambda: memoryview(b"x"), "something else"), (clock.gmtime, "something else"),
+        (row_of_sqlite, "something else"),
+        (lambda: deque([1]), "something else"),
+        (lambda: range(3), "pickle"),
+        (lambda: SimpleNamespace(a=1), "pickle"),
+        (lambda: Text("x"), "something else"),
+        (lambda: re.compile("a"), "pickle"),
+        (lambda: memoryview(b"x"), "something else"),
+        (clock.gmtime, "something else"),
         (lambda: defaultdict(lambda: 1), "factory"),
-        (lambda: -(2**9000), "1024 bytes"), (lambda: 2**600_000, "1024 bytes"),
-        (lambda: Failure("x"), "besides its fields"), (local_class, "looked up by name"),
+        (lambda: -(2**9000), "1024 bytes"),
+        (lambda: 2**600_000, "1024 bytes"),
+        (lambda: Failure("x"), "besides its fields"),
+        (local_class, "looked up by name"),
     ],
-)  # fmt: skip
+)
 def test_what_would_come_back_as_something_else_is_refused_when_written(
     make: Callable[[], Any], why: str
 ) -> None:
@@ -173,12 +193,21 @@ def test_a_class_that_has_changed_or_is_not_loaded_is_an_error(
 @pytest.mark.parametrize(
     "item",
     [
-        [], "x", [1], ["os:system", "true"], ["subprocess:Popen", "true"], ["tuple:x"],
-        ["datetime"], ["datetime", 5], ["timedelta", 10**30], [f"{__name__}:User", "name"],
+        [],
+        "x",
+        [1],
+        ["os:system", "true"],
+        ["subprocess:Popen", "true"],
+        ["tuple:x"],
+        ["datetime"],
+        ["datetime", 5],
+        ["timedelta", 10**30],
+        [f"{__name__}:User", "name"],
         ["cbor2:nothing"],
-        [f"{__name__}:Colour", ["RED"]], [f"{__name__}:test_what_is_deep_can_be_read", 1],
+        [f"{__name__}:Colour", ["RED"]],
+        [f"{__name__}:test_what_is_deep_can_be_read", 1],
     ],
-)  # fmt: skip
+)
 def test_a_name_makes_nothing_but_what_is_written_under_it(item: Any) -> None:
     with pytest.raises(SerializationError):
         CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, item)), int(Encoding.CBOR))

@@ -61,8 +61,20 @@ def test_blocks_that_come_late_or_again_are_found_among_the_others(log: BlockLog
     with pytest.raises(Damaged, match="block 4 already exists"):
         log.append([(4, b"another"), (12, b"")], ROOM)
     assert log.size_bytes == size
-    texts = [b"first", b"first", b"late, too", b"late", b"late", None, None, b"first", b"first",
-             b"new", b"new", None]  # fmt: skip
+    texts = [
+        b"first",
+        b"first",
+        b"late, too",
+        b"late",
+        b"late",
+        None,
+        None,
+        b"first",
+        b"first",
+        b"new",
+        b"new",
+        None,
+    ]
     assert log.read(range(1, 13))[0] == texts
     log = BlockLog(log._directory, 1, no_faults(), log.segments)
     assert log.read(range(1, 13))[0] == texts

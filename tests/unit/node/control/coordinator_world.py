@@ -52,17 +52,30 @@ WALL = 1e9  # the wall clock stands still
 
 
 def join(node: str, number: int = 1, expected: str = "") -> NodeJoined:
-    return NodeJoined(id=f"join-{node}-{number}", by=node, node=node, cluster="default",
-                      address=f"{node}:1", raft=f"{node}:2", expected=expected,
-                      incarnation=f"{node}-t#{number}")  # fmt: skip
+    return NodeJoined(
+        id=f"join-{node}-{number}",
+        by=node,
+        node=node,
+        cluster="default",
+        address=f"{node}:1",
+        raft=f"{node}:2",
+        expected=expected,
+        incarnation=f"{node}-t#{number}",
+    )
 
 
 class World:
     """One node n1, a consensus that commits at once unless ``commits`` is False, and other members
     that are heard unless they are silent."""
 
-    def __init__(self, *others: str, state: MapState | None = None, cold: ColdReady = OPEN,
-                 leads: LeaderStatus = LEADS, token: str = "t") -> None:  # fmt: skip
+    def __init__(
+        self,
+        *others: str,
+        state: MapState | None = None,
+        cold: ColdReady = OPEN,
+        leads: LeaderStatus = LEADS,
+        token: str = "t",
+    ) -> None:
         self.state = state or MapState()
         for node in others:
             self.state = apply(self.state, join(node))
@@ -156,8 +169,9 @@ class World:
 
 def vote_out(world: World, incarnation: str) -> None:
     for node in world.others:
-        command = ReportUnreachable(id=f"r-{node}-{incarnation}", by=node, node="n1",
-                                    incarnation=incarnation)  # fmt: skip
+        command = ReportUnreachable(
+            id=f"r-{node}-{incarnation}", by=node, node="n1", incarnation=incarnation
+        )
         world.commit(command)
 
 

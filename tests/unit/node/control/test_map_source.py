@@ -71,8 +71,12 @@ def test_a_voter_proposes_through_its_replica() -> None:
     assert world.consensus.propose(b"x")
     world.consensus.barrier("t")
     world.consensus.stop()
-    assert world.log == ["replica starts", "replica proposes x", "replica barrier t",
-                         "replica stops"]  # fmt: skip
+    assert world.log == [
+        "replica starts",
+        "replica proposes x",
+        "replica barrier t",
+        "replica stops",
+    ]
 
 
 def test_while_its_replica_is_out_a_voter_follows_from_the_state_it_has() -> None:
@@ -84,8 +88,13 @@ def test_while_its_replica_is_out_a_voter_follows_from_the_state_it_has() -> Non
     world.consensus.follow_replica()
     assert world.consensus.propose(b"y")
     assert world.states == [STATE]
-    assert world.log == ["replica starts", "feed starts", "feed proposes x", "feed stops",
-                         "replica proposes y"]  # fmt: skip
+    assert world.log == [
+        "replica starts",
+        "feed starts",
+        "feed proposes x",
+        "feed stops",
+        "replica proposes y",
+    ]
 
 
 def test_before_a_map_names_others_there_is_nobody_to_follow() -> None:

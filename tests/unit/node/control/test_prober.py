@@ -301,8 +301,12 @@ def test_successes_count_only_over_the_stable_time() -> None:
 
 @settings(max_examples=60)
 @example([("fail", 2.1), ("fail", 1.0)])
-@given(st.lists(st.tuples(st.sampled_from(["break", "heal", "fail", "restore"]),
-                          st.floats(0.05, 8.0)), max_size=12))  # fmt: skip
+@given(
+    st.lists(
+        st.tuples(st.sampled_from(["break", "heal", "fail", "restore"]), st.floats(0.05, 8.0)),
+        max_size=12,
+    )
+)
 def test_no_flapping_beyond_the_hold_down(steps: list[tuple[str, float]]) -> None:
     world = World()
     restored_at = [-100.0]

@@ -20,9 +20,15 @@ def map_of(others: int, version: int = 1) -> TierMap:
 
 @pytest.mark.parametrize(
     ("others", "patience", "maps_until_s", "due_s"),
-    [(MANY, 8, 99, 0), (MANY + 1, 1, 0, 0.5), (MANY + 1, 1, 2, 2.5), (MANY + 1, 4, 2, 4),
-     (MANY + 1, 1, 99, 4), (MANY + 1, 8, 99, 32)],
-)  # fmt: skip
+    [
+        (MANY, 8, 99, 0),
+        (MANY + 1, 1, 0, 0.5),
+        (MANY + 1, 1, 2, 2.5),
+        (MANY + 1, 4, 2, 4),
+        (MANY + 1, 1, 99, 4),
+        (MANY + 1, 8, 99, 32),
+    ],
+)
 def test_among_many_it_waits_for_the_map_to_rest_but_not_for_ever(
     others: int, patience: float, maps_until_s: int, due_s: float
 ) -> None:

@@ -94,8 +94,11 @@ def test_a_silent_replica_is_put_apart_and_taken_back_after_a_while_without_sile
     [apart] = wanted(watch, map_of(N1, N2, N3), 5.0)
     assert isinstance(apart, CopiesApart)
     assert (apart.node, apart.incarnation, apart.by, apart.by_incarnation) == (
-        "n2", "i2", "n1", "i1",
-    )  # fmt: skip
+        "n2",
+        "i2",
+        "n1",
+        "i1",
+    )
     assert wanted(watch, map_of(N1, APART, N3), 5.1) == []
     watch.shard_turned(turn(6.0))
     assert wanted(watch, map_of(N1, APART, N3), 5.0 + TOGETHER_AFTER_S) == []

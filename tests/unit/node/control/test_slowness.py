@@ -182,8 +182,9 @@ def test_a_member_that_left_is_forgotten() -> None:
 
 def test_what_is_told_of_a_pace_is_heard_as_it_was() -> None:
     read, write = Pace(0.0125, 40), Pace(0.5, 3)
-    stats = ShardStats((TierStats(0, 0, 1, 0, 0),) * 3, (), ("closed",) * 3,
-                       (IDLE, IDLE, (read, write)))  # fmt: skip
+    stats = ShardStats(
+        (TierStats(0, 0, 1, 0, 0),) * 3, (), ("closed",) * 3, (IDLE, IDLE, (read, write))
+    )
     (said,) = told("n2", "i", stats, 20)
     assert heard(said) == PeerPaced("n2", "i", Tier.COLD, (read, write))
     assert told("n2", "i", stats, 41) == []
@@ -198,8 +199,13 @@ def slow_command(state: MapState, node: str, number: int = 1) -> TierFailed:
     member = state.map.member(node)
     assert member is not None
     generation = member.tier(Tier.COLD).generation
-    return TierFailed(id=f"slow-{node}-{number}", by=node, ref=TierRef(node, Tier.COLD),
-                      generation=generation, reason=f"{SLOW}p95 of reads")  # fmt: skip
+    return TierFailed(
+        id=f"slow-{node}-{number}",
+        by=node,
+        ref=TierRef(node, Tier.COLD),
+        generation=generation,
+        reason=f"{SLOW}p95 of reads",
+    )
 
 
 def code(state: MapState, command: TierFailed) -> OutcomeCode:

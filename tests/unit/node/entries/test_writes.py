@@ -41,9 +41,12 @@ def test_many_keys_are_stored_and_read_in_one_request_each() -> None:
     _, values, body = world.answers[rid]
     assert body == b"1333"
     assert values == Values(
-        (1, 0, 3, -1), b"\1\2\3\0", (*stored.versions, 0), (None, 5.0, None, None),
+        (1, 0, 3, -1),
+        b"\1\2\3\0",
+        (*stored.versions, 0),
+        (None, 5.0, None, None),
         bytes((Place.HOT, Place.HOT, Place.HOT, 0)),
-    )  # fmt: skip
+    )
 
 
 def test_a_read_without_meta_is_the_same_less_the_meta() -> None:

@@ -77,9 +77,13 @@ def test_a_damaged_block_in_warm_is_a_miss() -> None:
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM])
 @pytest.mark.parametrize(
     ("kind", "failure"),
-    [("eio", FailureKind.IO_ERROR), ("corrupt", FailureKind.CORRUPT),
-     ("hang", FailureKind.TIMEOUT), ("enospc", FailureKind.NO_SPACE)],
-)  # fmt: skip
+    [
+        ("eio", FailureKind.IO_ERROR),
+        ("corrupt", FailureKind.CORRUPT),
+        ("hang", FailureKind.TIMEOUT),
+        ("enospc", FailureKind.NO_SPACE),
+    ],
+)
 def test_a_probe_of_a_memory_tier_goes_through_its_faults(
     tier: Tier, kind: str, failure: FailureKind
 ) -> None:

@@ -93,9 +93,9 @@ class Cluster:
     def rejoin(self, name: str) -> None:
         member, process = self.members[name], self.nodes[name].token
         incarnation = int(member.incarnation.partition("#")[2]) + 1
-        self.members[name] = replace(member, state=NodeState.UP,
-                                     incarnation=f"{process}#{incarnation}",
-                                     since_version=0)  # fmt: skip
+        self.members[name] = replace(
+            member, state=NodeState.UP, incarnation=f"{process}#{incarnation}", since_version=0
+        )
         self.commit()
 
     def stop(self, *names: str) -> None:
@@ -111,8 +111,10 @@ class Cluster:
 
     def commit(self) -> None:
         self.version += 1
-        members = tuple(replace(m, since_version=self.version) if m.since_version == 0 else m
-                        for _, m in sorted(self.members.items()))  # fmt: skip
+        members = tuple(
+            replace(m, since_version=self.version) if m.since_version == 0 else m
+            for _, m in sorted(self.members.items())
+        )
         self.members = {m.id: m for m in members}
         self.map = TierMap("c", self.version, self.version, members, "", founded=self.founded)
         for node in self.nodes.values():

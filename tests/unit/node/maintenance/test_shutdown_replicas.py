@@ -66,9 +66,17 @@ class Committed:
         return self.map
 
     def join(self, node: str, incarnation: str, expected: str = "", keep: bool = False) -> TierMap:
-        return self.commit(NodeJoined, node, node=node, cluster="c", address="a:1",
-                           incarnation=incarnation, expected=expected, keep_cold=keep,
-                           replicas=2)  # fmt: skip
+        return self.commit(
+            NodeJoined,
+            node,
+            node=node,
+            cluster="c",
+            address="a:1",
+            incarnation=incarnation,
+            expected=expected,
+            keep_cold=keep,
+            replicas=2,
+        )
 
     def stop(self, *nodes: str) -> None:
         for node in nodes:
@@ -105,9 +113,22 @@ class Shutdown(World):
     def told(self, seq: int, name: bytes, version: int, value: bytes) -> Confirmed:
         """By n3, which owns the key."""
         message = Replicate(
-            "n3", "i3", "boot#1", 1, seq, False, bytes((OpKind.PUT,)), (name,), (version,),
-            (len(value),), b"\0", (None,), b"", 0, filled=(slot_of(name),),
-        )  # fmt: skip
+            "n3",
+            "i3",
+            "boot#1",
+            1,
+            seq,
+            False,
+            bytes((OpKind.PUT,)),
+            (name,),
+            (version,),
+            (len(value),),
+            b"\0",
+            (None,),
+            b"",
+            0,
+            filled=(slot_of(name),),
+        )
         asked = Request(Kind.REPLICATE, seq, self.map.version, 0, bytes(8), False, message, value)
         self.step(Requested(b"n3", asked))
         fields = self.replies[b"n3", seq].fields
@@ -190,8 +211,9 @@ def test_what_an_owner_changed_without_a_node_that_stops_is_not_taken_over() -> 
     assert world.told(1, name, 5, b"old").why == ""
     world.step(StopServing(5.0))
     world.run(9)  # the entries in memory are on their way to disk
-    world.use(committed.commit(CopiesApart, "n3", node="n1", incarnation="boot#1",
-                               by_incarnation="i3"))  # fmt: skip
+    world.use(
+        committed.commit(CopiesApart, "n3", node="n1", incarnation="boot#1", by_incarnation="i3")
+    )
     world.run(200)
     assert world.core.is_stopped
     committed.stop("n3", "n2", "n1")

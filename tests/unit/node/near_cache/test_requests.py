@@ -120,11 +120,15 @@ def test_every_write_is_told_before_it_is_answered(fields: Fields, body: bytes) 
 
 @pytest.mark.parametrize(
     "fields",
-    [Delete((key("k"),)), DeletePrefix(b"\0", 0), Touch((key("k"),), 5.0),
-     Scan(b"\0", 0, 1000, to_delete=True),
-     Store(int(Mode.ADD), (key("k"),), (1,), b"\0", (None,), ())],
+    [
+        Delete((key("k"),)),
+        DeletePrefix(b"\0", 0),
+        Touch((key("k"),), 5.0),
+        Scan(b"\0", 0, 1000, to_delete=True),
+        Store(int(Mode.ADD), (key("k"),), (1,), b"\0", (None,), ()),
+    ],
     ids=lambda f: type(f).__name__,
-)  # fmt: skip
+)
 def test_a_write_is_told_when_the_entry_was_evicted_since(fields: Fields) -> None:
     world = NearWorld()
     world.store("k", b"1")

@@ -54,9 +54,15 @@ def test_only_later_changes_are_told_and_each_is_encoded_once() -> None:
     assert [event["version"] for event in document(since=3)["events"]] == [4, 4, 7]
     assert document(since=7)["events"] == []
     assert document()["events"][0] == {
-        "version": 3, "time": 103.0, "ref": "n2/cold", "from": "UP", "to": "DOWN", "by": "n2",
-        "reason": 'an "error"', "evidence": {"calls": 15},
-    }  # fmt: skip
+        "version": 3,
+        "time": 103.0,
+        "ref": "n2/cold",
+        "from": "UP",
+        "to": "DOWN",
+        "by": "n2",
+        "reason": 'an "error"',
+        "evidence": {"calls": 15},
+    }
     changes = Changes().use(EVENTS)
     assert changes.use(EVENTS) is changes
 

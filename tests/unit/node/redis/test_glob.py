@@ -12,15 +12,32 @@ from tiercluster.node.redis.arguments import matcher, prefix_of
 @pytest.mark.parametrize(
     ("pattern", "key", "is_match"),
     [
-        ("*", "", True), ("a*", "abc", True), ("a*", "ba", False), ("*c", "abc", True),
-        ("*b", "abc", False), ("a?c", "abc", True), ("a?c", "ac", False), ("a[bx]c", "axc", True),
-        ("a[^b]c", "abc", False), ("a[a-c]c", "abc", True), ("a[c-a]c", "abc", True),
-        ("a[a-c]c", "adc", False), (r"a\*c", "a*c", True), (r"a\*c", "abc", False),
-        ("a**c", "abbc", True), ("*ab*ab", "abab", True), ("*ab*ab", "aab", False),
-        ("[", "[", True), ("a[]c", "ac", False), (r"[\]]", "]", True), ("a.c", "abc", False),
-        ("a\n*", "a\nb", True), ("*aab", "aaab", True), ("*a?b*", "xaab", True),
+        ("*", "", True),
+        ("a*", "abc", True),
+        ("a*", "ba", False),
+        ("*c", "abc", True),
+        ("*b", "abc", False),
+        ("a?c", "abc", True),
+        ("a?c", "ac", False),
+        ("a[bx]c", "axc", True),
+        ("a[^b]c", "abc", False),
+        ("a[a-c]c", "abc", True),
+        ("a[c-a]c", "abc", True),
+        ("a[a-c]c", "adc", False),
+        (r"a\*c", "a*c", True),
+        (r"a\*c", "abc", False),
+        ("a**c", "abbc", True),
+        ("*ab*ab", "abab", True),
+        ("*ab*ab", "aab", False),
+        ("[", "[", True),
+        ("a[]c", "ac", False),
+        (r"[\]]", "]", True),
+        ("a.c", "abc", False),
+        ("a\n*", "a\nb", True),
+        ("*aab", "aaab", True),
+        ("*a?b*", "xaab", True),
     ],
-)  # fmt: skip
+)
 def test_patterns_match_as_in_redis(pattern: str, key: str, is_match: bool) -> None:
     assert bool(matcher(pattern.encode()).fullmatch(key.encode())) is is_match
 
@@ -34,8 +51,13 @@ def test_a_pattern_of_many_stars_takes_no_long_time() -> None:
 
 def test_what_a_pattern_begins_with_is_known() -> None:
     assert [prefix_of(p) for p in (b"ab*", b"*", b"a[b]", b"a?", rb"a\*", b"ab")] == [
-        b"ab", b"", b"a", b"a", b"a", b"ab"
-    ]  # fmt: skip
+        b"ab",
+        b"",
+        b"a",
+        b"a",
+        b"a",
+        b"ab",
+    ]
 
 
 def test_the_expression_grows_with_the_pattern_not_with_its_ranges() -> None:

@@ -44,12 +44,23 @@ def test_requests_are_the_same_however_they_are_cut(seed: int) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        b"*20002\r\n", b"*-1\r\n", b"*a\r\n", b"*99999999999\r\n", b"*1\r\n*1\r\n",
-        b"*2\r\n$1\r\na\r\n*1\r\n", b"*1\r\n%1\r\n", b"*1\r\n:5\r\n", b"*1\r\n$-1\r\n",
-        b"*1\r\n$x\r\n", b"*1\r\nabc\r\n", b"*2\r\n$1\r\na..*4294967295\r\n",
-        b"*2\r\n$0\r\n..%1\r\n$0\r\n..*0\r\n", b"*1\r\n$1\r\nabc", b"*1\r\n$99999999\r\n",
+        b"*20002\r\n",
+        b"*-1\r\n",
+        b"*a\r\n",
+        b"*99999999999\r\n",
+        b"*1\r\n*1\r\n",
+        b"*2\r\n$1\r\na\r\n*1\r\n",
+        b"*1\r\n%1\r\n",
+        b"*1\r\n:5\r\n",
+        b"*1\r\n$-1\r\n",
+        b"*1\r\n$x\r\n",
+        b"*1\r\nabc\r\n",
+        b"*2\r\n$1\r\na..*4294967295\r\n",
+        b"*2\r\n$0\r\n..%1\r\n$0\r\n..*0\r\n",
+        b"*1\r\n$1\r\nabc",
+        b"*1\r\n$99999999\r\n",
     ],
-)  # fmt: skip
+)
 @pytest.mark.parametrize("size", [1, 3, 100])
 def test_what_is_no_flat_array_of_strings_is_refused(data: bytes, size: int) -> None:
     reader = RequestReader()

@@ -33,8 +33,16 @@ class World:
         assert kind == b"invalidate"
         self.told.append((number, names))
 
-    def read(self, number: int, key: bytes, *, size: int = 1, flags: int = RAW,
-             ttl: float | None = None, subscription: int = 1) -> None:  # fmt: skip
+    def read(
+        self,
+        number: int,
+        key: bytes,
+        *,
+        size: int = 1,
+        flags: int = RAW,
+        ttl: float | None = None,
+        subscription: int = 1,
+    ) -> None:
         self.tracker.begin(number, (key,))
         fields = Watched((size,), bytes((flags,)), (5,), (ttl,), subscription, 0)
         self.tracker.end(number, Get((key,)), Reply(Kind.GET, 1, 1, 0, Status.OK, fields), 0.0)

@@ -40,8 +40,11 @@ class World:
     def key_to(self, *kept_by: str, number: int = 0) -> bytes:
         """A key that n1 owns and these nodes replicate."""
         names = (key(f"k{i}") for i in range(100_000))
-        found = [k for k in (next(names) for _ in range(2000))
-                 if self.table[slot_of(k)] == ("n1", *kept_by)]  # fmt: skip
+        found = [
+            k
+            for k in (next(names) for _ in range(2000))
+            if self.table[slot_of(k)] == ("n1", *kept_by)
+        ]
         return found[number]
 
     def put(self, name: bytes, value: bytes = b"v") -> None:
@@ -69,8 +72,9 @@ class World:
         self.streams.tick(self.now)
         return self.flush()
 
-    def confirm(self, message: tuple[str, Replicate], applied: int | None = None,
-                why: str = "") -> None:  # fmt: skip
+    def confirm(
+        self, message: tuple[str, Replicate], applied: int | None = None, why: str = ""
+    ) -> None:
         node, sent = message
         applied = sent.seq if applied is None else applied
         self.streams.confirmed(node, Confirmed(sent.to, sent.epoch, applied, why), self.now)

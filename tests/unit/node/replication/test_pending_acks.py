@@ -72,9 +72,12 @@ def test_when_the_peer_is_down_its_answers_go_out() -> None:
 def test_when_the_key_has_gone_to_another_owner_nobody_knows() -> None:
     only_two = map_of(1, N1, N2, replace(N3, state=NodeState.DOWN))
     world = World(only_two)
-    name = next(k for k in (key(f"k{i}") for i in range(1000))
-                if world.table[slot_of(k)] == ("n1", "n2")
-                and ring_of(ALL).preference(slot_of(k))[0] == "n3")  # fmt: skip
+    name = next(
+        k
+        for k in (key(f"k{i}") for i in range(1000))
+        if world.table[slot_of(k)] == ("n1", "n2")
+        and ring_of(ALL).preference(slot_of(k))[0] == "n3"
+    )
     stays = world.key_to("n2")
     world.put(name)
     world.hold(name)

@@ -60,16 +60,33 @@ class World:
         names = [key(f"k{i}") for i in range(3000)]
         return [k for k in names if self.shard.replica_state.table[slot_of(k)] == kept_by][number]
 
-    def take(self, seq: int, keys: Sequence[bytes] = (), value: bytes = b"v",
-             kind: OpKind = OpKind.PUT, version: int | None = None,
-             **fields: object) -> Confirmed:  # fmt: skip
+    def take(
+        self,
+        seq: int,
+        keys: Sequence[bytes] = (),
+        value: bytes = b"v",
+        kind: OpKind = OpKind.PUT,
+        version: int | None = None,
+        **fields: object,
+    ) -> Confirmed:
         size = 0 if kind is not OpKind.PUT else len(value)
         count = len(keys)
         message = Replicate(
-            node="n1", incarnation="i1", to="boot#1", epoch=1, seq=seq, resync=False,
-            kinds=bytes([kind] * count), keys=tuple(keys), versions=(seq,) * count,
-            sizes=(size,) * count, flags=bytes(count), ttls=(None,) * count, names=b"", sent_ms=0,
-        )  # fmt: skip
+            node="n1",
+            incarnation="i1",
+            to="boot#1",
+            epoch=1,
+            seq=seq,
+            resync=False,
+            kinds=bytes([kind] * count),
+            keys=tuple(keys),
+            versions=(seq,) * count,
+            sizes=(size,) * count,
+            flags=bytes(count),
+            ttls=(None,) * count,
+            names=b"",
+            sent_ms=0,
+        )
         message = replace(message, **fields)  # type: ignore[arg-type]
         version = self.map.version if version is None else version
         body = value * count if size else b""
@@ -138,8 +155,10 @@ def test_without_memory_a_copy_goes_to_the_disk() -> None:
     world = World()
     name = world.key_of("n1", "n3")
     world.take(1, [name], b"old")
-    tiers = tuple(replace(t, health=Health.DOWN, since_version=2)
-                  if t.tier is not Tier.COLD else t for t in N3.tiers)  # fmt: skip
+    tiers = tuple(
+        replace(t, health=Health.DOWN, since_version=2) if t.tier is not Tier.COLD else t
+        for t in N3.tiers
+    )
     world.use(map_of(2, N1, N2, replace(N3, tiers=tiers), N4))
     assert world.take(2, [name], b"new").applied == 2
     world.use(map_of(3, N1, N2, replace(N3, since_version=1), N4))
@@ -187,8 +206,11 @@ def test_a_message_from_before_a_gap_is_not_taken_after_it() -> None:
     """n2 replicated the slot in between instead, and the owner's writes of that time did not come
     here."""
     world = World(map_of(1, N1, replace(N2, state=NodeState.DOWN), N3, N4))
-    name = next(k for k in (world.key_of("n1", "n3", number=i) for i in range(99))
-                if World(ALL).shard.replica_state.table[slot_of(k)] == ("n1", "n2"))  # fmt: skip
+    name = next(
+        k
+        for k in (world.key_of("n1", "n3", number=i) for i in range(99))
+        if World(ALL).shard.replica_state.table[slot_of(k)] == ("n1", "n2")
+    )
     world.use(replace(ALL, version=2, ring_version=2))
     world.use(map_of(3, N1, replace(N2, state=NodeState.DOWN, since_version=3), N3, N4))
     assert world.take(1, [name], b"old", version=1).applied == 0
@@ -244,8 +266,10 @@ def test_the_names_of_writes_are_remembered_with_what_they_were_answered() -> No
     found = world.shard.take_effects()
     assert [(r.client, r.rid, r.left_s) for r in found] == [(CLIENT, i, 0.5) for i in (7, 8, 9)]
     assert [r.answered[1] for r in found] == [
-        Stored((1,)), Counter(True, True, 5, 2), Flags((True,)),
-    ]  # fmt: skip
+        Stored((1,)),
+        Counter(True, True, 5, 2),
+        Flags((True,)),
+    ]
     assert world.shard.take_effects() == []
 
 

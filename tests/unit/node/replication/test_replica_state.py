@@ -119,8 +119,11 @@ def test_two_copies_of_an_owner_that_is_gone_may_differ() -> None:
     """The last writes of n1 reached n2 and not n3, and n2 answers reads with them at once. n3 gets
     them from n2 (`test_tail`), but not their names: it must not answer a retry as if it knew."""
     replica_state = state_after(map_of(1, *ALL, replicas=3))
-    both = [s for s in range(SLOTS) if replica_state.table[s][:1] == ("n1",)
-            and replica_state.table[s][1:3] == ("n2", "n3")]  # fmt: skip
+    both = [
+        s
+        for s in range(SLOTS)
+        if replica_state.table[s][:1] == ("n1",) and replica_state.table[s][1:3] == ("n2", "n3")
+    ]
     era = replica_state.era
     replica_state.use_map(map_of(2, down(N1, 2), N2, N3, N4, replicas=3))
     assert both

@@ -64,8 +64,11 @@ def test_a_clear_is_the_last_of_its_message_and_the_end_of_a_fill_is_not() -> No
     world.put(name)
     world.streams.filled("n2", (slot_of(name),))
     world.put(name)
-    told = [(m.seq, len(m.keys), m.prefix, m.cleared, m.filled)
-            for node, m in world.flush() if node == "n2"]  # fmt: skip
+    told = [
+        (m.seq, len(m.keys), m.prefix, m.cleared, m.filled)
+        for node, m in world.flush()
+        if node == "n2"
+    ]
     assert told == [
         (1, 1, b"\0k", (slot_of(name),), ()),
         (2, 2, b"", (), (slot_of(name),)),
@@ -217,8 +220,9 @@ def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order(
     first, other, second = world.key_to("n2"), world.key_to("n3"), world.key_to("n2", number=1)
     keys, expiries = (first, other, second, first), (NEVER, 105.0, NEVER, 101.0)
     values = b"a", b"bb", b"ccc", b"dddd"
-    world.streams.put_all(Batch(slots_of(keys), keys, range(7, 11), b"\1\2\3\4", expiries, values),
-                          NO_NAME)  # fmt: skip
+    world.streams.put_all(
+        Batch(slots_of(keys), keys, range(7, 11), b"\1\2\3\4", expiries, values), NO_NAME
+    )
     assert sorted(
         (to, m.keys, m.versions, m.flags, m.sizes, m.ttls) for to, m in world.flush()
     ) == [

@@ -103,13 +103,33 @@ def test_what_may_be_done_twice_is_done_where_the_key_went_away_and_came_back() 
     assert status(once) is Status.UNKNOWN_OUTCOME
 
 
-def told_by(world: World, node: str, seq: int, name: bytes, value: bytes,
-            names: bytes = b"", version: int = 5) -> None:  # fmt: skip
+def told_by(
+    world: World,
+    node: str,
+    seq: int,
+    name: bytes,
+    value: bytes,
+    names: bytes = b"",
+    version: int = 5,
+) -> None:
     """An owner says that this is all of its slot."""
     message = Replicate(
-        node, "i" + node[1:], "boot#1", 1, seq, False, b"\0", (name,), (version,), (len(value),),
-        b"\0", (None,), names, 0, filled=(slot_of(name),),
-    )  # fmt: skip
+        node,
+        "i" + node[1:],
+        "boot#1",
+        1,
+        seq,
+        False,
+        b"\0",
+        (name,),
+        (version,),
+        (len(value),),
+        b"\0",
+        (None,),
+        names,
+        0,
+        filled=(slot_of(name),),
+    )
     asked = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-xx-", False, message, value)
     world.step(Requested(node.encode(), asked))
     fields = world.replies[node.encode(), seq].fields

@@ -53,9 +53,22 @@ def cas(name: bytes, value: bytes, version: int) -> Store:
 def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "boot#1") -> str:
     """n2, which owns the key, tells n1 that its slot is complete; returns n1's reason to refuse."""
     message = Replicate(
-        "n2", "i2", to, 1, 1, False, bytes((OpKind.PUT,)), (name,), (version,), (len(value),),
-        b"\0", (None,), b"", 0, filled=(slot_of(name),),
-    )  # fmt: skip
+        "n2",
+        "i2",
+        to,
+        1,
+        1,
+        False,
+        bytes((OpKind.PUT,)),
+        (name,),
+        (version,),
+        (len(value),),
+        b"\0",
+        (None,),
+        b"",
+        0,
+        filled=(slot_of(name),),
+    )
     peer = Request(Kind.REPLICATE, 1, world.map.version, 0, bytes(8), False, message, value)
     world.step(Requested(b"n2", peer))
     fields = world.replies[b"n2", 1].fields

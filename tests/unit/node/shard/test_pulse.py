@@ -64,11 +64,19 @@ def test_a_hurried_node_is_not_hurried_further_by_the_pings_of_others() -> None:
 @pytest.mark.parametrize(
     ("others", "leases", "patience", "pings"),
     [
-        (2, 1, 1, 24), (2, 1.5, 1.5, 24), (2, 3, 3, 8), (2, 8, 8, 3),
-        (2, 1, 8, 24), (2, 8, 2, 12), (2, 0, 8, 24),
-        (MANY, 1, 1, 24), (MANY + 1, 1, 1, 12), (MANY + 1, 4, 4, 6), (MANY + 1, 0, 1, 24),
+        (2, 1, 1, 24),
+        (2, 1.5, 1.5, 24),
+        (2, 3, 3, 8),
+        (2, 8, 8, 3),
+        (2, 1, 8, 24),
+        (2, 8, 2, 12),
+        (2, 0, 8, 24),
+        (MANY, 1, 1, 24),
+        (MANY + 1, 1, 1, 12),
+        (MANY + 1, 4, 4, 6),
+        (MANY + 1, 0, 1, 24),
     ],
-)  # fmt: skip
+)
 def test_pings_in_24_heartbeats(others: int, leases: float, patience: float, pings: int) -> None:
     renewals, nodes, count = Renewals(RULES), [f"n{i}" for i in range(others)], 0
     for beat in range(24):

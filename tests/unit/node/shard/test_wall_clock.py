@@ -24,11 +24,17 @@ PACKAGE = Path(tiercluster.__file__).parent
 # raft/test_links), times shown to people, the windows of the limits library, and when a tag of
 # cashews may forget a key that has expired (decision 0032).
 WALL_CLOCK = {
-    "node/workers/control.py", "node/workers/http.py", "node/workers/shard.py",
-    "node/workers/raft_learner.py", "node/workers/raft_member.py",
-    "cli/lab/demo/show.py", "cli/admin/doctor.py", "cli/admin/proposals.py", "contrib/limits.py",
+    "node/workers/control.py",
+    "node/workers/http.py",
+    "node/workers/shard.py",
+    "node/workers/raft_learner.py",
+    "node/workers/raft_member.py",
+    "cli/lab/demo/show.py",
+    "cli/admin/doctor.py",
+    "cli/admin/proposals.py",
+    "contrib/limits.py",
     "contrib/cashews.py",
-}  # fmt: skip
+}
 
 
 def test_the_wall_clock_is_read_where_it_decides_nothing_and_nowhere_else() -> None:
@@ -36,8 +42,11 @@ def test_the_wall_clock_is_read_where_it_decides_nothing_and_nowhere_else() -> N
     for path in PACKAGE.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Attribute) and (node.attr, ast.unparse(node.value)) in {
-                ("time", "time"), ("time_ns", "time"), ("now", "datetime"), ("utcnow", "datetime"),
-            }:  # fmt: skip
+                ("time", "time"),
+                ("time_ns", "time"),
+                ("now", "datetime"),
+                ("utcnow", "datetime"),
+            }:
                 found.add(str(path.relative_to(PACKAGE)))
     assert found == WALL_CLOCK
 

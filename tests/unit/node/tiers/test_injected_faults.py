@@ -43,9 +43,16 @@ def test_the_rate_is_kept_by_counting(rate: float, calls: int) -> None:
 
 @pytest.mark.parametrize(
     "bad",
-    [("melt", 0, 1), ("slow", -1, 1), ("slow", 1e9, 1), ("eio", 0, 2), ("eio", 0, 1, 1e9),
-     ("eio", 0, 1, -1), ("eio", 0, 1, float("nan"))],
-)  # fmt: skip
+    [
+        ("melt", 0, 1),
+        ("slow", -1, 1),
+        ("slow", 1e9, 1),
+        ("eio", 0, 2),
+        ("eio", 0, 1, 1e9),
+        ("eio", 0, 1, -1),
+        ("eio", 0, 1, float("nan")),
+    ],
+)
 def test_a_fault_that_makes_no_sense_is_a_value_error(bad: tuple[str, float, float]) -> None:
     with pytest.raises(ValueError):
         FaultPlan(*bad)

@@ -48,8 +48,16 @@ def test_a_node_says_when_it_is_ready_alive_and_stopping(
 ) -> None:
     client, raft = free_ports(2)
     env = os.environ | {"NOTIFY_SOCKET": heard.getsockname(), "WATCHDOG_USEC": "400000"}
-    command = [*PROGRAM, "start", "--listen", f"127.0.0.1:{client}", "--raft", f"127.0.0.1:{raft}",
-               "--data", str(tmp_path / "data")]  # fmt: skip
+    command = [
+        *PROGRAM,
+        "start",
+        "--listen",
+        f"127.0.0.1:{client}",
+        "--raft",
+        f"127.0.0.1:{raft}",
+        "--data",
+        str(tmp_path / "data"),
+    ]
     with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as node:
         said = ""
         while "READY=1" not in said:

@@ -7,9 +7,12 @@ from collections import Counter
 from tiercluster.node.control.following import SILENCE_S, Upstream
 from tiercluster.tiermap import Member, TierMap
 
-MAP = TierMap("c", 9, 9, tuple(
-    Member(f"n{i}", f"n{i}:1", raft=f"n{i}:2" if i <= 5 else "") for i in range(1, 101)
-))  # fmt: skip
+MAP = TierMap(
+    "c",
+    9,
+    9,
+    tuple(Member(f"n{i}", f"n{i}:1", raft=f"n{i}:2" if i <= 5 else "") for i in range(1, 101)),
+)
 SEEDS = ("another-name-of-n1:1",)
 
 

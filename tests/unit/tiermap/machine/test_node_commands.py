@@ -267,8 +267,9 @@ def test_a_member_that_was_removed_joins_again_only_when_taken_back_and_then_afr
     removed = world(n1(NodeState.LEFT, tiers=tiers, reason="removed by op"))
     refused = apply(removed, joined()).outcomes[-1]
     assert (refused.code, refused.reason) == (
-        OutcomeCode.REFUSED, "n1 was removed by op for good",
-    )  # fmt: skip
+        OutcomeCode.REFUSED,
+        "n1 was removed by op for good",
+    )
     back = apply(removed, COMMANDS["taken_back"])
     late = apply(back, joined(id="d", keep_cold=True))
     assert late.outcomes[-1].code is OutcomeCode.STALE, "sent before it was removed"

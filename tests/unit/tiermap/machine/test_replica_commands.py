@@ -30,8 +30,16 @@ from tiercluster.tiermap import (
 
 
 def joined(node: str, incarnation: str = "i1", expected: str = "") -> NodeJoined:
-    return NodeJoined(id=f"j-{node}-{incarnation}", by=node, node=node, cluster="c", address="a:1",
-                      incarnation=incarnation, expected=expected, replicas=2)  # fmt: skip
+    return NodeJoined(
+        id=f"j-{node}-{incarnation}",
+        by=node,
+        node=node,
+        cluster="c",
+        address="a:1",
+        incarnation=incarnation,
+        expected=expected,
+        replicas=2,
+    )
 
 
 def cluster(*commands: Command, count: int = 3) -> MapState:
@@ -53,8 +61,9 @@ def apart(node: str = "n2", by: str = "n1", **fields: object) -> CopiesApart:
 
 
 def together(node: str = "n2", by: str = "n1", **fields: object) -> CopiesTogether:
-    base = CopiesTogether(id=f"t-{node}-{by}", by=by, node=node, incarnation="i1",
-                          by_incarnation="i1")  # fmt: skip
+    base = CopiesTogether(
+        id=f"t-{node}-{by}", by=by, node=node, incarnation="i1", by_incarnation="i1"
+    )
     return replace(base, **fields)  # type: ignore[arg-type]
 
 
@@ -161,12 +170,19 @@ def test_a_member_that_confirms_no_writes_is_apart_until_it_does() -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        apart(node="n9"), apart(by="n9"), apart(by=""), apart(node="n1"),
-        apart(incarnation="i0"), apart(by_incarnation="i0"),
-        together(node="n9"), together(by="n9"), together(node="n1"),
-        together(incarnation="i0"), together(by_incarnation="i0"),
+        apart(node="n9"),
+        apart(by="n9"),
+        apart(by=""),
+        apart(node="n1"),
+        apart(incarnation="i0"),
+        apart(by_incarnation="i0"),
+        together(node="n9"),
+        together(by="n9"),
+        together(node="n1"),
+        together(incarnation="i0"),
+        together(by_incarnation="i0"),
     ],
-)  # fmt: skip
+)
 def test_what_is_about_others_than_those_of_the_map_is_stale(command: Command) -> None:
     before = cluster()
     after = apply(before, command)
@@ -207,8 +223,13 @@ def drain(node: str = "n2", force: bool = False) -> Drain:
 
 
 def handed_over(state: MapState, node: str = "n2", **fields: object) -> MapState:
-    command = HandedOver(id=f"h-{node}-{len(state.outcomes)}", by=node, node=node, incarnation="i1",
-                         known=state.map.version)  # fmt: skip
+    command = HandedOver(
+        id=f"h-{node}-{len(state.outcomes)}",
+        by=node,
+        node=node,
+        incarnation="i1",
+        known=state.map.version,
+    )
     return apply(state, replace(command, **fields))  # type: ignore[arg-type]
 
 

@@ -26,8 +26,14 @@ MAX_INTERVAL_S = 86_400
 
 
 @click.command()
-@click.option("--interval", type=Seconds(0.1, MAX_INTERVAL_S), default=1.0, show_default=True,
-              metavar="S", help="Seconds between refreshes.")  # fmt: skip
+@click.option(
+    "--interval",
+    type=Seconds(0.1, MAX_INTERVAL_S),
+    default=1.0,
+    show_default=True,
+    metavar="S",
+    help="Seconds between refreshes.",
+)
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N refreshes.")
 @reach_cluster
 @json_flag

@@ -54,9 +54,13 @@ COLUMNS = (
     Column("size", 9, lambda r: short_size(r.bytes), lambda r: r.bytes),
     Column("of", 9, lambda r: short_size(r.capacity), lambda r: r.capacity),
     Column("hits", 7, lambda r: hit_ratio(r.hits, r.misses), lambda r: r.hit_ratio),
-    Column("lookups/s", 10, lambda r: "-" if r.rate is None else f"{r.rate:,.0f}",
-           lambda r: r.rate or 0.0),
-)  # fmt: skip
+    Column(
+        "lookups/s",
+        10,
+        lambda r: "-" if r.rate is None else f"{r.rate:,.0f}",
+        lambda r: r.rate or 0.0,
+    ),
+)
 
 
 def rows_of(view: View, rates: Mapping[str, float]) -> tuple[Row, ...]:

@@ -67,8 +67,10 @@ def demo(
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiercluster-")))
         teller.say(f"all files are in {directory} and will be removed at the end")
         if not inject:
-            teller.say(f"if this machine allows it, {REF} gets a private disk, "
-                       "so that it can be broken for real")  # fmt: skip
+            teller.say(
+                f"if this machine allows it, {REF} gets a private disk, "
+                "so that it can be broken for real"
+            )
         # This must come first: the kernel gives user namespaces only to single-threaded processes.
         disk = None if inject else real_disk(directory / REF.node / REF.tier, directory)
         if disk is not None:
@@ -108,8 +110,10 @@ def free_base_port() -> int:
 def _say_if_busy(teller: Teller) -> None:
     load, processors = os.getloadavg()[0], os.cpu_count() or 1
     if load > processors:
-        teller.say(f"this machine is busy (load {load:.0f} on {processors} processors): "
-                   "the demo will take longer than usual")  # fmt: skip
+        teller.say(
+            f"this machine is busy (load {load:.0f} on {processors} processors): "
+            "the demo will take longer than usual"
+        )
 
 
 def _start(cluster: Sequence[NodePlan], stack: ExitStack, teller: Teller) -> Nodes:

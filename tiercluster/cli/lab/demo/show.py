@@ -96,9 +96,13 @@ class Show:
         )
         marks = [Mark(at, text) for at, text in named if at is not None]
         return Scene(
-            f"{REF} fails and comes back", summary, self.reads, self.entered, self.states,
+            f"{REF} fails and comes back",
+            summary,
+            self.reads,
+            self.entered,
+            self.states,
             sorted(marks, key=lambda mark: mark.at),
-        )  # fmt: skip
+        )
 
     # --- the acts -------------------------------------------------------------------------------
 

@@ -51,9 +51,14 @@ def account(findings: Findings) -> None:
 
 def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:
     return (
-        name, phase["seconds"], phase["reads"], phase["reads_per_s"],
-        f"{phase['hit_ratio']:.1%}", f"{phase['read_p50_us']} us", f"{phase['read_p99_us']} us",
-    )  # fmt: skip
+        name,
+        phase["seconds"],
+        phase["reads"],
+        phase["reads_per_s"],
+        f"{phase['hit_ratio']:.1%}",
+        f"{phase['read_p50_us']} us",
+        f"{phase['read_p99_us']} us",
+    )
 
 
 def _rows(findings: Findings, document: dict[str, Any]) -> list[tuple[object, ...]]:

@@ -87,9 +87,7 @@ class Spot:
 
     def without(self, tier_map: TierMap) -> TierMap:
         """The map as it will be once this target is out of service."""
-        members = tuple(
-            self._out(m) if m.id == self.node else m for m in tier_map.members
-        )  # fmt: skip
+        members = tuple(self._out(m) if m.id == self.node else m for m in tier_map.members)
         return replace(tier_map, members=members)
 
     def _out(self, member: Member) -> Member:

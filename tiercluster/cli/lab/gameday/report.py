@@ -102,9 +102,10 @@ class Round:
             "to_last_client": _between(injected, last),
             "fault": _between(injected, moments.ended),
             "to_recovery": _between(moments.ended, moments.recovered),
-            "slowest_call": round(max((op.ret - op.call for op in self.ops if op.ret != INF),
-                                      default=0.0), 3),
-        }  # fmt: skip
+            "slowest_call": round(
+                max((op.ret - op.call for op in self.ops if op.ret != INF), default=0.0), 3
+            ),
+        }
 
     @cached_property
     def problems(self) -> list[str]:
@@ -245,15 +246,26 @@ class DayReport:
         if self.not_played:
             found.append(f"not played: {', '.join(self.not_played)}")
         if self.is_good:
-            found.append("All promises held: no read was stale, every answer is explained, "
-                         "everything came back.")  # fmt: skip
+            found.append(
+                "All promises held: no read was stale, every answer is explained, "
+                "everything came back."
+            )
         return found
 
 
 COLUMNS = (
-    "scenario", "target", "#calls", "#errors", "#first error", "#failover", "#last client",
-    "#writes refused", "#recovery", "#stale", "verdict",
-)  # fmt: skip
+    "scenario",
+    "target",
+    "#calls",
+    "#errors",
+    "#first error",
+    "#failover",
+    "#last client",
+    "#writes refused",
+    "#recovery",
+    "#stale",
+    "verdict",
+)
 
 
 def _row(played: Round) -> tuple[object, ...]:
@@ -282,8 +294,10 @@ def _lines(played: Round) -> list[str]:
     found = [f"{name}: NOT GOOD: {problem}" for problem in played.problems]
     for event in played.decisions:
         facts = ", ".join(f"{k} {v}" for k, v in event.evidence)
-        found.append(f"{name}: {event.ref} {event.from_state} -> {event.to_state}: {event.reason}"
-                     + (f" ({facts})" if facts else ""))  # fmt: skip
+        found.append(
+            f"{name}: {event.ref} {event.from_state} -> {event.to_state}: {event.reason}"
+            + (f" ({facts})" if facts else "")
+        )
     if played.errors:
         counts = ", ".join(f"{count} {what}" for what, count in played.errors.most_common())
         found.append(f"{name}: clients saw {counts}")

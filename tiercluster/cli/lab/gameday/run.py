@@ -214,11 +214,16 @@ class GameDay:
             return []
         return [
             Writer(
-                self.session, self.plan.namespace, seed,
-                numbers=numbers, size=VALUE_BYTES, writes=FILLER_WRITES, deletes=0.0,
+                self.session,
+                self.plan.namespace,
+                seed,
+                numbers=numbers,
+                size=VALUE_BYTES,
+                writes=FILLER_WRITES,
+                deletes=0.0,
                 refills=True,
             )
-        ]  # fmt: skip
+        ]
 
 
 @contextmanager

@@ -117,10 +117,18 @@ class Writer(TrafficClient):
     fills its cache; do not combine that with ``others``, which have their own writers."""
 
     def __init__(
-        self, session: Invocation, namespace: str, seed: int, *,
-        numbers: dict[str, int], others: Sequence[str] = (), size: int = 100,
-        writes: float = WRITES, deletes: float = DELETES, refills: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        session: Invocation,
+        namespace: str,
+        seed: int,
+        *,
+        numbers: dict[str, int],
+        others: Sequence[str] = (),
+        size: int = 100,
+        writes: float = WRITES,
+        deletes: float = DELETES,
+        refills: bool = False,
+    ) -> None:
         super().__init__(session, namespace, seed)
         self._numbers = numbers
         self._own = list(numbers)
@@ -199,9 +207,13 @@ class LowReader(Reader):
     faster tier, which would leave the target tier without work when it fails."""
 
     def __init__(
-        self, session: Invocation, namespace: str, seed: int, keys: Sequence[str],
+        self,
+        session: Invocation,
+        namespace: str,
+        seed: int,
+        keys: Sequence[str],
         begun: threading.Event,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(session, namespace, seed, keys)
         self._begun = begun
         self._next_keys = itertools.cycle(keys)

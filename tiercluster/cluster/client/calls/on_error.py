@@ -35,8 +35,12 @@ class Swallowed:
         if is_first:
             _log.warning(
                 "%s: %s (%s; further errors are only counted, see client.stats(), until none "
-                "occurs for %g s)", name, error, came_to, QUIET_S,
-            )  # fmt: skip
+                "occurs for %g s)",
+                name,
+                error,
+                came_to,
+                QUIET_S,
+            )
 
     def counts(self) -> dict[str, int]:
         with fork_lock():

@@ -269,8 +269,9 @@ class NearFeed:
                 continue
             members.last_rid += 1
             peek = Peek(tuple([key for key, _ in some]))
-            request = Request(Kind.PEEK, members.last_rid, members.feed.version, 0, self.client,
-                              False, peek)  # fmt: skip
+            request = Request(
+                Kind.PEEK, members.last_rid, members.feed.version, 0, self.client, False, peek
+            )
             if link.send(encode_request(request)):
                 self._audits[members.last_rid] = node, some
 

@@ -193,8 +193,9 @@ class Near:
     def figures(self) -> NearFigures:
         copies, feed = self._own.copies, self._own.feed
         audited, stale = (feed.audited, feed.stale) if feed is not None else (0, 0)
-        return NearFigures(copies.hits, self.misses, len(copies), copies.told, copies.resets,
-                           audited, stale)  # fmt: skip
+        return NearFigures(
+            copies.hits, self.misses, len(copies), copies.told, copies.resets, audited, stale
+        )
 
     def sample(self, count: int) -> list[tuple[bytes, int, str]]:
         """Some of the copies that may be served now: wire keys, versions, nodes."""
@@ -229,8 +230,19 @@ def _keep(own: _Own, operation: WatchOp) -> None:
     for index, node, subscription, seq, version, ttl in operation.kept:
         data, expires = datas[index], FOREVER if ttl is None else began + ttl
         if data is not None:
-            own.copies.keep(Read(node, subscription, seq, keys[index], data, flags[index], version,
-                                 expires, ticket))  # fmt: skip
+            own.copies.keep(
+                Read(
+                    node,
+                    subscription,
+                    seq,
+                    keys[index],
+                    data,
+                    flags[index],
+                    version,
+                    expires,
+                    ticket,
+                )
+            )
 
 
 def _saw(own: _Own, operation: GetOp) -> None:

@@ -59,9 +59,20 @@ class Attempt:
     """``asks``: the parts that are not done; ``error``: why the call failed, once it has."""
 
     __slots__ = (
-        "_calls", "_jitter", "_retries", "_silence", "_unplanned", "asks", "began", "deadline",
-        "error", "operation", "rerouted", "retries", "rids",
-    )  # fmt: skip
+        "_calls",
+        "_jitter",
+        "_retries",
+        "_silence",
+        "_unplanned",
+        "asks",
+        "began",
+        "deadline",
+        "error",
+        "operation",
+        "rerouted",
+        "retries",
+        "rids",
+    )
 
     def __init__(
         self,
@@ -101,8 +112,16 @@ class Attempt:
         if self.error is None:
             self.error = error
 
-    def resume(self, part: Part, node: str, member: Member | None, rid: int, link_epoch: int,
-               stamp: int, now: float) -> Asking:  # fmt: skip
+    def resume(
+        self,
+        part: Part,
+        node: str,
+        member: Member | None,
+        rid: int,
+        link_epoch: int,
+        stamp: int,
+        now: float,
+    ) -> Asking:
         """Add a part that has already been sent, outside this machine."""
         ask = Asking(part)
         self.asks.append(ask)
@@ -180,8 +199,11 @@ class Attempt:
 
     def _name_prior(self, ask: Asking) -> None:
         if not ask.name_prior(self.operation):
-            self.fail(DeadlineExceeded("it is not known whether this was applied: two nodes that "
-                                       "were asked went down"))  # fmt: skip
+            self.fail(
+                DeadlineExceeded(
+                    "it is not known whether this was applied: two nodes that were asked went down"
+                )
+            )
 
     def _forget(self, ask: Asking, now: float, why: str, delay: float = 0.0) -> None:
         """Plan this part again, as a new request."""
@@ -372,10 +394,26 @@ class Asking:
     """One part of the operation, and the state of its request."""
 
     __slots__ = (
-        "began", "cold", "doubt", "hopped", "incarnation", "link_epoch", "node", "not_before",
-        "part", "polls", "prior", "repeat_at", "repeats", "rid", "said", "shed", "stamp", "tries",
+        "began",
+        "cold",
+        "doubt",
+        "hopped",
+        "incarnation",
+        "link_epoch",
+        "node",
+        "not_before",
+        "part",
+        "polls",
+        "prior",
+        "repeat_at",
+        "repeats",
+        "rid",
+        "said",
+        "shed",
+        "stamp",
+        "tries",
         "was_up",
-    )  # fmt: skip
+    )
 
     def __init__(self, part: Part) -> None:
         self.part = part

@@ -44,8 +44,9 @@ class ProcessSockets:
         self._outages = Outages()
         self._parts: dict[Context, weakref.ref[QuickSession]] = {}
 
-    def session(self, seeds: tuple[str, ...], keys: CurveKeys | None, router: Router | None
-                ) -> QuickSession:  # fmt: skip
+    def session(
+        self, seeds: tuple[str, ...], keys: CurveKeys | None, router: Router | None
+    ) -> QuickSession:
         """A new session, closed when it is collected. It opens nothing before it is used."""
         context = self._contexts.get("ours") or self._first(new_context(has_many=True))
         part = share(context)

@@ -77,10 +77,12 @@ class Session:
 
     # --- calls ----------------------------------------------------------------------------------
 
-    def _attempt(self, operation: Operation, began: float, deadline: float,
-                 parts: list[Part] | None = None) -> Attempt:  # fmt: skip
-        return Attempt(operation, began, deadline, random.random, parts, self._retries,
-                       self.counts.calls)  # fmt: skip
+    def _attempt(
+        self, operation: Operation, began: float, deadline: float, parts: list[Part] | None = None
+    ) -> Attempt:
+        return Attempt(
+            operation, began, deadline, random.random, parts, self._retries, self.counts.calls
+        )
 
     def begin(
         self, operation: Operation, now: float, deadline: float, *, pumps: bool = True
@@ -201,8 +203,9 @@ class Session:
         if reply.map_version > self.feed.version:
             self._members.want_map(link)
 
-    def _answered(self, link: Link, reply: Reply, attempt: Attempt, ask: Asking,
-                  now: float) -> None:  # fmt: skip
+    def _answered(
+        self, link: Link, reply: Reply, attempt: Attempt, ask: Asking, now: float
+    ) -> None:
         if reply.status is Status.STALE_MAP:
             self.counts.stale_maps += 1
             self._take_map(link, reply)
@@ -322,9 +325,18 @@ class Session:
             # our estimate of the node's clock has changed.
             ask.stamp = link.stamp(attempt.deadline)
         asked, body = operation.ask(ask.part)
-        request = Request(operation.kind, rid, router.version, ask.stamp, self.client,
-                          is_retry or bool(ask.prior), asked, body, ask.prior,
-                          link.stamp(ask.began) if ask.prior else 0)  # fmt: skip
+        request = Request(
+            operation.kind,
+            rid,
+            router.version,
+            ask.stamp,
+            self.client,
+            is_retry or bool(ask.prior),
+            asked,
+            body,
+            ask.prior,
+            link.stamp(ask.began) if ask.prior else 0,
+        )
         if link.ask(encode_request(request)) is None:
             return False
         attempt.sent(ask, node, rid, link.epoch, now)
@@ -390,8 +402,9 @@ NOTHING = Received()
 class QuickSession(Session):
     """The session of a thread, which may wait for one socket at a time."""
 
-    def quick(self, operation: Operation, now: float, deadline: float,
-              clock: Callable[[], float]) -> Attempt | None:  # fmt: skip
+    def quick(
+        self, operation: Operation, now: float, deadline: float, clock: Callable[[], float]
+    ) -> Attempt | None:
         """Try the fast path: send each owner its part, then take the answers in turn.
         None: done; otherwise the attempt, to be continued with `pump`."""
         if now >= self._chores_at and not self._attempts:
@@ -407,8 +420,9 @@ class QuickSession(Session):
             members.last_rid = rid = members.last_rid + 1
             epoch, stamp = link.epoch, link.stamp(deadline)
             asked, body = operation.ask(part)
-            request = Request(operation.kind, rid, router.version, stamp, self.client, False, asked,
-                              body)  # fmt: skip
+            request = Request(
+                operation.kind, rid, router.version, stamp, self.client, False, asked, body
+            )
             way = link.ask(encode_request(request))
             if way is None:
                 break
@@ -460,8 +474,15 @@ class QuickSession(Session):
         of ``waiting``."""
         for question in waiting:
             link, rid = question.link, question.rid
-            asking = attempt.resume(question.part, link.node, self._member_of(link), rid,
-                                    question.link_epoch, question.stamp, now)  # fmt: skip
+            asking = attempt.resume(
+                question.part,
+                link.node,
+                self._member_of(link),
+                rid,
+                question.link_epoch,
+                question.stamp,
+                now,
+            )
             link.silent_since = link.silent_since or now
             self._asked[rid] = (attempt, asking)
         self._add(attempt)

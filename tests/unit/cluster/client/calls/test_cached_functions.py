@@ -34,8 +34,13 @@ class Report:
     def __init__(self, memory: Memory, fresh: Freshness, **options: Any) -> None:
         self.memory, self.made = memory, 0
         caching = {
-            "ttl": TTL_S, "key": "r", "cache_none": True, "unless": None, "tags": (), "lock": None,
-        }  # fmt: skip
+            "ttl": TTL_S,
+            "key": "r",
+            "cache_none": True,
+            "unless": None,
+            "tags": (),
+            "lock": None,
+        }
         self.calls = CachedCalls(
             memory.api, self.make, Caching(fresh=fresh, **{**caching, **options})
         )

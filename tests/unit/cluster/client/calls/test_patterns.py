@@ -62,10 +62,14 @@ def test_a_pattern_matches_what_it_matches_in_redis(pieces: list[str], key: str)
 @pytest.mark.parametrize(
     ("glob", "prefix", "is_prefix"),
     [
-        ("user:*", "user:", True), ("*", "", True), ("user:*:name", "user:", False),
-        ("a\\*b*", "a*b", True), ("a?*", "a", False), ("plain", "plain", False),
+        ("user:*", "user:", True),
+        ("*", "", True),
+        ("user:*:name", "user:", False),
+        ("a\\*b*", "a*b", True),
+        ("a?*", "a", False),
+        ("plain", "plain", False),
     ],
-)  # fmt: skip
+)
 def test_the_part_before_the_first_wildcard_is_known(
     glob: str, prefix: str, is_prefix: bool
 ) -> None:

@@ -17,11 +17,13 @@ KEYS = tuple(b"\0key%d" % i for i in range(40))
 def map_of(*down: str, version: int = 10, incarnation: str = "a") -> TierMap:
     members = tuple(
         Member(
-            f"n{i}", f"h{i}:1", incarnation=incarnation,
+            f"n{i}",
+            f"h{i}:1",
+            incarnation=incarnation,
             state=NodeState.DOWN if f"n{i}" in down else NodeState.UP,
         )
         for i in (1, 2, 3)
-    )  # fmt: skip
+    )
     return TierMap("c", version, version, members, f"d{version}")
 
 

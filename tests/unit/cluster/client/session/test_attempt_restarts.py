@@ -129,9 +129,7 @@ def test_a_write_waits_for_the_node_that_may_have_applied_it_while_it_lives() ->
     for world, moves_on in ((writing, False), (reading, True)):
         ((node, _, _, _),) = world.step()
         tier_map = map_of(version=11)
-        heavy = tuple(
-            replace(m, weight=1e-3) if m.id == node else m for m in tier_map.members
-        )  # fmt: skip
+        heavy = tuple(replace(m, weight=1e-3) if m.id == node else m for m in tier_map.members)
         world.router = Router(replace(tier_map, members=heavy))
         assert world.router.owner_of(KEYS[0]) != node
         assert bool(world.step(0.01)) is moves_on

@@ -274,8 +274,12 @@ def test_what_was_asked_on_a_direct_connection_that_broke_is_asked_again_under_i
     link.answers = lambda request: [] if not request.retry else answer(request)
     key = next(key for key in KEYS if world.router.owner_of(key) == "n1")
     closed: list[bool] = []
-    broken = SimpleNamespace(is_broken=True, is_ready=False, frames=lambda: None,
-                             socket=SimpleNamespace(close=lambda: closed.append(True)))  # fmt: skip
+    broken = SimpleNamespace(
+        is_broken=True,
+        is_ready=False,
+        frames=lambda: None,
+        socket=SimpleNamespace(close=lambda: closed.append(True)),
+    )
 
     def ask(frames: list[bytes]) -> Any:
         link.send(frames)

@@ -29,8 +29,10 @@ def test_one_call_at_a_time_looks_again() -> None:
     outages.note(ANYBODY, T)
     now = T + LOOK_EVERY_S
     assert [outages.is_over_for(ANYBODY, call, now, now) for call in (7, 8, 9)] == [
-        False, True, True,
-    ]  # fmt: skip
+        False,
+        True,
+        True,
+    ]
     assert not outages.is_over_for(ANYBODY, 7, now, now + LOOK_S / 2)
     assert outages.is_over_for(ANYBODY, 7, now, now + LOOK_S), "it has waited long enough"
     later = now + LOOK_S + LOOK_EVERY_S
