@@ -19,8 +19,6 @@ from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.entries import store
-from tiercluster.node.failover.recovery import SHRINK_QUIET_S
-from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import NodeState, TierState
 
 from .busy_host import HELD_UP_S
@@ -52,12 +50,6 @@ CALM_S = 0.5
 OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
 AGREE_S = 3.0  # until all copies are there after the last change
 APART_S = 2.5  # until nobody waits for a node that its owner does not reach
-
-
-def _has_shrunk_disk(node: SimNode) -> bool:
-    """A disk that was full keeps its lower limit for a while, and the copies may not fit in it."""
-    core: Any = node.core
-    return core is not None and core._engine._recovery.note(COLD) == "shrunk"
 
 
 @contextmanager
@@ -124,15 +116,9 @@ class World:
         return Etcd(*parts) if self.plan.is_on_etcd else Consensus(*parts)
 
     def _node(self, name: str) -> SimNode:
-        node = SimNode(
-            self.loop,
-            self.network,
-            self.consensus,
-            self.checkers,
-            settings_of(self.plan, name),
-            self.plan.uses_wire,
-            self.plan.slow_close_s,
-        )
+        node = SimNode(self.loop, self.network, self.consensus, self.checkers,
+                       settings_of(self.plan, name), self.plan.uses_wire,
+                       self.plan.slow_close_s)  # fmt: skip
         node.direct_port = int(self.plan.is_direct)
         node.has_redis = self.plan.has_users
         node.disk.bytes_per_s = self.plan.disk_bytes_per_s
@@ -140,28 +126,14 @@ class World:
         return node
 
     def _client(self, index: int) -> SimClient:
-        return SimClient(
-            self.loop,
-            self.network,
-            self.checkers,
-            f"c{index + 1}",
-            self.plan.seeds,
-            self.plan.is_direct,
-        )
+        return SimClient(self.loop, self.network, self.checkers, f"c{index + 1}", self.plan.seeds,
+                         self.plan.is_direct)  # fmt: skip
 
     def run(self) -> None:
         with small_ring(self.plan.seed), self._caps():
             operators = Operators(self.loop, self.plan, self.clients)
-            nemesis = Nemesis(
-                self.loop,
-                self.plan,
-                self.network,
-                self.consensus,
-                self.nodes,
-                self.clients,
-                operators,
-                self.checkers,
-            )
+            nemesis = Nemesis(self.loop, self.plan, self.network, self.consensus, self.nodes,
+                              self.clients, operators, self.checkers)  # fmt: skip
             if self.plan.is_starved:
                 nemesis.starve()
             self._join()
@@ -269,7 +241,6 @@ class World:
                 node.start()
             operators.restore(node.name)
         well_s = WELL_S + ALONE_S * bool(self.plan.voters)
-        well_s += SHRINK_QUIET_S * any(map(_has_shrunk_disk, self.nodes))
         removed: set[str] = set()
         self._wait(lambda: self._is_back(removed), well_s, "after everything was healed")
         self.loop.run(self.loop.now + CALM_S)

@@ -9,12 +9,11 @@ from collections.abc import Iterator
 from functools import partial
 
 from tiercluster.node.cold_messages import ColdWritten
-from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.node.tiers.warm import Blocks
 
 from .cold_queue import Answered, ColdQueue
-from .packed import DUE_SHARE
+from .packed import DUE_SHARE, HEADER_BYTES
 from .store import EntryStore
 
 MESSAGE_BYTES = 2**20  # one block may be larger
@@ -58,7 +57,12 @@ class BlockWriter:
         if chosen and not disk.waits_for_hand:
             self.blocks_under_way, first = len(chosen), disk.reserve(len(chosen))
             blocks = tuple(enumerate([data for _, data, _ in chosen], first))
-            self._queue.write(blocks, disk.capacity, partial(self._finish, chosen, first), now)
+            # The limit may be less than this one write: a disk that held one small block was full,
+            # so its limit sank to less than that block. If the write were refused for it, no write
+            # would ever succeed, and only one that does lets the limit rise again. So the write
+            # takes the place of all else, and the disk itself says whether it has the room.
+            capacity = max(disk.capacity, size + HEADER_BYTES * len(blocks))
+            self._queue.write(blocks, capacity, partial(self._finish, chosen, first), now)
 
     def _candidates(self, excess_bytes: int) -> Iterator[tuple[int, bytes, Blocks]]:
         leaving, warm = self._packed.leaving, self._packed.warm.blocks
@@ -78,9 +82,6 @@ class BlockWriter:
         store, disk, self.blocks_under_way = self._store, self._packed.disk, 0
         if not isinstance(answer, ColdWritten):
             self._pause_until = now + PAUSE_S
-            if isinstance(answer, Failure) and answer.kind is FailureKind.TOO_LARGE:
-                count = sum(self._packed.drop(blocks, (number,)) for number, _, blocks in chosen)
-                store.lose(None, "dropped", count)  # the disk's limit has sunk below them
             return
         if first < disk.oldest:
             return  # the store has been emptied since

@@ -111,6 +111,20 @@ def test_a_shrunk_tier_has_its_limit_back_after_a_quiet_time() -> None:
     assert cold_stats(world)[1:] == (full, "")
 
 
+def test_a_limit_that_has_sunk_below_one_value_loses_no_write_and_comes_back() -> None:
+    world = cold_with(1)
+    _, full, _ = cold_stats(world)
+    world.cold.failing = K.NO_SPACE
+    rid = set_(world, "large", NOISE[:50_000])
+    world.cold.failing = None
+    world.tick(0.02)
+    assert cold_stats(world)[1] < 50_000
+    assert is_stored(world, rid)
+    assert world.get("large") == NOISE[:50_000]
+    world.tick(SHRINK_QUIET_S + 1)
+    assert cold_stats(world)[1:] == (full, "")
+
+
 def test_a_shrunk_tier_has_its_limit_back_when_the_map_brings_it_back() -> None:
     world = cold_with(50)
     _, full, _ = cold_stats(world)
