@@ -354,7 +354,15 @@ def main() -> None:
         figures = measure(timers, asked.rounds)
     found = ratios(figures)
     if asked.json:
-        rows = [{"verb": f.verb, "client": f.subject, "p50_us": round(f.p50_us, 1), "p99_us": round(f.p99_us, 1)} for f in figures]  # fmt: skip # noqa: E501
+        rows = [
+            {
+                "verb": f.verb,
+                "client": f.subject,
+                "p50_us": round(f.p50_us, 1),
+                "p99_us": round(f.p99_us, 1),
+            }
+            for f in figures
+        ]
         document = {"placement": asked.placement, "servers": asked.servers}
         document |= {"rounds": asked.rounds, "figures": rows}
         document |= {"ratios": found, "beside_redis": beside_redis(found)}

@@ -85,6 +85,9 @@ def modules_after(statement: str) -> set[str]:
     return {name.partition(".")[0] for name in names} | set(names)
 
 
+ROOMS = tuple(f"tiercluster.cli.{room}" for room in ("data", "admin", "run", "lab"))
+
+
 def test_help_imports_neither_sockets_nor_tables() -> None:
     script = """
 from tiercluster.cli.main import cli
@@ -95,13 +98,13 @@ except SystemExit:
 """
     imported = modules_after(script)
     assert not imported & {"rich", "pysyncobj", "prometheus_client", "structlog"}
-    assert not {name for name in imported if name.startswith("tiercluster.cli.d")}
+    assert not {name for name in imported if name.startswith(ROOMS)}
 
 
 @pytest.mark.parametrize("name", ["get", "set", "delete"])
 def test_the_data_path_imports_neither_consensus_nor_tables(name: str) -> None:
     script = f"""
-from tiercluster.cli.lazy import load
+from tiercluster.cli.main import load
 from tiercluster.cli.main import PLACES
 load(PLACES[{name!r}])
 """
@@ -110,7 +113,7 @@ load(PLACES[{name!r}])
 
 def test_no_command_imports_an_interface_library_before_it_needs_it() -> None:
     script = """
-from tiercluster.cli.lazy import load
+from tiercluster.cli.main import load
 from tiercluster.cli.main import PLACES
 list(map(load, PLACES.values()))
 """

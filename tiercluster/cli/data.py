@@ -12,12 +12,10 @@ from typing import Any
 import click
 
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
-from tiercluster.tiermap import TIERS
 
 from .connections import open_client
 from .exit_codes import Code, Stop
 from .options import deadline_flag, integer, json_flag, lifetime, namespace_flag, reach_cluster
-from .rendering import print_json, print_table
 from .session import ItemLike, session_of
 
 MAX_KEYS = 10**9  # the highest --limit
@@ -259,62 +257,3 @@ def ping(ctx: click.Context, timeout: float, as_json: bool) -> None:
         client.ping()  # connects
         seconds = client.ping()
     click.echo(json.dumps({"seconds": seconds}) if as_json else f"{seconds * 1000:.2f} ms")
-
-
-# --- Locate ---------------------------------------------------------------------------------------
-# `tiercluster locate`: where a key lives now, and why.
-
-
-@click.command()
-@click.argument("key")
-@namespace_flag
-@deadline_flag
-@reach_cluster
-@json_flag
-@click.pass_context
-def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: bool) -> None:
-    """Whether KEY exists, where it lives now, and which nodes and tiers were skipped.
-
-    The placement is computed from the ring and the tier map, so this also works for keys that do
-    not exist. If the key exists, its value is read. --json prints only the placement.
-
-    \b
-    Example:
-      tiercluster locate user:42
-      tiercluster locate user:42 --json | jq -r .owner
-    """
-    with open_client(session_of(ctx), namespace, timeout) as client:
-        placement = client.explain(key)
-        item = None if as_json else client.gets(key)
-    if as_json:
-        print_json(_placement_document(key, placement))
-        return
-    click.echo(_found(key, item, placement))
-    click.echo(f"preference: {', '.join(placement.preference)} (map version {placement.version})")
-    click.echo()
-    print_table(("tier", "stored in"), _rows(placement))
-    if placement.skipped:
-        click.echo()
-        print_table(("passed over", "because"), sorted(placement.skipped.items()))
-
-
-def _found(key: str, item: ItemLike | None, placement: Any) -> str:
-    copies = ", ".join(placement.copies) or "nowhere"
-    if item is None:
-        owner = placement.owner or "nobody"
-        return f"{key} does not exist; {owner} would own it, with copies at {copies}"
-    return f"{key} is in {item.node}/{item.tier}; copies: {copies}"
-
-
-def _placement_document(key: str, placement: Any) -> dict[str, Any]:
-    return {
-        "key": key,
-        "owner": placement.owner or None,
-        "preference": list(placement.preference),
-        "tiers": {str(tier): placement.tiers.get(str(tier)) for tier in TIERS},
-        "version": placement.version,
-    }
-
-
-def _rows(placement: Any) -> list[tuple[str, str]]:
-    return [(str(tier), placement.tiers.get(str(tier)) or "nowhere") for tier in TIERS]

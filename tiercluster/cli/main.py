@@ -110,7 +110,7 @@ PLACES: dict[str, LazyCommand] = {
         ("ttl", "data:ttl", "Seconds that a key has left."),
         ("incr", "data:incr", "Add to a counter."),
         ("scan", "data:scan", "List keys."),
-        ("locate", "data:locate", "Where a key lives now, and why."),
+        ("locate", "admin.locate:locate", "Where a key lives now, and why."),
         ("ping", "data:ping", "How long a member takes to answer."),
         (
             "bench",

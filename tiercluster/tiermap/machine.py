@@ -953,7 +953,7 @@ def gone(member: Member, state: NodeState, reason: str) -> Member:
 # In a planned exit (a clean stop, or a drain of all tiers), a member owns its keys until other
 # members have them:
 #
-#     serves --HandedOver--> keeps nothing --a new incarnation, or one of its tiers is back--> filling
+#     serves --HandedOver--> keeps nothing --a new incarnation, or a tier is put back--> filling
 
 # The replicas of these keys may have started over for the new owners (`ReplicaState`).
 _MOVED_ON = "keys changed owner in version {}"

@@ -50,7 +50,8 @@ SUITES = {
             "tests run as TierclusterCacheTests",
             "DefaultNonExpiringCacheKeyTests.test_caches_set_with_timeout_as_none_set_"
             "non_expiring_key": "reads the memory cache's private attributes",
-            "DefaultNonExpiringCacheKeyTests.test_caches_with_unset_timeout_set_expiring_key": "reads the memory cache's private attributes",
+            "DefaultNonExpiringCacheKeyTests.test_caches_with_unset_timeout_set_"
+            "expiring_key": "reads the memory cache's private attributes",
         },
         folder="tests",
     ),
@@ -96,7 +97,8 @@ SUITES = {
             "MemcachedCache": "needs memcached",
             "test_values_are_stored_in_the_configured_format": "reads the memory cache's private "
             "attributes",
-            "TestSimpleCache::test_purge": "a full cluster evicts; `threshold` is the memory cache's",
+            "TestSimpleCache::test_purge": "a full cluster evicts; `threshold` is the "
+            "memory cache's",
         },
         needs=("pytest-xprocess", "asgiref", "blinker"),
     ),
@@ -118,7 +120,8 @@ SUITES = {
             "TestNullSerializer": "wants the very same object back, which only memory can give",
             "HitMissRatioPlugin": "fills the memory cache by its private attributes",
             "TestMemoryCache::test_raw": "calls the methods of a dict",
-            "TestMemoryOptimisticLock::test_acquire_key_builder": "wants the value as a lock's token; ours is its version, as with memcached",
+            "TestMemoryOptimisticLock::test_acquire_key_builder": "wants the value as a lock's "
+            "token; ours is its version, as with memcached",
         },
         needs=("pytest-asyncio<1", "pytest-mock", "marshmallow"),
     ),
@@ -136,7 +139,8 @@ SUITES = {
         ),  # values that live for 20 ms
         {"cashews_conftest.py": "tests/conftest.py", "nothing.py": "tests/__init__.py"},
         {
-            "test_url_but_backend_dependency_is_not_installed[redis": "wants redis not to be installed"
+            "test_url_but_backend_dependency_is_not_installed[redis": "wants redis not to "
+            "be installed"
         },
         needs=(
             "pytest-asyncio",

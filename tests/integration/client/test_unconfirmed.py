@@ -157,7 +157,7 @@ def test_a_program_that_ends_tries_once_more(single: FakeCluster, other: Client,
     node.script(Kind.DELETE, once(REFUSAL, REFUSAL, then=node.apply_once))
     program = (
         "import os, sys; from tiercluster import Client; "
-        "from tiercluster.cluster.client import retrying; retrying.LAST_S = 60; "
+        "from tiercluster.cluster.client import background; background.LAST_S = 60; "
         f"client = Client(sys.argv[1], timeout=60, on_error='miss'); client.delete('key'); {end}"
     )
     python_output("-c", program, single.address)

@@ -139,7 +139,7 @@ def test_a_replica_vouches_for_the_time_since_its_owners_first_message(
 
 
 def test_a_batch_that_was_forgotten_is_not_stored_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retries, "KEYS_LIMIT", 0)
+    monkeypatch.setattr(retries, "MAX_SET_KEYS", 0)
     world = World()
     replicated(world, OTHER, b"v", b"")
     world.now += 0.1

@@ -9,7 +9,7 @@ import pytest
 
 SCRIPT = """
 import sys, time, zmq
-from tiercluster.node.peers.sockets import tune
+from tiercluster.node.workers.peer_links import tune
 context = zmq.Context()
 router, other = context.socket(zmq.ROUTER), zmq.Context()
 tune(router, None)

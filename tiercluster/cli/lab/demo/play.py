@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from tiercluster.cli.admin.top.screen import DEEDS, Done
+from tiercluster.cli.admin.top.deeds import DEEDS, Done
 from tiercluster.cli.lab.measuring import Observer, observed
 from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import NodePlan, Nodes

@@ -1,0 +1,68 @@
+"""`tiercluster locate`: where a key lives now, and why."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from tiercluster.cli.connections import open_client
+from tiercluster.cli.options import deadline_flag, json_flag, namespace_flag, reach_cluster
+from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.session import ItemLike, session_of
+from tiercluster.tiermap import TIERS
+
+
+@click.command()
+@click.argument("key")
+@namespace_flag
+@deadline_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: bool) -> None:
+    """Whether KEY exists, where it lives now, and which nodes and tiers were skipped.
+
+    The placement is computed from the ring and the tier map, so this also works for keys that do
+    not exist. If the key exists, its value is read. --json prints only the placement.
+
+    \b
+    Example:
+      tiercluster locate user:42
+      tiercluster locate user:42 --json | jq -r .owner
+    """
+    with open_client(session_of(ctx), namespace, timeout) as client:
+        placement = client.explain(key)
+        item = None if as_json else client.gets(key)
+    if as_json:
+        print_json(_document(key, placement))
+        return
+    click.echo(_found(key, item, placement))
+    click.echo(f"preference: {', '.join(placement.preference)} (map version {placement.version})")
+    click.echo()
+    print_table(("tier", "stored in"), _rows(placement))
+    if placement.skipped:
+        click.echo()
+        print_table(("passed over", "because"), sorted(placement.skipped.items()))
+
+
+def _found(key: str, item: ItemLike | None, placement: Any) -> str:
+    copies = ", ".join(placement.copies) or "nowhere"
+    if item is None:
+        owner = placement.owner or "nobody"
+        return f"{key} does not exist; {owner} would own it, with copies at {copies}"
+    return f"{key} is in {item.node}/{item.tier}; copies: {copies}"
+
+
+def _document(key: str, placement: Any) -> dict[str, Any]:
+    return {
+        "key": key,
+        "owner": placement.owner or None,
+        "preference": list(placement.preference),
+        "tiers": {str(tier): placement.tiers.get(str(tier)) for tier in TIERS},
+        "version": placement.version,
+    }
+
+
+def _rows(placement: Any) -> list[tuple[str, str]]:
+    return [(str(tier), placement.tiers.get(str(tier)) or "nowhere") for tier in TIERS]
