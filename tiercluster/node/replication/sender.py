@@ -136,7 +136,11 @@ class ReplicationSender:
         self._streams[node].position = self._position
         if node in self._lost:
             # An empty message: the peer must know of its gap before it takes over.
-            self._streams[node].message(now)
+            gap = self._streams[node].message(now)
+            # Answers that are held already wait for it, too. Otherwise: in a minority we give up
+            # replica A and take a write, whose answer waits for replica B. The majority returns, B
+            # confirms, and the answer leaves as any other, while A still trusts its old value.
+            self._answers.hold_all_for(gap.held)
 
     def _end(self, node: str) -> None:
         """Stop replicating to the node. What it has not confirmed counts as confirmed: it is gone,

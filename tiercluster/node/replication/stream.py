@@ -347,6 +347,12 @@ class PendingAcks:
             held.waits += 1
         self._held[held] = None
 
+    def hold_all_for(self, waiting: list[PendingAnswer]) -> None:
+        """Hold every answer that is held now until this list has been settled, too."""
+        for held in self._held:
+            waiting.append(held)
+            held.waits += 1
+
     def settle(self, settled: list[PendingAnswer]) -> None:
         """Count a confirmation for each of these answers, and release those that need no more."""
         for held in settled:

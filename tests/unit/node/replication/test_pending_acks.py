@@ -129,6 +129,21 @@ def test_let_go_answers_at_once_and_taken_up_again_the_peers_must_forget_first()
     assert [m.seq for _, m in world.flush()] == [2]
 
 
+def test_an_answer_from_a_minority_that_is_still_held_waits_for_the_peer_that_missed_it() -> None:
+    world = World()
+    name = world.key_to("n2")
+    world.streams.suspend({"n3"})
+    world.put(name)
+    world.hold(name)
+    (write,) = world.flush()
+    world.streams.resume(world.now)
+    (gap,) = world.flush()
+    world.confirm(write)
+    assert world.released() == []
+    world.confirm(gap)
+    assert world.released() == [(1, True)]
+
+
 def test_in_a_minority_a_replica_that_answers_still_gets_every_write() -> None:
     world = World()
     near, far = world.key_to("n2"), world.key_to("n3")
