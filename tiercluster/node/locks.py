@@ -206,6 +206,7 @@ class LockTable:
         self._asked: dict[str, tuple[int, float, float]] = {}  # slot, first and last time
         self._left: tuple[Locks, float] | None = None  # by an earlier process, and when
         self._is_stopped = False
+        self._last_reports: dict[str, Locks] = {}  # of the members that are stopping
         self._sweep_at, self._swept = -inf, 0
         self.refused = 0  # locks that an unknown client may have held
 
@@ -322,10 +323,26 @@ class LockTable:
         if member is None or not member.process or member.process != process_of(said.incarnation):
             return
         self._records.hear(said, now)
+        if said.version == EVER and member.state is NodeState.UP:
+            self._last_reports[member.id] = said
         if (asked := self._asked.get(member.id)) is not None:
             gained = self._gained.get(asked[0])
             if gained is None or self._records.forgotten_by(member, asked[0], gained) is not None:
                 del self._asked[member.id]
+
+    def to_pass_on(self) -> list[tuple[str, Locks]]:
+        """The last reports of members that have left, each with a member that it did not reach."""
+        # A stops, and reports to the members in its map. B joins a moment later, in a map that A
+        # never applies. A's stop is committed and B gains its slots, but can no longer ask A. It
+        # would have to doubt their locks as after a crash.
+        up = [member for member in self._view.map.members if member.id in self._view.others_up]
+        left = sorted(self._last_reports.keys() - set(self._view.others_up))
+        return [
+            (member.id, said)
+            for said in map(self._last_reports.pop, left)
+            for member in up
+            if member.since_version >= max(said.exact, default=0)
+        ]
 
     def report(self, now: float, wanted: int | None = None) -> Locks:
         """The records that fit into a message, with that of the slot ``wanted``."""

@@ -372,6 +372,8 @@ class ShardCore:
             self._engine.invalidations.drop_all()
             if self._engine.locks.table.use_map(self._ownership, now):
                 self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.table.report(now))
+        for node, report in self._engine.locks.table.to_pass_on():
+            self._outbox.append(ToPeer(node, Kind.LOCKS_TELL, report, b"", 0))
         self._serving.open_gate()
         self._startup.decide(now)
         self._pipeline.carry_out(now)
