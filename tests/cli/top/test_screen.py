@@ -22,16 +22,13 @@ from textual.events import Key
 from tests.cli.fakes import NODES, FakeAdmin, FakeCluster, failed
 from tests.harness.cluster import wait_until
 from tests.harness.process import environment
+from tiercluster.cli.admin.top.deeds import DEEDS, Deed, Done, carry_out
 from tiercluster.cli.admin.top.rows import SILENT
 from tiercluster.cli.admin.top.screen import (
-    DEEDS,
     KEYS,
     MAX_DEEDS,
     MAX_FILTER,
-    Deed,
-    Done,
     Top,
-    carry_out,
 )
 
 GIVE_BACK = "\x1b[?1049l"

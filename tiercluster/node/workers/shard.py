@@ -41,7 +41,7 @@ from tiercluster.node.messages import (
 )
 from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.resources import REMEDY, client_places, tcp_places
-from tiercluster.node.security import Access, NodeKeys, Strangers
+from tiercluster.node.security import NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import (
@@ -59,6 +59,7 @@ from tiercluster.tiermap import TierMap
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
 from .peer_links import PeerLinks, own_curve, server_curve, tune
+from .permissions import Access, Strangers
 from .redis_port import RedisPort
 from .tcp import Poller
 from .unread_answers import CLOGGED_BYTES, UnreadAnswers
