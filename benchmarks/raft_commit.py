@@ -24,14 +24,14 @@ from pathlib import Path
 
 from servers import free_port
 
-from tiercluster.node.workers.raft_member import Replica
+from tiercluster.node.workers.raft_member import RaftWorker
 from tiercluster.tiermap.raft import (
     Applied,
     BarrierDone,
     LeaderStatus,
     Machine,
     RaftKeys,
-    ReplicaSettings,
+    RaftSettings,
 )
 
 NAMES = ("n1", "n2", "n3")
@@ -63,7 +63,7 @@ def member(config: dict[str, object]) -> None:
     if raw_keys:
         pairs = {n: (p.encode(), s.encode()) for n, (p, s) in raw_keys.items()}  # type: ignore[attr-defined]
         keys = RaftKeys(*pairs[name], tuple((n, pairs[n][0]) for n in NAMES if n != name))
-    settings = ReplicaSettings(
+    settings = RaftSettings(
         node_id=name,
         raft_address=f"127.0.0.1:{ports[name]}",
         peers=tuple((n, f"127.0.0.1:{ports[n]}") for n in NAMES if n != name),
@@ -71,8 +71,8 @@ def member(config: dict[str, object]) -> None:
         cluster="bench",
         keys=keys,
     )
-    replica = Replica(settings, COUNTER, events.put)
-    replica.start()
+    worker = RaftWorker(settings, COUNTER, events.put)
+    worker.start()
     orders: queue.SimpleQueue[str] = queue.SimpleQueue()
     threading.Thread(target=lambda: [orders.put(line) for line in sys.stdin], daemon=True).start()
     while True:
@@ -82,14 +82,14 @@ def member(config: dict[str, object]) -> None:
         except queue.Empty:
             continue
         if verb == "stop":
-            replica.stop()
+            worker.stop()
             return
         if verb == "barrier":
-            replica.barrier(rest)
+            worker.barrier(rest)
         if verb == "commit":
-            say(took_ms=[_commit(replica, events, f"{name}/{i}") for i in range(int(rest))])
+            say(took_ms=[_commit(worker, events, f"{name}/{i}") for i in range(int(rest))])
         if verb == "until":
-            _commit(replica, events, rest)
+            _commit(worker, events, rest)
             say(committed=rest)
 
 
@@ -103,7 +103,7 @@ def _report(events: queue.SimpleQueue[object]) -> None:
 
 
 def _commit(
-    replica: Replica[tuple[int, str]], events: queue.SimpleQueue[object], command: str
+    worker: RaftWorker[tuple[int, str]], events: queue.SimpleQueue[object], command: str
 ) -> float:
     """Propose until it is applied; ms."""
     began = time.perf_counter()
@@ -111,7 +111,7 @@ def _commit(
     while True:
         now = time.perf_counter()
         if now >= propose_at:
-            replica.propose(command.encode())
+            worker.propose(command.encode())
             propose_at = now + (REPROPOSE_S if command.startswith("failover") else 2.0)
         try:
             event = events.get(timeout=max(0.0, propose_at - time.perf_counter()))

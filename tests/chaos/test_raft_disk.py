@@ -49,9 +49,9 @@ def test_a_member_whose_journal_hangs_learns_what_the_others_decide(tmp_path: Pa
         wait_until(knows, f"{VICTIM} knows version {decided}", KNOWS_S)
         known_s = time.monotonic() - began
         assert known_s < HANGS_S, "its disk had come back: nothing was shown"
-        assert "replica_stalled" in cluster.log(VICTIM)
+        assert "raft_stalled" in cluster.log(VICTIM)
         cluster.disk.heal()
-        wait_until(lambda: "replica_goes_on" in cluster.log(VICTIM), "its replica goes on")
+        wait_until(lambda: "raft_resumed" in cluster.log(VICTIM), "its Raft worker goes on")
         wait_until(lambda: cluster.status(at=VICTIM)["quorum"], "it has a quorum")
         report("raft_disk_hangs", known_s=known_s, longest_call_s=longest, hangs_s=HANGS_S)
     assert longest < LONGEST_CALL_S

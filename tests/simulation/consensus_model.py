@@ -5,7 +5,7 @@
 
 A leader that loses its majority cannot commit; another is elected after a while. A member that was
 away catches up late and in steps. The log outlives every process. It is the fast stand-in for the
-replica of `tiermap.raft`, whose own simulation is in `tests/simulation/raft`.
+Raft worker of `tiermap.raft`, whose own simulation is in `tests/simulation/raft`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tiercluster.tiermap import (
     decode_command,
     encode_command,
 )
-from tiercluster.tiermap.raft.events import Applied, BarrierDone, LeaderStatus, ReplicaEvent
+from tiercluster.tiermap.raft.events import Applied, BarrierDone, ConsensusEvent, LeaderStatus
 
 from .loop import Loop
 from .network import Network
@@ -41,7 +41,7 @@ LATEST_S = 3.0  # that a proposal is committed after its leader lost its majorit
 
 
 class Voter(Protocol):
-    """A member with its replica thread."""
+    """A member with its Raft worker thread."""
 
     name: str
     boot: int
@@ -52,7 +52,7 @@ class Voter(Protocol):
     @property
     def is_in_time(self) -> bool: ...  # it runs, or was held up for less than others wait
 
-    def replica_says(self, event: ReplicaEvent[MapState]) -> None: ...
+    def on_consensus_event(self, event: ConsensusEvent[MapState]) -> None: ...
 
 
 @dataclass(slots=True)
@@ -130,7 +130,7 @@ class Consensus:
         self._election_at = self._loop.now + self._loop.uniform(*ELECTION_S)
 
     def hold_up(self, name: str, for_s: float) -> None:
-        """This member's replica is busy with something else."""
+        """This member's Raft worker is busy with something else."""
         self.seats[name].lags_until = self._loop.now + for_s
 
     def _tick(self) -> None:
@@ -168,7 +168,7 @@ class Consensus:
             status = LeaderStatus(None, False, False, term)
         if status != seat.told:
             seat.told = status
-            voter.replica_says(status)
+            voter.on_consensus_event(status)
 
     # --- proposals ------------------------------------------------------------------------------
 
@@ -280,18 +280,18 @@ class Consensus:
             seat.applied = target
             for state in news[-1:] if loop.chance(self.snapshots) else news:
                 if state is not before:
-                    seat.voter.replica_says(Applied(state))
+                    seat.voter.on_consensus_event(Applied(state))
                 before = state
         while seat.barriers and seat.barriers[0][1] <= seat.applied:
             token, _ = seat.barriers.pop(0)
             if token in seat.waiting:
                 del seat.waiting[token]
-                seat.voter.replica_says(BarrierDone(token, ok=True))
+                seat.voter.on_consensus_event(BarrierDone(token, ok=True))
 
     def _barrier_late(self, seat: Seat, boot: int, token: str) -> None:
         if seat.voter.boot == boot and token in seat.waiting:
             del seat.waiting[token]
-            seat.voter.replica_says(BarrierDone(token, ok=False))
+            seat.voter.on_consensus_event(BarrierDone(token, ok=False))
 
     def _on_disk(self, seat: Seat) -> int:
         """How much a new process has applied by its snapshot and a part of its journal."""
@@ -304,7 +304,7 @@ class Consensus:
         seat.told, seat.heard_at, seat.lags_until = None, self._loop.now, 0.0
         seat.barriers, seat.waiting = [], {}
         if seat.applied:
-            seat.voter.replica_says(Applied(self.states[seat.applied]))
+            seat.voter.on_consensus_event(Applied(self.states[seat.applied]))
 
     # --- voters, who never change here ------------------------------------------------------------
 
@@ -325,7 +325,7 @@ class Consensus:
         """The process ``token`` of this node has learned the voters."""
 
     def follow(self, name: str, is_following: bool) -> None:
-        """This node follows another member from now on, or its own replica again."""
+        """This node follows another member from now on, or its own Raft worker again."""
 
 
 class Etcd(Consensus):

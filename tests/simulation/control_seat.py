@@ -11,7 +11,7 @@ from tiercluster.node.control.actions import (
     ControlEvent,
     Finish,
     FollowFeed,
-    FollowReplica,
+    LeaveFeed,
     Log,
     ProposeFrame,
     StopRequested,
@@ -77,7 +77,7 @@ class ControlSeat:
                     self._outbound.barrier(token)
                 case FollowFeed(state) if any(m.id != self._node for m in state.map.members):
                     self._outbound.follow(True)
-                case FollowReplica():
+                case LeaveFeed():
                     self._outbound.follow(False)
                 case UseVoters(state):
                     self._outbound.use_voters(state)

@@ -22,7 +22,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Started, TurnBegan
 from tiercluster.tiermap import MapState, NodeState
-from tiercluster.tiermap.raft.events import ReplicaEvent
+from tiercluster.tiermap.raft.events import ConsensusEvent
 
 from .checkers import Checkers
 from .cold_model import ColdModel, Disk
@@ -35,7 +35,7 @@ from .shard_seat import ShardSeat
 
 TICK_S = 0.02  # how often each thread checks its timers
 HOP_S = 0.0005  # between two threads of a process, on average
-HEARD_S = 0.35  # of silence, after which a replica thinks that another is gone
+HEARD_S = 0.35  # of silence, after which a Raft worker thinks that another is gone
 BUSY = 0.01  # probability that a thread is late by up to BUSY_S
 BUSY_S = 0.15
 MID_TURN = 0.5  # probability that a stopped process goes on in the middle of a turn
@@ -97,7 +97,7 @@ class SimNode:
         self.running_since = self._loop.now - RELINK_S
         token, settings = self.token, self._consensus.settings_of(self.settings)
         now = self.clock()
-        self._to_control: deque[ShardReport | ReplicaEvent[MapState]] = deque()
+        self._to_control: deque[ShardReport | ConsensusEvent[MapState]] = deque()
         self._control_due = self._is_held_up = False
         self._control_at = 0.0
         self.core = ShardCore(settings, token, now)
@@ -178,7 +178,7 @@ class SimNode:
 
     @property
     def is_in_time(self) -> bool:
-        """Whether the others' replicas hear this one before they give it up."""
+        """Whether the others' Raft workers hear this one before they give it up."""
         return self.is_running or (self._is_held_up and self._loop.now - self._stopped_at < HEARD_S)
 
     def thaw(self) -> None:
@@ -281,8 +281,8 @@ class SimNode:
         if not may_wait(report):
             self._wake_control()
 
-    def replica_says(self, event: ReplicaEvent[MapState]) -> None:
-        """From the replica's thread."""
+    def on_consensus_event(self, event: ConsensusEvent[MapState]) -> None:
+        """From the Raft worker's thread."""
         if self.is_up:
             self._to_control.append(event)
             self._wake_control()

@@ -97,7 +97,7 @@ class Plan:
     counts: float = 0.25  # share of calls on counters, fillers apart
     ends_apart: bool = False  # with two nodes that do not reach each other
     is_roomy: bool = False  # memory has room for all, and only one node is ever out
-    lags: float = 0.03  # probability that a member's replica is late with a command
+    lags: float = 0.03  # probability that a member's Raft worker is late with a command
     touches: bool = False  # clients touch, and delete what they have seen
     slow_close_s: float = 0.0  # for up to so long a store is being closed
     is_direct: bool = False  # clients also have direct connections

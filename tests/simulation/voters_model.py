@@ -57,7 +57,7 @@ class Part:
     reached: Reached | None = None  # what its learner has last said
 
     @property
-    def has_replica(self) -> bool:
+    def has_raft_worker(self) -> bool:
         return self.on_disk == self.group
 
 
@@ -106,7 +106,7 @@ class ConsensusOfGroups(Consensus):
 
     def _takes_part(self, name: str, group: int) -> bool:
         part = self._parts[name]
-        is_there = part.has_replica and part.group == group and name not in self.walled_in
+        is_there = part.has_raft_worker and part.group == group and name not in self.walled_in
         return name in self._logs[group].voters and is_there
 
     def _may_vote(self, name: str) -> bool:
@@ -135,11 +135,11 @@ class ConsensusOfGroups(Consensus):
         return len(part.answered) == len(self.voters) - 1
 
     def _term_of(self, seat: Seat) -> int:
-        """A member that follows another hears of no term, unless its own replica does."""
+        """A member that follows another hears of no term, unless its own Raft worker does."""
         return 0 if self._follows(seat) and not self._may_vote(seat.voter.name) else self.term
 
     def _follows(self, seat: Seat) -> bool:
-        """The leader's own replica always has a word for its node."""
+        """The leader's own Raft worker always has a word for its node."""
         return self._parts[seat.voter.name].is_following and seat.voter.name != self.leader
 
     # --- the end of a log -------------------------------------------------------------------------
@@ -201,7 +201,7 @@ class ConsensusOfGroups(Consensus):
                 continue
             if part.is_following:
                 self._follow_others(name, part)
-            if part.group != self._group and part.has_replica:
+            if part.group != self._group and part.has_raft_worker:
                 self._elect_once_more(name, part.group)
             if self._takes_part(name, self._group) and not part.has_vote:
                 self._ask_for_vote(name, part)
@@ -220,7 +220,7 @@ class ConsensusOfGroups(Consensus):
         reached = Reached(part.learns, tuple(knowing))
         if reached != part.reached:
             part.reached = reached
-            self.seats[name].voter.replica_says(reached)
+            self.seats[name].voter.on_consensus_event(reached)
 
     def _elect_once_more(self, name: str, group: int) -> None:
         """A leader in a log that has ended learns that it has."""
@@ -257,7 +257,7 @@ class ConsensusOfGroups(Consensus):
         if is_following and not part.is_following:
             self.hold_up(name, self._loop.uniform(*CONNECT_S))
             part.has_map = False
-        part.is_following = is_following or not part.has_replica
+        part.is_following = is_following or not part.has_raft_worker
 
     def _follow_others(self, name: str, part: Part) -> None:
         """Any member's map will do, whether anybody leads or not. A node that has a map is told
@@ -270,7 +270,7 @@ class ConsensusOfGroups(Consensus):
         part.has_map = True
         if last > seat.applied and not self.states[seat.applied].map.version:
             seat.applied = last
-            seat.voter.replica_says(Applied(self.states[last]))
+            seat.voter.on_consensus_event(Applied(self.states[last]))
         elif last > seat.applied:
             self._catch_up(seat, last)
 
@@ -284,11 +284,11 @@ class ConsensusOfGroups(Consensus):
         part.learns = change.since if change.learner == name else 0
         if group <= part.group:
             return
-        had_vote = part.has_replica and part.has_vote
+        had_vote = part.has_raft_worker and part.has_vote
         part.group = group
         if me is None or not me.raft:
             if had_vote and not part.is_following and part.on_disk is not None:
-                # The replica is closed, which records all that it knows to be decided.
+                # The Raft worker is closed, which records all that it knows to be decided.
                 applied, end = self.seats[name].applied, self._logs[part.on_disk].end
                 part.known = max(part.known, min(applied, end or applied))
             self.follow(name, True)
@@ -301,7 +301,7 @@ class ConsensusOfGroups(Consensus):
             self.follow(name, False)
         else:
             part.known = self.seats[name].applied
-            self.seats[name].voter.replica_says(NO_VOTE_YET)
+            self.seats[name].voter.on_consensus_event(NO_VOTE_YET)
 
     def _ask_for_vote(self, name: str, part: Part) -> None:
         """As `raft/admission.py` does: all others have answered, and their log is here. Of two
@@ -315,7 +315,7 @@ class ConsensusOfGroups(Consensus):
         if self._has_asked_all(part) and has_log:
             part.has_vote = True
             self._loop.note(name, "has its vote")
-            self.seats[name].voter.replica_says(Healed())
+            self.seats[name].voter.on_consensus_event(Healed())
 
     # --- a process starts -------------------------------------------------------------------------
 
@@ -330,8 +330,8 @@ class ConsensusOfGroups(Consensus):
     def restarted(self, name: str) -> None:
         super().restarted(name)
         part = self._parts[name]
-        if part.has_replica and not part.has_vote:
-            self.seats[name].voter.replica_says(NO_VOTE_YET)
+        if part.has_raft_worker and not part.has_vote:
+            self.seats[name].voter.on_consensus_event(NO_VOTE_YET)
 
     def _on_disk(self, seat: Seat) -> int:
         part = self._parts[seat.voter.name]

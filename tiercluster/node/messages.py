@@ -255,9 +255,9 @@ class AdminAnswer:
 class LeaderKnown:
     """The consensus as this node sees it, for `status`. ``digest_mismatches``: how often another
     member computed a different state from the same commands. ``latched``: this node's tiers that
-    relapsed too often and are no longer probed. ``is_first_hand``: its own replica reports the
+    relapsed too often and are no longer probed. ``is_first_hand``: its own Raft worker reports the
     quorum, not a member that it follows. ``failed_frames``: committed commands that
-    its replica could not apply. ``other_voters``: as in NodeStatus."""
+    its Raft worker could not apply. ``other_voters``: as in NodeStatus."""
 
     leader: str | None
     quorum: bool

@@ -25,7 +25,7 @@ import pytest
 
 from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.messages import Raft, decode
-from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES, ReplicaSettings
+from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES, RaftSettings
 
 from .raft_directed import MACHINE, Clock, Commands, NullPoller
 
@@ -101,7 +101,7 @@ class World:
 
     def boot(self, name: str) -> None:
         self.sessions += 1
-        settings = ReplicaSettings(
+        settings = RaftSettings(
             node_id=name,
             raft_address="127.0.0.1:1",
             peers=tuple((other, "127.0.0.1:1") for other in self.names if other != name),

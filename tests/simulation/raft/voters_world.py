@@ -16,7 +16,7 @@ from tiercluster.tiermap.raft import groups
 from tiercluster.tiermap.raft.data_directory import read_marker
 from tiercluster.tiermap.raft.machine import Machine
 from tiercluster.tiermap.raft.member import RaftMember
-from tiercluster.tiermap.raft.settings import ReplicaSettings
+from tiercluster.tiermap.raft.settings import RaftSettings
 
 from .raft_directed import Commands
 from .raft_world import SimWire, World
@@ -96,9 +96,9 @@ class VotersWorld(World):
     def newest(self) -> State:
         return max(self.known.values(), key=lambda state: len(state.commands))
 
-    def _settings(self, name: str, group: int, peers: Peers) -> ReplicaSettings:
+    def _settings(self, name: str, group: int, peers: Peers) -> RaftSettings:
         directory = groups.directory_of(self.path / name, group)
-        return ReplicaSettings(
+        return RaftSettings(
             node_id=name,
             raft_address=ADDRESS,
             peers=peers,
@@ -190,7 +190,7 @@ class VotersWorld(World):
                 self.groups[name] = state.since
 
     def _learn(self, name: str) -> None:
-        """From its own replica, or from that of another node."""
+        """From its own Raft worker, or from that of another node."""
         states = [self.known[name]]
         if name in self.members:
             states.append(self.members[name].consensus.state)

@@ -14,7 +14,7 @@ EARLIER_S = 0.7  # each node notices so much sooner than the one before it
 
 
 class VotersThatReturn(ConsensusOfGroups):
-    """The replica of a voter that follows another member still reports when it hears the leader."""
+    """While a voter follows another member, its Raft worker still reports on the leader."""
 
     def _term_of(self, seat: Seat) -> int:
         name, leader = seat.voter.name, self.leader
@@ -42,14 +42,14 @@ class EtcdWithFollowers(Etcd):
         if self._hears_leader(seat):
             super()._stand(seat)
             if self._asks_at.pop(voter.name, None) is not None:
-                voter.replica_says(Healed())
+                voter.on_consensus_event(Healed())
         elif voter.name in self._asks_at:
             self._ask_another(seat)
         elif now - seat.heard_at > patience_s:
             self._asks_at[voter.name] = now
             seat.told = LeaderStatus(None, False, False, self.term)
-            voter.replica_says(seat.told)
-            voter.replica_says(Sick("etcd cannot be used"))
+            voter.on_consensus_event(seat.told)
+            voter.on_consensus_event(Sick("etcd cannot be used"))
 
     def _ask_another(self, seat: Seat) -> None:
         name = seat.voter.name
@@ -64,4 +64,4 @@ class EtcdWithFollowers(Etcd):
             report = core.reports.report(core._engine.stats(), core._serving.report(now), now)
             status = decode_status(report)
             leader, quorum = status.leader, status.quorum
-        seat.voter.replica_says(LeaderStatus(leader, False, quorum, 0))
+        seat.voter.on_consensus_event(LeaderStatus(leader, False, quorum, 0))

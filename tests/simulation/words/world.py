@@ -296,9 +296,7 @@ class WordsWorld(World):
         """Commands that never exit 0 would keep all the other promises."""
         for line in (f"node restore {self.scene.node} {WAIT}", f"status {WAIT}", CHECK):
             ran = self._run(line)
-            if (
-                ran.code == Code.UNREACHABLE
-            ):  # a replica may lag for longer than a decision may take
+            if ran.code == Code.UNREACHABLE:  # a member may lag for longer than a decision may take
                 ran = self._run(line)
             if ran.code:
                 raise Violation(SAID, f"`{line}` exits {ran.code}: {ran.out}{ran.err}")

@@ -7,7 +7,7 @@ from typing import Any
 
 from tiercluster.node.messages import ShardOrder, ShardReport
 from tiercluster.tiermap import MapState
-from tiercluster.tiermap.raft import ReplicaEvent
+from tiercluster.tiermap.raft import ConsensusEvent
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class AskBarrier:
 
 @dataclass(frozen=True, slots=True)
 class FollowFeed:
-    """Follow another member, starting from ``state``: our own replica is out, or the leader does
+    """Follow another member, starting from ``state``: our Raft worker is out, or the leader does
     not reach it. ``first``: the address to try first, if any; ``anew``: even if another
     member is being followed."""
 
@@ -44,8 +44,8 @@ class FollowFeed:
 
 
 @dataclass(frozen=True, slots=True)
-class FollowReplica:
-    """Our own replica takes part again: go back to it."""
+class LeaveFeed:
+    """Our own Raft worker takes part again: go back to it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,10 +89,10 @@ Action = (
     | ProposeFrame
     | AskBarrier
     | FollowFeed
-    | FollowReplica
+    | LeaveFeed
     | UseVoters
     | BecomeReady
     | Finish
     | Log
 )
-ControlEvent = ShardReport | ReplicaEvent[Any] | StopRequested
+ControlEvent = ShardReport | ConsensusEvent[Any] | StopRequested

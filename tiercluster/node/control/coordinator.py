@@ -197,7 +197,7 @@ class Coordinator:
 
     def _applied(self, state: MapState, now: float, is_ours: bool = False) -> None:
         if state.map.version < self._state.map.version:
-            return  # from a replica that is healing: the feed is ahead of it
+            return  # from a Raft worker that is healing: the feed is ahead of it
         before, self._state = self._state.map, state
         stage = self._membership.stage
         settled = self._proposals.applied(state, now)

@@ -30,7 +30,7 @@ from tiercluster.tiermap import (
     decode_map,
     patch,
 )
-from tiercluster.tiermap.raft import Applied, BarrierDone, ReplicaEvent
+from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent
 
 _decoded = lru_cache(1)(decode_map)  # each renewal of the subscription brings the map again
 
@@ -38,7 +38,7 @@ _decoded = lru_cache(1)(decode_map)  # each renewal of the subscription brings t
 class FollowedMap:
     """``deliver`` gets each new state, and each barrier that is done."""
 
-    def __init__(self, state: MapState, deliver: Callable[[ReplicaEvent[Any]], object]) -> None:
+    def __init__(self, state: MapState, deliver: Callable[[ConsensusEvent[Any]], object]) -> None:
         self._state = state
         self._deliver = deliver
         self._barriers: dict[str, int] = {}  # token: the version that must be applied first

@@ -1,6 +1,6 @@
-"""A node's part in the consensus: a voter's replica, or the feed of another member.
+"""A node's part in the consensus: a voter's Raft worker, or the feed of another member.
 
-A follower always uses the feed. A voter uses it while its replica is out (its journal's disk is
+A follower always uses the feed. A voter uses it while its Raft worker is out (its journal's disk is
 full, its log is damaged) or left behind (its link to the leader is cut, but another member's is
 not). The node then still learns of all decisions, and proposes through the member that it follows.
 """
@@ -25,7 +25,7 @@ class Source(Protocol):
 
 
 class Voter(Source, Protocol):
-    """A voter's replica."""
+    """A voter's Raft worker."""
 
     has_vote: bool
 
@@ -39,8 +39,8 @@ class MemberFeed(Source, Protocol):
     def use_keys(self, keys: NodeKeys) -> None: ...
 
 
-class ReplicaMaker(Protocol):
-    """Makes this node's replica for the voters that a map names."""
+class RaftWorkerMaker(Protocol):
+    """Makes this node's Raft worker for the voters that a map names."""
 
     def fits(self, tier_map: TierMap) -> bool: ...
     def next(self, state: MapState, had_vote: bool) -> Voter | None: ...
@@ -49,37 +49,37 @@ class ReplicaMaker(Protocol):
 
 
 class Consensus:
-    """For use by one thread, which waits for nothing before `stop`. ``replica`` is None on a
+    """For use by one thread, which waits for nothing before `stop`. ``worker`` is None on a
     follower. ``make_feed`` makes a feed from a state and the first address to try. ``node``: this
     node's id."""
 
     def __init__(
         self,
-        replica: Voter | None,
+        worker: Voter | None,
         make_feed: Callable[[MapState, str], MemberFeed],
-        replicas: ReplicaMaker,
+        workers: RaftWorkerMaker,
         node: str,
     ) -> None:
         self._node = node
-        self._replica = replica
-        self._replicas = replicas
+        self._worker = worker
+        self._workers = workers
         self._make_feed = make_feed
         self._cut_until = 0.0
-        self._feed = make_feed(MapState(), "") if replica is None else None
+        self._feed = make_feed(MapState(), "") if worker is None else None
 
     def start(self) -> None:
-        for source in (self._replica, self._feed):
+        for source in (self._worker, self._feed):
             if source is not None:
                 source.start()
 
     @property
     def stalled_s(self) -> float:
-        """Seconds since the last turn of the replica's loop; 0 for a follower."""
-        return self._replica.stalled_s if self._replica is not None else 0.0
+        """Seconds since the last turn of the Raft worker's loop; 0 for a follower."""
+        return self._worker.stalled_s if self._worker is not None else 0.0
 
     @property
     def _source(self) -> Source:
-        source = self._feed or self._replica
+        source = self._feed or self._worker
         assert source is not None
         return source
 
@@ -94,18 +94,18 @@ class Consensus:
     def cut_off(self, until: float) -> None:
         """A game day's partition: drop all messages to and from other members."""
         self._cut_until = until
-        for source in (self._replica, self._feed):
+        for source in (self._worker, self._feed):
             if source is not None:
                 source.cut_off(until)
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Use these newly read keys."""
-        self._replicas.use_keys(keys)
+        self._workers.use_keys(keys)
         if self._feed is not None:
             self._feed.use_keys(keys)
 
     def follow_feed(self, state: MapState, first: str = "", anew: bool = False) -> None:
-        """The replica is out or left behind: follow another member, if any is known."""
+        """The Raft worker is out or left behind: follow another member, if any is known."""
         if anew and self._feed is not None and first:
             self._feed.stop(0.0)
             self._feed = None
@@ -114,32 +114,32 @@ class Consensus:
             self._feed.cut_off(self._cut_until)
             self._feed.start()
 
-    def follow_replica(self) -> None:
-        """The replica takes part again: stop the feed."""
-        if self._feed is not None and self._replica is not None:
+    def leave_feed(self) -> None:
+        """The Raft worker takes part again: stop the feed."""
+        if self._feed is not None and self._worker is not None:
             self._feed.stop(0.0)
             self._feed = None
 
     def use_voters(self, state: MapState, is_ours: bool = False) -> None:
         """Vote with the map's voters from now on, or follow them."""
-        if not self._replicas.fits(state.map):
-            self._change_replica(state, is_ours)
-        self._replicas.use_map(state.map)
+        if not self._workers.fits(state.map):
+            self._change_worker(state, is_ours)
+        self._workers.use_map(state.map)
 
-    def _change_replica(self, state: MapState, is_ours: bool) -> None:
-        last, had_vote = self._replica, self._replica is not None and self._replica.has_vote
+    def _change_worker(self, state: MapState, is_ours: bool) -> None:
+        last, had_vote = self._worker, self._worker is not None and self._worker.has_vote
         if last is not None:
             last.stop(0.0)
-        self._replica = replica = self._replicas.next(state, had_vote or is_ours)
-        if replica is None:
+        self._worker = worker = self._workers.next(state, had_vote or is_ours)
+        if worker is None:
             self.follow_feed(state)
             return
-        replica.cut_off(self._cut_until)
-        if replica.has_vote:
-            self.follow_replica()
-        replica.start()
+        worker.cut_off(self._cut_until)
+        if worker.has_vote:
+            self.leave_feed()
+        worker.start()
 
     def stop(self) -> None:
-        for source in (self._feed, self._replica):
+        for source in (self._feed, self._worker):
             if source is not None:
                 source.stop()

@@ -17,14 +17,14 @@ from tiercluster.tiermap.raft import (
 )
 from tiercluster.tiermap.types import MAX_COUNT
 
-from .actions import Action, ControlEvent, FollowFeed, FollowReplica, decided
+from .actions import Action, ControlEvent, FollowFeed, LeaveFeed, decided
 from .proposals import Desire
 
 BARRIER_AGAIN_S = 5.0
 LEFT_BEHIND_S = 0.5  # an election is faster, and delivers the missing entries
 ALONE_S = 5.0  # without a quorum; the voters may have changed while this one was away
 
-MEND_S = 10.0  # for a replica that counts other voters than the map to be replaced
+MEND_S = 10.0  # for a Raft worker that counts other voters than the map to be replaced
 
 
 class QuorumStatus:
@@ -45,7 +45,7 @@ class QuorumStatus:
         self._newest_heard, self.heard_from = 0, ""
         self._behind_since: float | None = None
         self.is_left_behind = self._is_alone = False
-        self._is_stalled = False  # the replica
+        self._is_stalled = False  # the Raft worker
         self.overruled_in = 0  # the version of a recovery that we lack
         self._obeyed_at = -math.inf
         self._rival: RivalMet | None = None
@@ -61,7 +61,7 @@ class QuorumStatus:
                 self.counted = event
             case Stalled(is_stalled):
                 self.stalled(is_stalled, now)
-                return [decided("warning", "replica_stalled" if is_stalled else "replica_goes_on")]
+                return [decided("warning", "raft_stalled" if is_stalled else "raft_resumed")]
             case BarrierDone(token, ok):
                 if self.barrier_done(token, ok, now):
                     return [
@@ -83,11 +83,11 @@ class QuorumStatus:
                 return [decided("error", "out_of_voting", reason=reason), feed]
             case Healed():
                 self.healed(now)
-                return [decided("warning", "voting_again"), FollowReplica()]
+                return [decided("warning", "voting_again"), LeaveFeed()]
         return []
 
     def _overruled(self, address: str, version: int, state: MapState, now: float) -> list[Action]:
-        """Follow that member, even if our replica has a quorum: its log was given up."""
+        """Follow that member, even if our Raft worker has a quorum: its log was given up."""
         if now - self._obeyed_at < ALONE_S:
             return []
         self.overruled_in, self._obeyed_at, self._barrier_due = version, now, now
@@ -102,7 +102,7 @@ class QuorumStatus:
         return [Desire("rival", since, Overrule(id="", by=node, since=since, known=known))]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
-        """Note for `known` if the replica counts other voters than the map, and that lasts."""
+        """Note for `known` if the Raft worker counts other voters than the map, and that lasts."""
         counted, voters = self.counted or Counted(), tuple(dict(tier_map.raft_voters))
         fits = (counted.group, counted.voters) == (tier_map.voters_since, voters)
         if fits or not (self.is_voter and voters and counted.voters):
@@ -113,8 +113,8 @@ class QuorumStatus:
             self._other_voters = f"{', '.join(counted.voters)} (since version {counted.group})"
 
     def stands(self, leader_status: LeaderStatus, now: float) -> None:
-        """A status from the replica has a term, one from the feed has none. The feed may still
-        report after the replica takes part again; that is ignored."""
+        """A status from the Raft worker has a term, one from the feed has none. The feed may still
+        report after the Raft worker takes part again; that is ignored."""
         if leader_status.term:
             self._own = leader_status
         elif not self._join and not self.sick and not self.is_left_behind:
@@ -127,28 +127,28 @@ class QuorumStatus:
 
     @property
     def is_voting(self) -> bool:
-        """Whether this node's own replica works, and has a quorum."""
+        """Whether this node's own Raft worker works, and has a quorum."""
         is_out = bool(self.sick) or self._is_stalled or self.is_left_behind
         return self.is_voter and not is_out and self._own.quorum
 
     def use_role(self, has_vote: bool) -> None:
-        """The voters have changed. A voter starts a new replica, and uses no feed unless that
-        replica is out or left behind."""
+        """The voters have changed. A voter starts a new Raft worker, and uses no feed unless that
+        Raft worker is out or left behind."""
         self._join = "" if has_vote else self._join or "the voters"
         self.sick, self.is_left_behind, self._behind_since = "", False, None
 
     def healed(self, now: float) -> None:
-        """The replica takes part again. Use its last status, as it only reports changes."""
+        """The Raft worker takes part again. Use its last status, as it only reports changes."""
         self.sick = ""
         self._use(self._own, now)
 
     def stalled(self, is_stalled: bool, now: float) -> None:
-        """The replica's last status does not count while its loop is stalled."""
+        """The Raft worker's last status does not count while its loop is stalled."""
         self._is_stalled = is_stalled
         if not self.sick:
             self._use(LeaderStatus(None, False, False, 0) if is_stalled else self._own, now)
 
-    # --- left behind: the others decide, but the replica does not hear of it ---------------------
+    # --- left behind: the others decide, but the Raft worker does not hear of it ----------------
 
     def heard_of(self, version: int, node: str) -> None:
         """A member's ping shows this version. ``heard_from`` is the member with the newest one."""
@@ -156,19 +156,19 @@ class QuorumStatus:
             self._newest_heard, self.heard_from = version, node
 
     def follow(self, state: MapState, now: float) -> list[Action]:
-        """Follow a member while the replica is left behind, and the replica again after that."""
+        """Follow a member for as long as the Raft worker is left behind."""
         version = state.map.version
         if self.overruled_in:
             if version < self.overruled_in:
                 return []
             self.overruled_in, self._obeyed_at = 0, -math.inf
-            return [] if self.sick or self.is_left_behind else [FollowReplica()]
+            return [] if self.sick or self.is_left_behind else [LeaveFeed()]
         if not self.is_news(version, now) or self.sick:
             return []
         if not self.is_left_behind:
             return [
                 decided("warning", "hears_the_leader_again", map_version=version),
-                FollowReplica(),
+                LeaveFeed(),
             ]
         through = state.map.member(self.heard_from)
         first = through.address if through is not None else self._seed
@@ -176,7 +176,7 @@ class QuorumStatus:
 
     def is_news(self, version: int, now: float) -> bool:
         """Whether `is_left_behind` has changed. It becomes true when a member has a newer map than
-        ours (``version``) and our replica has had no quorum for LEFT_BEHIND_S: it hangs, or its
+        ours (``version``) and our Raft worker has had no quorum for LEFT_BEHIND_S: it hangs, or its
         link to the leader is cut. It also becomes true after ALONE_S without a quorum, as the
         voters may have changed."""
         if self._join or self.sick or (self._own.quorum and not self._is_stalled):
@@ -269,9 +269,9 @@ class QuorumStatus:
 # --- Next voters ----------------------------------------------------------------------------------
 # This node's part in a change of the voters that waits: it says whether it can vote. Pure.
 #
-# A voter can if it has learned of the change from its own replica, with a quorum: its disk has just
-# taken that entry. It says so only after the learner, if there is one, so that this proof is fresh.
-# A learner can once its links (`node/workers/raft_learner.py`) would give it a majority.
+# A voter can if it has learned of the change from its own Raft worker, with a quorum: its disk has
+# just taken that entry. It says so only after the learner, if there is one, so that this proof is
+# fresh. A learner can once its links (`node/workers/raft_learner.py`) would give it a majority.
 
 
 class NextVoters:

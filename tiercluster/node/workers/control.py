@@ -21,7 +21,7 @@ from tiercluster.node.control.actions import (
     ControlEvent,
     Finish,
     FollowFeed,
-    FollowReplica,
+    LeaveFeed,
     Log,
     ProposeFrame,
     StopRequested,
@@ -35,13 +35,13 @@ from tiercluster.node.control.peer_health import may_wait
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import CutOff, ShardOrder, ShardReport, UseKeys, UseMap
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap.raft import ReplicaEvent, Stalled
+from tiercluster.tiermap.raft import ConsensusEvent, Stalled
 
 from .supervisor import Life
 
 INBOX_LIMIT = 20_000
-LOOK_S = 0.02  # between two checks of a late replica
-STALLED_S = 1.0  # without a turn of the replica's loop, which normally waits much less
+LOOK_S = 0.02  # between two checks of a late Raft worker
+STALLED_S = 1.0  # without a turn of the Raft worker's loop, which normally waits much less
 LATE_LOOKS = 5
 HUNG_S = 15.0  # a worker that is stuck for this long will not recover
 
@@ -57,7 +57,7 @@ class ControlWorker:
         settings: NodeSettings,
         token: str,
         tell_shard: Callable[[ShardOrder], bool],
-        make_consensus: Callable[[Callable[[ReplicaEvent[Any]], object]], Consensus],
+        make_consensus: Callable[[Callable[[ConsensusEvent[Any]], object]], Consensus],
         on_ready: Callable[[], None],
         on_end: Callable[[], object],
     ) -> None:
@@ -76,7 +76,7 @@ class ControlWorker:
         self._is_stopping = threading.Event()
         self._is_finished = False
         self._turned_at = self._heard_at = time.monotonic()  # this worker; the shard
-        self._late_looks = 0  # consecutive checks that found the replica late
+        self._late_looks = 0  # consecutive checks that found the Raft worker late
         self._thread = threading.Thread(target=self._run, name="control", daemon=True)
 
     # --- from any thread ------------------------------------------------------------------------
@@ -143,7 +143,7 @@ class ControlWorker:
         events, now = self.inbox.drain(), time.monotonic()
         for event in events:
             self._handle(event, now)
-        self._watch_replica(now)
+        self._watch_raft_worker(now)
         self._carry_out(self._coordinator.tick(now, time.time()))
         self._view = self._coordinator.view()
         self._turned_at = time.monotonic()
@@ -151,8 +151,8 @@ class ControlWorker:
     def _pause_s(self) -> float:
         return LOOK_S if self._late_looks else self._coordinator.pause_s(time.monotonic())
 
-    def _watch_replica(self, now: float) -> None:
-        """The replica's thread hangs when its disk does, and cannot say so itself. One late check
+    def _watch_raft_worker(self, now: float) -> None:
+        """The Raft worker hangs when its disk does, and cannot say so itself. One late check
         proves nothing: the whole process may have been stopped."""
         was_stalled = self._late_looks >= LATE_LOOKS
         is_late = self.consensus.stalled_s > STALLED_S
@@ -188,8 +188,8 @@ class ControlWorker:
                 self.consensus.barrier(token)
             case FollowFeed(state, first, anew):
                 self.consensus.follow_feed(state, first, anew)
-            case FollowReplica():
-                self.consensus.follow_replica()
+            case LeaveFeed():
+                self.consensus.leave_feed()
             case UseVoters(state, is_ours):
                 self.consensus.use_voters(state, is_ours)
             case BecomeReady():

@@ -1,6 +1,6 @@
-"""Follows the map without a replica: reads the feed of another member and proposes through it.
+"""Follows the map without a Raft worker: reads the feed of another member and proposes through it.
 
-It takes the place of a voter's Raft replica, with the same methods (`propose`, `barrier`, `stop`)
+It takes the place of a voter's Raft worker, with the same methods (`propose`, `barrier`, `stop`)
 and the same events (Applied, LeaderStatus, BarrierDone). It stays only with a voter of its own
 cluster that has a quorum: any other member's map may be outdated, and two followers that follow
 each other learn nothing. That is why it uses the client's connection but not its session, which
@@ -56,8 +56,8 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.raft import (
     BarrierDone,
+    ConsensusEvent,
     LeaderStatus,
-    ReplicaEvent,
     Superseded,
 )
 
@@ -89,7 +89,7 @@ class MapFollower:
         self,
         node: str,
         seed: str,
-        deliver: Callable[[ReplicaEvent[Any]], object],
+        deliver: Callable[[ConsensusEvent[Any]], object],
         keys: NodeKeys | None = None,
         state: MapState | None = None,
         first: str = "",
@@ -339,7 +339,7 @@ class MapFollower:
         they would assure each other of a quorum for ever."""
         if not self._is_ours:
             return
-        # Every time: a replica that fails to heal reports in between that it sees no quorum.
+        # Every time: a Raft worker that fails to heal reports in between that it sees no quorum.
         self._deliver(LeaderStatus(status.leader, False, status.quorum, 0))
         if status.quorum:
             self._upstream.confirmed(status.id, time.monotonic())

@@ -1,4 +1,4 @@
-"""Follows a map that is kept in etcd, in place of a voter's Raft replica.
+"""Follows a map that is kept in etcd, in place of a voter's Raft worker.
 
 It has the same methods (`propose`, `barrier`, `stop`) and sends the same events. While etcd is
 unreachable or failing, the node is `Sick`: it keeps the last map, and follows another member if one
@@ -23,9 +23,9 @@ from tiercluster.tiermap.etcd import EtcdError, Gateway, MapLog
 from tiercluster.tiermap.raft import (
     Applied,
     BarrierDone,
+    ConsensusEvent,
     Healed,
     LeaderStatus,
-    ReplicaEvent,
     Sick,
 )
 
@@ -54,7 +54,11 @@ class MapOnEtcd:
     has_vote = False
 
     def __init__(
-        self, node: str, name: str, gateway: Gateway, deliver: Callable[[ReplicaEvent[Any]], object]
+        self,
+        node: str,
+        name: str,
+        gateway: Gateway,
+        deliver: Callable[[ConsensusEvent[Any]], object],
     ) -> None:
         self._gateway = gateway
         self._log = MapLog(name, node, gateway.call)

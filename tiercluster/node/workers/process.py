@@ -30,14 +30,14 @@ from tiercluster.node.security import NodeKeys, Stamp, load_node_keys, load_redi
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, NodeState, Voters, decode_map
 from tiercluster.tiermap.etcd import EtcdPlace, Gateway, load_secrets
-from tiercluster.tiermap.raft import JournalError, ReplicaEvent, lock_directory
+from tiercluster.tiermap.raft import ConsensusEvent, JournalError, lock_directory
 
 from .control import ControlWorker
 from .http import HttpServer
 from .logs import log_to_stderr
 from .map_follower import MapFollower, curve_keys
 from .map_on_etcd import MapOnEtcd
-from .raft_groups import Replicas, with_voters_on_disk
+from .raft_groups import RaftWorkers, with_voters_on_disk
 from .shard import ShardWorker
 from .supervisor import Supervisor
 
@@ -84,21 +84,23 @@ def _make_consensus(
     flags: Voters,
     token: str,
     keys: NodeKeys | None,
-    tell: Callable[[ReplicaEvent[Any]], object],
+    tell: Callable[[ConsensusEvent[Any]], object],
 ) -> Consensus:
-    def deliver(event: ReplicaEvent[Any]) -> None:
+    def deliver(event: ConsensusEvent[Any]) -> None:
         tell(event)
 
-    replicas = Replicas(settings, token, keys, deliver, flags)
+    workers = RaftWorkers(settings, token, keys, deliver, flags)
 
     def make_feed(state: MapState, first: str) -> MapFollower:
-        return MapFollower(settings.id, settings.join, deliver, replicas.keys, state, first)
+        return MapFollower(settings.id, settings.join, deliver, workers.keys, state, first)
 
-    first = _map_on_etcd(settings, deliver) if settings.map else replicas.first()
-    return Consensus(first, make_feed, replicas, settings.id)
+    first = _map_on_etcd(settings, deliver) if settings.map else workers.first()
+    return Consensus(first, make_feed, workers, settings.id)
 
 
-def _map_on_etcd(settings: NodeSettings, deliver: Callable[[ReplicaEvent[Any]], None]) -> MapOnEtcd:
+def _map_on_etcd(
+    settings: NodeSettings, deliver: Callable[[ConsensusEvent[Any]], None]
+) -> MapOnEtcd:
     try:
         load_secrets(settings.map_secrets)
         place = EtcdPlace.parse(settings.map)
@@ -217,7 +219,7 @@ def _as_disk_says(settings: NodeSettings) -> NodeSettings:
 
 
 def _refuse_namesake(settings: NodeSettings, keys: NodeKeys | None) -> None:
-    """StartError if this node's id is taken. A voter is refused by the others' replicas."""
+    """StartError if this node's id is taken. A voter is refused by the others' Raft workers."""
     if not settings.follows:
         return
     shown = curve_keys(keys) if keys is not None else None

@@ -1,4 +1,4 @@
-"""Creates this node's Raft replica for each group of voters (`tiermap/raft/groups.py`)."""
+"""Creates this node's Raft worker for each group of voters (`tiermap/raft/groups.py`)."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.raft import (
     Applied,
+    ConsensusEvent,
     JournalError,
     Machine,
     RaftKeys,
-    ReplicaEvent,
-    ReplicaSettings,
+    RaftSettings,
     groups,
 )
 
 from .raft_learner import Learner
-from .raft_member import Replica
+from .raft_member import RaftWorker
 
 NO_KEY = b"0" * 40  # placeholder for a voter's unknown key; never matches
 NO_VOTE_YET = "the voters have changed; this node votes once it has caught up with all others"
@@ -74,7 +74,7 @@ def with_voters_on_disk(settings: NodeSettings) -> NodeSettings:
     return replace(settings, join="", peers=()) if group and peers is not None else settings
 
 
-def _known_before(settings: ReplicaSettings) -> MapState | None:
+def _known_before(settings: RaftSettings) -> MapState | None:
     try:
         known = groups.known_before(settings.directory)
         return None if known is None else decode_state(known)
@@ -95,8 +95,8 @@ class _Worker(Protocol):
     def join(self) -> None: ...
 
 
-class Replicas:
-    """``token`` is unique to this process. Late events from an earlier replica are dropped.
+class RaftWorkers:
+    """``token`` is unique to this process. Late events from an earlier Raft worker are dropped.
     ``flags``: the addresses of --peer, which are tried beside those of the disk and the map."""
 
     def __init__(
@@ -104,20 +104,20 @@ class Replicas:
         settings: NodeSettings,
         token: str,
         keys: NodeKeys | None,
-        deliver: Callable[[ReplicaEvent[Any]], None],
+        deliver: Callable[[ConsensusEvent[Any]], None],
         flags: Voters = (),
     ) -> None:
         self._settings, self._token, self._deliver = settings, token, deliver
         self.keys = keys
         self.group = groups.newest_group(settings.data)
-        self._replica: Replica[MapState] | None = None
+        self._worker: RaftWorker[MapState] | None = None
         self._learner: Learner | None = None  # while this node is to get a vote
         self._learners: Voters = ()  # another node that is
         self._earlier: list[_Worker] = []  # stopped, but perhaps hanging in their disk
         self._peers, self._flags = settings.peers, flags
 
-    def first(self) -> Replica[MapState] | None:
-        """The replica at the start of the process; None if this node does not vote."""
+    def first(self) -> RaftWorker[MapState] | None:
+        """The Raft worker at the start of the process; None if this node does not vote."""
         if self._settings.follows:
             return None
         settings = self._raft_settings()
@@ -131,7 +131,7 @@ class Replicas:
         if not tier_map.raft_voters or tier_map.voters_since != self.group:
             return not tier_map.raft_voters or tier_map.voters_since < self.group
         voters, me = set(dict(tier_map.raft_voters)), self._settings.id
-        if self._replica is None:
+        if self._worker is None:
             return me not in voters
         return voters == {me, *dict(self._peers)}
 
@@ -140,15 +140,15 @@ class Replicas:
         if tier_map.voters_since != self.group:
             return
         change = tier_map.voter_change
-        if self._replica is None:
+        if self._worker is None:
             self._learn(tier_map)
             return
-        self._replica.use_addresses((*self._flags, *tier_map.raft_voters))
+        self._worker.use_addresses((*self._flags, *tier_map.raft_voters))
         learners = ((change.node, change.raft),) if change.learner else ()
         if learners != self._learners:
             self._learners = learners
             self._tell_keys()
-            self._replica.use_learner(change.learner, change.raft)
+            self._worker.use_learner(change.learner, change.raft)
 
     def _learn(self, tier_map: TierMap) -> None:
         change = tier_map.voter_change
@@ -161,13 +161,13 @@ class Replicas:
             self._learner.start()
 
     def _retire(self) -> Callable[[], None]:
-        """Give up the replica, which is stopped, or the learner. Returns a function that waits
+        """Give up the Raft worker, which is stopped, or the learner. Returns a function that waits
         until they and all earlier ones have ended."""
         if self._learner is not None:
             self._learner.stop()
-        workers = (*self._earlier, self._replica, self._learner)
+        workers = (*self._earlier, self._worker, self._learner)
         self._earlier = earlier = [one for one in workers if one and one.is_alive()]
-        self._replica, self._learner, self._learners = None, None, ()
+        self._worker, self._learner, self._learners = None, None, ()
 
         def wait() -> None:
             for one in earlier:
@@ -175,12 +175,12 @@ class Replicas:
 
         return wait
 
-    def next(self, state: MapState, had_vote: bool) -> Replica[MapState] | None:
-        """The replica for the map's new voters; None if this node has no vote. Stop the previous
-        replica first. ``had_vote``: this node voted in the previous group. The disk is left to the
-        new replica's thread."""
+    def next(self, state: MapState, had_vote: bool) -> RaftWorker[MapState] | None:
+        """The worker for the map's new voters; None if this node has no vote. Stop the previous
+        worker first. ``had_vote``: this node voted in the previous group. The disk is left to the
+        new Raft worker's thread."""
         tier_map, me = state.map, state.map.member(self._settings.id)
-        is_overruled = self._replica is not None and tier_map.recovered_in > self.group
+        is_overruled = self._worker is not None and tier_map.recovered_in > self.group
         wait, is_new = self._retire(), tier_map.voters_since > self.group
         self.group = tier_map.voters_since
         self._peers = tuple(one for one in tier_map.raft_voters if one[0] != self._settings.id)
@@ -206,21 +206,23 @@ class Replicas:
         return None
 
     def _made(
-        self, settings: ReplicaSettings, has_vote: bool, prepare: Callable[[], None] | None = None
-    ) -> Replica[MapState]:
-        def deliver(event: ReplicaEvent[Any]) -> None:
-            if self._replica is replica:
+        self, settings: RaftSettings, has_vote: bool, prepare: Callable[[], None] | None = None
+    ) -> RaftWorker[MapState]:
+        def deliver(event: ConsensusEvent[Any]) -> None:
+            if self._worker is worker:
                 self._deliver(event)
 
         its_machine = machine().until_succeeded(settings.group)
-        replica = Replica(settings, its_machine, deliver, "" if has_vote else NO_VOTE_YET, prepare)
-        replica.use_addresses(self._flags)
-        self._replica = replica
-        return replica
+        worker = RaftWorker(
+            settings, its_machine, deliver, "" if has_vote else NO_VOTE_YET, prepare
+        )
+        worker.use_addresses(self._flags)
+        self._worker = worker
+        return worker
 
-    def _raft_settings(self) -> ReplicaSettings:
+    def _raft_settings(self) -> RaftSettings:
         settings = self._settings
-        return ReplicaSettings(
+        return RaftSettings(
             node_id=settings.id,
             raft_address=settings.raft,
             advertised=settings.raft_address,
@@ -232,18 +234,18 @@ class Replicas:
         )
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Use these newly read keys, also for later replicas."""
+        """Use these newly read keys, also for later Raft workers."""
         self.keys = keys
         self._tell_keys()
 
     def _tell_keys(self) -> None:
-        worker = self._replica or self._learner
+        worker = self._worker or self._learner
         if worker and (keys := raft_keys_of(self.keys, (*self._peers, *self._learners))):
             worker.use_keys(keys)
 
 
 def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> RaftKeys | None:
-    """The keys for a replica; a voter whose key is missing cannot connect."""
+    """The keys for a Raft worker; a voter whose key is missing cannot connect."""
     if keys is None:
         return None
     voters = {node for node, _ in peers}

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from tiercluster.tiermap.raft.events import Reached, ReplicaEvent
+from tiercluster.tiermap.raft.events import ConsensusEvent, Reached
 from tiercluster.tiermap.raft.files import JournalError, replace_durably, wrote
 from tiercluster.tiermap.raft.links import Links, OwnStatus
-from tiercluster.tiermap.raft.settings import RaftKeys, ReplicaSettings
+from tiercluster.tiermap.raft.settings import RaftKeys, RaftSettings
 
 from .raft_transport import ZmqWire
 
@@ -30,9 +30,9 @@ class Learner:
 
     def __init__(
         self,
-        settings: ReplicaSettings,
+        settings: RaftSettings,
         since: int,
-        deliver: Callable[[ReplicaEvent[Any]], None],
+        deliver: Callable[[ConsensusEvent[Any]], None],
         wait: Callable[[], None],
     ) -> None:
         self.since = since

@@ -1,4 +1,4 @@
-"""The replica worker: one thread for the life of the process that runs this member's consensus.
+"""The Raft worker: one thread for the life of the process that runs this member's consensus.
 
 Proposals and barriers come in through a bounded inbox and wake the loop; results go out as events.
 If the disk fails, or the member can no longer trust its state for another reason, it leaves the
@@ -21,17 +21,17 @@ from tiercluster.tiermap.raft.consensus import DigestError, HardenedSyncObj
 from tiercluster.tiermap.raft.events import (
     Applied,
     BarrierDone,
+    ConsensusEvent,
     Counted,
     Healed,
     LeaderStatus,
-    ReplicaEvent,
     Sick,
 )
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.machine import Machine
 from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.pysyncobj_setup import monotonic
-from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES, RaftKeys, ReplicaSettings
+from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES, RaftKeys, RaftSettings
 
 from .raft_transport import ZmqWire
 
@@ -53,16 +53,16 @@ class _Barrier:
     next_try: float
 
 
-class Replica(Generic[S]):
-    """``deliver`` is called from the replica's thread and must only enqueue. ``no_vote_yet``: why
+class RaftWorker(Generic[S]):
+    """``deliver`` is called from the worker's thread and must only enqueue. ``no_vote_yet``: why
     the node should follow others until this member has its vote; empty if it has one. ``prepare``
     runs in that thread before anything else, and again while it raises JournalError."""
 
     def __init__(
         self,
-        settings: ReplicaSettings,
+        settings: RaftSettings,
         machine: Machine[S],
-        deliver: Callable[[ReplicaEvent[Any]], None],
+        deliver: Callable[[ConsensusEvent[Any]], None],
         no_vote_yet: str = "",
         prepare: Callable[[], None] | None = None,
     ) -> None:
@@ -89,7 +89,7 @@ class Replica(Generic[S]):
         self.has_vote = not no_vote_yet
         self._ticked_at = monotonic()
         self._thread = threading.Thread(
-            target=self._run, name=f"replica-{settings.node_id}", daemon=True
+            target=self._run, name=f"raft-{settings.node_id}", daemon=True
         )
 
     # --- from any thread --------------------------------------------------------------------------
@@ -175,7 +175,7 @@ class Replica(Generic[S]):
             except JournalError as error:
                 self._fall_sick(str(error))
             except Exception as error:  # log it, stop voting, try again
-                log.critical("the replica failed", exc_info=True)
+                log.critical("the Raft worker failed", exc_info=True)
                 self._fall_sick(f"internal error: {error!r}")
             if monotonic() - started > self._settings.heal_max_s:
                 pause_s = self._settings.heal_first_s
@@ -230,7 +230,7 @@ class Replica(Generic[S]):
         except OSError as error:
             log.error("cannot set %s aside: %s", directory, error)
 
-    def _open_wire(self, settings: ReplicaSettings) -> ZmqWire:
+    def _open_wire(self, settings: RaftSettings) -> ZmqWire:
         self._wire = ZmqWire(settings)
         return self._wire
 

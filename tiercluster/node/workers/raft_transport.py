@@ -27,7 +27,7 @@ from tiercluster.addresses import is_wildcard, split, versions
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
 from tiercluster.cluster.net.listener import Connections, Listener, Places, hang_up
 from tiercluster.tiermap.raft.files import JournalError
-from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, ReplicaSettings
+from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, RaftSettings
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ ZAP_VERSION, ZAP_OK, ZAP_DENIED = b"1.0", b"200", b"400"
 class ZmqWire:
     """One thread owns it; others may only call ``wake``. JournalError if it cannot listen."""
 
-    def __init__(self, settings: ReplicaSettings) -> None:
+    def __init__(self, settings: RaftSettings) -> None:
         self.deliver: Callable[[str, bytes], None] = lambda sender, data: None
         self.cut_until = 0.0  # monotonic; until then all messages are lost, as in a partition
         self.denied = 0

@@ -8,18 +8,18 @@ from . import groups
 from .events import (
     Applied,
     BarrierDone,
+    ConsensusEvent,
     Counted,
     Healed,
     LeaderStatus,
     Reached,
-    ReplicaEvent,
     Sick,
     Stalled,
     Superseded,
 )
 from .files import DamagedError, JournalError, lock_directory
 from .machine import Machine
-from .settings import MAX_FRAME_BYTES, RaftKeys, ReplicaSettings
+from .settings import MAX_FRAME_BYTES, RaftKeys, RaftSettings
 
 __all__ = [
     "MAX_FRAME_BYTES",
@@ -33,8 +33,8 @@ __all__ = [
     "Machine",
     "RaftKeys",
     "Reached",
-    "ReplicaEvent",
-    "ReplicaSettings",
+    "ConsensusEvent",
+    "RaftSettings",
     "Sick",
     "Stalled",
     "Superseded",

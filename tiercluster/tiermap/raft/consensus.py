@@ -474,7 +474,7 @@ class HardenedSyncObj(Elections, Leading, Following[S]):
         first_request_id: int,
     ) -> None:
         if conf.dynamicMembershipChange or conf.autoTick:
-            raise ValueError("voters are fixed (H4) and the replica's own thread ticks (H18)")
+            raise ValueError("voters are fixed (H4) and the Raft worker's own thread ticks (H18)")
         self._links, self._snapshots, self._machine = links, snapshots, machine
         self._admission, self._admit, self._clock = admission, admit, clock
         self._leader_heard_at = float("-inf")

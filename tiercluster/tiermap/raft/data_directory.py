@@ -31,7 +31,7 @@ MAX_BYTES = 65536
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """``group`` and ``peers`` are those of ReplicaSettings."""
+    """``group`` and ``peers`` are those of RaftSettings."""
 
     cluster: str
     node: str

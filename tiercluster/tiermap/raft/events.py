@@ -1,4 +1,4 @@
-"""The events that a replica sends to its node: frozen, delivered from the replica's own thread."""
+"""The events that a source of the map sends to its node: frozen, delivered from its own thread."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Healed:
 
 @dataclass(frozen=True, slots=True)
 class Stalled:
-    """The replica's loop is stuck (its disk hangs) or has resumed. Sent by its watchdog."""
+    """The Raft worker's loop is stuck (its disk hangs) or has resumed. Sent by its watchdog."""
 
     is_stalled: bool
 
@@ -92,7 +92,7 @@ class Reached:
     problem: str = ""
 
 
-ReplicaEvent = (
+ConsensusEvent = (
     Applied[S]
     | LeaderStatus
     | Counted

@@ -27,7 +27,7 @@ from .data_directory import DataDirectory, Marker, read_marker
 from .files import read_file, replace_durably, seal, unseal, wrote
 from .journal import Entry, Journal
 from .pysyncobj_setup import NO_OP
-from .settings import MAX_SNAPSHOT_BYTES, ReplicaSettings
+from .settings import MAX_SNAPSHOT_BYTES, RaftSettings
 from .snapshot import Snapshot, SnapshotStore
 
 _NAME = re.compile(r"raft-([1-9][0-9]{0,18})")
@@ -56,7 +56,7 @@ def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool
     return version == group and (had_vote or was_there)
 
 
-def least_index(settings: ReplicaSettings) -> int:
+def least_index(settings: RaftSettings) -> int:
     """The index that some member's log must have reached, before this one is admitted. A member
     that entered the first group with a known state must not help to begin it anew."""
     if settings.group:
@@ -70,7 +70,7 @@ def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
     return None if marker is None else marker.peers
 
 
-def enter(settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
+def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
     """Atomically create this member's directory for a group, unless it exists; JournalError on
     failure. With ``has_vote`` its log starts from ``state``; otherwise ``state`` is saved for
     `known_before`."""
@@ -100,7 +100,7 @@ def _prepare(beside: Path) -> None:
             left.unlink()
 
 
-def _fill(beside: Path, settings: ReplicaSettings, state: bytes, has_vote: bool) -> None:
+def _fill(beside: Path, settings: RaftSettings, state: bytes, has_vote: bool) -> None:
     marker = Marker(settings.cluster, settings.node_id, settings.group, settings.peers)
     directory = DataDirectory(beside, marker, settings.fsync)
     try:

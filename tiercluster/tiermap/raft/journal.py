@@ -8,8 +8,8 @@ later valid record shows that its offset was durable. Then it is corruption, and
 to start. It also refuses if the log would end below the commit index in the vote file.
 
 Entries are written at once and made durable by ``sync`` (one fdatasync for all of them), which the
-replica calls before it acknowledges or counts them. Trims and other rewrites go to a new file that
-is fsynced and renamed. After any disk error, every operation raises.
+Raft worker calls before it acknowledges or counts them. Trims and other rewrites go to a new file
+that is fsynced and renamed. After any disk error, every operation raises.
 
 This class implements the journal interface of pysyncobj, hence the camelCase.
 """

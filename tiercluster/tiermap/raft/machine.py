@@ -1,4 +1,4 @@
-"""The replicated state machine as the replica sees it: pure functions of immutable states."""
+"""The replicated state machine as the Raft worker sees it: pure functions of immutable states."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from .journal import Journal
 from .links import Links, Wire
 from .machine import Machine
 from .pysyncobj_setup import BARRIER, COMMAND, library_conf
-from .settings import ReplicaSettings
+from .settings import RaftSettings
 from .snapshot import SnapshotStore
 
 S = TypeVar("S")
@@ -39,9 +39,9 @@ class RaftMember(Generic[S]):
 
     def __init__(
         self,
-        settings: ReplicaSettings,
+        settings: RaftSettings,
         machine: Machine[S],
-        open_wire: Callable[[ReplicaSettings], PolledWire],
+        open_wire: Callable[[RaftSettings], PolledWire],
         clock: Callable[[], float],
         session: int,
         was_sick: bool = False,
@@ -56,9 +56,9 @@ class RaftMember(Generic[S]):
 
     def _open(
         self,
-        settings: ReplicaSettings,
+        settings: RaftSettings,
         machine: Machine[S],
-        open_wire: Callable[[ReplicaSettings], PolledWire],
+        open_wire: Callable[[RaftSettings], PolledWire],
         session: int,
         was_sick: bool,
     ) -> None:
@@ -137,7 +137,7 @@ class RaftMember(Generic[S]):
                 continue
 
 
-def _conf(settings: ReplicaSettings) -> SyncObjConf:
+def _conf(settings: RaftSettings) -> SyncObjConf:
     return library_conf(
         autoTick=False,
         autoTickPeriod=settings.tick_s,

@@ -1,4 +1,4 @@
-"""The settings of a replica: its identity, the voters, its directory and its timing.
+"""The settings of a Raft worker: its identity, the voters, its directory and its timing.
 
 Times are in seconds. The defaults were measured together: commits of a few ms, failover in about
 half a second, no spurious election on two busy cores.
@@ -31,7 +31,7 @@ class RaftKeys:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaSettings:
+class RaftSettings:
     """ValueError names the value that is invalid."""
 
     node_id: str

@@ -1,4 +1,4 @@
-"""Where a node hears of new maps while its own replica is out, and how it stops."""
+"""Where a node hears of new maps while its own Raft worker is out, and how it stops."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tiercluster.node.control.actions import (
     Action,
     Finish,
     FollowFeed,
-    FollowReplica,
+    LeaveFeed,
     StopRequested,
     UseVoters,
 )
@@ -49,7 +49,7 @@ def test_the_shard_learns_of_every_map_and_of_the_standing() -> None:
     assert world.of(LeaderKnown)[-1].voting
 
 
-def test_while_its_replica_is_out_a_node_follows_the_others() -> None:
+def test_while_its_raft_worker_is_out_a_node_follows_the_others() -> None:
     world = World("n2")
     world.other_actions.clear()
     world.tell(Sick("the disk of DATA/raft is full"))
@@ -58,14 +58,14 @@ def test_while_its_replica_is_out_a_node_follows_the_others() -> None:
     world.commit(Barrier(id="b", by="n2"))
     world.commit(join("n3"))
     assert world.node.state.map.version > known
-    world.tell(Applied(behind))  # of the replica, which lags behind the feed
+    world.tell(Applied(behind))  # of the Raft worker, which lags behind the feed
     assert world.node.state == world.state
     world.tell(Healed())
-    assert world.other_actions[1:] == [FollowReplica()]
+    assert world.other_actions[1:] == [LeaveFeed()]
 
 
-def test_what_the_feed_told_of_the_quorum_is_past_when_the_replica_takes_part_again() -> None:
-    """The replica reports its status only on a change, and the feed's last report may be late."""
+def test_what_the_feed_told_of_the_quorum_is_past_when_the_raft_worker_takes_part_again() -> None:
+    """The Raft worker reports only changes, and the feed's last report may be late."""
     world = World("n2")
     world.tell(Sick("the disk of DATA/raft is full"))
     world.tell(LeaderStatus("n2", False, True, 5))
@@ -77,7 +77,7 @@ def test_what_the_feed_told_of_the_quorum_is_past_when_the_replica_takes_part_ag
     assert world.of(LeaderKnown)[-1].quorum
 
 
-def test_a_quorum_is_first_hand_only_if_the_node_s_own_replica_reports_it() -> None:
+def test_a_quorum_is_first_hand_only_if_the_node_s_own_raft_worker_reports_it() -> None:
     world = World("n2")
     assert world.of(LeaderKnown)[-1].is_first_hand
     world.tell(Sick("etcd cannot be used"))
@@ -94,7 +94,7 @@ def hear_of_newer(world: World) -> None:
 
 
 def followed(world: World) -> list[Action]:
-    return [a for a in world.other_actions if isinstance(a, FollowFeed | FollowReplica)]
+    return [a for a in world.other_actions if isinstance(a, FollowFeed | LeaveFeed)]
 
 
 def test_a_voter_that_the_leader_does_not_reach_follows_a_member_that_it_does() -> None:
@@ -111,7 +111,7 @@ def test_a_voter_that_the_leader_does_not_reach_follows_a_member_that_it_does() 
     assert world.of(LeaderKnown)[-1].quorum
     world.run(5)
     world.tell(LEADS)
-    assert followed(world)[1:] == [FollowReplica()]
+    assert followed(world)[1:] == [LeaveFeed()]
     assert world.of(LeaderKnown)[-1].voting
 
 
@@ -141,7 +141,7 @@ def test_a_node_that_is_alone_for_long_asks_whomever_it_knows_for_a_newer_map() 
     assert not world.of(LeaderKnown)[-1].voting
 
 
-def test_a_voter_whose_replica_hangs_follows_a_member_that_knows_more() -> None:
+def test_a_voter_whose_raft_worker_hangs_follows_a_member_that_knows_more() -> None:
     """Its disk hangs, so it keeps repeating its last status: that there is a quorum."""
     world = World("n2", "n3")
     world.tell(Stalled(True))
@@ -155,21 +155,21 @@ def test_a_voter_whose_replica_hangs_follows_a_member_that_knows_more() -> None:
     assert world.of(LeaderKnown)[-1].quorum
     world.run(2)
     world.tell(Stalled(False))
-    assert followed(world)[1:] == [FollowReplica()]
+    assert followed(world)[1:] == [LeaveFeed()]
     assert world.of(LeaderKnown)[-1].quorum
 
 
-def test_a_replica_that_goes_out_while_it_is_left_behind_is_waited_for() -> None:
+def test_a_raft_worker_that_goes_out_while_it_is_left_behind_is_waited_for() -> None:
     world = World("n2", "n3")
     world.tell(LOST)
     hear_of_newer(world)
     world.run(1)
     world.tell(Sick("the disk of DATA/raft is full"))
     world.run(1)
-    assert FollowReplica() not in followed(world)
+    assert LeaveFeed() not in followed(world)
     world.tell(LEADS)
     world.tell(Healed())
-    assert followed(world)[-1] == FollowReplica()
+    assert followed(world)[-1] == LeaveFeed()
 
 
 def test_a_voter_that_never_had_a_map_asks_the_member_that_it_was_given() -> None:
@@ -200,7 +200,7 @@ def test_a_node_that_follows_a_member_when_the_voters_change_follows_it_again_if
     assert followed(world)[1:] == [FollowFeed(world.state, "n2:1")]
 
 
-def test_a_replica_that_was_out_when_the_voters_changed_says_nothing_of_the_next_one() -> None:
+def test_a_raft_worker_that_was_out_when_the_voters_changed_says_nothing_of_the_next_one() -> None:
     world = World("n2", "n3")
     world.tell(Sick("the voters have changed; this node votes once it has caught up"))
     take_vote_of_n3(world)

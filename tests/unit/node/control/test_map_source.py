@@ -1,4 +1,4 @@
-"""A voter follows another member while its replica is out, and only then."""
+"""A voter follows another member while its Raft worker is out, and only then."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ class World:
     def __init__(self, votes: bool = True) -> None:
         self.log: list[str] = []
         self.states: list[MapState] = []
-        replica = Source("replica", self.log) if votes else None
-        self.consensus = Consensus(replica, self._feed, NoVote(), "n1")
+        worker = Source("worker", self.log) if votes else None
+        self.consensus = Consensus(worker, self._feed, NoVote(), "n1")
         self.consensus.start()
 
     def _feed(self, state: MapState, first: str) -> Source:
@@ -66,34 +66,34 @@ class World:
         return Source("feed", self.log)
 
 
-def test_a_voter_proposes_through_its_replica() -> None:
+def test_a_voter_proposes_through_its_raft_worker() -> None:
     world = World()
     assert world.consensus.propose(b"x")
     world.consensus.barrier("t")
     world.consensus.stop()
     assert world.log == [
-        "replica starts",
-        "replica proposes x",
-        "replica barrier t",
-        "replica stops",
+        "worker starts",
+        "worker proposes x",
+        "worker barrier t",
+        "worker stops",
     ]
 
 
-def test_while_its_replica_is_out_a_voter_follows_from_the_state_it_has() -> None:
+def test_while_its_raft_worker_is_out_a_voter_follows_from_the_state_it_has() -> None:
     world = World()
     world.consensus.follow_feed(STATE)
     world.consensus.follow_feed(STATE)  # told twice
     assert world.consensus.propose(b"x")
-    world.consensus.follow_replica()
-    world.consensus.follow_replica()
+    world.consensus.leave_feed()
+    world.consensus.leave_feed()
     assert world.consensus.propose(b"y")
     assert world.states == [STATE]
     assert world.log == [
-        "replica starts",
+        "worker starts",
         "feed starts",
         "feed proposes x",
         "feed stops",
-        "replica proposes y",
+        "worker proposes y",
     ]
 
 
@@ -101,33 +101,33 @@ def test_before_a_map_names_others_there_is_nobody_to_follow() -> None:
     world = World()
     for state in (MapState(), ALONE):
         world.consensus.follow_feed(state)
-    assert world.log == ["replica starts"]
+    assert world.log == ["worker starts"]
 
 
 def test_one_other_member_in_the_map_is_enough_to_follow() -> None:
     world = World()
     world.consensus.follow_feed(MapState(TierMap(members=STATE.map.members[1:2])))
-    assert world.log == ["replica starts", "feed starts"]
+    assert world.log == ["worker starts", "feed starts"]
 
 
-def test_a_follower_has_no_replica_to_return_to() -> None:
+def test_a_follower_has_no_raft_worker_to_return_to() -> None:
     world = World(votes=False)
-    world.consensus.follow_replica()
+    world.consensus.leave_feed()
     world.consensus.follow_feed(STATE)
     assert world.consensus.propose(b"x")
     world.consensus.stop()
     assert world.log == ["feed starts", "feed proposes x", "feed stops"]
 
 
-def test_a_partition_holds_for_the_replica_and_for_a_feed_that_comes_later() -> None:
+def test_a_partition_holds_for_the_raft_worker_and_for_a_feed_that_comes_later() -> None:
     world = World()
     world.consensus.cut_off(5.0)
     world.consensus.follow_feed(STATE)
-    assert "replica is cut off until 5.0" in world.log
+    assert "worker is cut off until 5.0" in world.log
     assert "feed is cut off until 5.0" in world.log
 
 
-def test_only_a_voter_has_a_replica_that_can_hang() -> None:
+def test_only_a_voter_has_a_raft_worker_that_can_hang() -> None:
     assert World().consensus.stalled_s == 3.0
     assert World(votes=False).consensus.stalled_s == 0.0
 
@@ -140,9 +140,9 @@ def test_without_a_map_it_follows_only_whom_it_was_told() -> None:
     assert world.states == [MapState()]
 
 
-def test_nobody_waits_for_the_last_replica_when_the_voters_change() -> None:
+def test_nobody_waits_for_the_last_raft_worker_when_the_voters_change() -> None:
     waited: list[float] = []
-    last = Source("replica", [])
+    last = Source("worker", [])
     last.has_vote, last.stop = True, waited.append
     consensus = Consensus(last, lambda *_: Source("feed", []), NoVote(), "n1")
     consensus.use_voters(MapState(TierMap("c", 7, 3, STATE.map.members, voters_since=7)))
@@ -150,7 +150,7 @@ def test_nobody_waits_for_the_last_replica_when_the_voters_change() -> None:
 
 
 class Votes(NoVote):
-    """Each new set of voters gets a new replica."""
+    """Each new set of voters gets a new Raft worker."""
 
     def __init__(self, log: list[str], has_vote: bool) -> None:
         self.log, self.has_vote = log, has_vote
@@ -161,14 +161,14 @@ class Votes(NoVote):
 
     def next(self, state: MapState, had_vote: bool) -> Source:
         self.had_votes.append(had_vote)
-        replica = Source("next", self.log)
-        replica.has_vote = self.has_vote
-        return replica
+        worker = Source("next", self.log)
+        worker.has_vote = self.has_vote
+        return worker
 
 
 @pytest.mark.parametrize("is_ours", [False, True])
 @pytest.mark.parametrize("has_vote", [False, True])
-def test_a_follower_that_gets_a_replica_follows_until_that_may_vote(
+def test_a_follower_that_gets_a_raft_worker_follows_until_that_may_vote(
     has_vote: bool, is_ours: bool
 ) -> None:
     log: list[str] = []

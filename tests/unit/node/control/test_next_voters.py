@@ -8,7 +8,7 @@ import pytest
 
 from tiercluster.node.messages import LeaderKnown
 from tiercluster.tiermap import ChangeVoters, MapState, VoterReady, apply
-from tiercluster.tiermap.raft import Healed, Reached, ReplicaEvent, Sick, Stalled
+from tiercluster.tiermap.raft import ConsensusEvent, Healed, Reached, Sick, Stalled
 
 from .coordinator_world import LEADS, LOST, World, join
 
@@ -20,8 +20,8 @@ def said(world: World) -> list[bool]:
 @pytest.mark.parametrize(
     ("out", "back"), [(Sick("full"), Healed()), (Stalled(True), Stalled(False)), (LOST, LEADS)]
 )
-def test_a_voter_is_ready_while_its_replica_works(
-    out: ReplicaEvent[MapState], back: ReplicaEvent[MapState]
+def test_a_voter_is_ready_while_its_raft_worker_works(
+    out: ConsensusEvent[MapState], back: ConsensusEvent[MapState]
 ) -> None:
     world = World("n2", "n3")
     world.tell(out)

@@ -9,7 +9,7 @@ import pytest
 from tiercluster.node.control.actions import Finish
 from tiercluster.node.messages import ShardStopped
 from tiercluster.tiermap import MapState, TierMap
-from tiercluster.tiermap.raft import Applied, ReplicaEvent, Superseded
+from tiercluster.tiermap.raft import Applied, ConsensusEvent, Superseded
 
 from .coordinator_world import World
 
@@ -21,7 +21,7 @@ OTHER = TierMap("default", 1, founded="z#1")
     [Applied(MapState(OTHER)), Applied(MapState(replace(OTHER, version=99))), Superseded(("n2",))],
     ids=["lower version", "higher version", "the voters are gone"],
 )
-def test_a_node_whose_cluster_was_superseded_ends(event: ReplicaEvent[MapState]) -> None:
+def test_a_node_whose_cluster_was_superseded_ends(event: ConsensusEvent[MapState]) -> None:
     world = World("n2")
     world.tell(event)
     assert world.node.state is world.state

@@ -1,4 +1,4 @@
-"""What a node makes of the word of its replica and of its feed."""
+"""What a node makes of the word of its Raft worker and of its feed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_a_barrier_is_asked_for_at_intervals_until_one_succeeds() -> None:
     assert not status.barrier_wanted(100.0)
 
 
-def test_a_replica_that_is_out_is_no_witness_of_a_quorum() -> None:
+def test_a_raft_worker_that_is_out_is_no_witness_of_a_quorum() -> None:
     status = QuorumStatus("t", "", 0.0, "")
     for event in (LEADS, Sick("its disk is full")):
         status.handle(event, MapState(), 1.0)
@@ -28,12 +28,12 @@ def test_a_replica_that_is_out_is_no_witness_of_a_quorum() -> None:
     assert (known.voting, known.is_first_hand, known.failed_frames) == (False, False, 0)
 
 
-def test_a_voter_whose_replica_is_out_before_any_map_asks_the_member_that_it_was_given() -> None:
+def test_a_voter_whose_raft_worker_is_out_before_any_map_follows_its_seed() -> None:
     node = Coordinator(replace(SETTINGS, join="seed:7701"), "t", lambda: "id", lambda: 0.5, 0.0)
     assert FollowFeed(MapState(), "seed:7701") in node.handle(Sick("its disk is full"), 1.0, 1.0)
 
 
-def test_decisions_that_the_replica_could_not_apply_are_told() -> None:
+def test_decisions_that_the_raft_worker_could_not_apply_are_told() -> None:
     status = QuorumStatus("t", "", 0.0, "")
     status.handle(Counted(failed_frames=2), MapState(), 1.0)
     assert status.known(0).failed_frames == 2

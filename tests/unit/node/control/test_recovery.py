@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.cluster.protocol.messages import Status
-from tiercluster.node.control.actions import FollowFeed, FollowReplica, UseVoters
+from tiercluster.node.control.actions import FollowFeed, LeaveFeed, UseVoters
 from tiercluster.node.control.coordinator import REST_S
 from tiercluster.node.control.quorum import ALONE_S, MEND_S
 from tiercluster.node.messages import AdminAnswer, LeaderKnown, Overruled, RivalMet, Withhold
@@ -47,7 +47,7 @@ def test_a_node_makes_itself_the_only_voter_once_its_quorum_is_long_gone(
 
 
 def test_a_node_that_hears_of_a_recovery_serves_nothing_until_it_has_that_map() -> None:
-    """Even though its replica has a quorum: the lost voters have come back."""
+    """Even though its Raft worker has a quorum: the lost voters have come back."""
     world = World("n2", "n3")
     world.other_actions.clear()
     after = apply(world.state, recovery(world, "n2"))
@@ -57,7 +57,7 @@ def test_a_node_that_hears_of_a_recovery_serves_nothing_until_it_has_that_map() 
     assert not world.of(Withhold)[-1].ready
     world.state = after
     world.tell(Applied(after))
-    assert world.other_actions[1:] == [UseVoters(after), FollowReplica()]
+    assert world.other_actions[1:] == [UseVoters(after), LeaveFeed()]
     assert world.of(Withhold)[-1].ready
 
 
@@ -74,7 +74,7 @@ def test_a_node_that_meets_a_rival_history_leaps_past_it_once_and_joins_again() 
 
 
 @pytest.mark.parametrize(("behind", "voters"), [(0, ("n1", "n2")), (1, ("n1",))])
-def test_a_replica_that_goes_on_counting_other_voters_than_the_map_is_reported(
+def test_a_raft_worker_that_goes_on_counting_other_voters_than_the_map_is_reported(
     behind: int, voters: tuple[str, ...]
 ) -> None:
     world = World("n2", "n3")

@@ -30,7 +30,7 @@ from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus
 
 
 class _AtOnce:
-    """A replica that commits at once, as long as it comes round."""
+    """A Raft worker that commits at once, as long as it comes round."""
 
     stalled_s = 0.0
 
@@ -65,13 +65,13 @@ class Bench:
         self.cuts: list[float] = []
         self.ready, self.ended = threading.Event(), threading.Event()
         self.is_full = False
-        self.replica = _AtOnce(self)
+        self.raft = _AtOnce(self)
         self.worker = ControlWorker(
             NodeSettings(),
             "t",
             tell_shard=self._order,
             make_consensus=lambda tell: Consensus(
-                self.replica, lambda state, first: _AtOnce(self), Mock(), "n1"
+                self.raft, lambda state, first: _AtOnce(self), Mock(), "n1"
             ),
             on_ready=self.ready.set,
             on_end=self.ended.set,
@@ -154,7 +154,7 @@ def test_a_bug_in_the_control_worker_ends_the_node_and_not_well(
     assert not bench.worker.ended_well
 
 
-def test_a_replica_that_hangs_has_no_quorum_until_it_comes_round(bench: Bench) -> None:
+def test_a_raft_worker_that_hangs_has_no_quorum_until_it_comes_round(bench: Bench) -> None:
     bench.start()
     assert bench.ready.wait(5)
 
@@ -163,9 +163,9 @@ def test_a_replica_that_hangs_has_no_quorum_until_it_comes_round(bench: Bench) -
         return bool(known) and known[-1].quorum is quorum
 
     wait_until(lambda: says_quorum(True), "it has a quorum")
-    bench.replica.stalled_s = STALLED_S + 0.1
+    bench.raft.stalled_s = STALLED_S + 0.1
     wait_until(lambda: says_quorum(False), "what it said last counts no more")
-    bench.replica.stalled_s = 0.0
+    bench.raft.stalled_s = 0.0
     wait_until(lambda: says_quorum(True), "it counts again")
 
 

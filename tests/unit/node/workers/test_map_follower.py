@@ -46,7 +46,7 @@ FOREIGN = replace(OURS, version=80, founded="z#1")
 
 
 class World:
-    """n1, whose replica is out, with its incoming and outgoing messages; no thread, no network."""
+    """n1, whose Raft worker is out, with its messages in and out; no thread, no network."""
 
     def __init__(self) -> None:
         self.told: list[Any] = []

@@ -1,4 +1,4 @@
-"""Replicas on real sockets, stopped after each test."""
+"""Raft workers on real sockets, stopped after each test."""
 
 from __future__ import annotations
 

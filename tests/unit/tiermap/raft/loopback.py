@@ -1,4 +1,4 @@
-"""Real replicas on loopback, and a listener that waits for their events instead of sleeping."""
+"""Real Raft workers on loopback, and a listener that waits for their events instead of sleeping."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from time import monotonic
 from typing import Any
 
 from tests.harness.ports import free_ports
-from tiercluster.node.workers.raft_member import Replica
+from tiercluster.node.workers.raft_member import RaftWorker
 from tiercluster.tiermap.raft import (
     Applied,
     BarrierDone,
+    ConsensusEvent,
     LeaderStatus,
     Machine,
     RaftKeys,
-    ReplicaEvent,
-    ReplicaSettings,
+    RaftSettings,
 )
 
 Commands = tuple[str, ...]
@@ -36,13 +36,13 @@ MACHINE: Machine[Commands] = Machine(
 
 
 class Ear:
-    """Keeps the events of one replica."""
+    """Keeps the events of one Raft worker."""
 
     def __init__(self) -> None:
         self._news = threading.Condition()
-        self.events: list[ReplicaEvent[Commands]] = []
+        self.events: list[ConsensusEvent[Commands]] = []
 
-    def __call__(self, event: ReplicaEvent[Commands]) -> None:
+    def __call__(self, event: ConsensusEvent[Commands]) -> None:
         with self._news:
             self.events.append(event)
             self._news.notify_all()
@@ -69,7 +69,7 @@ class Ear:
 
 
 class Loopback:
-    """A cluster of replicas in this process."""
+    """A cluster of Raft workers in this process."""
 
     def __init__(self, path: Path, size: int, **options: Any) -> None:
         self.path, self.options = path, options
@@ -78,20 +78,20 @@ class Loopback:
         self.ports = dict(zip(self.names, free_ports(len(self.names)), strict=True))
         self.ears: dict[str, Ear] = {}
         self.machines: dict[str, Callable[[Commands, bytes], Commands]] = {}  # other than MACHINE
-        self.replicas: dict[str, Replica[Commands]] = {}
+        self.workers: dict[str, RaftWorker[Commands]] = {}
 
     def start(self, *names: str) -> None:
         for name in names or self.names:
             self.ears[name] = Ear()
             machine = replace(MACHINE, apply=partial(self._apply, name))
-            self.replicas[name] = Replica(self.settings(name), machine, self.ears[name])
-            self.replicas[name].start()
+            self.workers[name] = RaftWorker(self.settings(name), machine, self.ears[name])
+            self.workers[name].start()
 
     def _apply(self, name: str, state: Commands, frame: bytes) -> Commands:
         return self.machines.get(name, MACHINE.apply)(state, frame)
 
-    def settings(self, name: str) -> ReplicaSettings:
-        return ReplicaSettings(
+    def settings(self, name: str) -> RaftSettings:
+        return RaftSettings(
             **{
                 "node_id": name,
                 "raft_address": f"127.0.0.1:{self.ports[name]}",
@@ -108,17 +108,17 @@ class Loopback:
         )
 
     def stop(self, *names: str) -> None:
-        for name in names or list(self.replicas):
-            replica = self.replicas.pop(name)
-            replica.stop(timeout_s=5.0)
-            assert not replica._thread.is_alive()
+        for name in names or list(self.workers):
+            worker = self.workers.pop(name)
+            worker.stop(timeout_s=5.0)
+            assert not worker._thread.is_alive()
 
     def leader(self) -> str:
         """Wait for one that leads with a quorum."""
         end = monotonic() + PATIENCE_S
-        first = next(iter(self.replicas))
+        first = next(iter(self.workers))
         while monotonic() < end:
-            for name in self.replicas:
+            for name in self.workers:
                 leader_status = self.ears[name].leader_status
                 if leader_status.is_leader and leader_status.quorum:
                     return name
@@ -131,7 +131,7 @@ class Loopback:
         ear = self.ears[name]
         for attempt in range(10):
             this = f"{token}/{attempt}"
-            self.replicas[name].barrier(this)
+            self.workers[name].barrier(this)
             ear.wait(lambda this=this: ear.has(BarrierDone, token=this))
             if ear.has(BarrierDone, token=this, ok=True):
                 return
@@ -143,6 +143,6 @@ class Loopback:
         end = monotonic() + PATIENCE_S
         while command not in ear.state:
             assert monotonic() < end, f"{command} was not applied at {name}"
-            self.replicas[name].propose(command.encode())
+            self.workers[name].propose(command.encode())
             with ear._news:
                 ear._news.wait_for(lambda: command in ear.state, 0.5)

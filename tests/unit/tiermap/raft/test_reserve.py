@@ -19,7 +19,7 @@ from tiercluster.tiermap.raft.files import (
     replace_durably,
 )
 from tiercluster.tiermap.raft.journal import Journal
-from tiercluster.tiermap.raft.settings import ReplicaSettings
+from tiercluster.tiermap.raft.settings import RaftSettings
 
 
 def reserved(directory: Path) -> int:
@@ -77,5 +77,5 @@ def test_the_next_log_inherits_the_reserve_without_freeing_it(tmp_path: Path, ho
     (tmp_path / holder / "journal").write_bytes(b"earlier")
     (tmp_path / holder / NAME).write_bytes(b"this very file")
     directory = groups.directory_of(tmp_path, 7)
-    groups.enter(ReplicaSettings("n1", "127.0.0.1:1", (), directory, group=7), b"state", True)
+    groups.enter(RaftSettings("n1", "127.0.0.1:1", (), directory, group=7), b"state", True)
     assert (directory / NAME).read_bytes() == b"this very file"

@@ -11,7 +11,7 @@ import zmq
 
 from tests.harness.ports import free_ports
 from tiercluster.node.workers.raft_transport import ZmqWire
-from tiercluster.tiermap.raft import ReplicaSettings
+from tiercluster.tiermap.raft import RaftSettings
 
 PATIENCE_S = 120.0
 
@@ -23,7 +23,7 @@ class Pair:
         self.heard: dict[str, list[bytes]] = {"n1": [], "n2": []}
         self.wires = {
             node: ZmqWire(
-                ReplicaSettings(
+                RaftSettings(
                     node_id=node,
                     raft_address=addresses[node],
                     peers=tuple(item for item in addresses.items() if item[0] != node),
@@ -78,9 +78,7 @@ class Port:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._sockets: list[zmq.Socket[bytes]] = []
         self.heard: list[tuple[str, bytes]] = []
-        self.wire = ZmqWire(
-            ReplicaSettings("n1", self._address, (("n2", "127.0.0.1:1"),), directory)
-        )
+        self.wire = ZmqWire(RaftSettings("n1", self._address, (("n2", "127.0.0.1:1"),), directory))
         self.wire.deliver = lambda sender, data: self.heard.append((sender, data))
 
     def connect(self, name: bytes) -> zmq.Socket[bytes]:

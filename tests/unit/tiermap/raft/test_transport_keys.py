@@ -7,7 +7,7 @@ from collections.abc import Callable
 import zmq
 
 from tiercluster.node.workers.raft_transport import ZmqWire
-from tiercluster.tiermap.raft import Counted, RaftKeys, ReplicaSettings
+from tiercluster.tiermap.raft import Counted, RaftKeys, RaftSettings
 
 from .loopback import Loopback
 
@@ -33,7 +33,7 @@ def test_members_with_keys_agree(make: MakeLoopback) -> None:
 
 def test_an_unknown_key_is_not_let_in(make: MakeLoopback) -> None:
     pair = with_keys(make(2))
-    settings: ReplicaSettings = pair.settings("n1")
+    settings: RaftSettings = pair.settings("n1")
     wire = ZmqWire(settings)
     heard: list[tuple[str, bytes]] = []
     wire.deliver = lambda sender, data: heard.append((sender, data))

@@ -1,4 +1,4 @@
-"""A node's replica among the voters that a map names, and after a restart."""
+"""A node's Raft worker among the voters that a map names, and after a restart."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import join
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.raft_groups import Replicas, with_voters_on_disk
+from tiercluster.node.workers.raft_groups import RaftWorkers, with_voters_on_disk
 from tiercluster.tiermap import ChangeVoters, MapState, RecoverVoters, Voters, apply
 from tiercluster.tiermap.raft import Applied, groups
 
@@ -31,16 +31,16 @@ def test_a_node_that_has_to_wait_for_its_vote_knows_whom_to_follow_after_a_resta
 ) -> None:
     told: list[Any] = []
     state, settings = the_voters_are_three(is_late), NodeSettings("n3", data=tmp_path)
-    replica = Replicas(settings, "t-1", None, told.append).next(state, had_vote=True)
-    assert replica is not None
-    assert replica.has_vote is not is_late
+    worker = RaftWorkers(settings, "t-1", None, told.append).next(state, had_vote=True)
+    assert worker is not None
+    assert worker.has_vote is not is_late
     assert (told, list(tmp_path.iterdir())) == ([], []), "the caller must not wait for the disk"
-    assert replica._prepare is not None
-    replica._prepare()
+    assert worker._prepare is not None
+    worker._prepare()
 
     settings = with_voters_on_disk(settings)
     assert [node for node, _ in settings.peers] == ["n1", "n2"]
-    again = Replicas(settings, "t-2", None, told.append).first()
+    again = RaftWorkers(settings, "t-2", None, told.append).first()
     assert again is not None
     assert again.has_vote is not is_late
     assert [event.state.map for event in told] == [state.map] * is_late
@@ -65,16 +65,16 @@ def test_a_node_takes_the_part_that_the_map_gives_it_whatever_its_flags_say(
 ) -> None:
     state = apply(MapState(), replace(join("n1"), voters=FIRST))
     settings = NodeSettings(node, data=tmp_path, peers=peers, join="n1:1")
-    replicas = Replicas(settings, "t", None, print)
-    replicas.first()
-    assert replicas.fits(state.map) is fits
-    replica = replicas.next(state, had_vote=True)
-    assert replicas.fits(state.map)
-    assert (replica is not None) is votes
-    if replica is not None and replica._prepare is not None:
-        assert not replica.has_vote, "it may have forgotten a promise"
-        replica._prepare()
-        assert groups.least_index(replica._settings) > 1, "it must not help to found a cluster"
+    workers = RaftWorkers(settings, "t", None, print)
+    workers.first()
+    assert workers.fits(state.map) is fits
+    worker = workers.next(state, had_vote=True)
+    assert workers.fits(state.map)
+    assert (worker is not None) is votes
+    if worker is not None and worker._prepare is not None:
+        assert not worker.has_vote, "it may have forgotten a promise"
+        worker._prepare()
+        assert groups.least_index(worker._settings) > 1, "it must not help to found a cluster"
         assert with_voters_on_disk(replace(settings, peers=())).peers == FIRST[:2]
 
 
@@ -83,17 +83,17 @@ def test_a_voter_that_was_given_up_replaces_its_log_by_the_map(tmp_path: Path) -
     state = apply(state, RecoverVoters(id="r", by="op", node="n1", raft="n1:2", known=1))
     settings = NodeSettings("n3", data=tmp_path, peers=FIRST[:2])
     (tmp_path / "raft").mkdir()
-    replicas = Replicas(settings, "t", None, print)
-    replicas.first()
-    assert replicas.next(state, had_vote=True) is None
-    replicas._retire()()
+    workers = RaftWorkers(settings, "t", None, print)
+    workers.first()
+    assert workers.next(state, had_vote=True) is None
+    workers._retire()()
     assert [path.name for path in tmp_path.iterdir()] == [f"raft-{state.map.version}"]
 
     told: list[Any] = []
-    again = Replicas(with_voters_on_disk(settings), "t-2", None, told.append)
-    replica = again.first()
-    assert replica is not None
-    assert not replica.has_vote
+    again = RaftWorkers(with_voters_on_disk(settings), "t-2", None, told.append)
+    worker = again.first()
+    assert worker is not None
+    assert not worker.has_vote
     assert [event.state.map for event in told] == [state.map]
     assert not again.fits(state.map)
 
@@ -111,8 +111,8 @@ def test_the_next_log_gets_the_room_that_the_last_one_has_reserved(
         fill(*arguments)
 
     monkeypatch.setattr(groups, "_fill", fill_if_room)
-    replicas = Replicas(NodeSettings("n3", data=tmp_path), "t", None, print)
-    replica = replicas.next(the_voters_are_three(is_late=False), had_vote=True)
-    assert replica is not None
-    assert replica._prepare is not None
-    replica._prepare()
+    workers = RaftWorkers(NodeSettings("n3", data=tmp_path), "t", None, print)
+    worker = workers.next(the_voters_are_three(is_late=False), had_vote=True)
+    assert worker is not None
+    assert worker._prepare is not None
+    worker._prepare()

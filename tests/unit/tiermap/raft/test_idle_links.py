@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.raft.raft_world import STEP_S, Weather, World
-from tiercluster.tiermap.raft.settings import ReplicaSettings
+from tiercluster.tiermap.raft.settings import RaftSettings
 
 CALM = Weather(crash=0, compact=0, blip=0, usurp=0)
 IDLE_S = 20.0  # ten times as long as a link may be silent
 # Its timeout, then asking who would vote, the votes, and a first heartbeat: each step is a way.
-FIRST_S = ReplicaSettings("a", "h:1", (), Path()).election_max_s + 6 * STEP_S
+FIRST_S = RaftSettings("a", "h:1", (), Path()).election_max_s + 6 * STEP_S
 
 
 def pass_by(world: World, seconds: float) -> None:

@@ -56,7 +56,7 @@ def test_three_members_agree_and_outlive_their_leader(make: MakeLoopback) -> Non
         three.commit(name, f"from {name}")
     leader = three.leader()
     three.stop(leader)
-    rest = list(three.replicas)
+    rest = list(three.workers)
     three.commit(rest[0], "after the leader")
     three.start(leader)
     for name in three.names:
@@ -74,7 +74,7 @@ def test_a_minority_says_that_it_has_no_quorum_and_passes_no_barrier(make: MakeL
     three.stop(*[name for name in three.names if name != leader])
     ear = three.ears[leader]
     ear.wait(lambda: not ear.leader_status.quorum)
-    three.replicas[leader].barrier("alone")
+    three.workers[leader].barrier("alone")
     ear.wait(lambda: ear.has(BarrierDone, token="alone"))
 
     assert ear.has(BarrierDone, token="alone", ok=False)
@@ -120,7 +120,7 @@ def test_a_full_disk_takes_one_member_out_and_it_heals(
     real = os.pwrite
 
     def pwrite(fd: int, data: Any, at: int) -> int:
-        if is_full.is_set() and threading.current_thread().name == f"replica-{sick}":
+        if is_full.is_set() and threading.current_thread().name == f"raft-{sick}":
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return real(fd, data, at)
 
@@ -129,7 +129,7 @@ def test_a_full_disk_takes_one_member_out_and_it_heals(
     ear = three.ears[sick]
     ear.wait(lambda: ear.has(Sick))
     assert "No space left on device" in next(e for e in ear.events if isinstance(e, Sick)).reason
-    assert not three.replicas[sick].propose(b"x")
+    assert not three.workers[sick].propose(b"x")
     is_full.clear()
     ear.wait(lambda: ear.has(Healed))
     three.barrier(sick, "again")
@@ -155,7 +155,7 @@ def test_h18_a_loop_that_ends_by_a_bug_says_so_and_restarts(
     alone.commit("n1", "after")
 
     assert ear.has(Sick, reason="internal error: KeyError('a bug')")
-    assert [r.levelname for r in caplog.records if r.message == "the replica failed"] == [
+    assert [r.levelname for r in caplog.records if r.message == "the Raft worker failed"] == [
         "CRITICAL"
     ]
     assert ear.state == ("before", "after")
@@ -181,7 +181,7 @@ def test_a_member_of_another_cluster_is_ignored(make: MakeLoopback, tmp_path: Pa
     pair.start("n1")
     pair.options["cluster"] = "another"
     pair.start("n2")
-    pair.replicas["n1"].barrier("never")
+    pair.workers["n1"].barrier("never")
     ear = pair.ears["n1"]
     ear.wait(lambda: ear.has(BarrierDone, token="never"))
 
@@ -191,10 +191,10 @@ def test_a_member_of_another_cluster_is_ignored(make: MakeLoopback, tmp_path: Pa
 def test_a_full_inbox_and_a_frame_too_large_are_answered(make: MakeLoopback) -> None:
     pair = make(2, inbox_limit=2)
     pair.start("n1")  # no leader: proposals wait
-    replica = pair.replicas["n1"]
+    worker = pair.workers["n1"]
 
-    assert not replica.propose(bytes(MAX_FRAME_BYTES + 1))
-    assert [replica.propose(b"c") for _ in range(3)] == [True, True, False]
+    assert not worker.propose(bytes(MAX_FRAME_BYTES + 1))
+    assert [worker.propose(b"c") for _ in range(3)] == [True, True, False]
 
 
 def test_a_member_whose_state_differs_drops_it_and_rejoins(
@@ -230,7 +230,7 @@ def test_an_entry_that_cannot_be_applied_is_counted_and_the_next_one_is(make: Ma
     alone.machines["n1"] = apply
     alone.start()
     alone.commit("n1", "a")
-    assert alone.replicas["n1"].propose(b"poison")
+    assert alone.workers["n1"].propose(b"poison")
     alone.commit("n1", "b")
     ear = alone.ears["n1"]
     ear.wait(lambda: ear.has(Counted, failed_frames=1))
@@ -287,7 +287,7 @@ def test_every_version_of_a_burst_is_delivered(make: MakeLoopback) -> None:
     alone.start()
     alone.barrier("n1", "ready")
     for number in range(450):
-        assert alone.replicas["n1"].propose(b"%d" % (number % 150))
+        assert alone.workers["n1"].propose(b"%d" % (number % 150))
     alone.barrier("n1", "end")
 
     versions = {len(e.state) for e in alone.ears["n1"].events if isinstance(e, Applied)}
@@ -304,7 +304,7 @@ def test_a_member_that_has_moved_is_found(make: MakeLoopback, by: str) -> None:
     (cluster.ports["n2"],) = free_ports(1)
     address = f"127.0.0.1:{cluster.ports['n2']}"
     if by == "the map":
-        cluster.replicas["n1"].use_addresses((("n2", ".1:5"), ("n2", address)))
+        cluster.workers["n1"].use_addresses((("n2", ".1:5"), ("n2", address)))
     else:
         cluster.options["advertised"] = address
     cluster.start("n2")
