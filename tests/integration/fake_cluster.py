@@ -43,7 +43,7 @@ from tiercluster.tiermap import (
 
 from .fake_entries import Answer, FakeEntries
 
-Script = Callable[[Request], Answer | None]
+Responder = Callable[[Request], Answer | None]
 TURN_MS = 5
 
 
@@ -60,7 +60,7 @@ class FakeNode(FakeEntries):
         self.router = Router(self.map)
         self.events: list[Event] = []
         self.subscribers: set[bytes] = set()
-        self.scripts: dict[Kind, Script] = {}
+        self.scripts: dict[Kind, Responder] = {}
         self.applied: dict[tuple[bytes, int], Answer] = {}
         self.greets = True
         self.proposed: list[Request] = []
@@ -102,7 +102,7 @@ class FakeNode(FakeEntries):
             self._orders.put(None)
             self._thread.join(5)
 
-    def script(self, kind: Kind, answer: Script | None) -> None:
+    def script(self, kind: Kind, answer: Responder | None) -> None:
         """``answer`` returns the reply, or None for silence. Passing None ends the script."""
         if answer is None:
             self.do(lambda: self.scripts.pop(kind, None) and None)

@@ -11,7 +11,7 @@ import zmq
 
 from .network import Connection, Host, Network
 
-CLIENT_TIMEOUT_S = 0.3  # HEARTBEAT_TIMEOUT_MS of cluster/net/connection.py
+CLIENT_TIMEOUT_S = 0.3  # HEARTBEAT_TIMEOUT_MS of cluster/net/link.py
 _AGAIN = zmq.Again()  # one for all: making it takes long
 _EVENTS = {
     "up": zmq.EVENT_HANDSHAKE_SUCCEEDED,

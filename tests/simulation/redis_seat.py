@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 SHORTEST_SLEEP_S = 0.002
 HUNG_UP = ConnectionError("the node has gone")
 
-Answered = Callable[[Any], None]  # takes the decoded answer; an error is an Exception
+OnAnswer = Callable[[Any], None]  # takes the decoded answer; an error is an Exception
 
 
 class _NoPoller:
@@ -48,7 +48,7 @@ class _NoPoller:
 class _Connection:
     lane: Lane
     unread: deque[list[bytes]]
-    waiting: deque[Answered]
+    waiting: deque[OnAnswer]
     reader: Any = field(default_factory=hiredis.Reader)
 
 
@@ -77,7 +77,7 @@ class RedisSeat:
         self._count = 0
         self._wake_at = 0.0
 
-    def send(self, commands: list[tuple[list[bytes], Answered]]) -> None:
+    def send(self, commands: list[tuple[list[bytes], OnAnswer]]) -> None:
         self._count += 1
         lane = Lane(Talk(self._count, self._here), self._operations)
         requests, answered = zip(*commands, strict=True)

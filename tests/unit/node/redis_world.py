@@ -44,11 +44,11 @@ class RedisWorld:
 
     def _carry_out(self, operation: Operation) -> None:
         part = tuple(range(len(operation.keys)))
-        fields, body = operation.ask(part)
+        fields, body = operation.build_request(part)
         self._last_rid += 1
         reply = self.core.ask(self._last_rid, fields, body)
         operation.router = self.here.router
-        operation.take(part, reply)
+        operation.read_reply(part, reply)
 
     def finish(self, index: int = 0) -> None:
         """Carry out one of the operations that wait."""

@@ -32,7 +32,7 @@ from tiercluster.cluster.client.session.event_loop import Loops
 from tiercluster.cluster.client.session.event_watcher import AGAIN_S, events_of
 from tiercluster.cluster.client.session.operations import LookOp, NodeOp, Operation
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.net.connection import CurveKeys
+from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import EventsQuery, Kind, Mode
 from tiercluster.cluster.protocol.serialization import DEFAULT, TTL, Default

@@ -22,7 +22,7 @@ from tiercluster.cluster.client.near_cache.near_cache import Near
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.client.session.pool import Pool, call
 from tiercluster.cluster.errors import TierclusterError, Unavailable
-from tiercluster.cluster.net.connection import CurveKeys
+from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.threads import OnDemand
 from tiercluster.cluster.protocol.routing import Router
 

@@ -25,7 +25,7 @@ from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.client.session.pool import Pool, call
 from tiercluster.cluster.client.session.session import Counts, Session
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.net.connection import CurveKeys
+from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.protocol.serialization import DEFAULT, ENVELOPE, TTL, Default

@@ -13,8 +13,7 @@ from tiercluster.cluster.client.calls.fingerprints import StandsFor
 from tiercluster.cluster.client.calls.on_error import Swallowed
 from tiercluster.cluster.client.calls.scripts import Api
 from tiercluster.cluster.client.near_cache.near_cache import Near
-from tiercluster.cluster.net.connection import CurveKeys
-from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.cluster.protocol.keys import Space, encode_namespace
 from tiercluster.cluster.protocol.serialization import TTL, Serializer
 

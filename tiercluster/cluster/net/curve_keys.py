@@ -15,13 +15,12 @@ from __future__ import annotations
 
 import os
 import struct
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import zmq
 import zmq.auth
 from zmq.utils import z85
-
-from .connection import CurveKeys
 
 SERVER = "cluster"
 CLIENT = "client"
@@ -30,6 +29,20 @@ GENERATIONS = ("", NEXT, OLD)  # subfolders of a key directory, the current one 
 MAX_FILE_BYTES = 64 * 1024
 KEY_CHARACTERS = 40
 KEY_BYTES = 32
+
+
+@dataclass(frozen=True, slots=True)
+class CurveKeys:
+    """A client's key pair and the cluster's public key (Z85 text). ``others``: further public keys
+    that a member may present during a rotation; ``directory`` and ``name``: where the keys were
+    read."""
+
+    public: bytes
+    secret: bytes = field(repr=False)
+    server: bytes
+    others: tuple[bytes, ...] = ()
+    directory: str = ""
+    name: str = ""
 
 
 def make_keys(directory: str | os.PathLike[str], name: str) -> Path:

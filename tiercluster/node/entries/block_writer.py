@@ -12,7 +12,7 @@ from tiercluster.node.cold_messages import ColdWritten
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.node.tiers.warm import Blocks
 
-from .cold_queue import Answered, ColdQueue
+from .cold_queue import ColdQueue, ColdResult
 from .packed import DUE_SHARE, HEADER_BYTES
 from .store import EntryStore
 
@@ -78,7 +78,7 @@ class BlockWriter:
                 excess_bytes -= len(block.data)
                 yield number, block.data, warm
 
-    def _finish(self, chosen: _Chosen, first: int, answer: Answered, now: float) -> None:
+    def _finish(self, chosen: _Chosen, first: int, answer: ColdResult, now: float) -> None:
         store, disk, self.blocks_under_way = self._store, self._packed.disk, 0
         if not isinstance(answer, ColdWritten):
             self._pause_until = now + PAUSE_S

@@ -46,8 +46,8 @@ SHED = Failure(FailureKind.SHED, "too much cold work is waiting")
 _OUT = Failure(FailureKind.SHED, "the cold tier is out of service")
 _LATE = Failure(FailureKind.TIMEOUT, "the cold store missed the deadline of an operation")
 
-Answered = ColdAnswer | Failure
-Finish = Callable[[Answered, float], None]
+ColdResult = ColdAnswer | Failure
+Finish = Callable[[ColdResult, float], None]
 Parts = Sequence[bytes | None]  # None: it is gone
 Take = Callable[[Parts | Failure, float], None]
 
@@ -184,7 +184,7 @@ class ColdQueue:
             )
             self._effects.cold(ColdRead(token, tuple(numbers), tuple(ordinals), first.heads))
 
-    def _hand_out(self, batch: list[_Wanted], answer: Answered, now: float) -> None:
+    def _hand_out(self, batch: list[_Wanted], answer: ColdResult, now: float) -> None:
         assert isinstance(answer, ColdBlocks | Failure)
         self._reading -= 1
         end = 0

@@ -24,7 +24,7 @@ from tiercluster.node.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.effects import Effects
-from tiercluster.node.entries.cold_queue import Answered, ColdQueue, Finish
+from tiercluster.node.entries.cold_queue import ColdQueue, ColdResult, Finish
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import Probed, ProbeDenied
@@ -92,7 +92,7 @@ class Probes:
         else:
             self._end(place, token, probe_memory(self._store, place), 0.0, now)
 
-    def _cold_probed(self, token: int | None, outcome: Answered, now: float) -> None:
+    def _cold_probed(self, token: int | None, outcome: ColdResult, now: float) -> None:
         self._give_back(isinstance(outcome, Failure) and outcome.kind is FailureKind.NO_SPACE, now)
         match outcome:
             case ColdDone(_, took_s, is_empty):
@@ -142,7 +142,7 @@ def trim(store: EntryStore, queue: ColdQueue, capacity_bytes: int, now: float) -
     room, and it may take far more than a write would, so what goes is lost and refilled."""
     disk, end = store.packed.disk, store.packed.disk.end
 
-    def trimmed(answer: Answered, now: float) -> None:
+    def trimmed(answer: ColdResult, now: float) -> None:
         if not isinstance(answer, ColdWritten) or end <= disk.oldest:
             return
         gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
@@ -253,7 +253,7 @@ class RoutineProbes:
         else:
             end(probe_memory(self._store, place), now)
 
-    def _end(self, place: int, watch: _Watch, outcome: Answered | None, now: float) -> None:
+    def _end(self, place: int, watch: _Watch, outcome: ColdResult | None, now: float) -> None:
         tier, limits = self._tier_health.tiers[place], self._limits[place]
         if self._watches.get(place) is not watch or not tier.is_readable:
             return
@@ -320,7 +320,7 @@ class ReadOnlyProber:
         self._is_asking = True
         self._queue.serve(command, finish, now, self._deadline_s)
 
-    def _read(self, outcome: Answered, now: float) -> None:
+    def _read(self, outcome: ColdResult, now: float) -> None:
         self._is_asking = False
         failure = outcome if isinstance(outcome, Failure) else None
         is_busy = failure is not None and failure.kind is FailureKind.SHED
@@ -329,7 +329,7 @@ class ReadOnlyProber:
         self._is_proven = True
         self._recovery.reads_are_proven(COLD, failure, now)
 
-    def _probed(self, outcome: Answered, now: float) -> None:
+    def _probed(self, outcome: ColdResult, now: float) -> None:
         self._is_asking = False
         if isinstance(outcome, ColdDone) and self._probe_at is not None:
             self._recovery.write_succeeded(COLD)

@@ -27,7 +27,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdClose, ColdKill, ColdOpen
 from tiercluster.node.effects import Effects
 from tiercluster.node.entries.block_writer import BlockWriter
-from tiercluster.node.entries.cold_queue import Answered, ColdQueue
+from tiercluster.node.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failures import Failure, FailureKind
@@ -229,7 +229,7 @@ class Drains:
         """Empty the store before closing it, so that its data stays invisible if the disk comes
         back. A process that hangs at the disk lets go of its files only when it ends."""
 
-        def closed(outcome: Answered, now: float) -> None:
+        def closed(outcome: ColdResult, now: float) -> None:
             if isinstance(outcome, Failure) and outcome.kind in _NOT_CARRIED_OUT:
                 self._queue.serve(ColdKill, lambda outcome, at: then(at), now)
             else:
@@ -252,7 +252,7 @@ class Drains:
             self._is_opening = True
             self._queue.serve(lambda token: ColdOpen(token, wipe=True), self._opened, now)
 
-    def _opened(self, outcome: Answered, now: float) -> None:
+    def _opened(self, outcome: ColdResult, now: float) -> None:
         self._is_opening = False
         if not self._tier_health.is_called_off(COLD):
             return  # another drain has begun meanwhile
@@ -273,7 +273,7 @@ class Drains:
         return False
 
 
-def _ignore(outcome: Answered, now: float) -> None:
+def _ignore(outcome: ColdResult, now: float) -> None:
     """Close the store even if it could not be emptied: without a marker it is not trusted."""
 
 

@@ -26,8 +26,8 @@ from tiercluster.node.entries.clears import Mark
 from tiercluster.node.entries.cold_queue import (
     SERVICE_DEADLINE_S,
     SLOWEST_BYTES_PER_S,
-    Answered,
     ColdQueue,
+    ColdResult,
 )
 from tiercluster.node.entries.packed_index import Part
 from tiercluster.node.entries.store import EntryStore
@@ -155,7 +155,7 @@ class Shutdown:
             marker = (self._incarnation, store.tier_health.generation(COLD))
             index = saved(store, self.wall_offset_s, self._saved_locks(now, self.wall_offset_s))
 
-        def closed(outcome: Answered, now: float) -> None:
+        def closed(outcome: ColdResult, now: float) -> None:
             self._phase = _Phase.OVER
             if marker and self._is_last and not isinstance(outcome, Failure):
                 self.unsaved = max(0, self.unsaved - on_disk)
@@ -266,7 +266,7 @@ class ColdAdoption:
             self._store.abandon(COLD)
         self._queue.serve(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
 
-    def _wiped(self, outcome: Answered, now: float) -> None:
+    def _wiped(self, outcome: ColdResult, now: float) -> None:
         if isinstance(outcome, Failure):
             self._store.tier_health.failed(COLD, outcome, now, is_write=True)
         self._close_if_drained(now)

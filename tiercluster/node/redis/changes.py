@@ -47,8 +47,8 @@ class BoundedRead(GetOp):
 
     size_bytes = 0
 
-    def take(self, part: Part, reply: Reply) -> Part:
-        left = super().take(part, reply)
+    def read_reply(self, part: Part, reply: Reply) -> Part:
+        left = super().read_reply(part, reply)
         self.size_bytes = sum(map(len, filter(None, self.datas)))
         if len(self.keys) > 1 and self.size_bytes + bool(left) > MAX_BODY_BYTES:
             raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")
@@ -65,10 +65,10 @@ class ReadOne(Operation):
         self.data: bytes | None = None
         self.flags = 0
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         return Get(self.keys), b""  # type: ignore[arg-type]
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
         assert isinstance(fields, Values)
         size = fields.sizes[0]
@@ -90,11 +90,11 @@ class StoreOne(Operation):
         self.ttl = ttl
         self.version = 0
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         sizes = (len(self.data),)
         return Store(_SET, self.keys, sizes, self.flags, (self.ttl,)), self.data  # type: ignore[arg-type]
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         assert isinstance(reply.fields, Stored)
         (self.version,) = reply.fields.versions
         return ()

@@ -21,7 +21,7 @@ from .arguments import MAX_PATTERN_BYTES, SYNTAX, Time, integer, matcher, prefix
 from .changes import Current, retime, too_busy
 from .long_work import LongAnswer, slices
 from .resp import OK, CommandError, Simple
-from .talk import Here, Script, Steps, Talk
+from .talk import CommandSteps, Here, Steps, Talk
 from .values import PREFIX, check_keys, text_or_none, wire, wires
 
 ABSENT, FOREVER = -2, -1  # in place of a time
@@ -29,7 +29,7 @@ ABSENT, FOREVER = -2, -1  # in place of a time
 May = Callable[[Current], bool]
 
 
-def delete(talk: Talk, args: list[bytes]) -> Script:
+def delete(talk: Talk, args: list[bytes]) -> CommandSteps:
     check_keys(args)
     count = 0
     for some in slices(map(len, args)):
@@ -39,7 +39,7 @@ def delete(talk: Talk, args: list[bytes]) -> Script:
     return count
 
 
-def exists(talk: Talk, args: list[bytes]) -> Script:
+def exists(talk: Talk, args: list[bytes]) -> CommandSteps:
     check_keys(args)
     count = len(args)
     for some in slices(map(len, args)):
@@ -49,7 +49,7 @@ def exists(talk: Talk, args: list[bytes]) -> Script:
     return count
 
 
-def type_(talk: Talk, args: list[bytes]) -> Script:
+def type_(talk: Talk, args: list[bytes]) -> CommandSteps:
     """`string`, or `object` for values that Redis clients cannot read."""
     operation = GetOp((wire(args[0]),))
     yield operation
@@ -63,10 +63,10 @@ def type_(talk: Talk, args: list[bytes]) -> Script:
 # --- how long a key lives -----------------------------------------------------------------------
 
 
-def lifetime(*, is_ms: bool, is_at: bool) -> Callable[[Talk, list[bytes]], Script]:
+def lifetime(*, is_ms: bool, is_at: bool) -> Callable[[Talk, list[bytes]], CommandSteps]:
     """The TTL family: the remaining time, or the absolute expiry time."""
 
-    def run(talk: Talk, args: list[bytes]) -> Script:
+    def run(talk: Talk, args: list[bytes]) -> CommandSteps:
         operation = PeekOp((wire(args[0]),))
         yield operation
         if not operation.versions[0]:
@@ -80,10 +80,12 @@ def lifetime(*, is_ms: bool, is_at: bool) -> Callable[[Talk, list[bytes]], Scrip
     return run
 
 
-def expire(command: str, *, is_ms: bool, is_at: bool) -> Callable[[Talk, list[bytes]], Script]:
+def expire(
+    command: str, *, is_ms: bool, is_at: bool
+) -> Callable[[Talk, list[bytes]], CommandSteps]:
     """The EXPIRE family."""
 
-    def run(talk: Talk, args: list[bytes]) -> Script:
+    def run(talk: Talk, args: list[bytes]) -> CommandSteps:
         key, time = wire(args[0]), Time(is_ms, is_at)
         ttl = seconds(args[1], time, talk.here.wall, command)
         words = frozenset(map(bytes.upper, args[2:]))
@@ -96,7 +98,7 @@ def expire(command: str, *, is_ms: bool, is_at: bool) -> Callable[[Talk, list[by
     return run
 
 
-def _expire_if(key: bytes, ttl: float, may: May) -> Script:
+def _expire_if(key: bytes, ttl: float, may: May) -> CommandSteps:
     before = yield from retime(key, max(ttl, 0.0), may)
     return int(before is not None and may(before))
 
@@ -124,7 +126,7 @@ def _condition(words: frozenset[bytes], ttl: float) -> May:
     return may
 
 
-def persist(talk: Talk, args: list[bytes]) -> Script:
+def persist(talk: Talk, args: list[bytes]) -> CommandSteps:
     before = yield from retime(wire(args[0]), None, lambda old: old.ttl is not None)
     return int(before is not None and before.ttl is not None)
 
@@ -142,7 +144,7 @@ MAX_CHANGES = 100  # ring changes during one command
 USUAL_COUNT = 10
 
 
-def scan(talk: Talk, args: list[bytes]) -> Script:
+def scan(talk: Talk, args: list[bytes]) -> CommandSteps:
     at = int(args[0]) if args[0].isdigit() and len(args[0]) < 20 else -1
     if not 0 <= at < 1 << (RING_BITS + PLACE_BITS + CURSOR_BITS):
         raise CommandError("ERR invalid cursor")
@@ -173,7 +175,7 @@ def _scan_options(given: list[bytes]) -> tuple[int, bytes, bool]:
     return count, pattern, has_type
 
 
-def keys(talk: Talk, args: list[bytes]) -> Script:
+def keys(talk: Talk, args: list[bytes]) -> CommandSteps:
     for _ in range(MAX_CHANGES):
         with LongAnswer(talk) as answer:
             if (yield from _all_pages(talk.here, args[0], answer.extend)):
@@ -181,7 +183,7 @@ def keys(talk: Talk, args: list[bytes]) -> Script:
     raise too_busy()
 
 
-def dbsize(talk: Talk, args: list[bytes]) -> Script:
+def dbsize(talk: Talk, args: list[bytes]) -> CommandSteps:
     counts: list[int] = []
     for _ in range(MAX_CHANGES):
         if (yield from _all_pages(talk.here, b"*", lambda page: counts.append(len(page)))):
@@ -203,7 +205,7 @@ def _all_pages(here: Here, pattern: bytes, take: Callable[[list[bytes]], object]
         at = after
 
 
-def flushdb(talk: Talk, args: list[bytes]) -> Script:
+def flushdb(talk: Talk, args: list[bytes]) -> CommandSteps:
     if [word.upper() for word in args] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
     router = talk.here.router

@@ -24,7 +24,7 @@ from tiercluster.node.output import Output
 
 from .resp import Answer, CommandError, Push, Request, pieces_of, size_of
 from .table import begin, failed, find
-from .talk import Command, Script, Talk
+from .talk import Command, CommandSteps, Talk
 
 # Further commands wait while the running ones have this many keys, or hold this much.
 MAX_RUNNING = 64
@@ -37,7 +37,7 @@ class Run:
     which it was put off. ``error`` is the failure of its last operation; the attributes after it
     are for use by `Asks`."""
 
-    def __init__(self, lane: Lane, script: Script | None) -> None:
+    def __init__(self, lane: Lane, script: CommandSteps | None) -> None:
         self.lane = lane
         self.script = script
         self.keys: Sequence[bytes] = ()

@@ -17,7 +17,7 @@ from tiercluster.tiermap import Member, NodeState
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, matcher
 from .long_work import SLICE_KEYS
 from .resp import OK, Answer, CommandError, Simple
-from .talk import Command, Here, Script, Talk
+from .talk import Command, CommandSteps, Here, Talk
 from .values import wire
 
 # Fixed answers to the settings that clients query at startup; not the node's real configuration.
@@ -32,7 +32,7 @@ SETTINGS = {
 }
 
 
-def config(talk: Talk, args: list[bytes]) -> Answer | Script:
+def config(talk: Talk, args: list[bytes]) -> Answer | CommandSteps:
     match args[0].upper():
         case b"GET" if len(args) > 1:
             if max(map(len, args)) > MAX_PATTERN_BYTES:
@@ -47,7 +47,7 @@ def config(talk: Talk, args: list[bytes]) -> Answer | Script:
             raise unknown_part("CONFIG", args[0])
 
 
-def _settings_like(patterns: list[bytes]) -> Script:
+def _settings_like(patterns: list[bytes]) -> CommandSteps:
     names: set[bytes] = set()
     for pattern in patterns:
         yield None

@@ -36,7 +36,7 @@ from .changes import (
 )
 from .long_work import SLICE_BYTES, LongAnswer, slices
 from .resp import OK, CommandError
-from .talk import Script, Steps, Talk
+from .talk import CommandSteps, Steps, Talk
 from .values import (
     check_keys,
     flags_for,
@@ -57,7 +57,7 @@ LONGEST_FLOAT = 256
 # --- reads --------------------------------------------------------------------------------------
 
 
-def get(talk: Talk, args: list[bytes]) -> Script:
+def get(talk: Talk, args: list[bytes]) -> CommandSteps:
     operation = ReadOne(wire(args[0]))
     yield operation
     data = operation.data
@@ -68,7 +68,7 @@ def get(talk: Talk, args: list[bytes]) -> Script:
     return data if operation.flags <= RAW else text_of(data, operation.flags)
 
 
-def mget(talk: Talk, args: list[bytes]) -> Script:
+def mget(talk: Talk, args: list[bytes]) -> CommandSteps:
     check_keys(args)
     with LongAnswer(talk) as answer:
         for some in slices(map(len, args)):
@@ -92,11 +92,11 @@ def _add_texts(talk: Talk, answer: LongAnswer, read: BoundedRead) -> Steps[None]
             answer.append(None if data is None else text_or_none(data, flags))
 
 
-def strlen(talk: Talk, args: list[bytes]) -> Script:
+def strlen(talk: Talk, args: list[bytes]) -> CommandSteps:
     return len(text_in((yield from current(wire(args[0])))))
 
 
-def getrange(talk: Talk, args: list[bytes]) -> Script:
+def getrange(talk: Talk, args: list[bytes]) -> CommandSteps:
     start, end = integer(args[1]), integer(args[2])
     text = text_in((yield from current(wire(args[0]))))
     if start < 0 and end < 0 and start > end:
@@ -108,12 +108,12 @@ def getrange(talk: Talk, args: list[bytes]) -> Script:
 # --- the SET family -----------------------------------------------------------------------------
 
 
-def set_(talk: Talk, args: list[bytes]) -> Script:
+def set_(talk: Talk, args: list[bytes]) -> CommandSteps:
     key, value = wire(args[0]), args[1]
     return _set(key, value, None) if len(args) == 2 else _set_with_options(talk, key, value, args)
 
 
-def _set_with_options(talk: Talk, key: bytes, value: bytes, args: list[bytes]) -> Script:
+def _set_with_options(talk: Talk, key: bytes, value: bytes, args: list[bytes]) -> CommandSteps:
     given = options(args[2:], (b"NX", b"XX", b"GET"), (b"KEEPTTL", KEEP), talk.here.wall, "set")
     if {b"NX", b"XX"} <= given.words:
         raise CommandError(SYNTAX)
@@ -125,7 +125,7 @@ def _set_with_options(talk: Talk, key: bytes, value: bytes, args: list[bytes]) -
     return OK if (yield from store_if(mode, key, New(value, given.ttl))) else None
 
 
-def _set_after_reading(key: bytes, value: bytes, given: SetOptions) -> Script:
+def _set_after_reading(key: bytes, value: bytes, given: SetOptions) -> CommandSteps:
     """SET with GET or KEEPTTL, which depend on the current entry."""
 
     def is_meant(before: Current | None) -> bool:
@@ -143,7 +143,7 @@ def _set_after_reading(key: bytes, value: bytes, given: SetOptions) -> Script:
     return OK if decide(before) else None
 
 
-def _set(key: bytes, value: bytes, ttl: float | None) -> Script:
+def _set(key: bytes, value: bytes, ttl: float | None) -> CommandSteps:
     operation = StoreOne(key, value, ttl)
     yield operation
     if not operation.version:
@@ -151,7 +151,7 @@ def _set(key: bytes, value: bytes, ttl: float | None) -> Script:
     return OK
 
 
-def mset(talk: Talk, args: list[bytes]) -> Script:
+def mset(talk: Talk, args: list[bytes]) -> CommandSteps:
     if len(args) % 2:
         raise CommandError("ERR wrong number of arguments for 'mset' command")
     keys, values = args[::2], args[1::2]
@@ -169,30 +169,30 @@ def mset(talk: Talk, args: list[bytes]) -> Script:
     return OK
 
 
-def setnx(talk: Talk, args: list[bytes]) -> Script:
+def setnx(talk: Talk, args: list[bytes]) -> CommandSteps:
     return int((yield from store_if(Mode.ADD, wire(args[0]), New(args[1], None))))
 
 
-def setex(talk: Talk, args: list[bytes]) -> Script:
+def setex(talk: Talk, args: list[bytes]) -> CommandSteps:
     return (yield from _set_for(talk, args, b"EX", "setex"))
 
 
-def psetex(talk: Talk, args: list[bytes]) -> Script:
+def psetex(talk: Talk, args: list[bytes]) -> CommandSteps:
     return (yield from _set_for(talk, args, b"PX", "psetex"))
 
 
-def _set_for(talk: Talk, args: list[bytes], unit: bytes, command: str) -> Script:
+def _set_for(talk: Talk, args: list[bytes], unit: bytes, command: str) -> CommandSteps:
     if integer(args[1]) <= 0:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
     ttl = seconds(args[1], TIMES[unit], talk.here.wall, command)
     return (yield from _set(wire(args[0]), args[2], ttl))
 
 
-def getset(talk: Talk, args: list[bytes]) -> Script:
+def getset(talk: Talk, args: list[bytes]) -> CommandSteps:
     return set_(talk, [*args, b"GET"])
 
 
-def getex(talk: Talk, args: list[bytes]) -> Script:
+def getex(talk: Talk, args: list[bytes]) -> CommandSteps:
     key = wire(args[0])
     given = options(args[1:], (), (b"PERSIST", None), talk.here.wall, "getex")
     if given.is_timed:
@@ -202,12 +202,12 @@ def getex(talk: Talk, args: list[bytes]) -> Script:
     return found.text if found else None
 
 
-def getdel(talk: Talk, args: list[bytes]) -> Script:
+def getdel(talk: Talk, args: list[bytes]) -> CommandSteps:
     found = yield from remove(wire(args[0]))
     return found.text if found else None
 
 
-def append(talk: Talk, args: list[bytes]) -> Script:
+def append(talk: Talk, args: list[bytes]) -> CommandSteps:
     def longer(before: Current | None) -> New:
         return New(text_in(before) + args[1])
 
@@ -215,7 +215,7 @@ def append(talk: Talk, args: list[bytes]) -> Script:
     return len(longer(before).data)
 
 
-def setrange(talk: Talk, args: list[bytes]) -> Script:
+def setrange(talk: Talk, args: list[bytes]) -> CommandSteps:
     key, offset, patch = wire(args[0]), integer(args[1]), args[2]
     if offset < 0:
         raise CommandError("ERR offset is out of range")
@@ -235,26 +235,26 @@ def setrange(talk: Talk, args: list[bytes]) -> Script:
 # --- counters -----------------------------------------------------------------------------------
 
 
-def incr(talk: Talk, args: list[bytes]) -> Script:
+def incr(talk: Talk, args: list[bytes]) -> CommandSteps:
     return (yield from _add(wire(args[0]), 1))
 
 
-def decr(talk: Talk, args: list[bytes]) -> Script:
+def decr(talk: Talk, args: list[bytes]) -> CommandSteps:
     return (yield from _add(wire(args[0]), -1))
 
 
-def incrby(talk: Talk, args: list[bytes]) -> Script:
+def incrby(talk: Talk, args: list[bytes]) -> CommandSteps:
     return (yield from _add(wire(args[0]), integer(args[1])))
 
 
-def decrby(talk: Talk, args: list[bytes]) -> Script:
+def decrby(talk: Talk, args: list[bytes]) -> CommandSteps:
     delta = -integer(args[1])
     if delta not in INT64:
         raise CommandError("ERR decrement would overflow")
     return (yield from _add(wire(args[0]), delta))
 
 
-def _add(key: bytes, delta: int) -> Script:
+def _add(key: bytes, delta: int) -> CommandSteps:
     operation = IncrOp(Incr(key, delta, 0, None))
     try:
         yield operation
@@ -267,7 +267,7 @@ def _add(key: bytes, delta: int) -> Script:
     return (yield from _add_to_text(key, delta))
 
 
-def _add_to_text(key: bytes, delta: int) -> Script:
+def _add_to_text(key: bytes, delta: int) -> CommandSteps:
     """Increment a number that was stored as text; the result is stored as an integer."""
 
     def total(before: Current | None) -> int:
@@ -282,7 +282,7 @@ def _add_to_text(key: bytes, delta: int) -> Script:
     return total(before)
 
 
-def incrbyfloat(talk: Talk, args: list[bytes]) -> Script:
+def incrbyfloat(talk: Talk, args: list[bytes]) -> CommandSteps:
     delta = _decimal(args[1])
 
     def total(before: Current | None) -> bytes:

@@ -13,7 +13,7 @@ from . import server as cluster
 from .long_work import LongAnswer
 from .resp import MAX_REQUEST_BYTES, OK, Answer, CommandError, Simple, size_of
 from .server import unknown_part
-from .talk import Command, Script, Talk
+from .talk import Command, CommandSteps, Talk
 
 # --- Batches --------------------------------------------------------------------------------------
 # MULTI, EXEC and DISCARD: a batch of commands that are run one after the other.
@@ -52,7 +52,7 @@ def queue(talk: Talk, command: Command, args: list[bytes]) -> Answer:
     return QUEUED
 
 
-def exec_(talk: Talk, args: list[bytes]) -> Script:
+def exec_(talk: Talk, args: list[bytes]) -> CommandSteps:
     queued, talk.queued = talk.queued, None
     if queued is None:
         raise CommandError("ERR EXEC without MULTI")
@@ -69,7 +69,7 @@ def exec_(talk: Talk, args: list[bytes]) -> Script:
         return answers.whole()
 
 
-def _answer(talk: Talk, command: Command, args: list[bytes]) -> Script:
+def _answer(talk: Talk, command: Command, args: list[bytes]) -> CommandSteps:
     try:
         outcome = command.run(talk, args)
         return (yield from outcome) if isinstance(outcome, Generator) else outcome
@@ -88,7 +88,7 @@ MAX_OPTIONS, MAX_OPTIONS_BYTES = 256, 2**16
 # One of these comes before any body.
 HTTP_WORDS = (b"POST", b"HOST:")
 
-Run: TypeAlias = "Callable[[Talk, list[bytes]], Answer | Script]"
+Run: TypeAlias = "Callable[[Talk, list[bytes]], Answer | CommandSteps]"
 
 _COMMANDS: list[Command] = []
 
@@ -211,7 +211,7 @@ def find(request: list[bytes]) -> Command | None:
     return TABLE.get(name[:MAX_SHOWN_BYTES].upper())
 
 
-def begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer | Script:
+def begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer | CommandSteps:
     """Begin a command: its answer, or a script that will return it. CommandError if it is
     refused."""
     talk.here.commands += 1

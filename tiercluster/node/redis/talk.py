@@ -18,7 +18,7 @@ from .resp import Answer
 # None now and then, so that it can be continued in another turn.
 T = TypeVar("T")
 Steps = Generator[Operation | None, None, T]
-Script = Steps[Answer]
+CommandSteps = Steps[Answer]
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class Command:
 
     name: str
     arity: int
-    run: Callable[[Talk, list[bytes]], Answer | Script]
+    run: Callable[[Talk, list[bytes]], Answer | CommandSteps]
     flags: tuple[str, ...] = ()
     first: int = 0
     last: int = 0

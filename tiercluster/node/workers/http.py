@@ -24,7 +24,7 @@ from prometheus_client.registry import Collector
 from tiercluster import __version__
 from tiercluster.addresses import join, resolve
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.net.connection import Link, wait_for
+from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import Context, new_context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Kind, Request, StatusQuery

@@ -18,7 +18,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from tiercluster.cluster.errors import ProtocolError, Unauthorized
-from tiercluster.cluster.net.connection import CurveKeys, Link, wait_for
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (

@@ -27,7 +27,8 @@ from tiercluster.cluster.errors import (
     TierclusterError,
     Unavailable,
 )
-from tiercluster.cluster.net.connection import CurveKeys, Link
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.protocol.messages import (
     OK,
     Fields,
@@ -124,7 +125,7 @@ class Operations:
             if not fits_one_message(operation):
                 return self._pass_on(operation, run, None)
             part = tuple(range(len(keys)))
-        fields, body = operation.ask(part)
+        fields, body = operation.build_request(part)
         kind = operation.kind
         if run.lane.talk.is_tracking and not operation.is_write:
             fields = self._watched(run, fields)
@@ -165,12 +166,12 @@ class Operations:
         """Like `ask`, once the core has answered."""
         if reply.status is OK:
             if type(reply.fields) is Watched:
-                asked, _ = operation.ask(run.part)
+                asked, _ = operation.build_request(run.part)
                 assert isinstance(asked, Get)
                 reply = self._tracker.end(run.lane.talk.number, asked, reply, self.now)
             operation.answered_by, operation.router = self._here.node, self._here.router
             try:
-                left_out = operation.take(run.part, reply)
+                left_out = operation.read_reply(run.part, reply)
             except ProtocolError as error:
                 run.error = error
                 return True
@@ -228,12 +229,9 @@ class Operations:
             self._tracker.refuse(talk.number, operation.keys)
         deadline = (self.now if prior is None else run.began) + CALL_S  # within the dedup window
         attempt = self._session.begin(operation, self.now, deadline, pumps=False)
-        if prior is not None and (len(operation.keys) == 1 or operation.is_set):
-            ask, node = attempt.asks[0], self._here.node
-            ask.node = node
-            ask.note_incarnation(self._here.router.tier_map.member(node))
-            ask.doubt_node()
-            ask.node, ask.prior, ask.began = None, prior, run.began
+        if prior is not None:
+            node = self._here.node
+            attempt.follow_up(node, self._here.router.tier_map.member(node), prior, run.began)
         if attempt.is_done:
             self._session.end(attempt)
             run.error = attempt.error
@@ -243,23 +241,14 @@ class Operations:
         return False
 
     def _opened(self, link: Link) -> None:
-        for socket in _readables(link):
+        for socket in link.pollables():
             self._sockets.add(socket)
             self._poller.register(socket, zmq.POLLIN)
 
     def _closing(self, link: Link) -> None:
-        for socket in _readables(link):
+        for socket in link.pollables():
             self._sockets.discard(socket)
             self._poller.unregister(socket)
-
-    def _pump(self) -> None:
-        session, self._has_begun = self._session, False
-        try:
-            session.pump(self.now)
-        except Unavailable as error:  # an address that no socket can connect to
-            session.fail_all(error)
-        except zmq.ZMQError as error:
-            session.fail_all(Unavailable(f"the connection failed: {error}"))
 
     # --- turns ----------------------------------------------------------------------------------
 
@@ -279,9 +268,9 @@ class Operations:
                 done.append(run)
         self._expire(done)
         if is_ready or self.now >= self.due:
-            self._pump()
-        finished, self._session.finished = self._session.finished, []
-        for attempt in finished:
+            self._has_begun = False
+            self._session.pump_or_fail(self.now)
+        for attempt in self._session.pop_finished():
             _, waiting = self._attempts.pop(id(attempt), (None, None))
             if waiting is not None:
                 self._session.end(attempt)
@@ -305,12 +294,6 @@ class Operations:
 
     def close(self) -> None:
         self._session.close()
-
-
-def _readables(link: Link) -> list[zmq.Socket[bytes] | int]:
-    """The link's sockets, in the form that the poller reports them."""
-    direct = [link.direct.socket.fileno()] if link.direct is not None else []
-    return [link.socket, link.monitor, *direct]
 
 
 def _error(operation: Operation, status: Status, text: str) -> TierclusterError:

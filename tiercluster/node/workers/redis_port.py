@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import zmq
 
 from tiercluster.addresses import split
-from tiercluster.cluster.net.connection import CurveKeys
+from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.messages import Reply
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.redis.lane import Lane

@@ -21,7 +21,8 @@ import zmq
 
 from tiercluster.cluster.client.session.members import Members
 from tiercluster.cluster.errors import ProtocolError, TierclusterError, Unavailable
-from tiercluster.cluster.net.connection import CurveKeys, Link, wait_for
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import Context, new_context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (

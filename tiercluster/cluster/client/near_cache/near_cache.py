@@ -23,7 +23,7 @@ from tiercluster.cluster.client.session.operations import (
     ScanOp,
     WatchOp,
 )
-from tiercluster.cluster.net.connection import CurveKeys
+from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.threads import process
 from tiercluster.cluster.protocol.keys import Key
 

@@ -132,6 +132,13 @@ class Attempt:
         self.rids.append(rid)
         return ask
 
+    def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
+        """Before the first step: the whole operation was already sent to ``node``, as request
+        ``rid``, and may have been applied there before its key moved. ``member``: that node's
+        record in the map."""
+        if len(self.operation.keys) == 1 or self.operation.is_set:
+            self.asks[0].follow_up(node, member, rid, sent_at)
+
     # --- what to send ---------------------------------------------------------------------------
 
     def step(self, now: float, router: Router | None, reach: Reach) -> list[Asking]:
@@ -331,7 +338,7 @@ class Attempt:
     def _take(self, ask: Asking, reply: Reply) -> None:
         left: Part = ()
         try:
-            left = self.operation.take(ask.part, reply)
+            left = self.operation.read_reply(ask.part, reply)
         except ProtocolError as error:
             self.fail(error)
         self.asks.remove(ask)
@@ -447,6 +454,10 @@ class Asking:
         self.hopped = rid == self.rid and (self.hopped or link_epoch != self.link_epoch)
         self.node, self.rid, self.link_epoch = node, rid, link_epoch
         self.tries += 1
+
+    def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
+        self.note_incarnation(member)
+        self.doubt, self.prior, self.began = (node, self.incarnation, self.cold), rid, sent_at
 
     def is_gone(self, member: Member | None) -> bool:
         """Whether the process that was asked has ended; ``member``: its node's record in the map. A

@@ -19,7 +19,8 @@ from itertools import chain
 from typing import Protocol, TypeVar, cast
 
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.cluster.net.connection import CurveKeys, Link
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import end_with, new_context
 from tiercluster.cluster.net.threads import fork_lock
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Fields, Get, Kind, Reply, Values
@@ -202,8 +203,7 @@ class LoopSession:
             self._finish(attempt)
 
     def _resolve(self) -> None:
-        finished, self.session.finished = self.session.finished, []
-        for attempt in finished:
+        for attempt in self.session.pop_finished():
             if attempt in self._waiting:
                 self._finish(attempt)
 
@@ -394,10 +394,10 @@ class MergedRead(Operation):
         self.answered = [False] * len(reads)
         self.calls = 0
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         return Get(tuple([self.keys[i] for i in part]), at_once=True), b""
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
         assert isinstance(fields, Values)
         check(len(fields.sizes) == len(fields.flags) == len(part), "sizes of values")

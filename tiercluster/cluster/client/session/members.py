@@ -12,8 +12,8 @@ from tiercluster.cluster.errors import (
     TierclusterError,
     Unavailable,
 )
-from tiercluster.cluster.net.connection import CurveKeys, Link
-from tiercluster.cluster.net.curve_keys import renewed
+from tiercluster.cluster.net.curve_keys import CurveKeys, renewed
+from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (

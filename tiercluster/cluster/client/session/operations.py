@@ -1,4 +1,9 @@
-"""The operations: how each kind of request is built and its answers are read."""
+"""The operations: the requests of one call, and its results.
+
+An operation knows its wire keys, builds the request for any part of them (`build_request`) and
+reads the reply for that part (`read_reply`). `Attempt` decides which node gets which part, and
+when.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +43,6 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 
-# --- Operation ------------------------------------------------------------------------------------
-# An operation: the request of one call, split by the owners of its keys, and its results.
-#
-# An operation knows its wire keys, writes the request for any part of them (`ask`) and takes the
-# answer for that part (`take`). `attempt` decides which node gets which part, and when.
-
 T = TypeVar("T")
 Part = tuple[int, ...]  # indices of keys
 
@@ -71,10 +70,10 @@ class Operation:
         """Whether it stores without a condition: applied again, it might undo a newer write."""
         return self.kind is Kind.STORE and self.is_repeatable
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         raise NotImplementedError
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         """Take the answer and return the keys that must be asked for again. ProtocolError if it
         does not answer this part."""
         raise NotImplementedError
@@ -126,8 +125,6 @@ class LookOp(Operation):
     keys = (b"",)
     asked_after = 0
 
-
-# --- Operations -----------------------------------------------------------------------------------
 
 _CAS = Mode.CAS
 
@@ -188,10 +185,10 @@ class GetOp(Operation):
         misses = 0 if all(self.datas) else self.datas.count(None)
         return len(self.datas) - misses, misses
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         return Get(picked(self.keys, part), self.meta), b""
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
         assert type(fields) is Values
         if len(self.keys) == len(fields.flags) == 1 and not self.meta:
@@ -245,15 +242,15 @@ class WatchOp(GetOp):
         self.ticket = ticket
         self.kept: list[Kept] = []
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         return WatchGet(picked(self.keys, part), self.watcher), b""
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
         assert isinstance(fields, Watched)
         told = zip(part, fields.versions, fields.ttls, strict=False)
         check(len(fields.versions) == len(fields.ttls) == len(part), "meta")
-        left = super().take(part, replace(reply, fields=Values(fields.sizes, fields.flags)))
+        left = super().read_reply(part, replace(reply, fields=Values(fields.sizes, fields.flags)))
         node, datas = self.answered_by, self.datas
         subscription, seq = fields.subscription, fields.seq
         if subscription:
@@ -295,7 +292,7 @@ class StoreOp(Operation):
     def total_size(self) -> int:
         return sum(map(len, self.datas))
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         keys, datas, flags = tuple(self.keys), self.datas, self.flags
         if len(part) != len(keys):
             keys, datas = picked(keys, part), picked(datas, part)
@@ -307,7 +304,7 @@ class StoreOp(Operation):
         )
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         assert isinstance(reply.fields, Stored)
         versions = reply.fields.versions
         check(len(versions) == len(part), "versions stored")
@@ -350,14 +347,14 @@ class LockOp(Operation):
     def is_set(self) -> bool:
         return False
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         self.sends += 1
         keys, claims = picked(self.keys, part), picked(self.claims, part)
         sizes, ttls = tuple(map(len, claims)), picked(self.ttls, part)
         expected = (self.expected,) if self.mode is _CAS else ()
         return Store(self.mode, keys, sizes, bytes(len(part)), ttls, expected), b"".join(claims)
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         assert isinstance(reply.fields, Stored)
         check(len(reply.fields.versions) == len(part), "versions of locks")
         for i, version in zip(part, reply.fields.versions, strict=True):
@@ -372,7 +369,7 @@ class _FlagsOp(Operation):
         self.keys = keys
         self.found = [False] * len(keys)
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         assert isinstance(reply.fields, Flags)
         check(len(reply.fields.found) == len(part), "flags")
         for i, found in zip(part, reply.fields.found, strict=True):
@@ -387,7 +384,7 @@ class DeleteOp(_FlagsOp):
         super().__init__(keys)
         self.version = version
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         return Delete(picked(self.keys, part), self.version), b""
 
 
@@ -401,7 +398,7 @@ class TouchOp(_FlagsOp):
         super().__init__(keys)
         self.ttl = ttl
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         ttls = picked(self.ttls, part) if self.ttls else ()
         return Touch(picked(self.keys, part), self.ttl, ttls), b""
 
@@ -419,10 +416,10 @@ class IncrOp(Operation):
         self.fields = fields
         self.counter: Counter | None = None
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         return self.fields, b""
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         assert isinstance(reply.fields, Counter)
         self.counter = reply.fields
         return ()
@@ -443,10 +440,10 @@ class PeekOp(Operation):
         """Make a miss of what was found."""
         self.versions[index], self.ttls[index], self.flags[index] = 0, None, 0
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         return Peek(picked(self.keys, part)), b""
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
         assert isinstance(fields, Peeked)
         told = fields.versions, fields.ttls, fields.flags
@@ -466,10 +463,10 @@ class NodeOp(Operation):
         self.fields = fields
         self.result: Result | None = None
 
-    def ask(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
         return self.fields, b""
 
-    def take(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: Part, reply: Reply) -> Part:
         self.result = reply.fields
         return ()
 

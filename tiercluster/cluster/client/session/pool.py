@@ -21,7 +21,8 @@ from typing import Protocol
 import zmq
 
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.cluster.net.connection import EVENTS_LOST_S, CurveKeys, is_shared, wait_for
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.net.link import EVENTS_LOST_S, is_shared, wait_for
 from tiercluster.cluster.net.sockets import Context, close_all, new_context, share
 from tiercluster.cluster.net.threads import OnDemand, fork_lock, process
 from tiercluster.cluster.protocol.routing import Router
@@ -413,8 +414,7 @@ class SharedSession:
         while call := self._next():
             self._take(session, call, now)
         session.pump_or_fail(now)
-        finished, session.finished = session.finished, []
-        for attempt in finished:
+        for attempt in session.pop_finished():
             self._end(session, attempt)
 
     def _next(self) -> SharedCall | None:

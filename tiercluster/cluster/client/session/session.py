@@ -17,8 +17,9 @@ from typing import NamedTuple
 import zmq
 
 from tiercluster.cluster.errors import ProtocolError, TierclusterError, Unavailable
-from tiercluster.cluster.net.connection import QUICK_WAIT_MS, CurveKeys, Link
+from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.direct import AGAIN_S, Direct, connect
+from tiercluster.cluster.net.link import QUICK_WAIT_MS, Link
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.messages import (
@@ -72,7 +73,7 @@ class Session:
         self._chores_at = 0.0
         self._step_at = 0.0
         self._fresh: list[Attempt] = []
-        self.finished: list[Attempt] = []  # since it was last emptied; only if `keeps_finished`
+        self._finished: list[Attempt] = []
         self.is_closed = False
 
     # --- calls ----------------------------------------------------------------------------------
@@ -118,6 +119,12 @@ class Session:
         self.counts.retries_denied = self._retries.denied
         self.counts.rerouted += attempt.rerouted
         self._count(attempt.operation)
+
+    def pop_finished(self) -> list[Attempt]:
+        """The calls that are done and were not returned before, if `keeps_finished`. One may be
+        listed twice, or may have been ended already."""
+        finished, self._finished = self._finished, []
+        return finished
 
     def _count(self, operation: Operation) -> None:
         counts, (hits, misses) = self.counts, operation.hits_and_misses()
@@ -266,7 +273,7 @@ class Session:
             if not attempt.is_done:
                 self._step_one(attempt, now)
             if attempt.is_done and self.keeps_finished:
-                self.finished.append(attempt)
+                self._finished.append(attempt)
         self._step_at = max(self._step_at, now + 0.0005)
 
     def _step_one(self, attempt: Attempt, now: float) -> None:
@@ -324,7 +331,7 @@ class Session:
             # The node forgets a write at its deadline. So a retry keeps the first deadline, even if
             # our estimate of the node's clock has changed.
             ask.stamp = link.stamp(attempt.deadline)
-        asked, body = operation.ask(ask.part)
+        asked, body = operation.build_request(ask.part)
         request = Request(
             operation.kind,
             rid,
@@ -359,7 +366,7 @@ class Session:
         """Fail every waiting call."""
         for attempt in self._attempts.values():
             attempt.fail(error)
-            self.finished.append(attempt)
+            self._finished.append(attempt)
 
 
 # --- Fast path ------------------------------------------------------------------------------------
@@ -419,7 +426,7 @@ class QuickSession(Session):
         for link, part in ways:
             members.last_rid = rid = members.last_rid + 1
             epoch, stamp = link.epoch, link.stamp(deadline)
-            asked, body = operation.ask(part)
+            asked, body = operation.build_request(part)
             request = Request(
                 operation.kind, rid, router.version, stamp, self.client, False, asked, body
             )
@@ -457,7 +464,7 @@ class QuickSession(Session):
             return Received(reply)
         operation.answered_by, operation.router = link.node, self.feed.router
         try:
-            left = operation.take(question.part, reply)
+            left = operation.read_reply(question.part, reply)
         except ProtocolError:
             self.counts.bad_answers += 1
             self._count(operation)

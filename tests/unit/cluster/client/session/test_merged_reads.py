@@ -38,10 +38,10 @@ def test_each_read_gets_its_own_value_and_one_left_out_gets_none() -> None:
     reads = [call(number).operation for number in range(3)]
     merged = MergedRead(reads)
     merged.answered_by = "n1"
-    asked, _ = merged.ask((0, 1, 2))
+    asked, _ = merged.build_request((0, 1, 2))
     assert asked == Get(tuple(read.keys[0] for read in reads), at_once=True)
     values = Values((2, MISS, LEFT_OUT), b"\1\0\0")
-    assert merged.take((0, 1, 2), Reply(Kind.GET, 1, 5, 0, Status.OK, values, b"ab")) == ()
+    assert merged.read_reply((0, 1, 2), Reply(Kind.GET, 1, 5, 0, Status.OK, values, b"ab")) == ()
     assert merged.answered == [True, True, False]
     assert [read.datas[0] for read in reads] == [b"ab", None, None]
     assert (reads[0].flags[0], reads[0].answered_by) == (1, "n1")

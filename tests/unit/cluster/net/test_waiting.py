@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tiercluster.cluster.net import connection
+from tiercluster.cluster.net import link as link_module
 
 
 def test_a_wait_that_began_before_a_fork_never_ends_in_the_child(
@@ -16,8 +16,10 @@ def test_a_wait_that_began_before_a_fork_never_ends_in_the_child(
         raise TimeoutError
 
     monkeypatch.setattr(time, "sleep", sleep)
-    connection.wait_for((), 0.0)
-    monkeypatch.setattr(connection, "_wait", lambda *_: monkeypatch.setattr("os.getpid", lambda: 0))
+    link_module.wait_for((), 0.0)
+    monkeypatch.setattr(
+        link_module, "_wait", lambda *_: monkeypatch.setattr("os.getpid", lambda: 0)
+    )
     with pytest.raises(TimeoutError):
-        connection.wait_for((), 0.0)
+        link_module.wait_for((), 0.0)
     monkeypatch.undo()

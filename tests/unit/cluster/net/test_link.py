@@ -12,8 +12,9 @@ import zmq
 
 from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
-from tiercluster.cluster.net import connection
-from tiercluster.cluster.net.connection import RETRY_S, CurveKeys, Link
+from tiercluster.cluster.net import link as link_module
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.net.link import RETRY_S, Link
 from tiercluster.cluster.net.sockets import new_context
 
 NOW = 100.0
@@ -33,7 +34,7 @@ def has_failed(link: Link) -> bool:
 @pytest.fixture
 def lost(address: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Link]:
     """Polled at NOW, when its first attempt failed; ZeroMQ will not retry for a long time."""
-    monkeypatch.setattr(connection, "RECONNECT_MS", connection.MAX_RECONNECT_MS)
+    monkeypatch.setattr(link_module, "RECONNECT_MS", link_module.MAX_RECONNECT_MS)
     with new_context() as context:
         made = Link(context, address, None)
         try:
@@ -91,8 +92,8 @@ def test_a_name_that_leads_elsewhere_is_followed(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leads_to = list[str]()
-    monkeypatch.setattr(connection.NAMES, "endpoints", lambda _: tuple(leads_to))
-    monkeypatch.setattr(connection.NAMES, "is_asking", lambda _: not leads_to)
+    monkeypatch.setattr(link_module.NAMES, "endpoints", lambda _: tuple(leads_to))
+    monkeypatch.setattr(link_module.NAMES, "is_asking", lambda _: not leads_to)
     with new_context() as context, context.socket(zmq.ROUTER) as member:
         member.bind(f"tcp://{address}")
         made = Link(context, "n1.cache:7701", None)

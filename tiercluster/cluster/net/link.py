@@ -16,7 +16,6 @@ import os
 import select
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
 from types import BuiltinFunctionType
 
 import zmq
@@ -26,6 +25,7 @@ from tiercluster.cluster.protocol.codec import decode_reply
 from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Reply
 from tiercluster.names import NAMES
 
+from .curve_keys import CurveKeys
 from .direct import Direct
 from .sockets import (
     NOBLOCK,
@@ -39,20 +39,6 @@ from .sockets import (
 
 TURN_S = 0.5  # how long one IP address of a host name is tried, if it does not answer
 RETRY_S = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class CurveKeys:
-    """A client's key pair and the cluster's public key (Z85 text). ``others``: further public keys
-    that a member may present during a rotation; ``directory`` and ``name``: where the keys were
-    read."""
-
-    public: bytes
-    secret: bytes = field(repr=False)
-    server: bytes
-    others: tuple[bytes, ...] = ()
-    directory: str = ""
-    name: str = ""
 
 
 class Link:
@@ -345,6 +331,11 @@ class Link:
         """Our deadline on the member's clock, early by the travel time of its last answer."""
         assert self.offset_ms is not None
         return max(int(self.offset_ms + deadline * 1000), 1)
+
+    def pollables(self) -> list[Socket | int]:
+        """What to register with a `zmq.Poller`, in the form in which it reports them."""
+        direct = [self.direct.socket.fileno()] if self.direct is not None else []
+        return [self.socket, self.monitor, *direct]
 
     def descriptors(self) -> list[int]:
         """The file descriptors to wait on. ZeroMQ's are edge-triggered."""
