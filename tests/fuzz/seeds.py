@@ -32,7 +32,7 @@ from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
 from tiercluster.node.cold import place
 from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.control.node_view import NodeView
-from tiercluster.node.messages import LeaderKnown, ShardStats, TierStats
+from tiercluster.node.messages import ConsensusReport, ShardStats, TierStats
 from tiercluster.node.tiers.blocks import Packer, Record
 from tiercluster.node.tiers.injected_faults import Faults
 from tiercluster.tiermap import (
@@ -322,7 +322,7 @@ def blocks() -> tuple[bytes, ...]:
 
 def view() -> NodeView:
     """Of a node that serves."""
-    leader = LeaderKnown("n1", True, True, "")
+    leader = ConsensusReport("n1", True, True, "")
     tiers, breakers = (TierStats(1, 2, 3, 4, 5, note="shrunk"),) * 3, ("closed", "open", "closed")
     stats = ShardStats(tiers, (("reads", 7),), breakers)
     return NodeView("n1", True, True, "lease held", state().map, leader, stats, (("ticks", 1),))

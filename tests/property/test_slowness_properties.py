@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tests.harness.joins import joined
 from tiercluster.node.control.slow_tiers import SlowTiers
 from tiercluster.node.latency import IDLE, LatencyMeter, Pace
-from tiercluster.node.messages import PeerPaced
+from tiercluster.node.messages import PeerLatency
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     Command,
@@ -43,7 +43,7 @@ class Cluster:
         self.now += 1.0
         for (node, slow), pace in zip(self.nodes.items(), told, strict=False):
             slow.mine((IDLE, IDLE, (pace, Pace())), f"{node}#1", self.now)
-            said = PeerPaced(node, f"{node}#1", Tier.COLD, (pace, Pace()))
+            said = PeerLatency(node, f"{node}#1", Tier.COLD, (pace, Pace()))
             for other, theirs in self.nodes.items():
                 if other != node:
                     theirs.peer(said, self.now)

@@ -154,7 +154,11 @@ BUGS: dict[str, Bug] = (
             wrapped(ServingLease, "_recompute", _longer_lease), 41, only(OWNER)
         ),
         "grants to the reported": Bug(
-            wrapped(Heartbeats, "pinged", _grants_all), 23, only(OWNER), ("doubt",), every_s=3.0
+            wrapped(Heartbeats, "answer_ping", _grants_all),
+            23,
+            only(OWNER),
+            ("doubt",),
+            every_s=3.0,
         ),
         "late requests served": Bug(
             wrapped(Gate, "check", _no_deadline), 3, only(STALE), ("cut_client",)

@@ -95,7 +95,7 @@ def _never_called_apart(original: Any) -> Any:
     return desires
 
 
-NO_WAIT = set_to(ReplicationSender, "concerns", lambda self, origin: False)
+NO_WAIT = set_to(ReplicationSender, "must_wait", lambda self, origin: False)
 
 COPY_BUGS: dict[str, Bug] = {
     "answers that do not wait": Bug(NO_WAIT, 0, only(OLDER), OWNERS_GO),

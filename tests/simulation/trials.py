@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from tiercluster.cluster.protocol.messages import Kind, Propose, Request
 from tiercluster.node.control.peer_health import LOST, STUCK_S
 from tiercluster.node.control.quorum import ALONE_S
-from tiercluster.node.messages import AdminAsked
+from tiercluster.node.messages import AdminRequested
 from tiercluster.tiermap import ChangeVoters, Command, Drain, RecoverVoters, Tier, encode_command
 
 from .node_model import SimNode
@@ -139,8 +139,8 @@ class Trials:
     def _ask(self, node: SimNode, command: Command) -> None:
         """At this node, twice, as a proposal may be lost in an election."""
         request = Request(Kind.PROPOSE, 1, 0, 0, bytes(8), False, Propose(encode_command(command)))
-        node.shard_says(AdminAsked(-1, request))
-        self._loop.after(1.5, node.shard_says, AdminAsked(-2, request))
+        node.shard_says(AdminRequested(-1, request))
+        self._loop.after(1.5, node.shard_says, AdminRequested(-2, request))
 
     def _pass(self, seconds: float) -> None:
         """So long by the most patient node's measure, and the time to decide."""

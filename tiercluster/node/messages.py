@@ -59,7 +59,7 @@ class ProbeDenied:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerHeard:
+class PingReceived:
     """A member's ping arrived at ``at`` (monotonic seconds). Our answer lets the member serve until
     ``leased_until``. ``lacking``: its incomplete slots."""
 
@@ -92,7 +92,7 @@ class Overruled:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerPaced:
+class PeerLatency:
     """The read and write latency of a peer's tier, as measured by the peer."""
 
     node: str
@@ -119,7 +119,7 @@ class ShardTurn:
 
 
 @dataclass(frozen=True, slots=True)
-class AdminAsked:
+class AdminRequested:
     """A client's PROPOSE or PROBE request, to be answered through AdminAnswer."""
 
     token: int
@@ -192,12 +192,12 @@ ShardReport = (
     | RecoveryAttempted
     | Probed
     | ProbeDenied
-    | PeerHeard
+    | PingReceived
     | Overruled
     | RivalMet
-    | PeerPaced
+    | PeerLatency
     | ShardTurn
-    | AdminAsked
+    | AdminRequested
     | DrainDone
     | ColdReady
     | ServingChanged
@@ -252,7 +252,7 @@ class AdminAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class LeaderKnown:
+class ConsensusReport:
     """The consensus as this node sees it, for `status`. ``digest_mismatches``: how often another
     member computed a different state from the same commands. ``latched``: this node's tiers that
     relapsed too often and are no longer probed. ``is_first_hand``: its own Raft worker reports the
@@ -307,7 +307,7 @@ ShardOrder = (
     | Withhold
     | RunProbe
     | AdminAnswer
-    | LeaderKnown
+    | ConsensusReport
     | HandOver
     | StopServing
 )

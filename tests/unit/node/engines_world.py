@@ -164,8 +164,8 @@ class Cluster:
                 node.shard.held_up(seconds)
                 whole_in = self.map.version * node.shard.is_whole
                 for other in self.nodes.values():
-                    other.shard.sender.contact.heard(node.name, self.now)
-                    other.shard.sender.contact.pinged(node.name, whole_in, False)
+                    other.shard.sender.contact.pong_received(node.name, self.now)
+                    other.shard.sender.contact.ping_received(node.name, whole_in, False)
             for node in self.nodes.values():
                 node.shard.tick(self.now)
             self.run()

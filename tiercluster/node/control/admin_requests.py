@@ -22,7 +22,7 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Status,
 )
-from tiercluster.node.messages import AdminAnswer, AdminAsked, Probed, ProbeDenied
+from tiercluster.node.messages import AdminAnswer, AdminRequested, Probed, ProbeDenied
 from tiercluster.tiermap import (
     TIERS,
     MapState,
@@ -61,7 +61,7 @@ class AdminRequests:
         self._probe_at: dict[Tier, float] = {}  # when to order it again
 
     def asked(
-        self, asked: AdminAsked, state: MapState, now: float
+        self, asked: AdminRequested, state: MapState, now: float
     ) -> AdminAnswer | Tier | RecoverVoters | None:
         """The answer, the tier to probe or the command for `recover`; None if the answer follows
         later."""

@@ -13,12 +13,12 @@ from dataclasses import replace
 
 from tiercluster.node.messages import (
     AdminAnswer,
-    AdminAsked,
+    AdminRequested,
     ColdReady,
+    ConsensusReport,
     DrainDone,
-    LeaderKnown,
-    PeerHeard,
-    PeerPaced,
+    PeerLatency,
+    PingReceived,
     Probed,
     ProbeDenied,
     RecoveryAttempted,
@@ -57,7 +57,7 @@ from .admin_requests import AdminRequests, recover
 from .lifecycle import JoinStage, Lifecycle, Membership
 from .node_view import NodeView
 from .peer_health import PeerHealth
-from .proposals import Desire, Proposals, facts_of
+from .proposals import Proposal, Proposer, facts_of
 from .quorum import NextVoters, QuorumStatus
 from .replica_health import Rebalancer, ReplicaHealth
 from .slow_tiers import SlowTiers
@@ -93,13 +93,13 @@ class Coordinator:
         self._copies = ReplicaHealth(settings.id)
         self._rebalance = Rebalancer(settings.id)
         self._next_voters = NextVoters(settings.id)
-        self._proposals = Proposals(new_id)
+        self._proposals = Proposer(new_id)
         self._admin = AdminRequests()
         self._serving = ServingChanged(False, "starting", 0)
         self._is_calm = False
         self._rests_until = 0.0
         self._told_withhold: Withhold | None = None
-        self._told_status: LeaderKnown | None = None
+        self._told_status: ConsensusReport | None = None
         self._stats: ShardStats | None = None
         self._actions: list[Action] = []
 
@@ -129,7 +129,7 @@ class Coordinator:
             settings=self._settings,
         )
 
-    def _known(self) -> LeaderKnown:
+    def _known(self) -> ConsensusReport:
         known = self._consensus.known(self.counters["digest_mismatches"])
         note = self._next_voters.lack(self._state.map) or known.note
         return replace(known, note=note, latched=self._tiers.prober.latched)
@@ -138,7 +138,7 @@ class Coordinator:
 
     def handle(self, event: ControlEvent, now: float, wall: float) -> list[Action]:
         """The actions that follow from one event."""
-        if isinstance(event, PeerHeard):  # frequent, and needs no action at once
+        if isinstance(event, PingReceived):  # frequent, and needs no action at once
             self._peer_heard(event)
             return self._take_actions()
         if not isinstance(event, ShardTurn) or event.is_news:
@@ -150,7 +150,7 @@ class Coordinator:
             mine = self._membership.incarnation
             self._rebalance.heard(self._settings.id, mine, event.version, event.whole)
             return self._take_actions()
-        if isinstance(event, PeerPaced):
+        if isinstance(event, PeerLatency):
             self._slow.peer(event, now)
             return self._take_actions()
         if isinstance(event, TierTripped | RecoveryAttempted | DrainDone | ServingChanged):
@@ -175,7 +175,7 @@ class Coordinator:
             case ProbeDenied():
                 self._tiers.denied(event, now)
                 self._answer(self._admin.denied(event, now))
-            case AdminAsked():
+            case AdminRequested():
                 self._asked(event, now)
             case DrainDone():
                 self._tiers.drained(event)
@@ -233,7 +233,7 @@ class Coordinator:
         if is_next or is_asked or new.raft_voters != before.raft_voters:
             self._actions.append(UseVoters(state, is_ours))
 
-    def _peer_heard(self, heard: PeerHeard) -> None:
+    def _peer_heard(self, heard: PingReceived) -> None:
         self._consensus.heard_of(heard.map_version, heard.node)
         self._rebalance.heard(
             heard.node, heard.incarnation, heard.map_version, heard.whole, heard.leaving
@@ -252,7 +252,7 @@ class Coordinator:
                 theirs=heard.digest,
             )
 
-    def _asked(self, asked: AdminAsked, now: float) -> None:
+    def _asked(self, asked: AdminRequested, now: float) -> None:
         answer = self._admin.asked(asked, self._state, now)
         if isinstance(answer, Tier):
             self._actions.append(TellShard(RunProbe(answer)))
@@ -386,7 +386,7 @@ class Coordinator:
         self.counters["slow_tiers"] = self._slow.found
         self.counters["slow_tiers_kept"] = self._slow.refused
 
-    def _propose(self, desires: list[Desire], now: float, wall: float) -> None:
+    def _propose(self, desires: list[Proposal], now: float, wall: float) -> None:
         for command, is_new in self._proposals.want(desires, now, wall):
             self._actions.append(ProposeFrame(encode_command(command)))
             if is_new:

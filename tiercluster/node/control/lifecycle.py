@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Container, Iterable
 from enum import StrEnum
 
-from tiercluster.node.messages import ColdReady, HandOver, PeerHeard, StopServing
+from tiercluster.node.messages import ColdReady, HandOver, PingReceived, StopServing
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     STOPPED,
@@ -31,7 +31,7 @@ from tiercluster.tiermap import (
 )
 
 from .actions import Action, BecomeReady, Finish, TellShard, decided
-from .proposals import Desire
+from .proposals import Proposal
 
 COLD_PATIENCE_S = 3.0  # wait for the cold store after catching up; then it starts empty
 READY_PATIENCE_S = 2.0  # for the shard to serve after joining
@@ -94,7 +94,7 @@ class Lifecycle:
 
     def desires(
         self, state: MapState, is_caught_up: bool, now: float, wall: float
-    ) -> tuple[list[Desire], list[Action]]:
+    ) -> tuple[list[Proposal], list[Action]]:
         """The command to join or to leave with, if one is due."""
         desire, actions = None, list[Action]()
         if not is_caught_up:
@@ -193,7 +193,7 @@ class Lifecycle:
         self._hand_over_by, self._tell_at = now + HAND_OVER_S, now + TELL_EACH_S
         return [TellShard(HandOver()), decided("info", "asked_to_stop")]
 
-    def heard(self, heard: PeerHeard) -> None:
+    def heard(self, heard: PingReceived) -> None:
         """A hand-over makes progress when a member lacks fewer slots than ever under its map. Slots
         that it gains and loses again, for lack of room, do not keep this node waiting."""
         if self._hand_over_by is None:
@@ -359,7 +359,7 @@ class Membership:
         self._count += 1
         self._stage = JoinStage.OUTSIDE
 
-    def join_desire(self, tier_map: TierMap, cold: ColdReady | None, now: float) -> Desire | None:
+    def join_desire(self, tier_map: TierMap, cold: ColdReady | None, now: float) -> Proposal | None:
         """NodeJoined, if this process should be in the map and is not. ``cold``: the store's report
         from startup."""
         if self._stage is not JoinStage.OUTSIDE or now < self._not_before:
@@ -381,7 +381,7 @@ class Membership:
             replicas=settings.replicas,
             voters=() if tier_map.raft_voters else settings.voters,
         )
-        return Desire(SUBJECT, ("join", self.incarnation, expected), command)
+        return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
 
     def _keeps_cold(self, me: Member | None, cold: ColdReady | None) -> bool:
         """Only the first join of a process keeps cold entries, and only if the last incarnation
@@ -391,10 +391,10 @@ class Membership:
         written = (cold.incarnation.partition("#")[0], cold.generation)
         return written == (me.process, me.tier(Tier.COLD).generation)
 
-    def leave_desire(self) -> Desire | None:
+    def leave_desire(self) -> Proposal | None:
         """NodeStopped, if this process is still a member. Call it once the shard has stopped."""
         if self._stage is not JoinStage.JOINED:
             return None
         node, mine = self._settings.id, self.incarnation
         command = NodeStopped(id="", by=node, node=node, incarnation=mine)
-        return Desire(SUBJECT, ("leave", mine), command)
+        return Proposal(SUBJECT, ("leave", mine), command)

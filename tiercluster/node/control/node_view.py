@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.node.health.findings import Finding, FindingKind, findings
 from tiercluster.node.health.view import View, node_status
-from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats
+from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import Event, TierMap
 
@@ -20,7 +20,7 @@ class NodeView:
     serving: bool
     serving_reason: str
     map: TierMap
-    leader_status: LeaderKnown
+    leader_status: ConsensusReport
     stats: ShardStats | None
     counters: tuple[tuple[str, int], ...] = ()  # of the control worker
     events: tuple[Event, ...] = ()  # the last committed changes, oldest first

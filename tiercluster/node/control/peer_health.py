@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 
 from tiercluster.node.membership.patience import Patience
-from tiercluster.node.messages import PeerHeard, PeerPaced, ShardReport, ShardStats, ShardTurn
+from tiercluster.node.messages import PeerLatency, PingReceived, ShardReport, ShardStats, ShardTurn
 from tiercluster.node.settings import DetectorSettings, NodeSettings
 from tiercluster.tiermap import (
     Command,
@@ -19,13 +19,13 @@ from tiercluster.tiermap import (
     evidence,
 )
 
-from .proposals import Desire
+from .proposals import Proposal
 
 
 def may_wait(report: ShardReport) -> bool:
     """Whether the report is routine and need not wake the control worker."""
     match report:
-        case PeerPaced() | ShardStats() | PeerHeard(leaving=False) | ShardTurn(is_news=False):
+        case PeerLatency() | ShardStats() | PingReceived(leaving=False) | ShardTurn(is_news=False):
             return True
         case _:
             return False
@@ -59,7 +59,7 @@ class PeerHealth:
         """Whether no member is silent and the map needs no report or withdrawal."""
         return not (self._detection.withheld or self._detection.findings)
 
-    def heard(self, heard: PeerHeard, mine: TierMap, has_quorum: bool) -> bool:
+    def heard(self, heard: PingReceived, mine: TierMap, has_quorum: bool) -> bool:
         """True if the peer's map differs from ours at the same version, once for each version.
         Without a quorum nobody is behind: it could not be voted out, and we may need its grants."""
         is_behind = has_quorum and heard.map_version < mine.version
@@ -81,11 +81,11 @@ class PeerHealth:
         self._detection = self._detector.tick(now, tier_map, unsettled)
         return self._detection.stalled_s
 
-    def desires(self, incarnation: str) -> list[Desire]:
+    def desires(self, incarnation: str) -> list[Proposal]:
         """The reports and withdrawals that the map lacks; ``incarnation`` is this node's."""
         return [self._desire(finding, incarnation) for finding in self._detection.findings]
 
-    def _desire(self, finding: Silent | Leaving | Back, incarnation: str) -> Desire:
+    def _desire(self, finding: Silent | Leaving | Back, incarnation: str) -> Proposal:
         node, theirs = finding.node, finding.incarnation
         command: Command
         match finding:
@@ -105,7 +105,7 @@ class PeerHealth:
                 command = ReportReachable(id="", by=self._node, node=node, incarnation=theirs)
         is_lost = isinstance(finding, Silent) and finding.lost
         wish = (type(command).__name__, theirs, incarnation, is_lost)
-        return Desire(f"peer:{node}", wish, command)
+        return Proposal(f"peer:{node}", wish, command)
 
 
 # --- Failure detector -----------------------------------------------------------------------------

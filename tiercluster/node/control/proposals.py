@@ -26,7 +26,7 @@ PAUSE_S: dict[OutcomeCode, float] = {  # until the same command is proposed unde
 
 
 @dataclass(frozen=True, slots=True)
-class Desire:
+class Proposal:
     """A command wanted for ``subject``; a different ``key`` makes it a different desire.
     ``command`` has no id or time yet."""
 
@@ -52,7 +52,7 @@ class _InFlight:
     is_new: bool
 
 
-class Proposals:
+class Proposer:
     """``new_id`` returns command ids that never repeat in the cluster."""
 
     def __init__(self, new_id: Callable[[], str]) -> None:
@@ -82,7 +82,7 @@ class Proposals:
         return settled
 
     def want(
-        self, desires: Iterable[Desire], now: float, wall: float
+        self, desires: Iterable[Proposal], now: float, wall: float
     ) -> list[tuple[Command, bool]]:
         """The commands to propose now, each at most once in AGAIN_S, and whether each is new.
         ``desires``: everything wanted now."""
@@ -95,14 +95,14 @@ class Proposals:
                 self._in_flight[subject] = _InFlight(desire.key, command, now, True)
         return [self._proposed(p, now) for p in self._in_flight.values() if now >= p.again_at]
 
-    def _drop_unwanted(self, wanted: dict[str, Desire]) -> None:
+    def _drop_unwanted(self, wanted: dict[str, Proposal]) -> None:
         for subject, flight in list(self._in_flight.items()):
             desire = wanted.get(subject)
             is_wanted = desire is not None and desire.key == flight.key
             if not is_wanted and not isinstance(flight.command, ReportUnreachable):
                 del self._in_flight[subject]
 
-    def _is_paused(self, desire: Desire) -> bool:
+    def _is_paused(self, desire: Proposal) -> bool:
         pause = self._pauses.get(desire.subject)
         return pause is not None and pause[0] == desire.key
 

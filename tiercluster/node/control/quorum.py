@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from tiercluster.node.messages import LeaderKnown, Overruled, RivalMet
+from tiercluster.node.messages import ConsensusReport, Overruled, RivalMet
 from tiercluster.tiermap import MapState, Overrule, TierMap, VoterReady
 from tiercluster.tiermap.raft import (
     BarrierDone,
@@ -18,7 +18,7 @@ from tiercluster.tiermap.raft import (
 from tiercluster.tiermap.types import MAX_COUNT
 
 from .actions import Action, ControlEvent, FollowFeed, LeaveFeed, decided
-from .proposals import Desire
+from .proposals import Proposal
 
 BARRIER_AGAIN_S = 5.0
 LEFT_BEHIND_S = 0.5  # an election is faster, and delivers the missing entries
@@ -94,12 +94,12 @@ class QuorumStatus:
         told = decided("warning", "voters_were_recovered", map_version=version, at=address)
         return [told, FollowFeed(state, address, anew=True)]
 
-    def desires(self, node: str, tier_map: TierMap) -> list[Desire]:
+    def desires(self, node: str, tier_map: TierMap) -> list[Proposal]:
         """Overrule, until the map has leapt past the rival that this node has met."""
         if self._rival is None or self._rival.since != tier_map.recovered_in:
             return []
         since, known = self._rival.since, min(self._rival.version, MAX_COUNT)
-        return [Desire("rival", since, Overrule(id="", by=node, since=since, known=known))]
+        return [Proposal("rival", since, Overrule(id="", by=node, since=since, known=known))]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
         """Note for `known` if the Raft worker counts other voters than the map, and that lasts."""
@@ -246,7 +246,7 @@ class QuorumStatus:
             )
         )
 
-    def known(self, map_mismatches: int) -> LeaderKnown:
+    def known(self, map_mismatches: int) -> ConsensusReport:
         """For `status`. ``map_mismatches``: how often another member's map differed."""
         note = self.sick or (f"follows through {self._join}" if self._join else "")
         if not note and self.is_left_behind and not self._is_alone:
@@ -254,7 +254,7 @@ class QuorumStatus:
         is_voting = not note
         mismatches = map_mismatches + (self.counted.digest_mismatches if self.counted else 0)
         leader, quorum = self._leader_status.leader, self._leader_status.quorum
-        return LeaderKnown(
+        return ConsensusReport(
             leader,
             quorum,
             is_voting,
@@ -281,7 +281,7 @@ class NextVoters:
         self._node = node
         self.reached = Reached(0)
 
-    def desires(self, tier_map: TierMap, is_voting: bool) -> list[Desire]:
+    def desires(self, tier_map: TierMap, is_voting: bool) -> list[Proposal]:
         """VoterReady, if the map does not show what is so."""
         change, me = tier_map.voter_change, tier_map.member(self._node)
         if not change.since or me is None or me not in tier_map.next_voters:
@@ -301,7 +301,7 @@ class NextVoters:
             since=change.since,
             is_ready=is_ready,
         )
-        return [Desire("vote", command, command)]
+        return [Proposal("vote", command, command)]
 
     def lack(self, tier_map: TierMap) -> str:
         """Why this node cannot get the vote that it is to get; empty otherwise."""

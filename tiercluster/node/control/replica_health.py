@@ -22,7 +22,7 @@ from tiercluster.tiermap import (
     evidence,
 )
 
-from .proposals import Desire
+from .proposals import Proposal
 
 FILL_PATIENCE_S = 900.0  # then a member serves, and asks its replicas for what it lacks
 SPARED_S = 3.0  # a silent replica, while it may have entries that this node lacks
@@ -65,7 +65,7 @@ class ReplicaHealth:
         now: float,
         patience: float = 1.0,
         others_have_all: bool = True,
-    ) -> list[Desire]:
+    ) -> list[Proposal]:
         """The commands that the map lacks; ``incarnation`` is this node's. A node that cannot be
         filled serves only if ``others_have_all``: two such nodes might push the only complete
         holder out of a slot."""
@@ -89,11 +89,11 @@ class ReplicaHealth:
                 known=tier_map.version,
                 evidence=facts,
             )
-            found.append(Desire("filled", (incarnation, me.apart_version), filled))
+            found.append(Proposal("filled", (incarnation, me.apart_version), filled))
         changes = self._changes(tier_map, me, now)
         return found + self._damper.due(changes, tier_map, patience, now)
 
-    def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Desire]:
+    def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
         """The replicas to replace, and those to reinstate."""
         found, incarnation, is_cut_off = [], me.incarnation, self._is_cut_off(tier_map, me)
         for member in tier_map.members:
@@ -120,7 +120,7 @@ class ReplicaHealth:
                 )
             else:
                 continue
-            found.append(Desire(f"copies:{member.id}", (member.incarnation, wanted), command))
+            found.append(Proposal(f"copies:{member.id}", (member.incarnation, wanted), command))
         return found
 
     def _has_all(self, me: Member, tier_map: TierMap) -> bool:
@@ -186,8 +186,8 @@ class ReplicaDamper:
         self._wanted_at: dict[tuple[str, Hashable], float] = {}
 
     def due(
-        self, desires: list[Desire], tier_map: TierMap, patience: float, now: float
-    ) -> list[Desire]:
+        self, desires: list[Proposal], tier_map: TierMap, patience: float, now: float
+    ) -> list[Proposal]:
         """The wanted replica changes that may be proposed now."""
         if tier_map.version != self._version:
             self._version, self._version_at = tier_map.version, now
@@ -197,7 +197,7 @@ class ReplicaDamper:
             return desires
         return [desire for desire in desires if now >= self._due_at(desire, REST_S * patience)]
 
-    def _due_at(self, desire: Desire, rest_s: float) -> float:
+    def _due_at(self, desire: Proposal, rest_s: float) -> float:
         wanted_at = self._wanted_at[desire.subject, desire.key]
         return min(max(wanted_at, self._version_at) + rest_s, wanted_at + LONGEST_RESTS * rest_s)
 
@@ -233,7 +233,7 @@ class Rebalancer:
         if is_leaving:
             self._leaving[node] = incarnation
 
-    def desires(self, tier_map: TierMap) -> list[Desire]:
+    def desires(self, tier_map: TierMap) -> list[Proposal]:
         """`Rebalanced`, if it is due and this node has to propose it. Not while a member is
         reported: right after the move, a new owner has the only valid copy of some keys."""
         serving = tier_map.serving
@@ -248,7 +248,7 @@ class Rebalancer:
         if not has_all:
             return []
         command = Rebalanced(id="", by=self._node, known=version)
-        return [Desire("rebalance", version, command)]
+        return [Proposal("rebalance", version, command)]
 
     def serving_have_all(self, tier_map: TierMap) -> bool:
         return all(self._has_all(member, tier_map.version) for member in tier_map.serving)
@@ -268,7 +268,7 @@ class Rebalancer:
         up = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         return any(self._leaving.get(m.id) != m.incarnation for m in up)
 
-    def going_desires(self, tier_map: TierMap, is_stopping: bool) -> list[Desire]:
+    def going_desires(self, tier_map: TierMap, is_stopping: bool) -> list[Proposal]:
         """`HandedOver`, if this node is stopping or drained and others have its keys."""
         me = tier_map.member(self._node)
         if me is None or not (is_stopping or me.is_going) or not self.has_to_hand_over(tier_map):
@@ -283,7 +283,7 @@ class Rebalancer:
             known=tier_map.version,
             stops=is_stopping,
         )
-        return [Desire("hand over", tier_map.version, command)]
+        return [Proposal("hand over", tier_map.version, command)]
 
     def _is_kept_beside(self, me: Member, tier_map: TierMap) -> bool:
         """Whether other members serve and have all copies that this map version assigns to them."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from tiercluster.node.latency import Pace
-from tiercluster.node.messages import PeerPaced
+from tiercluster.node.messages import PeerLatency
 from tiercluster.node.settings import NodeSettings, SlownessSettings
 from tiercluster.tiermap import (
     SLOW,
@@ -34,7 +34,7 @@ from tiercluster.tiermap import (
     refusal_of_slow,
 )
 
-from .proposals import Desire
+from .proposals import Proposal
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class SlowTiers:
     def mine(self, paces: Sequence[tuple[Pace, Pace]], incarnation: str, now: float) -> None:
         self._slowness.mine(paces, incarnation, now)
 
-    def peer(self, told: PeerPaced, now: float) -> None:
+    def peer(self, told: PeerLatency, now: float) -> None:
         self._slowness.peer(told, now)
 
     def settled(self, command: Command, outcome: Outcome) -> tuple[Tier, Evidence] | None:
@@ -111,14 +111,14 @@ class SlowTiers:
             return "one peer alone cannot tell which of the two is slow"
         return refusal_of_slow(tier_map, TierRef(self._node, slow.tier))
 
-    def desires(self, tier_map: TierMap) -> list[Desire]:
+    def desires(self, tier_map: TierMap) -> list[Proposal]:
         """The TierFailed commands that the map lacks."""
         me = tier_map.member(self._node)
         if me is None:
             return []
         return [self._desire(s, me.tier(s.tier).generation) for s in self._wanted.values()]
 
-    def _desire(self, slow: Slow, generation: int) -> Desire:
+    def _desire(self, slow: Slow, generation: int) -> Proposal:
         command = TierFailed(
             id="",
             by=self._node,
@@ -127,7 +127,7 @@ class SlowTiers:
             reason=brief(SLOW + slow.text),
             evidence=slow.evidence,
         )
-        return Desire(str(command.ref), ("slow", generation), command)
+        return Proposal(str(command.ref), ("slow", generation), command)
 
     def too_slow(self, tier: Tier, took_s: float) -> str:
         """Why a successful probe was too slow to count, in words; empty if it counts."""
@@ -206,7 +206,7 @@ class Slowness:
         for tier, pair in zip(TIERS, paces, strict=True):
             self._told[self._node, tier] = _Told(incarnation, pair, now)
 
-    def peer(self, told: PeerPaced, now: float) -> None:
+    def peer(self, told: PeerLatency, now: float) -> None:
         """Record the latencies that a peer reports for its tier."""
         self._told[told.node, told.tier] = _Told(told.incarnation, told.paces, now)
 

@@ -38,7 +38,7 @@ from tiercluster.tiermap import (
     evidence,
 )
 
-from .proposals import Desire
+from .proposals import Proposal
 
 OPEN_STATS = 3  # consecutive reports of an open breaker without a known trip
 
@@ -175,7 +175,7 @@ class TierFailover:
 
     # --- decisions ------------------------------------------------------------------------------
 
-    def tick(self, now: float, jitter: float) -> tuple[list[Tier], list[Desire]]:
+    def tick(self, now: float, jitter: float) -> tuple[list[Tier], list[Proposal]]:
         """The tiers to probe now, and all commands that the map lacks."""
         member = self._member
         if member is None:
@@ -194,12 +194,12 @@ class TierFailover:
                 desires[desire.subject] = desire
         return probes, [*desires.values(), *self._drain_desires(member)]
 
-    def _failed(self, record: TierRecord, trip: _Trip) -> Desire | None:
+    def _failed(self, record: TierRecord, trip: _Trip) -> Proposal | None:
         if record.health is not Health.UP or record.admin is AdminState.OUT:
             return None
         return self._down(record, trip.report.kind, trip.report.evidence)
 
-    def _down(self, record: TierRecord, reason: str, facts: Evidence) -> Desire:
+    def _down(self, record: TierRecord, reason: str, facts: Evidence) -> Proposal:
         command = TierFailed(
             id="",
             by=self._node,
@@ -208,9 +208,9 @@ class TierFailover:
             reason=brief(reason),
             evidence=facts,
         )
-        return Desire(str(command.ref), ("failed", record.generation), command)
+        return Proposal(str(command.ref), ("failed", record.generation), command)
 
-    def _wished(self, record: TierRecord, wish: Wish) -> Desire | None:
+    def _wished(self, record: TierRecord, wish: Wish) -> Proposal | None:
         match wish:
             case WantFailed(reason=reason):
                 return self._down(record, f"a probe failed: {reason}", evidence(probe=reason))
@@ -245,8 +245,8 @@ class TierFailover:
             case AskProbe():
                 return None
 
-    def _up(self, record: TierRecord, what: str, command: Command) -> Desire:
-        return Desire(str(TierRef(self._node, record.tier)), (what, record.generation), command)
+    def _up(self, record: TierRecord, what: str, command: Command) -> Proposal:
+        return Proposal(str(TierRef(self._node, record.tier)), (what, record.generation), command)
 
     def _keeps(self, tier: Tier) -> bool:
         """Whether this incarnation knows every change to the tier's keys since the tier went
@@ -256,9 +256,9 @@ class TierFailover:
             return False
         return trip.report.keeps_data and trip.incarnation == member.incarnation
 
-    def _drain_desires(self, member: Member) -> list[Desire]:
+    def _drain_desires(self, member: Member) -> list[Proposal]:
         return [
-            Desire(
+            Proposal(
                 f"drained:{tier}",
                 (member.incarnation, member.tier(tier).generation),
                 Drained(

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.node.latency import Pace
-from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats
+from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierMap
 
@@ -64,7 +64,7 @@ class View:
 def node_status(
     settings: NodeSettings,
     tier_map: TierMap,
-    consensus: LeaderKnown,
+    consensus: ConsensusReport,
     serving: ServingChanged,
     stats: ShardStats | None,
 ) -> NodeStatus:

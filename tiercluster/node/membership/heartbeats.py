@@ -22,7 +22,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.effects import Effect, ToControl, ToPeer
 from tiercluster.node.latency import Pace
 from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import Overruled, PeerHeard, PeerPaced, RivalMet, ShardStats
+from tiercluster.node.messages import Overruled, PeerLatency, PingReceived, RivalMet, ShardStats
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import DetectorSettings, NodeSettings
@@ -36,7 +36,7 @@ from .slots import SlotOwnership
 
 class Heartbeats:
     """Pings the other members and grants them leases. Their messages update the lease, the slot
-    ownership and the control worker. ``withheld``: members that get no grant; if ``grants`` is
+    ownership and the control worker. ``withheld``: members that get no grant; if ``may_grant`` is
     False, none does."""
 
     def __init__(
@@ -59,7 +59,7 @@ class Heartbeats:
         self._grants = Grants(settings.detector)
         self._renewals = Renewals(settings.detector)
         self.withheld: frozenset[str] = frozenset()
-        self.grants = False
+        self.may_grant = False
         self.is_leaving = self.hands_over = False
 
     def update_members(self, now: float) -> None:
@@ -75,7 +75,7 @@ class Heartbeats:
             self._lease.is_voter = self._settings.id in dict(voters)
         self._lease.use_map(new.version, others, now, self._other_voters(), new.is_on_etcd)
 
-    def be_patient(self, factor: float) -> None:
+    def set_patience(self, factor: float) -> None:
         """Set the patience with silent members and late answers."""
         self._grants.patience = self._lease.patience = factor
 
@@ -95,7 +95,7 @@ class Heartbeats:
 
     # --- outgoing -------------------------------------------------------------------------------
 
-    def tell_all(self, kind: Kind, fields: Fields) -> None:
+    def broadcast(self, kind: Kind, fields: Fields) -> None:
         for node in self._view.others_up:
             self._outbox.append(ToPeer(node, kind, fields, b"", 0))
 
@@ -143,28 +143,28 @@ class Heartbeats:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
             self._renewals.asked(node, now)
 
-    def not_pinged(self, node: str) -> None:
+    def ping_not_sent(self, node: str) -> None:
         """The link did not take a ping: try again with the next heartbeat."""
         self._renewals.asked(node, -math.inf)
 
-    def tell_paces(self, stats: ShardStats) -> None:
+    def send_latencies(self, stats: ShardStats) -> None:
         """Send our tiers' latencies to the other members, for comparison with theirs."""
         me = self._ownership.incarnation
         for paced in told(self._settings.id, me, stats, self._settings.slowness.samples):
-            self.tell_all(Kind.PEER_PACE, paced)
+            self.broadcast(Kind.PEER_PACE, paced)
 
     # --- incoming -------------------------------------------------------------------------------
 
-    def pinged(self, ping: Ping, now: float) -> Pong:
+    def answer_ping(self, ping: Ping, now: float) -> Pong:
         member = self._view.map.member(ping.node)
         known = member is not None and member.incarnation == ping.incarnation
         is_up = member is not None and known and member.state is NodeState.UP
-        is_granted = is_up and self.grants and ping.node not in self.withheld
+        is_granted = is_up and self.may_grant and ping.node not in self.withheld
         lease_s = self._grants.lease_s(self._view.others_up) if is_granted else 0.0
         self._grants.heard(ping.long_ms, now)
         long_ms = self._long_ms(now)
         if known:
-            report = PeerHeard(
+            report = PingReceived(
                 ping.node,
                 ping.incarnation,
                 now,
@@ -177,7 +177,7 @@ class Heartbeats:
             )
             self._outbox.append(ToControl(report))
             whole_in = ping.map_version if ping.whole and not ping.leaving else 0
-            self._sender.contact.pinged(ping.node, whole_in, ping.hands_over)
+            self._sender.contact.ping_received(ping.node, whole_in, ping.hands_over)
             self._ownership.confirm(ping.node, ping.incarnation, ping.map_version, now)
         return Pong(
             self._settings.id,
@@ -190,7 +190,7 @@ class Heartbeats:
             self._view.map.founded,
         )
 
-    def ponged(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
+    def pong_received(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
         if are_strangers(pong.founded, self._view.map.founded):
             return
         if pong.map_version >= self._view.version + LEAP:
@@ -208,12 +208,12 @@ class Heartbeats:
         self._renewals.granted(node, lease_s)
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
         self._ownership.confirm(node, pong.incarnation, pong.map_version, now)
-        self._sender.contact.heard(node, now, pong.map_version)
+        self._sender.contact.pong_received(node, now, pong.map_version)
         if self._sender.is_suspended and pong.digest == self._view.map.digest:
             self._sender.resume_to(node, pong.incarnation, now)
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
-    def compare(self, told: Recovered) -> None:
+    def compare_history(self, told: Recovered) -> None:
         """Tell control if our history has to give way to that one, or to overrule it."""
         mine, theirs = (
             self._view.map.history,
@@ -228,7 +228,7 @@ class Heartbeats:
                 split(told.address)
                 self._outbox.append(ToControl(Overruled(told.address, theirs.recovered_in)))
 
-    def paced(self, paced: Paced) -> tuple[Status, Result]:
+    def latency_received(self, paced: Paced) -> tuple[Status, Result]:
         """Forward a peer's latency report to control, unless it is invalid."""
         try:
             self._outbox.append(ToControl(heard(paced)))
@@ -392,7 +392,7 @@ def told(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[P
     ]
 
 
-def heard(said: Paced) -> PeerPaced:
+def heard(said: Paced) -> PeerLatency:
     """Decode a peer's message; ValueError if its tier is invalid."""
     read, write = Pace(said.read_us / 1e6, said.reads), Pace(said.write_us / 1e6, said.writes)
-    return PeerPaced(said.node, said.incarnation, Tier(said.tier), (read, write))
+    return PeerLatency(said.node, said.incarnation, Tier(said.tier), (read, write))

@@ -40,11 +40,11 @@ from tiercluster.node.entries.sweep import Purge
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import integer_of
 from tiercluster.node.map_view import MapView
+from tiercluster.node.membership.contact import Contact
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, TierMap
 
-from .contact import Contact
 from .refill import Refill
 from .replica_state import ReplicaState
 from .stream import Op
@@ -154,7 +154,7 @@ class ReplicationReceiver:
             self.refused += 1
         return OK, Confirmed(mine, asked.epoch, applied, why, self._tiering.pressure), b""
 
-    def may_tell(self, slots: Sequence[int], version: int) -> bool:
+    def may_answer(self, slots: Sequence[int], version: int) -> bool:
         """Whether this node replicates these slots, and their holders are the same in its map and
         in that of this version."""
         state = self._replica_state

@@ -178,7 +178,7 @@ def _joined(
 
 
 class ReplicaAnswers:
-    """The replica's side. ``may_tell`` takes slots and the version of the asker's map;
+    """The replica's side. ``may_answer`` takes slots and the version of the asker's map;
     ``gives_up`` is that of `Refill`."""
 
     def __init__(
@@ -187,14 +187,14 @@ class ReplicaAnswers:
         walk: Walk,
         tail: Tail,
         effects: Effects,
-        may_tell: Callable[[Sequence[int], int], bool],
+        may_answer: Callable[[Sequence[int], int], bool],
         gives_up: Callable[[float], bool],
     ) -> None:
         self._lookup = lookup
         self._walk = walk
         self._tail = tail
         self._effects = effects
-        self._may_tell = may_tell
+        self._may_answer = may_answer
         self._gives_up = gives_up
 
     def get(self, request: Request, origin: Origin, now: float) -> Answered | None:
@@ -204,7 +204,7 @@ class ReplicaAnswers:
         orphans = [*map(self._tail.is_orphan, asked.keys)]
 
         def answer(outcomes: list[Outcome], now: float) -> Answered:
-            if not self._may_tell(slots, request.map_version):
+            if not self._may_answer(slots, request.map_version):
                 return _NO_REPLICA
             sizes = [MISS if one is None else LEFT_OUT for one in outcomes]
             gathering = Gathering(True, sizes, [0] * count, [b""] * count)
@@ -215,7 +215,7 @@ class ReplicaAnswers:
                     gathering.fill(index, one._replace(value=b"") if asked.heads else one)
             return gathering.answer(now, MAX_VALUE_BYTES)
 
-        if not self._may_tell(slots, request.map_version):
+        if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA
         keys, until = list(zip(asked.keys, slots, strict=True)), now + PATIENCE_S / 2
         heads = asked.heads and not any(orphans)
@@ -228,14 +228,14 @@ class ReplicaAnswers:
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
 
         def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
-            if page is None or not self._may_tell(slots, request.map_version):
+            if page is None or not self._may_answer(slots, request.map_version):
                 self._effects.answer(origin, NOT_NOW)
                 return
             keys, end = page
             after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
             self._effects.answer(origin, (OK, ReplicaPage(tuple(keys), *after), b""))
 
-        if not self._may_tell(slots, request.map_version):
+        if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA
         listing = Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word)
         listing.gives_up = bool(asked.prefix) or self._gives_up(now)  # only a refill has no prefix

@@ -29,11 +29,11 @@ from tiercluster.cluster.protocol.routing import Choices, slots_of
 from tiercluster.node.changes import NO_NAME, Batch
 from tiercluster.node.effects import Answered, Effects, Origin, ToPeer
 from tiercluster.node.entries.sight import Told
+from tiercluster.node.membership.contact import Contact
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
-from .contact import Contact
-from .stream import OP_BYTES, Message, Op, PendingAcks, Stream, cost_of, key_of, packed
+from .stream import OP_BYTES, HeldAnswers, Message, Op, Stream, cost_of, key_of, packed
 from .tail import Tail
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
@@ -68,7 +68,7 @@ class ReplicationSender:
         self._with_disk: set[str] = set()
         self.is_pressed = False
         self.contact = Contact()
-        self._answers = PendingAcks(effects)
+        self._answers = HeldAnswers(effects)
         self.now = 0.0
         self.sent = self.resent = self.refused = 0
 
@@ -323,7 +323,7 @@ class ReplicationSender:
 
     # --- answers --------------------------------------------------------------------------------
 
-    def concerns(self, origin: Origin) -> bool:
+    def must_wait(self, origin: Origin) -> bool:
         """Whether the answer to this request must wait. That holds for a PEEK even with ``waits``
         False: replicas use it to check that they are up to date."""
         if not self._waits and origin.kind is not Kind.PEEK:

@@ -71,7 +71,7 @@ class Message:
         self.clear: Clear | None = None
         self.filled: tuple[int, ...] = ()
         self.ticket = 0  # the lowest of the filled slots
-        self.held: list[PendingAnswer] = []
+        self.held: list[HeldAnswer] = []
         self.size = 0
         self.sent_at = 0.0
 
@@ -290,7 +290,7 @@ def _ttls(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:
 # Answers held back until every replica has confirmed the changes that they depend on.
 
 
-class PendingAnswer:
+class HeldAnswer:
     """An answer that waits for ``waits`` messages to be confirmed."""
 
     __slots__ = ("answered", "origin", "waits")
@@ -300,12 +300,12 @@ class PendingAnswer:
         self.waits = 0
 
 
-class PendingAcks:
+class HeldAnswers:
     """Which keys have unconfirmed changes, and which answers wait for them."""
 
     def __init__(self, effects: Effects) -> None:
         self._dirty: dict[bytes, int] = {}  # by key: how many changes are unconfirmed
-        self._held: dict[PendingAnswer, None] = {}  # in order
+        self._held: dict[HeldAnswer, None] = {}  # in order
         self._effects = effects
         self.watches: dict[int, Told] = {}  # by id(); a key that changes is removed from each
 
@@ -336,24 +336,24 @@ class PendingAcks:
             if left := dirty.pop(key, 1) - 1:
                 dirty[key] = left
 
-    def hold(self, origin: Origin, answered: Answered, waited: list[list[PendingAnswer]]) -> None:
+    def hold(self, origin: Origin, answered: Answered, waited: list[list[HeldAnswer]]) -> None:
         """Hold the answer until each of these lists has been settled."""
         if not waited:
             self._effects.waiting.append(Release(origin, answered, True))
             return
-        held = PendingAnswer(origin, answered)
+        held = HeldAnswer(origin, answered)
         for others in waited:
             others.append(held)
             held.waits += 1
         self._held[held] = None
 
-    def hold_all_for(self, waiting: list[PendingAnswer]) -> None:
+    def hold_all_for(self, waiting: list[HeldAnswer]) -> None:
         """Hold every answer that is held now until this list has been settled, too."""
         for held in self._held:
             waiting.append(held)
             held.waits += 1
 
-    def settle(self, settled: list[PendingAnswer]) -> None:
+    def settle(self, settled: list[HeldAnswer]) -> None:
         """Count a confirmation for each of these answers, and release those that need no more."""
         for held in settled:
             held.waits -= 1
@@ -361,7 +361,7 @@ class PendingAcks:
                 del self._held[held]
                 self._effects.waiting.append(Release(held.origin, held.answered, True))
 
-    def give_up(self, is_lost: Callable[[PendingAnswer], bool]) -> None:
+    def give_up(self, is_lost: Callable[[HeldAnswer], bool]) -> None:
         """Release the answers that match ``is_lost`` with an unknown outcome."""
         for held in list(self._held):
             if is_lost(held):

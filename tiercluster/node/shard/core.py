@@ -31,10 +31,10 @@ from tiercluster.node.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.membership.slots import SlotOwnership
 from tiercluster.node.messages import (
     AdminAnswer,
-    AdminAsked,
+    AdminRequested,
     ColdReady,
+    ConsensusReport,
     HandOver,
-    LeaderKnown,
     RunProbe,
     ServingChanged,
     ShardOrder,
@@ -163,7 +163,7 @@ class ShardCore:
             self._count_caps()
             stats = self.reports.counted(self._engine.stats())
             self._outbox.append(ToControl(stats))
-            self._heartbeats.tell_paces(stats)
+            self._heartbeats.send_latencies(stats)
         is_untidy = now >= self._next_tidy
         if is_untidy:
             self._next_tidy = now + TIDY_S
@@ -255,19 +255,21 @@ class ShardCore:
     def _hear_peer(self, origin: Origin, request: Request, now: float) -> None:
         match request.fields:
             case Ping() as ping:
-                self._replies.send(origin, Status.OK, self._heartbeats.pinged(ping, now), b"", now)
+                self._replies.send(
+                    origin, Status.OK, self._heartbeats.answer_ping(ping, now), b"", now
+                )
                 self._pulse.join(now)
                 self.due = min(self.due, self._pulse.due)
             case Recovered() as told:
-                self._heartbeats.compare(told)
+                self._heartbeats.compare_history(told)
                 self._replies.send(origin, Status.OK, self._heartbeats.history(), b"", now)
             case Paced() as paced:
-                self._replies.send(origin, *self._heartbeats.paced(paced), b"", now)
+                self._replies.send(origin, *self._heartbeats.latency_received(paced), b"", now)
 
     def _ask_control(self, origin: Origin, request: Request, now: float) -> None:
         token = self._pending_admin.begin(origin, now)
         if token:
-            self._outbox.append(ToControl(AdminAsked(token, request)))
+            self._outbox.append(ToControl(AdminRequested(token, request)))
         else:
             text = "too many admin requests are waiting"
             self._replies.refuse(origin, Status.SHED, text, now)
@@ -299,10 +301,10 @@ class ShardCore:
     def _peer_replied(self, node: str, reply: Reply, now: float) -> None:
         match reply.fields:
             case Pong() as pong:
-                self._heartbeats.ponged(node, pong, reply.clock_ms, now)
+                self._heartbeats.pong_received(node, pong, reply.clock_ms, now)
                 return
             case Recovered() as told:
-                self._heartbeats.compare(told)
+                self._heartbeats.compare_history(told)
             case Confirmed() as confirmed:
                 self._sender.confirmed(node, confirmed, now)
             case _:
@@ -318,7 +320,7 @@ class ShardCore:
             case ToControl():
                 self.reports.count("reports_dropped")
             case ToPeer(node, Kind.PEER_PING):
-                self._heartbeats.not_pinged(node)
+                self._heartbeats.ping_not_sent(node)
             case ToPeer(node, _, Replicate(seq=seq)):
                 self._sender.not_sent(node, seq, now)
             case ToPeer(token=token):
@@ -333,8 +335,8 @@ class ShardCore:
             case UseMap(state) if state.map.version >= self.view.version:
                 self._use_map(state, now)
             case Withhold(nodes, ready, patience):
-                self._heartbeats.withheld, self._heartbeats.grants = nodes, ready
-                self._heartbeats.be_patient(patience)
+                self._heartbeats.withheld, self._heartbeats.may_grant = nodes, ready
+                self._heartbeats.set_patience(patience)
                 self._serving.tell_turn(now)
                 self._serving.open_gate()
             case RunProbe(tier):
@@ -344,7 +346,7 @@ class ShardCore:
                 origin = self._pending_admin.end(token)
                 if origin is not None:
                     self._replies.send(origin, status, fields, b"", now)
-            case LeaderKnown():
+            case ConsensusReport():
                 self.reports.leader_status = order
                 self._lease.use_quorum(order.quorum)
             case HandOver():
@@ -356,7 +358,7 @@ class ShardCore:
         self._heartbeats.is_leaving = True
         self._serving.open_gate()  # shuts it, so no lock is granted after the report
         self._engine.locks.table.stop(now)
-        self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.table.report(now))
+        self._heartbeats.broadcast(Kind.LOCKS_TELL, self._engine.locks.table.report(now))
         self._engine.begin_stop(now, grace_s, is_last)
         self._heartbeats.ping_all(now, self._engine.is_whole)
 
@@ -371,7 +373,7 @@ class ShardCore:
         if changed:
             self._engine.invalidations.drop_all()
             if self._engine.locks.table.use_map(self._ownership, now):
-                self._heartbeats.tell_all(Kind.LOCKS_TELL, self._engine.locks.table.report(now))
+                self._heartbeats.broadcast(Kind.LOCKS_TELL, self._engine.locks.table.report(now))
         for node, report in self._engine.locks.table.to_pass_on():
             self._outbox.append(ToPeer(node, Kind.LOCKS_TELL, report, b"", 0))
         self._serving.open_gate()
@@ -445,7 +447,7 @@ class Serving:
 
     def open_gate(self) -> None:
         """Open the gate if this node may serve, else shut it."""
-        may_serve = self._heartbeats.grants and bool(self._ownership.incarnation)
+        may_serve = self._heartbeats.may_grant and bool(self._ownership.incarnation)
         self._gate.open = may_serve and not self._heartbeats.is_leaving
 
     def state(self, now: float) -> tuple[bool, str]:

@@ -128,7 +128,7 @@ class ShardEngine:
             walk,
             self.sender.tail,
             self._effects,
-            self._receiver.may_tell,
+            self._receiver.may_answer,
             self._refill.gives_up,
         )
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)

@@ -364,7 +364,7 @@ class RequestPipeline:
         if origin.done:
             answered = answered[0], whole(answered[1], origin.done), answered[2]
         self.resume(now)
-        if self._sender.concerns(origin):
+        if self._sender.must_wait(origin):
             self._sender.hold(origin, answered)
         else:
             self._finish(origin, *answered, now)

@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.node_status import encode_status
 from tiercluster.node.health.view import node_status
 from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats
+from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import encode_event
 
@@ -34,7 +34,7 @@ class StatusReports:
         self._token = token
         self._view = view
         self._started = now
-        self.leader_status = LeaderKnown(None, False, bool(not settings.follows), "starting")
+        self.leader_status = ConsensusReport(None, False, bool(not settings.follows), "starting")
         self.counters: Counter[str] = Counter()
         self.direct_port = 0  # 0: there is none
 

@@ -18,9 +18,9 @@ from tiercluster.node.control.actions import (
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import (
-    AdminAsked,
+    AdminRequested,
     ColdReady,
-    PeerHeard,
+    PingReceived,
     Probed,
     RunProbe,
     ShardOrder,
@@ -135,7 +135,7 @@ class World:
                 member = self.state.map.member(node)
                 if node not in self.silent and member is not None:
                     its = self.stuck.get(node, self.state.map)
-                    heard = PeerHeard(node, member.incarnation, self.now, its.version, "", False)
+                    heard = PingReceived(node, member.incarnation, self.now, its.version, "", False)
                     lacking = self.lacking.get(node, 0)
                     self.tell(replace(heard, digest=its.digest, lacking=lacking))
             self._do(self.node.tick(self.now, WALL))
@@ -177,4 +177,4 @@ def vote_out(world: World, incarnation: str) -> None:
 
 def ask(world: World, command: Command, token: int = 1) -> None:
     fields = Propose(encode_command(command))
-    world.tell(AdminAsked(token, Request(Kind.PROPOSE, 1, 0, 0, b"c" * 8, False, fields)))
+    world.tell(AdminRequested(token, Request(Kind.PROPOSE, 1, 0, 0, b"c" * 8, False, fields)))

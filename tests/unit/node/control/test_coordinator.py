@@ -10,7 +10,13 @@ from tests.unit.node.control.coordinator_world import SETTINGS, World, join, vot
 from tiercluster.node.control.actions import AskBarrier, BecomeReady, ProposeFrame, TellShard
 from tiercluster.node.control.coordinator import CALM_S, TICK_S, Coordinator
 from tiercluster.node.control.peer_health import LEAD_S
-from tiercluster.node.messages import ColdReady, LeaderKnown, PeerHeard, ServingChanged, Withhold
+from tiercluster.node.messages import (
+    ColdReady,
+    ConsensusReport,
+    PingReceived,
+    ServingChanged,
+    Withhold,
+)
 from tiercluster.tiermap import (
     Health,
     MapState,
@@ -179,13 +185,13 @@ def test_maps_that_differ_at_one_version_are_a_critical_line_and_a_counter() -> 
     world = World("n2")
     version = world.state.map.version
     for _ in range(5):
-        world.tell(PeerHeard("n2", "n2-t#1", world.now, version, "other", False))
+        world.tell(PingReceived("n2", "n2-t#1", world.now, version, "other", False))
     assert len(world.logged("maps_differ_at_one_version")) == 1
     assert dict(world.node.view().counters)["digest_mismatches"] == 1
     world.run(0.05)
-    assert world.of(LeaderKnown)[-1].digest_mismatches == 1
+    assert world.of(ConsensusReport)[-1].digest_mismatches == 1
     world.tell(Counted(digest_mismatches=2))
-    assert world.of(LeaderKnown)[-1].digest_mismatches == 3
+    assert world.of(ConsensusReport)[-1].digest_mismatches == 3
 
 
 def test_a_second_process_of_the_same_id_is_answered_by_a_new_incarnation() -> None:

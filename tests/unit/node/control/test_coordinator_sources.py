@@ -15,9 +15,9 @@ from tiercluster.node.control.actions import (
 from tiercluster.node.control.lifecycle import HAND_OVER_S, SILENT_SHARD_S
 from tiercluster.node.control.quorum import QuorumStatus
 from tiercluster.node.messages import (
+    ConsensusReport,
     HandOver,
-    LeaderKnown,
-    PeerHeard,
+    PingReceived,
     ShardStopped,
     StopServing,
     UseMap,
@@ -43,10 +43,10 @@ def test_the_shard_learns_of_every_map_and_of_the_standing() -> None:
     world = World("n2")
     assert world.of(UseMap)[-1].state == world.state
     world.tell(Sick("the disk of DATA/raft is full"))
-    known = world.of(LeaderKnown)[-1]
+    known = world.of(ConsensusReport)[-1]
     assert (known.voting, known.note) == (False, "the disk of DATA/raft is full")
     world.tell(Healed())
-    assert world.of(LeaderKnown)[-1].voting
+    assert world.of(ConsensusReport)[-1].voting
 
 
 def test_while_its_raft_worker_is_out_a_node_follows_the_others() -> None:
@@ -70,27 +70,27 @@ def test_what_the_feed_told_of_the_quorum_is_past_when_the_raft_worker_takes_par
     world.tell(Sick("the disk of DATA/raft is full"))
     world.tell(LeaderStatus("n2", False, True, 5))
     world.tell(LeaderStatus(None, False, False, 0))  # the feed has lost its member
-    assert not world.of(LeaderKnown)[-1].quorum
+    assert not world.of(ConsensusReport)[-1].quorum
     world.tell(Healed())
-    assert world.of(LeaderKnown)[-1].quorum
+    assert world.of(ConsensusReport)[-1].quorum
     world.tell(LeaderStatus(None, False, False, 0))
-    assert world.of(LeaderKnown)[-1].quorum
+    assert world.of(ConsensusReport)[-1].quorum
 
 
 def test_a_quorum_is_first_hand_only_if_the_node_s_own_raft_worker_reports_it() -> None:
     world = World("n2")
-    assert world.of(LeaderKnown)[-1].is_first_hand
+    assert world.of(ConsensusReport)[-1].is_first_hand
     world.tell(Sick("etcd cannot be used"))
     world.tell(LeaderStatus("etcd", False, True, 0))  # from the feed
-    known = world.of(LeaderKnown)[-1]
+    known = world.of(ConsensusReport)[-1]
     assert (known.quorum, known.is_first_hand) == (True, False)
     world.tell(Healed())
-    assert world.of(LeaderKnown)[-1].is_first_hand
+    assert world.of(ConsensusReport)[-1].is_first_hand
 
 
 def hear_of_newer(world: World) -> None:
     version = world.state.map.version + 1
-    world.tell(PeerHeard("n2", "n2-t#1", world.now, version, "", False))
+    world.tell(PingReceived("n2", "n2-t#1", world.now, version, "", False))
 
 
 def followed(world: World) -> list[Action]:
@@ -106,13 +106,13 @@ def test_a_voter_that_the_leader_does_not_reach_follows_a_member_that_it_does() 
     assert followed(world) == [], "an election may bring it"
     world.run(0.3)
     assert followed(world) == [FollowFeed(world.state, "n2:1")]
-    assert not world.of(LeaderKnown)[-1].voting, "nobody should follow this node"
+    assert not world.of(ConsensusReport)[-1].voting, "nobody should follow this node"
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
-    assert world.of(LeaderKnown)[-1].quorum
+    assert world.of(ConsensusReport)[-1].quorum
     world.run(5)
     world.tell(LEADS)
     assert followed(world)[1:] == [LeaveFeed()]
-    assert world.of(LeaderKnown)[-1].voting
+    assert world.of(ConsensusReport)[-1].voting
 
 
 def test_a_node_that_has_a_quorum_or_hears_of_nothing_newer_follows_nobody() -> None:
@@ -135,28 +135,28 @@ def test_a_node_that_is_alone_for_long_asks_whomever_it_knows_for_a_newer_map() 
     assert followed(world) == []
     world.run(2)
     assert followed(world) == [FollowFeed(world.state, "n3:1")]
-    assert world.of(LeaderKnown)[-1].voting, "it is in a minority, as far as anybody knows"
+    assert world.of(ConsensusReport)[-1].voting, "it is in a minority, as far as anybody knows"
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
     world.run(0.1)
-    assert not world.of(LeaderKnown)[-1].voting
+    assert not world.of(ConsensusReport)[-1].voting
 
 
 def test_a_voter_whose_raft_worker_hangs_follows_a_member_that_knows_more() -> None:
     """Its disk hangs, so it keeps repeating its last status: that there is a quorum."""
     world = World("n2", "n3")
     world.tell(Stalled(True))
-    assert not world.of(LeaderKnown)[-1].quorum
+    assert not world.of(ConsensusReport)[-1].quorum
     world.run(2)
     assert followed(world) == [], "nobody knows more"
     hear_of_newer(world)
     world.run(0.7)
     assert followed(world) == [FollowFeed(world.state, "n2:1")]
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
-    assert world.of(LeaderKnown)[-1].quorum
+    assert world.of(ConsensusReport)[-1].quorum
     world.run(2)
     world.tell(Stalled(False))
     assert followed(world)[1:] == [LeaveFeed()]
-    assert world.of(LeaderKnown)[-1].quorum
+    assert world.of(ConsensusReport)[-1].quorum
 
 
 def test_a_raft_worker_that_goes_out_while_it_is_left_behind_is_waited_for() -> None:
@@ -204,7 +204,7 @@ def test_a_raft_worker_that_was_out_when_the_voters_changed_says_nothing_of_the_
     world = World("n2", "n3")
     world.tell(Sick("the voters have changed; this node votes once it has caught up"))
     take_vote_of_n3(world)
-    assert world.of(LeaderKnown)[-1].voting
+    assert world.of(ConsensusReport)[-1].voting
     world.tell(LOST)
     hear_of_newer(world)
     world.run(1)
@@ -216,7 +216,7 @@ def test_orders_that_were_lost_are_told_again() -> None:
     world.orders.clear()
     world.node.order_lost()
     world.run(0.05)
-    assert {type(o) for o in world.orders} == {UseMap, Withhold, LeaderKnown}
+    assert {type(o) for o in world.orders} == {UseMap, Withhold, ConsensusReport}
 
 
 def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:

@@ -20,7 +20,7 @@ from tiercluster.node.control.admin_requests import DECIDE_S, PROBE_S
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import (
     AdminAnswer,
-    AdminAsked,
+    AdminRequested,
     DrainDone,
     Probed,
     ProbeDenied,
@@ -191,7 +191,7 @@ def test_an_operators_command_is_answered_with_its_outcome() -> None:
 def test_bytes_that_are_no_command_are_a_bad_request() -> None:
     world = World()
     request = Request(Kind.PROPOSE, 1, 0, 0, b"c" * 8, False, Propose(b"\xff\x00"))
-    world.tell(AdminAsked(1, request))
+    world.tell(AdminRequested(1, request))
     assert answers(world)[1].status is Status.BAD_REQUEST
 
 
@@ -216,7 +216,7 @@ def test_a_probe_that_was_asked_for_is_answered_by_its_result() -> None:
     world = World()
     for token, tier in ((1, "cold"), (2, "tepid")):
         request = Request(Kind.PROBE, 1, 0, 0, b"c" * 8, False, Probe(tier))
-        world.tell(AdminAsked(token, request))
+        world.tell(AdminRequested(token, request))
     assert RunProbe(Tier.COLD) in world.orders
     world.tell(Probed(Tier.COLD, Failure(FailureKind.GONE, "unmounted"), 0.004))
     found = answers(world)
@@ -228,7 +228,7 @@ def test_a_probe_that_was_asked_for_is_answered_by_its_result() -> None:
 
 def ask_probe(world: World, token: int, tier: str = "cold") -> None:
     request = Request(Kind.PROBE, 1, 0, 0, b"c" * 8, False, Probe(tier))
-    world.tell(AdminAsked(token, request))
+    world.tell(AdminRequested(token, request))
 
 
 def reports(world: World) -> dict[int, dict[str, object]]:

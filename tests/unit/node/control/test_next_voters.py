@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tiercluster.node.messages import LeaderKnown
+from tiercluster.node.messages import ConsensusReport
 from tiercluster.tiermap import ChangeVoters, MapState, VoterReady, apply
 from tiercluster.tiermap.raft import ConsensusEvent, Healed, Reached, Sick, Stalled
 
@@ -53,6 +53,6 @@ def test_a_learner_is_ready_once_its_links_would_give_it_a_majority() -> None:
         (Reached(since, ("n2",)), "no Raft link between n1:2 and n3, n4"),
     ):
         world.tell(reached)
-        assert (said(world), world.of(LeaderKnown)[-1].note) == ([], f"cannot vote yet: {note}")
+        assert (said(world), world.of(ConsensusReport)[-1].note) == ([], f"cannot vote yet: {note}")
     world.tell(Reached(since, ("n2", "n3")))
     assert said(world) == [True]

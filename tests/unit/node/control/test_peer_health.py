@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from tests.unit.node.control.coordinator_world import SETTINGS, World
 from tiercluster.node.control.peer_health import LOST, may_wait
-from tiercluster.node.messages import PeerHeard, ShardStopped, ShardTurn, Withhold
+from tiercluster.node.messages import PingReceived, ShardStopped, ShardTurn, Withhold
 from tiercluster.tiermap import STOPPED, NodeState, ReportUnreachable
 
 
-def heard(world: World, *, leaving: bool) -> PeerHeard:
+def heard(world: World, *, leaving: bool) -> PingReceived:
     tier_map = world.state.map
-    return PeerHeard("n2", "n2-t#1", world.now, tier_map.version, tier_map.digest, leaving)
+    return PingReceived("n2", "n2-t#1", world.now, tier_map.version, tier_map.digest, leaving)
 
 
 def test_a_member_that_says_that_it_leaves_is_down_without_a_silence() -> None:

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.node.control.coordinator_world import World
 from tiercluster.node.control.actions import StopRequested
 from tiercluster.node.control.replica_health import Rebalancer
-from tiercluster.node.messages import PeerHeard
+from tiercluster.node.messages import PingReceived
 from tiercluster.tiermap import HandedOver, MapState, Member, TierMap
 from tiercluster.tiermap.raft import Applied
 
@@ -43,7 +43,7 @@ def test_a_node_that_stops_hands_over_once_all_others_say_that_they_have_its_key
     tier_map = replace(world.state.map, version=9, members=members)
     world.commits = False
     world.tell(Applied(MapState(tier_map)))
-    said = PeerHeard("n2", "i", world.now, 9, tier_map.digest, leaving=False, whole=True)
+    said = PingReceived("n2", "i", world.now, 9, tier_map.digest, leaving=False, whole=True)
     world.tell(said)
     world.tell(replace(said, node="n3", whole=whole, leaving=leaving))
     world.tell(StopRequested())

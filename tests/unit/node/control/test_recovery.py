@@ -10,7 +10,7 @@ from tiercluster.cluster.protocol.messages import Status
 from tiercluster.node.control.actions import FollowFeed, LeaveFeed, UseVoters
 from tiercluster.node.control.coordinator import REST_S
 from tiercluster.node.control.quorum import ALONE_S, MEND_S
-from tiercluster.node.messages import AdminAnswer, LeaderKnown, Overruled, RivalMet, Withhold
+from tiercluster.node.messages import AdminAnswer, ConsensusReport, Overruled, RivalMet, Withhold
 from tiercluster.tiermap import Overrule, RecoverVoters, apply
 from tiercluster.tiermap.raft import Applied, Counted
 
@@ -82,9 +82,9 @@ def test_a_raft_worker_that_goes_on_counting_other_voters_than_the_map_is_report
     group = world.state.map.voters_since
     world.tell(Counted(group=group - behind, voters=voters))
     world.run(MEND_S - 0.5)
-    assert not world.of(LeaderKnown)[-1].other_voters
+    assert not world.of(ConsensusReport)[-1].other_voters
     world.run(1 + REST_S)
-    assert world.of(LeaderKnown)[-1].other_voters.startswith(", ".join(voters))
+    assert world.of(ConsensusReport)[-1].other_voters.startswith(", ".join(voters))
     world.tell(Counted(group=group, voters=("n1",)))
     world.run(REST_S + 0.5)
-    assert not world.of(LeaderKnown)[-1].other_voters
+    assert not world.of(ConsensusReport)[-1].other_voters

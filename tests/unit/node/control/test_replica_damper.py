@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.control.proposals import Desire
+from tiercluster.node.control.proposals import Proposal
 from tiercluster.node.control.replica_health import ReplicaDamper
 from tiercluster.node.membership.patience import MANY
 from tiercluster.tiermap import Barrier, Member, TierMap
 
-WANTED = [Desire("copies:n2", True, Barrier(id="", by="n1"))]
+WANTED = [Proposal("copies:n2", True, Barrier(id="", by="n1"))]
 
 
 def map_of(others: int, version: int = 1) -> TierMap:

@@ -11,7 +11,7 @@ from tiercluster.cluster.protocol.messages import Paced
 from tiercluster.node.control.slow_tiers import FRESH_S, Slow, Slowness, SlowTiers
 from tiercluster.node.latency import IDLE, LatencyMeter, Pace
 from tiercluster.node.membership.heartbeats import heard, told
-from tiercluster.node.messages import PeerPaced, Probed, RunProbe, ShardStats, TierStats
+from tiercluster.node.messages import PeerLatency, Probed, RunProbe, ShardStats, TierStats
 from tiercluster.node.settings import SlownessSettings
 from tiercluster.tiermap import (
     SLOW,
@@ -93,7 +93,7 @@ class Judge:
         self.core.mine((IDLE, IDLE, self._pair(mine, at)), "n1-t#1", self.now)
         for number, pace in enumerate(peers, 2):
             node = f"n{number}"
-            said = PeerPaced(node, f"{node}-t#1", Tier.COLD, self._pair(pace, at))
+            said = PeerLatency(node, f"{node}-t#1", Tier.COLD, self._pair(pace, at))
             self.core.peer(said, self.now)
         return self.core.judge(self.map, self.now)
 
@@ -153,7 +153,7 @@ def test_figures_that_are_old_or_of_an_earlier_incarnation_say_nothing() -> None
     assert not judge.core.judge(judge.map, judge.now)
     judge.seconds(9, SICK, FAST, FAST)
     for node in ("n2", "n3"):
-        judge.core.peer(PeerPaced(node, "before", Tier.COLD, (FAST, FAST)), judge.now)
+        judge.core.peer(PeerLatency(node, "before", Tier.COLD, (FAST, FAST)), judge.now)
     assert not judge.core.judge(judge.map, judge.now)
 
 
@@ -186,7 +186,7 @@ def test_what_is_told_of_a_pace_is_heard_as_it_was() -> None:
         (TierStats(0, 0, 1, 0, 0),) * 3, (), ("closed",) * 3, (IDLE, IDLE, (read, write))
     )
     (said,) = told("n2", "i", stats, 20)
-    assert heard(said) == PeerPaced("n2", "i", Tier.COLD, (read, write))
+    assert heard(said) == PeerLatency("n2", "i", Tier.COLD, (read, write))
     assert told("n2", "i", stats, 41) == []
     with pytest.raises(ValueError, match="tepid"):
         heard(Paced("n2", "i", "tepid", 0, 0, 0, 0))
@@ -259,21 +259,21 @@ def test_a_slow_tier_stays_where_fewer_than_two_would_be_left() -> None:
 # --- in the coordinator -------------------------------------------------------------------------
 
 
-def tell_paces(world: World, mine: Pace, *peers: Pace, seconds: int = 10) -> None:
+def send_latencies(world: World, mine: Pace, *peers: Pace, seconds: int = 10) -> None:
     """Seconds at these paces; the probes that are asked for are answered in 1 ms."""
     for _ in range(seconds):
         counted = (TierStats(0, 0, 1, 0, 0),) * 3
         paces = (IDLE, IDLE, (mine, Pace()))
         world.tell(ShardStats(counted, (), ("closed",) * 3, paces))
         for node, pace in zip(world.others, peers, strict=False):
-            said = PeerPaced(node, f"{node}-t#1", Tier.COLD, (pace, Pace()))
+            said = PeerLatency(node, f"{node}-t#1", Tier.COLD, (pace, Pace()))
             world.tell(said)
         world.run(1.0)
 
 
 def test_a_slow_tier_is_taken_out_with_the_figures_and_keeps_its_data() -> None:
     world = World("n2", "n3")
-    tell_paces(world, SICK, FAST, FAST)
+    send_latencies(world, SICK, FAST, FAST)
     record = world.tier()
     assert record.health is Health.DOWN
     assert record.reason == "slow: p95 of reads 100.0 ms against 2.0 ms of its peers"
@@ -289,7 +289,7 @@ def test_a_slow_tier_is_taken_out_with_the_figures_and_keeps_its_data() -> None:
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_probe_that_is_slow_does_not_bring_it_back(restarts: bool) -> None:
     world = World("n2", "n3")
-    tell_paces(world, SICK, FAST, FAST)
+    send_latencies(world, SICK, FAST, FAST)
     if restarts:
         world = World(state=world.state, token="later")
         world.others = ["n2", "n3"]
@@ -305,7 +305,7 @@ def test_a_probe_that_is_slow_does_not_bring_it_back(restarts: bool) -> None:
 
 def test_of_what_may_not_go_it_is_told_once_and_nothing_is_proposed() -> None:
     world = World("n2")
-    tell_paces(world, SICK, FAST, seconds=20)
+    send_latencies(world, SICK, FAST, seconds=20)
     assert world.tier().health is Health.UP
     assert not world.of(TierFailed)
     (line,) = world.logged("tier_slow")
@@ -318,7 +318,7 @@ def test_it_is_told_again_when_it_may_go_after_all() -> None:
     world.commit(Drain(id="d", by="op", node="n3", tiers=(Tier.COLD,)))
     world.others = ["n2", "n4"]
     world.commit(join("n4"))
-    tell_paces(world, SICK, FAST, FAST)
+    send_latencies(world, SICK, FAST, FAST)
     assert not world.of(TierFailed)
     assert "n3/cold is out already" in str(world.logged("tier_slow")[-1]["stays_because"])
 
@@ -327,7 +327,7 @@ def test_a_tier_that_has_tripped_is_not_slow_besides() -> None:
     world = World("n2", "n3")
     world.commits = False
     world.trip()
-    tell_paces(world, SICK, FAST, FAST)
+    send_latencies(world, SICK, FAST, FAST)
     assert {c.reason for c in world.of(TierFailed)} == {"io_error"}
 
 
@@ -353,11 +353,11 @@ def test_a_slow_tier_is_held_to_the_bar_of_its_evidence_also_after_a_restart() -
 
 def test_a_slow_tier_returns_once_its_peers_are_as_slow() -> None:
     world = World("n2", "n3")
-    tell_paces(world, SICK, FAST, FAST)
+    send_latencies(world, SICK, FAST, FAST)
     assert world.tier().health is Health.DOWN
     for _ in range(20):
         world.orders.clear()
-        tell_paces(world, SICK, SICK, SICK, seconds=1)
+        send_latencies(world, SICK, SICK, SICK, seconds=1)
         for probe in world.of(RunProbe):
             world.tell(Probed(probe.tier, None, SICK.p95_s))
     assert world.tier().health is Health.UP

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tiercluster.node.control.peer_health import STUCK_S
-from tiercluster.node.messages import PeerHeard
+from tiercluster.node.messages import PingReceived
 from tiercluster.tiermap import Drain, ReportReachable, ReportUnreachable, Tier
 
 from .coordinator_world import LOST, World
@@ -32,7 +32,7 @@ def test_it_is_not_reported_while_a_grant_to_it_lasts() -> None:
     world = with_n2_stuck()
     world.run(STUCK_S + 0.2)
     version = world.stuck["n2"].version
-    world.tell(PeerHeard("n2", "n2-t#1", world.now, version, "", False, False, world.now + 2))
+    world.tell(PingReceived("n2", "n2-t#1", world.now, version, "", False, False, world.now + 2))
     world.run(2)
     assert not world.of(ReportUnreachable)
     world.run(0.2)

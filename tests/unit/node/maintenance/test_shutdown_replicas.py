@@ -22,7 +22,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.effects import ToControl
-from tiercluster.node.messages import PeerHeard, StopServing, UseMap, Withhold
+from tiercluster.node.messages import PingReceived, StopServing, UseMap, Withhold
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Requested, Started, TurnBegan
 from tiercluster.tiermap import (
@@ -242,5 +242,5 @@ def test_pings_tell_a_stopping_node_how_many_slots_a_member_lacks() -> None:
     request = Request(Kind.PEER_PING, 1, world.map.version, 0, bytes(8), False, theirs)
     effects = world.core.step(Requested(b"n2", request), world.now)
     (heard,) = [effect.report for effect in effects if isinstance(effect, ToControl)]
-    assert isinstance(heard, PeerHeard)
+    assert isinstance(heard, PingReceived)
     assert heard.lacking == ping.lacking

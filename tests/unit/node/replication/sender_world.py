@@ -82,9 +82,9 @@ class World:
     def hold(self, *keys: bytes, rid: int = 1, client: bytes | None = b"client-1") -> None:
         self.streams.hold(Origin(b"me", rid, Kind.STORE, 0.0, client, keys), DONE)
 
-    def concerns(self, *keys: bytes) -> bool:
+    def must_wait(self, *keys: bytes) -> bool:
         busy = self.streams.is_busy
-        return busy and self.streams.concerns(Origin(b"me", 1, Kind.GET, 0.0, None, keys))
+        return busy and self.streams.must_wait(Origin(b"me", 1, Kind.GET, 0.0, None, keys))
 
     def released(self) -> list[tuple[int, bool]]:
         return [(r.origin.rid, r.is_good) for r in self._take(Release)]

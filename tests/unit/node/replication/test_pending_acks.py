@@ -32,7 +32,7 @@ def test_an_answer_waits_for_every_message_before_it_and_for_no_later_one() -> N
     assert world.released() == []
     world.confirm(first[1])
     assert world.released() == [(1, True)]
-    assert world.concerns(name)
+    assert world.must_wait(name)
     for message in second:
         world.confirm(message)
     assert not world.streams.is_busy
@@ -42,10 +42,10 @@ def test_a_read_of_what_is_on_its_way_waits_and_one_of_another_key_does_not() ->
     world = World()
     name, other = world.key_to("n2"), world.key_to("n2", number=1)
     world.put(name)
-    assert world.concerns(name)
-    assert world.concerns(other, name)
-    assert not world.concerns(other)
-    assert world.concerns()  # about all keys
+    assert world.must_wait(name)
+    assert world.must_wait(other, name)
+    assert not world.must_wait(other)
+    assert world.must_wait()  # about all keys
 
 
 def test_without_waiting_no_answer_is_concerned() -> None:
@@ -55,7 +55,7 @@ def test_without_waiting_no_answer_is_concerned() -> None:
     world = World()
     name = world.key_to("n2")
     streams.put(slot_of(name), name, 1, 0, NEVER, b"v")
-    assert not streams.concerns(Origin(b"me", 1, Kind.GET, 0.0, None, (name,)))
+    assert not streams.must_wait(Origin(b"me", 1, Kind.GET, 0.0, None, (name,)))
 
 
 def test_when_the_peer_is_down_its_answers_go_out() -> None:
@@ -87,7 +87,7 @@ def test_when_the_key_has_gone_to_another_owner_nobody_knows() -> None:
     world.flush()
     world.use(map_of(2, N1, N2, replace(N3, incarnation="i3b")))
     assert world.released()[:2] == [(1, False), (3, False)]
-    assert not world.concerns(name)
+    assert not world.must_wait(name)
     again = dict(world.tick(RESEND_S * 1.1)).get("n2")
     assert again is None or name not in again.keys
 
@@ -111,7 +111,7 @@ def test_let_go_answers_at_once_and_taken_up_again_the_peers_must_forget_first()
     world.streams.suspend(("n2", "n3"))
     assert world.released() == [(1, True)]
     world.put(name)
-    assert not world.concerns(name)
+    assert not world.must_wait(name)
     assert world.tick(5.0) == []
     world.streams.resume(world.now)
     messages = world.flush()
@@ -121,10 +121,10 @@ def test_let_go_answers_at_once_and_taken_up_again_the_peers_must_forget_first()
     }
     # The peers lack the values that it answered with meanwhile: a read of those must not be lost
     # either.
-    assert world.concerns(other)
+    assert world.must_wait(other)
     for message in messages:
         world.confirm(message)
-    assert not world.concerns(other)
+    assert not world.must_wait(other)
     world.put(name)
     assert [m.seq for _, m in world.flush()] == [2]
 
@@ -150,7 +150,7 @@ def test_in_a_minority_a_replica_that_answers_still_gets_every_write() -> None:
     world.streams.suspend({"n3"})
     world.put(near)
     world.put(far)
-    assert (world.concerns(near), world.concerns(far)) == (True, False)
+    assert (world.must_wait(near), world.must_wait(far)) == (True, False)
     assert [(node, m.resync, m.keys) for node, m in world.flush()] == [("n2", False, (near,))]
     world.streams.resume_to("n3", "a later process", world.now)
     assert world.flush() == []

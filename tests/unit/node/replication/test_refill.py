@@ -332,7 +332,7 @@ def test_the_others_copy_after_all(why: str) -> None:
     if why == "it stays away":
         cluster.tick(RESTART_S)
     elif why == "another stops":
-        cluster["n2"].shard.sender.contact.pinged("n3", 0, True)
+        cluster["n2"].shard.sender.contact.ping_received("n3", 0, True)
     else:
         cluster.set_tier("n3", Tier.WARM, admin=AdminState.DRAINING)
     cluster.settle()

@@ -170,12 +170,12 @@ def test_a_peer_that_lags_too_far_behind_takes_no_more() -> None:
 def test_a_peer_that_confirms_nothing_for_long_is_unreachable_until_it_does() -> None:
     world = World()
     for node in ("n2", "n3"):
-        world.streams.contact.heard(node, world.now)
+        world.streams.contact.pong_received(node, world.now)
     world.put(world.key_to("n2"))
     [message] = world.flush()
     world.tick(0.6)
     for node in ("n2", "n3"):
-        world.streams.contact.heard(node, world.now)
+        world.streams.contact.pong_received(node, world.now)
     assert world.streams.unreachable(world.now, 0.5) == {"n2"}
     world.confirm(message)
     assert world.streams.unreachable(world.now, 0.5) == set()
@@ -188,7 +188,7 @@ def test_a_write_after_a_quiet_time_makes_nobody_unreachable() -> None:
     world.confirm(world.flush()[0])
     world.tick(60.0)
     for node in ("n2", "n3"):
-        world.streams.contact.heard(node, world.now)
+        world.streams.contact.pong_received(node, world.now)
     world.put(world.key_to("n2"))
     assert world.streams.unreachable(world.now, 0.5) == set()
 
@@ -197,7 +197,7 @@ def test_a_peer_that_answers_no_ping_is_unreachable_and_a_stall_of_our_own_prove
     world = World()
     world.tick(0.6)
     assert world.streams.unreachable(world.now, 0.5) == {"n2", "n3"}
-    world.streams.contact.heard("n3", world.now)
+    world.streams.contact.pong_received("n3", world.now)
     assert world.streams.unreachable(world.now, 0.5) == {"n2"}
     world.streams.stalled(world.now)
     assert world.streams.unreachable(world.now, 0.5) == set()

@@ -70,7 +70,7 @@ def test_a_peer_is_silent_only_since_this_node_has_pinged_it() -> None:
 
 def test_a_new_incarnation_is_not_silent_because_the_one_before_it_was() -> None:
     streams = streams_of(with_3_replicas(5, *ALL))
-    streams.contact.heard("n1", 8.9)
+    streams.contact.pong_received("n1", 8.9)
     again = replace(member("n3", 2), since_version=6)
     tier_map = with_3_replicas(6, *ALL[:2], again)
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)

@@ -10,7 +10,7 @@ from tests.unit.node.shard_world import settings
 from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.node.health.findings import WHEN_ALONE
 from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import LeaderKnown, ServingChanged, ShardStats, TierStats
+from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats, TierStats
 from tiercluster.node.shard.status import StatusReports
 
 STATS = ShardStats((TierStats(0, 0, 0, 0, 0),) * 3, (), ("closed",) * 3)
@@ -32,6 +32,6 @@ def test_a_node_tells_what_it_does_without_a_quorum_and_when_it_answers_a_write(
 @pytest.mark.parametrize("is_first_hand", [True, False])
 def test_a_node_claims_only_a_quorum_that_it_sees_itself(is_first_hand: bool) -> None:
     reports = StatusReports(settings(), "t", MapView("n1", "t"), 0.0)
-    reports.leader_status = LeaderKnown("n2", True, True, "", is_first_hand=is_first_hand)
+    reports.leader_status = ConsensusReport("n2", True, True, "", is_first_hand=is_first_hand)
     said = decode_status(reports.report(STATS, SERVING, 1.0))
     assert (said.quorum, said.hears_quorum) == (is_first_hand, True)

@@ -13,7 +13,7 @@ from tests.unit.node.control.coordinator_world import World
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.shard_world import key, only
 from tiercluster.cluster.protocol.messages import Store
-from tiercluster.node.messages import PeerHeard, ShardTurn, UseMap
+from tiercluster.node.messages import PingReceived, ShardTurn, UseMap
 from tiercluster.node.shard.events import TurnBegan
 from tiercluster.tiermap import Health, Tier, TierFailed
 
@@ -68,7 +68,7 @@ class Jumping(World):
         member = self.state.map.member(node)
         if member is not None and node not in self.silent:
             its = self.state.map
-            heard = PeerHeard(node, member.incarnation, self.now, its.version, its.digest, False)
+            heard = PingReceived(node, member.incarnation, self.now, its.version, its.digest, False)
             self._do(self.node.handle(heard, self.now, next(cycle(JUMPS))))
 
 

@@ -14,9 +14,9 @@ from tests.harness.cluster import wait_until
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.messages import (
     ColdReady,
+    ConsensusReport,
     CutOff,
-    LeaderKnown,
-    PeerHeard,
+    PingReceived,
     ServingChanged,
     ShardOrder,
     ShardStopped,
@@ -124,7 +124,7 @@ def test_a_node_joins_says_that_it_is_ready_and_stops_cleanly(bench: Bench) -> N
 
 def test_what_a_peer_says_with_every_ping_waits_for_the_shards_next_turn() -> None:
     worker = Bench().worker
-    heard = PeerHeard("n2", "n2#1", 1.0, 1, "", leaving=False)
+    heard = PingReceived("n2", "n2#1", 1.0, 1, "", leaving=False)
     assert worker.hear(heard)
     assert not select.select([worker.inbox], [], [], 0.0)[0]
     assert worker.hear(replace(heard, leaving=True))
@@ -159,7 +159,7 @@ def test_a_raft_worker_that_hangs_has_no_quorum_until_it_comes_round(bench: Benc
     assert bench.ready.wait(5)
 
     def says_quorum(quorum: bool) -> bool:
-        known = [o for o in bench.orders if isinstance(o, LeaderKnown)]
+        known = [o for o in bench.orders if isinstance(o, ConsensusReport)]
         return bool(known) and known[-1].quorum is quorum
 
     wait_until(lambda: says_quorum(True), "it has a quorum")

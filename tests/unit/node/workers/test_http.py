@@ -19,7 +19,7 @@ from tests.harness.joins import joined
 from tests.unit.node.core_world import CoreWorld
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.latency import IDLE, Pace
-from tiercluster.node.messages import PeerHeard, ServingChanged, ShardStats, TierStats
+from tiercluster.node.messages import PingReceived, ServingChanged, ShardStats, TierStats
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers import http
 from tiercluster.node.workers.http import MAX_CONNECTIONS, HttpServer
@@ -87,7 +87,7 @@ def test_what_the_shard_and_the_control_worker_counted_is_shown(scraped: Scraped
     scraped.count(bad_replies=3, entries=7)
     assert (scraped.event("bad_replies"), scraped.event("entries")) == (3, 7)
     version = scraped.state.map.version
-    scraped.tell(PeerHeard("n2", "n2#1", 0.0, version, "other", False))
+    scraped.tell(PingReceived("n2", "n2#1", 0.0, version, "other", False))
     assert scraped.event("digest_mismatches") == 1
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.replication.contact import CATCHING_UP, Contact
+from tiercluster.node.membership.contact import CATCHING_UP, Contact
 
 AFTER_S = 0.5
 
@@ -18,7 +18,7 @@ def test_it_has_more_time_while_maps_change(ours: int, theirs: int, factor: floa
     contact = Contact()
     for now, (own, its) in ((0.0, (9, 5)), (10.0, (ours, theirs))):
         contact.use_members({"n2": "x"}, own, now)
-        contact.heard("n2", now, its)
+        contact.pong_received("n2", now, its)
     assert not contact.is_overdue("n2", 10.01 - factor * AFTER_S, 10.0, AFTER_S)
     assert contact.is_overdue("n2", 9.99 - factor * AFTER_S, 10.0, AFTER_S)
 
@@ -26,7 +26,7 @@ def test_it_has_more_time_while_maps_change(ours: int, theirs: int, factor: floa
 def test_it_has_more_time_while_we_are_behind() -> None:
     contact = Contact()
     contact.use_members({"n2": "x"}, 5, 0.0)
-    contact.heard("n2", 0.0, 9)
+    contact.pong_received("n2", 0.0, 9)
     assert not contact.is_overdue("n2", 9.0, 10.0, AFTER_S)
 
 

@@ -32,7 +32,7 @@ class Contact:
         self.whole_in = {n: v for n, v in self.whole_in.items() if n in incarnations}
         self.handing_over = {n for n in self.handing_over if known.get(n) == incarnations.get(n)}
 
-    def pinged(self, node: str, whole_in: int, hands_over: bool) -> None:
+    def ping_received(self, node: str, whole_in: int, hands_over: bool) -> None:
         """Take what a member's ping says of its copies."""
         self.whole_in[node] = whole_in
         if hands_over:
@@ -42,7 +42,7 @@ class Contact:
         """Reset for a new incarnation of this node, which has pinged nobody yet."""
         self._heard.clear()
 
-    def heard(self, node: str, now: float, map_version: int = 0) -> None:
+    def pong_received(self, node: str, now: float, map_version: int = 0) -> None:
         """The member has answered."""
         if node in self._heard:
             self._heard[node] = now
