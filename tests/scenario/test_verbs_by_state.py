@@ -63,7 +63,7 @@ def bring_into(world: World, tiers: tuple[Tier, ...], state: str) -> None:
     for tier in tiers:
         if state == "EMERGENCY":
             gone = Failure(FailureKind.GONE)
-            world.shard._tier_health.is_dead_now(TIERS.index(tier), gone, world.now)
+            world.shard._tier_health.trip(TIERS.index(tier), gone, world.now)
         if state in ("DRAINING", "DRAINED"):
             world.set_tier(tier, admin=AdminState.DRAINING)
         if state in ("DOWN", "RECOVERING"):

@@ -29,7 +29,7 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.entries.sight import Found
+from tiercluster.node.entries.store import Found
 from tiercluster.tiermap import NodeState, TierMap
 
 from .internals import last_version, visible

@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Any
 from tiercluster.cluster.protocol.messages import Get
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.effects import Origin
-from tiercluster.node.entries.sight import GONE, Found
-from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.store import EntryStore, Found
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, Record, record_at
-from tiercluster.node.tiers.entry import HOT, WARM
+from tiercluster.node.tiers.entry import GONE, HOT, WARM
 from tiercluster.tiermap import TIERS
 
 if TYPE_CHECKING:

@@ -31,7 +31,7 @@ def _same_versions(original: Any) -> Any:
 
 
 NO_FLOORS = wrapped(EntryStore, "set_floors", _no_floors)
-SAME_VERSIONS = all_of(NO_FLOORS, wrapped(Directory, "set_incarnation", _same_versions))
+SAME_VERSIONS = all_of(NO_FLOORS, wrapped(Directory, "set_slots", _same_versions))
 
 
 def _taken_for_decided(original: Any) -> Any:

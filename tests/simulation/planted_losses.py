@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from tiercluster.cluster.protocol.messages import OK, Flags
-from tiercluster.node.entries.placement import Placer
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.sweep import Purge
 from tiercluster.node.entries.tiering import Tiering
@@ -56,13 +55,13 @@ def _drops_in_silence(self: Tiering, allowed_bytes: int, reason: str) -> None:
 
 
 def _only_in_memory(original: Any) -> Any:
-    def keep(self: Placer, record: Any, slot: int, *rest: Any) -> None:
+    def place_copy(self: Tiering, record: Any, slot: int, *rest: Any) -> None:
         if len(record.value) > self._store.hot.largest:
             self._store.forget(record.key, slot)
         else:
             original(self, record, slot, *rest)
 
-    return keep
+    return place_copy
 
 
 def _unknown_is_absent(original: Any) -> Any:
@@ -109,7 +108,7 @@ LOSS_BUGS: dict[str, Bug] = {
         COMPLETE,
     ),
     "large values have no replica": _of_users(
-        wrapped(Placer, "keep", _only_in_memory), 0, COMPLETE
+        wrapped(Tiering, "place_copy", _only_in_memory), 0, COMPLETE
     ),
     "what is unknown is called absent": _of_users(
         wrapped(WriteVerbs, "touch", _unknown_is_absent), 2, ABSENT, LOST

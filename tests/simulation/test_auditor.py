@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.node.entries.placement import Placer
+from tiercluster.node.entries.tiering import Tiering
 
 from .copies import ReplicationReceiver
 from .misses import Misses
@@ -33,14 +33,14 @@ def test_copies_are_what_their_owners_have() -> None:
 
 
 def test_a_node_that_keeps_what_it_had_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    put_in_hot = Placer.put_in_hot
+    put_in_hot = Tiering.put_in_hot
 
-    def forgets(self: Placer, key: bytes, slot: int, *args: Any) -> int:
+    def forgets(self: Tiering, key: bytes, slot: int, *args: Any) -> int:
         directory = self._store.directory
         old = None if directory.owned[slot] else directory.get(key, slot)
         return old.version if old else put_in_hot(self, key, slot, *args)
 
-    monkeypatch.setattr(Placer, "put_in_hot", forgets)
+    monkeypatch.setattr(Tiering, "put_in_hot", forgets)
     # Which would find it at once.
     for judge in ("looked_at", "_judge", "_judge_keepers", "compare"):
         monkeypatch.setattr(ReplicationReceiver, judge, lambda *told: None)

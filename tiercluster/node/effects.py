@@ -2,7 +2,7 @@
 
     ShardEngine --EngineEffect--> RequestPipeline --Effect--> the shell
 
-Effects are carried out in order. Like events, they stay within one thread and are not frozen.
+Outbox are carried out in order. Like events, they stay within one thread and are not frozen.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tiercluster.tiermap import TierMap
 from .cold_messages import ColdCommand
 from .messages import ShardReport
 
-Answered = tuple[Status, Result, bytes]
+Answer = tuple[Status, Result, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Origin:
 
 
 @dataclass(slots=True)
-class Answer:
+class LateAnswer:
     """The late answer to a request for which `ShardEngine.handle` returned None."""
 
     origin: Origin
@@ -65,7 +65,7 @@ class Release:
     """An answer that has waited for the replicas. ``is_good`` False: they may never confirm it."""
 
     origin: Origin
-    answered: Answered
+    answered: Answer
     is_good: bool
 
 
@@ -83,7 +83,7 @@ class Remembered:
     client: bytes
     rid: int
     left_s: float
-    answered: Answered
+    answered: Answer
     slot: int
 
 
@@ -134,22 +134,19 @@ class LinkPeers:
 
 
 Effect = ToClient | ToCold | ToPeer | ToControl | LinkPeers
-EngineEffect = Answer | Release | Recall | Remembered | SetKeys | ToCold | ToPeer | ToControl
+EngineEffect = LateAnswer | Release | Recall | Remembered | SetKeys | ToCold | ToPeer | ToControl
 
 
-class Effects:
-    """The engine's effects that have not been taken yet; each of its parts appends to it."""
+class Outbox(list[EngineEffect]):
+    """The effects of the current step. Every part of the shard appends to this one list."""
 
-    __slots__ = ("waiting",)
+    __slots__ = ()
 
-    def __init__(self) -> None:
-        self.waiting: list[EngineEffect] = []
-
-    def answer(self, origin: Origin, answered: Answered) -> None:
-        self.waiting.append(Answer(origin, *answered))
+    def answer(self, origin: Origin, answer: Answer) -> None:
+        self.append(LateAnswer(origin, *answer))
 
     def cold(self, command: ColdCommand) -> None:
-        self.waiting.append(ToCold(command))
+        self.append(ToCold(command))
 
     def control(self, report: ShardReport) -> None:
-        self.waiting.append(ToControl(report))
+        self.append(ToControl(report))

@@ -40,7 +40,7 @@ from tiercluster.node.entries.store import Directory
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.tiermap import Member, NodeState, process_of
 
-from .effects import Answered
+from .effects import Answer
 from .map_view import MapView
 from .peer_requests import PeerRequests
 
@@ -73,7 +73,7 @@ class LockRequests:
 
     def handle(
         self, asked: Store | Delete | Peek, slots: Sequence[int], body: bytes, now: float
-    ) -> Answered:
+    ) -> Answer:
         """``slots``: those of the request's keys, if the caller has already computed them."""
         if not all(map(is_lock, asked.keys)):
             return _MIXED
@@ -92,7 +92,7 @@ class LockRequests:
             case Peek():
                 return self._peek(asked, slots, now)
 
-    def _grant(self, asked: Store, slot: int, body: bytes, now: float) -> Answered:
+    def _grant(self, asked: Store, slot: int, body: bytes, now: float) -> Answer:
         key, ttl = asked.keys[0], asked.ttls[0] or 0.0
         if asked.mode == Mode.CAS:
             version: int | None = self.table.extend(key, slot, asked.versions[0], ttl, now)
@@ -100,7 +100,7 @@ class LockRequests:
             version = self.table.add(key, slot, CLAIM.unpack(body)[0] if body else 0, ttl, now)
         return _FULL if version is None else (Status.OK, Stored((version,)), b"")
 
-    def _renew(self, asked: Store, slots: Sequence[int], body: bytes, now: float) -> Answered:
+    def _renew(self, asked: Store, slots: Sequence[int], body: bytes, now: float) -> Answer:
         rows = zip(asked.keys, slots, asked.ttls, CLAIM.iter_unpack(body), strict=True)
         return Status.OK, Stored(tuple([self._renew_one(*row, now) for row in rows])), b""
 
@@ -112,7 +112,7 @@ class LockRequests:
             return self.table.release(key, slot, lambda held: held.holder == holder, now)
         return self.table.renew(key, slot, Held(version, holder, now + ttl), may_put_back, now)
 
-    def _delete(self, asked: Delete, slots: Sequence[int], now: float) -> Answered:
+    def _delete(self, asked: Delete, slots: Sequence[int], now: float) -> Answer:
         def is_it(held: Held) -> bool:
             return asked.version in (None, held.version)
 
@@ -120,7 +120,7 @@ class LockRequests:
         found = tuple([self.table.release(key, slot, is_it, now) != 0 for key, slot in pairs])
         return Status.OK, Flags(found), b""
 
-    def _peek(self, asked: Peek, slots: Sequence[int], now: float) -> Answered:
+    def _peek(self, asked: Peek, slots: Sequence[int], now: float) -> Answer:
         seen = [self.table.look(*pair, now) for pair in zip(asked.keys, slots, strict=True)]
         versions, left = zip(*seen, strict=True)
         return Status.OK, Peeked(versions, left, bytes(len(versions))), b""
@@ -132,12 +132,12 @@ class LockRequests:
             if reply is not None and isinstance(reply.fields, Locks):
                 self.table.hear(reply.fields, now)
 
-        self._peers.ask(node, Kind.LOCKS_ASK, LocksAsked(slot), b"", finish, now)
+        self._peers.send(node, Kind.LOCKS_ASK, LocksAsked(slot), b"", finish, now)
 
-    def answer(self, asked: LocksAsked, now: float) -> Answered:
+    def answer(self, asked: LocksAsked, now: float) -> Answer:
         return Status.OK, self.table.report(now, asked.slot), b""
 
-    def hear(self, said: Locks, now: float) -> Answered:
+    def hear(self, said: Locks, now: float) -> Answer:
         self.table.hear(said, now)
         return _ACK
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from tiercluster.cluster.protocol.messages import Fields, Kind, Reply
 
-from .effects import Effects, ToPeer
+from .effects import Outbox, ToPeer
 
 MAX_ASKED = 64  # requests in progress
 MAX_BYTES = 16 * 2**20  # of values in transit
@@ -28,15 +28,15 @@ class PeerRequests:
     """The requests in progress. ``finish`` is called exactly once, with None if the peer failed or
     was late."""
 
-    def __init__(self, deadline_s: float, effects: Effects) -> None:
+    def __init__(self, deadline_s: float, outbox: Outbox) -> None:
         self._deadline_s = deadline_s
-        self._effects = effects
+        self._outbox = outbox
         self._asked: dict[int, _Pending] = {}
         self._bytes = 0
         self._token = 0
         self.failures = self.refused = 0
 
-    def ask(
+    def send(
         self,
         node: str,
         kind: Kind,
@@ -55,14 +55,14 @@ class PeerRequests:
         due = now + max(self._deadline_s, patience_s)
         self._asked[self._token] = _Pending(finish, due, len(body), node)
         self._bytes += len(body)
-        self._effects.waiting.append(ToPeer(node, kind, fields, body, self._token))
+        self._outbox.append(ToPeer(node, kind, fields, body, self._token))
         return True
 
     @property
     def is_idle(self) -> bool:
         return not self._asked
 
-    def answered(self, token: int, reply: Reply | None, now: float) -> None:
+    def finish(self, token: int, reply: Reply | None, now: float) -> None:
         asked = self._asked.pop(token, None)
         if asked is None:
             return
@@ -73,9 +73,9 @@ class PeerRequests:
     def give_up(self, is_gone: Callable[[str], bool], now: float) -> None:
         """Wait no longer for the nodes that are gone."""
         for token in [token for token, asked in self._asked.items() if is_gone(asked.node)]:
-            self.answered(token, None, now)
+            self.finish(token, None, now)
 
     def tick(self, now: float) -> None:
         late = [token for token, asked in self._asked.items() if asked.due <= now]
         for token in late:
-            self.answered(token, None, now)
+            self.finish(token, None, now)

@@ -241,9 +241,7 @@ class ShardAgainstHistories(KeyHistories):
     def slots_were_away(self) -> None:
         """Another node owned all keys for a while."""
         self.ring += 1
-        self.world.shard.set_incarnation(
-            self.ring, [self.ring] * SLOTS, self.ring, bytes((1,)) * SLOTS
-        )
+        self.world.shard.set_slots(self.ring, [self.ring] * SLOTS, self.ring, bytes((1,)) * SLOTS)
         for history in self.history.values():
             history.append(Was(None))
 

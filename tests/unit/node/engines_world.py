@@ -20,7 +20,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdCommand
-from tiercluster.node.effects import Answer, Answered, Origin, ToCold, ToControl, ToPeer
+from tiercluster.node.effects import Answer, LateAnswer, Origin, ToCold, ToControl, ToPeer
 from tiercluster.node.messages import ShardReport
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.engine import ShardEngine
@@ -51,7 +51,7 @@ class Cluster:
         self.holds: Callable[[ToPeer], bool] = lambda message: False
         self.holds_reply: Callable[[Reply], bool] = lambda reply: False
         self.held: list[Callable[[], None]] = []
-        self.answers: dict[int, Answered] = {}
+        self.answers: dict[int, Answer] = {}
         self._rid = 0
         members = tuple(Member(name, "a:1", incarnation=f"{name}#1") for name in self.nodes)
         self.map = TierMap("c", 0, 0, members, replicas=replicas)
@@ -108,7 +108,7 @@ class Cluster:
         effects = node.shard.take_effects()
         for effect in effects:
             match effect:
-                case Answer(origin, status, fields, body):
+                case LateAnswer(origin, status, fields, body):
                     self._reply(node, origin, (status, fields, body))
                 case ToCold(command):
                     node.for_cold.append(command)
@@ -134,7 +134,7 @@ class Cluster:
 
         self.held.append(arrive) if self.holds(message) else arrive()
 
-    def _reply(self, node: Node, origin: Origin, answered: Answered) -> None:
+    def _reply(self, node: Node, origin: Origin, answered: Answer) -> None:
         if origin.identity == CLIENT:
             self.answers[origin.rid] = answered
             return
@@ -190,7 +190,7 @@ class Cluster:
         self.run()
         return self._rid
 
-    def ask(self, node: str, fields: Fields, body: bytes = b"") -> Answered:
+    def ask(self, node: str, fields: Fields, body: bytes = b"") -> Answer:
         return self.answers[self.send(node, fields, body)]
 
     def store(self, name: bytes, value: bytes) -> int:

@@ -25,7 +25,7 @@ from tiercluster.node.cold_messages import (
     ColdWrite,
     ColdWritten,
 )
-from tiercluster.node.entries.sight import Below, Found
+from tiercluster.node.entries.store import Found, NeedsFetch
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
@@ -124,7 +124,7 @@ def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> byt
     """This shard's value of the key, in memory or on disk."""
     store, slot = shard._store, slot_of(name)
     sight = store.find(name, slot, now, {})
-    if isinstance(sight, Below):
+    if isinstance(sight, NeedsFetch):
         serial, ordinal = store.packed.locate(sight.address)[1], sight.address % MOST_ENTRIES
         plain = store.packed.packer.unpack(cold.blocks.get(serial, b""))
         record = record_at(plain, ordinal) if isinstance(plain, bytes) else None

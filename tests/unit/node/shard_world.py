@@ -28,8 +28,8 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.cold_messages import (
     ColdCommand,
 )
-from tiercluster.node.effects import Answer, Origin, Recall, ToCold, ToControl, ToPeer
-from tiercluster.node.entries.sight import LACKING, OUT, Below, Found
+from tiercluster.node.effects import LateAnswer, Origin, Recall, ToCold, ToControl, ToPeer
+from tiercluster.node.entries.store import LACKING, OUT, Found, NeedsFetch
 from tiercluster.node.messages import ShardReport
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
@@ -99,7 +99,7 @@ class World:
         self.map = TierMap("c", 1, 1, (Member(ME, "a:1"), Member(OTHER, "a:2")), "")
         self.shard.use_wall(1_000_000.0)
         self.use_map()
-        self.shard.set_incarnation(1, [1] * SLOTS, 1, bytes((1,)) * SLOTS)
+        self.shard.set_slots(1, [1] * SLOTS, 1, bytes((1,)) * SLOTS)
 
     def start(self, token: str) -> ShardEngine:
         with patch("tiercluster.node.shard.engine.ReplicationSender", Replicas):
@@ -161,7 +161,7 @@ class World:
                 self.shard.tick(self.now)
             for effect in effects:
                 match effect:
-                    case Answer(origin, status, fields, body):
+                    case LateAnswer(origin, status, fields, body):
                         assert origin.rid not in self.answers
                         self.answers[origin.rid] = status, fields, body
                     case ToCold(command):
@@ -250,8 +250,8 @@ class World:
         """Where the entry is."""
         store, slot = self.shard._store, slot_of(key(name))
         sight = store.find(key(name), slot, self.now, {})
-        if isinstance(sight, Found | Below):
-            return "cold" if isinstance(sight, Below) else str(TIERS[sight.place])
+        if isinstance(sight, Found | NeedsFetch):
+            return "cold" if isinstance(sight, NeedsFetch) else str(TIERS[sight.place])
         is_asked = sight in (OUT, LACKING) and not self.is_alone
         return "remote" if is_asked and key(name) in self.peer.rows else None
 

@@ -14,10 +14,10 @@ from functools import partial
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
+from tiercluster.node.tiers.entry import GONE
 
 from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Parts
-from .sight import FAILED, GONE, LATER, OUT, Below, Seen, Unknown
-from .store import EntryStore
+from .store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 MAX_WAITING = 100_000  # entries with a pending read
 MAX_HELD_BYTES = 64 * 2**20  # buffered for unfinished requests; no further portions above it
@@ -29,8 +29,8 @@ class Reading:
     """One request's reads, whose results go into ``seen``; then ``then`` gets the time. No further
     portion starts after ``until``, or once it holds ``most_bytes``. ``heads``: without values."""
 
-    wanted: Sequence[Below]
-    seen: Seen
+    wanted: Sequence[NeedsFetch]
+    seen: Fetched
     then: Callable[[float], None]
     until: float
     heads: bool = False
@@ -41,8 +41,8 @@ class Reading:
     is_failed: bool = False
 
 
-_Batch = dict[Below, int]  # with their blocks' serials
-_Readers = list[tuple[Reading, Below]]
+_Batch = dict[NeedsFetch, int]  # with their blocks' serials
+_Readers = list[tuple[Reading, NeedsFetch]]
 
 
 class BlockReads:
@@ -57,7 +57,7 @@ class BlockReads:
         self._waiting = self._held_bytes = 0
         self.shed = 0
 
-    def ask(self, reading: Reading, now: float) -> None:
+    def start(self, reading: Reading, now: float) -> None:
         """Begin to read; ``then`` may be called at once."""
         self._waiting += len(reading.wanted)
         if self._waiting > MAX_WAITING:
@@ -128,7 +128,7 @@ class BlockReads:
         for other, _ in others:
             self._done(other, 1, now)
 
-    def _keep(self, reading: Reading, below: Below, result: Record | Unknown | None) -> None:
+    def _keep(self, reading: Reading, below: NeedsFetch, result: Record | Unknown | None) -> None:
         if isinstance(result, Record) and result.value:
             if reading.heads:
                 result = result._replace(value=b"")

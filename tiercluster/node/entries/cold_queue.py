@@ -27,7 +27,7 @@ from tiercluster.node.cold_messages import (
     ColdWrite,
     ColdWritten,
 )
-from tiercluster.node.effects import Effects
+from tiercluster.node.effects import Outbox
 from tiercluster.node.failover.recovery import Recovery, Trial
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.failures import Failure, FailureKind
@@ -84,13 +84,13 @@ class ColdQueue:
         deadline_s: float,
         tier_health: TierHealth,
         recovery: Recovery,
-        effects: Effects,
+        outbox: Outbox,
         pace_window_s: float = 4.0,
     ) -> None:
         self._deadline_s = deadline_s
         self._tier_health = tier_health
         self._recovery = recovery
-        self._effects = effects
+        self._outbox = outbox
         self._wanted: deque[_Wanted] = deque()
         self.waiting = 0  # blocks or entries that `flush` has yet to send
         self._in_flight: dict[int, _Sent] = {}
@@ -130,7 +130,7 @@ class ColdQueue:
         """Write these blocks; ``finish`` gets ColdWritten or a Failure."""
         size_bytes = sum([len(data) for _, data in blocks])
         token = self._begin(finish, now + self._deadline_s, _WRITES, size_bytes)
-        self._effects.cold(ColdWrite(token, blocks, capacity_bytes))
+        self._outbox.cold(ColdWrite(token, blocks, capacity_bytes))
 
     def serve(
         self,
@@ -141,7 +141,7 @@ class ColdQueue:
     ) -> None:
         """Send a probe or a change of the store itself; the breaker does not count it. ``command``
         gets the token."""
-        self._effects.cold(command(self._begin(finish, now + deadline_s, _SERVICE)))
+        self._outbox.cold(command(self._begin(finish, now + deadline_s, _SERVICE)))
 
     def close_store(self, now: float) -> None:
         """Close the store without waiting for it. If that fails, the next probe finds out."""
@@ -182,7 +182,7 @@ class ColdQueue:
             token = self._begin(
                 partial(self._hand_out, batch), now + self._deadline_s, _READS, size
             )
-            self._effects.cold(ColdRead(token, tuple(numbers), tuple(ordinals), first.heads))
+            self._outbox.cold(ColdRead(token, tuple(numbers), tuple(ordinals), first.heads))
 
     def _hand_out(self, batch: list[_Wanted], answer: ColdResult, now: float) -> None:
         assert isinstance(answer, ColdBlocks | Failure)
@@ -199,11 +199,11 @@ class ColdQueue:
         match answer:
             case ColdDied(reason):
                 dead = Failure(FailureKind.DEAD, reason)
-                self._tier_health.is_dead_now(COLD, dead, now)
+                self._tier_health.trip(COLD, dead, now)
                 for token in list(self._in_flight):
                     self._end(token, dead, now)
             case ColdFailed(token, failure) if token == UNASKED:
-                self._tier_health.is_dead_now(COLD, failure, now)
+                self._tier_health.trip(COLD, failure, now)
             case ColdFailed(token, failure):
                 self._end(token, failure, now)
             case _:

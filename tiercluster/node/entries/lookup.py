@@ -15,14 +15,24 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from tiercluster.cluster.protocol.messages import Refusal, Status
-from tiercluster.node.effects import Answered, Effects, Origin
+from tiercluster.node.effects import Answer, Origin, Outbox
 
 from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
 from .cold_queue import PATIENCE_S
-from .sight import FAILED, LATER, Below, Found, Keys, Seen, Sight, Told, Unknown
-from .store import EntryStore
+from .store import (
+    FAILED,
+    LATER,
+    EntryStore,
+    Fetched,
+    Found,
+    Keys,
+    LookupResult,
+    NeedsFetch,
+    ReplicaEntries,
+    Unknown,
+)
 
-LOOKS = 4  # after that, the client retries for an entry that keeps moving
+MOST_ROUNDS = 4  # after that, the client retries for an entry that keeps moving
 AT_ONCE_BYTES = 2**20  # unpacked in one look; `block_reads` takes turns for more
 
 NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
@@ -34,19 +44,19 @@ Outcome = Found | Unknown | None
 
 
 @dataclass(slots=True)
-class Looking:
+class Query:
     """``act`` gets the outcome for each key, and the time; its result answers ``origin``. The wait
-    for disk and replicas ends at ``until``, and happens at most ``looks`` times."""
+    for disk and replicas ends at ``until``, and happens at most ``rounds`` times."""
 
     keys: Keys
-    act: Callable[[list[Outcome], float], Answered | None]
+    act: Callable[[list[Outcome], float], Answer | None]
     origin: Origin | None
     until: float
     heads: bool = False
-    looks: int = LOOKS
+    rounds: int = MOST_ROUNDS
     most_bytes: int = MAX_HELD_BYTES
-    seen: Seen = field(default_factory=dict)
-    told: Told = field(default_factory=dict)
+    seen: Fetched = field(default_factory=dict)
+    told: ReplicaEntries = field(default_factory=dict)
 
 
 def until_of(origin: Origin, now: float) -> float:
@@ -55,55 +65,59 @@ def until_of(origin: Origin, now: float) -> float:
 
 class Lookup:
     def __init__(
-        self, store: EntryStore, reads: BlockReads, replicas: Replicas, effects: Effects
+        self, store: EntryStore, reads: BlockReads, replicas: Replicas, outbox: Outbox
     ) -> None:
         self._store = store
         self._reads = reads
         self._replicas = replicas
-        self._effects = effects
+        self._outbox = outbox
 
-    def look(self, looking: Looking, now: float) -> Answered | None:
+    def run(self, query: Query, now: float) -> Answer | None:
         """The result of ``act``; None if the answer follows as an effect."""
-        store, seen = self._store, looking.seen
+        store, seen = self._store, query.seen
         find, most = store.find, store.unpacked_bytes + AT_ONCE_BYTES
         sights = [
-            find(key, slot, now, seen, store.unpacked_bytes < most) for key, slot in looking.keys
+            find(key, slot, now, seen, store.unpacked_bytes < most) for key, slot in query.keys
         ]
         unsure = [at for at, one in enumerate(sights) if one and type(one) is not Found]
-        if unsure and looking.looks and self._waits(looking, sights, unsure, now):
+        if unsure and query.rounds and self._waits(query, sights, unsure, now):
             return None
         outcomes: list[Outcome] = sights  # type: ignore[assignment]
         for at in unsure:
-            outcomes[at] = self._outcome(*looking.keys[at], sights[at], looking.told, now)
-        self._replicas.forget(looking.told)
-        return looking.act(outcomes, now)
+            outcomes[at] = self._outcome(*query.keys[at], sights[at], query.told, now)
+        self._replicas.forget(query.told)
+        return query.act(outcomes, now)
 
-    def _waits(self, looking: Looking, sights: list[Sight], unsure: list[int], now: float) -> bool:
+    def _waits(
+        self, query: Query, sights: list[LookupResult], unsure: list[int], now: float
+    ) -> bool:
         """Ask the disk, or else the replicas; False if neither has anything to add."""
 
         def again(now: float) -> None:
-            self._again(looking, now)
+            self._again(query, now)
 
-        looking.looks -= 1
-        below = {one: None for at in unsure if type(one := sights[at]) is Below}
+        query.rounds -= 1
+        below = {one: None for at in unsure if type(one := sights[at]) is NeedsFetch}
         if below:
-            limits = looking.until, looking.heads, looking.most_bytes
-            self._reads.ask(Reading([*below], looking.seen, again, *limits), now)
+            limits = query.until, query.heads, query.most_bytes
+            self._reads.start(Reading([*below], query.seen, again, *limits), now)
             return True
-        doubtful = dict(looking.keys[at] for at in unsure if sights[at] is not LATER)
-        keys = [(key, slot) for key, slot in doubtful.items() if key not in looking.told]
-        return self._replicas.get(keys, looking.told, looking.heads, again, now, looking.until)
+        doubtful = dict(query.keys[at] for at in unsure if sights[at] is not LATER)
+        keys = [(key, slot) for key, slot in doubtful.items() if key not in query.told]
+        return self._replicas.get(keys, query.told, query.heads, again, now, query.until)
 
-    def _again(self, looking: Looking, now: float) -> None:
-        origin, owned = looking.origin, self._store.directory.owned
-        if origin and origin.client and not all(owned[slot] for _, slot in looking.keys):
-            self._replicas.forget(looking.told)
-            self._effects.answer(origin, _NOT_OWNED)
-        elif (answered := self.look(looking, now)) and origin:
-            self._effects.answer(origin, answered)
+    def _again(self, query: Query, now: float) -> None:
+        origin, owned = query.origin, self._store.directory.owned
+        if origin and origin.client and not all(owned[slot] for _, slot in query.keys):
+            self._replicas.forget(query.told)
+            self._outbox.answer(origin, _NOT_OWNED)
+        elif (answered := self.run(query, now)) and origin:
+            self._outbox.answer(origin, answered)
 
-    def _outcome(self, key: bytes, slot: int, sight: Sight, told: Told, now: float) -> Outcome:
-        if type(sight) is Below or sight is LATER:
+    def _outcome(
+        self, key: bytes, slot: int, sight: LookupResult, told: ReplicaEntries, now: float
+    ) -> Outcome:
+        if type(sight) is NeedsFetch or sight is LATER:
             return LATER
         theirs = told.get(key, LATER) if self._replicas.exist(slot) else None
         if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
@@ -124,7 +138,7 @@ class Replicas(Protocol):
     def get(
         self,
         keys: Keys,
-        told: Told,
+        told: ReplicaEntries,
         heads: bool,
         then: Callable[[float], None],
         now: float,
@@ -133,7 +147,7 @@ class Replicas(Protocol):
         """Put the replicas' entries into ``told``, then call ``then``; False if there is nobody to
         ask. Until `forget`, a key is removed from ``told`` as soon as it changes."""
 
-    def forget(self, told: Told) -> None: ...
+    def forget(self, told: ReplicaEntries) -> None: ...
 
     def keys(
         self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float

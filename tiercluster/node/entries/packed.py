@@ -18,11 +18,10 @@ from collections.abc import Iterable
 from tiercluster.node.failures import Failure
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, Record
-from tiercluster.node.tiers.entry import COLD, WARM
+from tiercluster.node.tiers.entry import COLD, GONE, WARM
 from tiercluster.node.tiers.warm import BLOCK_BYTES, LARGEST_SHARE, Block, Blocks, Numbers, WarmTier
 
 from .packed_index import ALL_WORDS, PackedIndex, Part
-from .sight import GONE
 
 NO_BLOCK = 1 << 62
 

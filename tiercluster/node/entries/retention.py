@@ -13,8 +13,7 @@ from xxhash import xxh3_64_intdigest
 from tiercluster.node.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
 from tiercluster.node.tiers.eviction import Ghosts
 
-from .sight import Found
-from .store import EntryStore
+from .store import EntryStore, Found
 
 ROOMY_SHARE = 2 / 3  # below this usage, a disk no longer counts as full
 RESIZE_FACTOR = 2  # admission restarts when the entry count is off by this factor

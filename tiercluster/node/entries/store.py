@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.changes import Invalidation
@@ -11,12 +13,11 @@ from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
+from tiercluster.node.tiers.entry import COLD, GONE, HOT, WARM, Entry
 from tiercluster.node.tiers.hot import HotTier
 
 from .clears import Clears
 from .packed import PackedEntries
-from .sight import FAILED, GONE, LACKING, OUT, Below, Found, Seen, Sight, Unknown
 
 # A replica keeps an expired entry this long: a touch that came in time may still be on its way.
 GRACE_S = 10.0
@@ -24,6 +25,45 @@ GRACE_S = 10.0
 REASONS = "evicted", "not_admitted", "dropped", "dropped_disk_too_slow", "unreadable", "tier_lost"
 
 _new = tuple.__new__  # half the time of a named tuple's own constructor
+
+Keys = list[tuple[bytes, int]]  # with their slots
+
+
+class Found(NamedTuple):
+    """An entry that may be read now. ``value`` may be left out if only heads were asked for."""
+
+    version: int
+    flags: int
+    expires: float
+    value: bytes
+    place: int
+    address: int = 0  # of a packed entry
+
+    def record(self, key: bytes) -> Record:
+        return Record(key, self.version, self.flags, self.value)
+
+
+class NeedsFetch(NamedTuple):
+    """A packed entry that has to be read first."""
+
+    slot: int
+    address: int
+
+
+class Unknown(Enum):
+    """Why this node cannot say what a key holds. None of these means that it is absent."""
+
+    FAILED = auto()  # its tier is in service, and the read failed
+    OUT = auto()  # its tier is out of service
+    LACKING = auto()  # it is not here, but its slot is incomplete
+    LATER = auto()  # there was no room or time to read it
+
+
+FAILED, OUT, LACKING, LATER = Unknown
+
+LookupResult = Found | NeedsFetch | Unknown | None
+Fetched = dict[int, Record | Unknown | None]  # what was read, by address; None: it is gone
+ReplicaEntries = dict[bytes, Found | Unknown | None]  # what the replicas said, by key
 
 
 class EntryStore:
@@ -47,9 +87,11 @@ class EntryStore:
 
     # --- finding --------------------------------------------------------------------------------
 
-    def find(self, key: bytes, slot: int, now: float, seen: Seen, may_unpack: bool = True) -> Sight:
-        """The key's entry, if it may be read. A Below must be read first (`block_reads`), and the
-        result added to ``seen``. With ``may_unpack``, only entries on disk are Below."""
+    def find(
+        self, key: bytes, slot: int, now: float, seen: Fetched, may_unpack: bool = True
+    ) -> LookupResult:
+        """The key's entry, if it may be read. A NeedsFetch must be read first (`block_reads`), and
+        the result added to ``seen``. With ``may_unpack``, that is only so for entries on disk."""
         entry = self.directory.get(key, slot)
         if entry is None:
             row = self.packed.index.find(key, slot)
@@ -64,7 +106,7 @@ class EntryStore:
     def _absent(self, slot: int) -> Unknown | None:
         return LACKING if slot in self.completeness.incomplete else None
 
-    def _read_hot(self, entry: Entry, slot: int, now: float) -> Sight:
+    def _read_hot(self, entry: Entry, slot: int, now: float) -> LookupResult:
         value = self.hot.read(entry)
         if not isinstance(value, Failure):
             self.tier_health.succeeded(HOT, now)
@@ -83,9 +125,9 @@ class EntryStore:
         address: int,
         expires: float,
         now: float,
-        seen: Seen,
+        seen: Fetched,
         may_unpack: bool,
-    ) -> Sight:
+    ) -> LookupResult:
         place, serial, size_bytes = self.packed.locate(address)
         if place == GONE:
             return self._absent(slot)
@@ -93,7 +135,7 @@ class EntryStore:
             return OUT
         if address not in seen:
             if serial or not may_unpack:
-                return _new(Below, (slot, address))
+                return _new(NeedsFetch, (slot, address))
             self.unpacked_bytes += size_bytes
             seen[address] = self.unpack(slot, address, place, now)
         record = seen[address]
@@ -268,7 +310,7 @@ class Directory:
     def count(self) -> int:
         return self._hot.policy.count
 
-    def set_incarnation(self, ring_version: int, owned: bytes) -> None:
+    def set_slots(self, ring_version: int, owned: bytes) -> None:
         """New versions are above those of earlier rings."""
         self.version = max(self.version, ring_version << VERSION_SHIFT)
         self.owned = owned

@@ -14,8 +14,7 @@ from tiercluster.node.tiers.hot import look_after
 from .clears import MOST_MARKS, Mark
 from .packed import NO_BLOCK
 from .packed_index import Part, word_of, words_of
-from .sight import OUT
-from .store import EntryStore
+from .store import OUT, EntryStore
 from .walk import END, Listing, Walk
 
 SHORTEST_PAUSE_S = 0.005  # between two slots
@@ -23,7 +22,7 @@ PAUSE_AN_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
 SWEPT_KEYS = 2000  # of one slot at a time
 LATEST_S = 0.25  # a late tick catches up on no more than this
 ROWS_PER_S = 125_000  # of the index; about 2 % of the time
-PART_ROWS, DEAD_ROWS = 25, 10  # the cost of looking at a part and of removing a row, in rows
+PART_ROWS, DEAD_ROWS = 25, 10  # the cost of query at a part and of removing a row, in rows
 
 
 class ExpirySweep:

@@ -14,20 +14,19 @@ from functools import partial
 
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.changes import Replication
+from tiercluster.node.changes import Batch, Replication
 from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
-from tiercluster.node.tiers.entry import COLD, HOT, WARM, Entry
+from tiercluster.node.tiers.entry import COLD, GONE, HOT, REMOTE, WARM, Entry
 
 from .block_writer import BlockWriter
 from .clears import MOST_MARKS
 from .cold_queue import BATCH_BYTES, PATIENCE_S, ColdQueue, Parts
 from .retention import Retention
-from .sight import GONE, Found
-from .store import EntryStore
+from .store import EntryStore, Found
 
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
@@ -96,6 +95,86 @@ class Tiering:
         self._charge_index()
         self.make_room(now)
         self.backpressure.release(now)
+
+    # --- new entries
+    # --------------------------------------------------------------------------------
+
+    def place(self, record: Record, slot: int, expires: float, now: float) -> int:
+        """Store an entry, as its owner or as a replica. Return its place, GONE if it has none."""
+        key, version, flags, value = record
+        if self.put_in_hot(key, slot, value, flags, expires, version):
+            return HOT
+        store = self._store
+        if store.invalidation.count:
+            store.invalidation.fire(key, slot)
+        store.forget(key, slot)
+        return self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
+
+    def place_own(self, record: Record, slot: int, expires: float, now: float) -> int:
+        """`place` for a client's write. While the disk is out, replicas alone may keep it."""
+        store, size = self._store, len(record.value)
+        place = self.place(record, slot, expires, now)
+        if place != GONE or COLD in store.tier_health.writable:
+            return place
+        needs_disk = size > max(store.hot.largest, store.packed.warm.largest)
+        if not self._replicas.can_keep(slot, needs_disk) or (
+            needs_disk and size > store.packed.disk.largest
+        ):
+            return GONE
+        store.drop(slot, now)
+        return REMOTE
+
+    def place_copy(self, record: Record, slot: int, expires: float, now: float) -> None:
+        """`place` for the copy of an entry that another node has."""
+        if self.place(record, slot, expires, now) == GONE:
+            self._store.drop(slot, now)
+
+    def put_in_hot(
+        self, key: bytes, slot: int, value: bytes, flags: int, expires: float, version: int = 0
+    ) -> int:
+        """The fast path of most writes. Return the version stored (``version``; 0: a new one); 0,
+        with nothing changed, if this write needs `place`. A value in hot is overwritten, which
+        keeps the entry's rank."""
+        store = self._store
+        hot, directory, live = store.hot, store.directory, store.tier_health.live
+        if hot.faults.is_on or HOT not in store.tier_health.writable or len(value) > hot.largest:
+            return 0
+        rows = directory.rows[slot]
+        row = rows.get(key)
+        if store.invalidation.count:
+            store.invalidation.fire(key, slot)
+        version = version or directory.next_version()
+        stamp = hot.stamp(directory.era, live[HOT])
+        if row is not None:
+            hot.put(row, key, version, flags, expires, value, stamp)
+            return version
+        if store.packed.index.count:
+            store.packed.forget(key, slot)
+        rows[key] = hot.put(0, key, version, flags, expires, value, stamp)
+        return version
+
+    def takes_in_hot(self, values: Sequence[bytes]) -> bool:
+        """Whether `put_all_in_hot` may be called with these values."""
+        hot = self._store.hot
+        is_open = HOT in self._store.tier_health.writable and not hot.faults.is_on
+        return is_open and max(map(len, values)) <= hot.largest
+
+    def put_all_in_hot(self, batch: Batch) -> None:
+        """`put_in_hot` for a bulk write."""
+        store = self._store
+        hot, by_slot, packed = store.hot, store.directory.rows, store.packed
+        if store.invalidation.count:
+            for key, slot in zip(batch.keys, batch.slots, strict=True):
+                store.invalidation.fire(key, slot)
+        put, stamp = hot.put, hot.stamp(store.directory.era, store.tier_health.live[HOT])
+        for slot, key, version, flags, expires, value in zip(*batch, strict=True):
+            rows = by_slot[slot]
+            if row := rows.get(key):
+                put(row, key, version, flags, expires, value, stamp)
+                continue
+            if packed.index.count:
+                packed.forget(key, slot)
+            rows[key] = put(0, key, version, flags, expires, value, stamp)
 
     # --- down -----------------------------------------------------------------------------------
 
@@ -176,12 +255,14 @@ class Tiering:
         self, record: Record, slot: int, expires: float, now: float, to: Sequence[int] | None = None
     ) -> bool:
         """Pack an entry that has left its place; False if it is lost, as no tier takes it."""
-        is_moved = self.put(record, slot, expires, now, to or (WARM, COLD)) != GONE
+        is_moved = self._put_first(record, slot, expires, now, to or (WARM, COLD)) != GONE
         if not is_moved:
             self._store.drop(slot, now)
         return is_moved
 
-    def put(self, record: Record, slot: int, expires: float, now: float, to: Sequence[int]) -> int:
+    def _put_first(
+        self, record: Record, slot: int, expires: float, now: float, to: Sequence[int]
+    ) -> int:
         """Store an entry for an absent key in the first of these places that takes it, and return
         that place, or GONE."""
         for place in to:

@@ -35,17 +35,15 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.changes import NO_NAME, Batch, Replication, name_of
-from tiercluster.node.effects import Answered, Effects, Origin
+from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import COLD, HOT, NEVER, REMOTE, Entry
+from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE, Entry
 from tiercluster.node.tiers.eviction import MOST_FREQ
 
 from .clears import MOST_MARKS, Mark
-from .lookup import LOOKS, NOT_NOW, Looking, Lookup, Outcome, until_of
+from .lookup import MOST_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
 from .packed_index import TAG_BITS, WORD_BITS, words_of
-from .placement import Placer
-from .sight import GONE, LATER, Found, Keys, Unknown
-from .store import EntryStore
+from .store import LATER, EntryStore, Found, Keys, Unknown
 from .sweep import Purge
 from .tiering import Tiering
 from .walk import END, PAGE, Listing, Walk
@@ -70,7 +68,7 @@ class Gathering:
         if self.meta:
             self.entries[index] = found
 
-    def answer(self, now: float, most_bytes: int) -> Answered:
+    def answer(self, now: float, most_bytes: int) -> Answer:
         """Values beyond ``most_bytes``, which is at least the largest value, are left out."""
         for index, total in enumerate(accumulate(map(len, self.chunks))):
             if total > most_bytes and self.sizes[index] > 0:
@@ -126,7 +124,7 @@ class ReadVerbs:
         store.tier_health.succeeded(HOT, now)
         return entry
 
-    def get(self, asked: Get, slots: Sequence[int], origin: Origin, now: float) -> Answered | None:
+    def get(self, asked: Get, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         """Answer a GET, with a fast path for values in hot; None if some must be waited for."""
         store, count = self._store, len(asked.keys)
         if asked.meta or store.hot.faults.is_on or store.clears.may_hide(asked.keys):
@@ -175,13 +173,13 @@ class ReadVerbs:
         holes: Sequence[int],
         origin: Origin,
         now: float,
-    ) -> Answered | None:
+    ) -> Answer | None:
         """Look up the keys at these indices, then answer the whole request. Those that are not read
         within half of its time, or for ``at_once`` without a wait, are left out."""
         wanted = [(asked.keys[index], slots[index]) for index in holes]
         retention = self._tiering.retention
 
-        def answer(found: list[Outcome], now: float) -> Answered:
+        def answer(found: list[Outcome], now: float) -> Answer:
             if not asked.at_once and found.count(LATER) == len(slots) > 0:
                 return NOT_NOW
             for index, (key, slot), one in zip(holes, wanted, found, strict=True):
@@ -202,14 +200,12 @@ class ReadVerbs:
                     self._tiering.promote(key, slot, one, now)
             return gathering.answer(now, MAX_READ_BYTES)
 
-        until, looks = (now + until_of(origin, now)) / 2, 0 if asked.at_once else LOOKS
-        looking = Looking(wanted, answer, origin, until, looks=looks, most_bytes=MAX_READ_BYTES)
-        return self._lookup.look(looking, now)
+        until, rounds = (now + until_of(origin, now)) / 2, 0 if asked.at_once else MOST_ROUNDS
+        query = Query(wanted, answer, origin, until, rounds=rounds, most_bytes=MAX_READ_BYTES)
+        return self._lookup.run(query, now)
 
-    def peek(
-        self, asked: Peek, slots: Sequence[int], origin: Origin, now: float
-    ) -> Answered | None:
-        def answer(outcomes: list[Outcome], now: float) -> Answered:
+    def peek(self, asked: Peek, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
+        def answer(outcomes: list[Outcome], now: float) -> Answer:
             if LATER in outcomes:
                 return NOT_NOW
             found = [one if isinstance(one, Found) else _NOTHING for one in outcomes]
@@ -218,7 +214,7 @@ class ReadVerbs:
             return OK, Peeked(versions, ttls, flags), b""
 
         keys = list(zip(asked.keys, slots, strict=True))
-        return self._lookup.look(Looking(keys, answer, origin, until_of(origin, now), True), now)
+        return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), True), now)
 
 
 # --- Writes ---------------------------------------------------------------------------------------
@@ -254,7 +250,7 @@ def integer_of(value: bytes) -> int | None:
     return int(value) if int(value) in INT64 else None
 
 
-Change = Callable[[list[Found | None], float], Answered | None]
+Change = Callable[[list[Found | None], float], Answer | None]
 _OnDisk = list[tuple[int, bytes, int]]  # values that only cold took: index, key and slot
 
 
@@ -263,16 +259,14 @@ class WriteVerbs:
         self,
         store: EntryStore,
         tiering: Tiering,
-        placer: Placer,
         lookup: Lookup,
-        effects: Effects,
+        outbox: Outbox,
         replication: Replication,
     ) -> None:
         self._store = store
         self._tiering = tiering
-        self._placer = placer
         self._lookup = lookup
-        self._effects = effects
+        self._outbox = outbox
         self._replication = replication
         self._next_version = store.directory.next_version
         self.stored = self.not_stored = self.deleted = 0
@@ -293,18 +287,18 @@ class WriteVerbs:
         *,
         heads: bool = True,
         is_blind: bool = False,
-    ) -> Answered | None:
+    ) -> Answer | None:
         """Apply a change that depends on the current entries. It is refused if one is unknown; with
         ``is_blind``, only if it is unknown whether there is one."""
 
-        def act(outcomes: list[Outcome], now: float) -> Answered | None:
+        def act(outcomes: list[Outcome], now: float) -> Answer | None:
             found = [_UNREAD if isinstance(one, Unknown) else one for one in outcomes]
             unread = [key for key, one in zip(keys, found, strict=True) if one is _UNREAD]
             if unread and (not is_blind or GONE in [self._store.place_of(*k, now) for k in unread]):
                 return NOT_NOW
             return change(found, now)
 
-        return self._lookup.look(Looking(keys, act, origin, until_of(origin, now), heads), now)
+        return self._lookup.run(Query(keys, act, origin, until_of(origin, now), heads), now)
 
     def _remove(
         self, key: bytes, slot: int, was_there: bool = False, name: bytes = NO_NAME
@@ -328,7 +322,7 @@ class WriteVerbs:
 
     def store(
         self, asked: Store, slots: Sequence[int], body: bytes, origin: Origin, now: float
-    ) -> Answered | None:
+    ) -> Answer | None:
         is_behind = self._tiering.was_full or self._replication.is_pressed
         if (
             is_behind
@@ -342,7 +336,7 @@ class WriteVerbs:
                 return self._answer([version], NOT_STORED, slots, [], _stored, origin, now)
             return self._store_all(asked, slots, body, origin, None, now)
 
-        def change(found: list[Found | None], now: float) -> Answered | None:
+        def change(found: list[Found | None], now: float) -> Answer | None:
             return self._store_all(asked, slots, body, origin, found, now)
 
         return self._change(list(zip(asked.keys, slots, strict=True)), change, origin, now)
@@ -351,7 +345,7 @@ class WriteVerbs:
         """The fast path of most writes: one key, into hot. Return the version stored; 0, with
         nothing changed, if it needs `_store_all`."""
         key, flags, expires = asked.keys[0], asked.flags[0], expires_at(asked.ttls[0], now)
-        version = self._placer.put_in_hot(key, slot, value, flags, expires)
+        version = self._tiering.put_in_hot(key, slot, value, flags, expires)
         if version:
             self.stored += 1
             if self._replication.is_on:
@@ -367,7 +361,7 @@ class WriteVerbs:
         origin: Origin,
         found: list[Found | None] | None,
         now: float,
-    ) -> Answered | None:
+    ) -> Answer | None:
         """``found``: the current entries, for a conditional write."""
         name, count, failed = self._name(origin, now), len(slots), UNSTORED if found else NOT_STORED
         values, versions, on_disk = values_of(body, asked.sizes), [NOT_STORED] * count, _OnDisk()
@@ -376,7 +370,7 @@ class WriteVerbs:
             part = slice(start, start + ROOM_EACH)
             if start:
                 self._tiering.make_room(now)
-            if found is None and self._placer.takes_in_hot(some := values[part]):
+            if found is None and self._tiering.takes_in_hot(some := values[part]):
                 versions[part] = new = self._store.directory.next_versions(len(some))
                 keys, flags = asked.keys[part], asked.flags[part]
                 self._set_all(Batch(slots[part], keys, new, flags, expiries[part], some), name)
@@ -397,14 +391,14 @@ class WriteVerbs:
         return self._answer(versions, failed, slots, on_disk, _stored, origin, now)
 
     def _set_all(self, batch: Batch, name: bytes) -> None:
-        self._placer.put_all_in_hot(batch)
+        self._tiering.put_all_in_hot(batch)
         self.stored += len(batch.keys)
         if self._replication.is_on:
             self._replication.put_all(batch, name)
 
     def _put(self, record: Record, slot: int, expires: float, name: bytes, now: float) -> int:
         """Store and replicate a value; return its place. If it has none, the old one is gone."""
-        place = self._placer.put_own(record, slot, expires, now)
+        place = self._tiering.place_own(record, slot, expires, now)
         if place == GONE:
             self.not_stored += 1
             self._remove(record.key, slot)
@@ -421,10 +415,10 @@ class WriteVerbs:
         failed: int,
         slots: Sequence[int],
         on_disk: _OnDisk,
-        answer: Callable[[list[int]], Answered],
+        answer: Callable[[list[int]], Answer],
         origin: Origin,
         now: float,
-    ) -> Answered | None:
+    ) -> Answer | None:
         """Hold back the answer, and so the client's next write, until the disks have caught up. A
         value that only cold took has ``failed`` if the disk goes out before it has it."""
         store, tiering, replication = self._store, self._tiering, self._replication
@@ -435,7 +429,7 @@ class WriteVerbs:
                 return True
             return bool(replication.pressure(slots) & Pressure.BEHIND)
 
-        def result() -> Answered:
+        def result() -> Answer:
             for at, key, slot in on_disk if COLD not in store.tier_health.writable else ():
                 if store.place_of(key, slot, now) == GONE and not replication.can_keep(slot, False):
                     versions[at] = failed
@@ -445,7 +439,7 @@ class WriteVerbs:
         if max(versions, default=0) <= 0 or not is_blocked():
             return result()
         tiering.backpressure.wait(
-            is_blocked, lambda: self._effects.answer(origin, result()), origin.deadline, now
+            is_blocked, lambda: self._outbox.answer(origin, result()), origin.deadline, now
         )
         return None
 
@@ -453,11 +447,11 @@ class WriteVerbs:
 
     def delete(
         self, asked: Delete, slots: Sequence[int], origin: Origin, now: float
-    ) -> Answered | None:
+    ) -> Answer | None:
         """Delete the keys; with a version, only entries of that version."""
         keys, name = list(zip(asked.keys, slots, strict=True)), self._name(origin, now)
 
-        def change(found: list[Found | None], now: float) -> Answered:
+        def change(found: list[Found | None], now: float) -> Answer:
             deleted: dict[bytes, bool] = {}
             for (key, slot), one in zip(keys, found, strict=True):
                 if one is not None and asked.version not in (None, one.version):
@@ -472,10 +466,10 @@ class WriteVerbs:
 
     def touch(
         self, asked: Touch, slots: Sequence[int], origin: Origin, now: float
-    ) -> Answered | None:
+    ) -> Answer | None:
         keys = list(zip(asked.keys, slots, strict=True))
 
-        def change(found: list[Found | None], now: float) -> Answered:
+        def change(found: list[Found | None], now: float) -> Answer:
             ttls = asked.ttls or (asked.ttl,) * len(keys)
             for (key, slot), one, ttl in zip(keys, found, ttls, strict=True):
                 expires = expires_at(ttl, now)
@@ -492,17 +486,17 @@ class WriteVerbs:
 
     # --- INCR -----------------------------------------------------------------------------------
 
-    def incr(self, asked: Incr, origin: Origin, now: float) -> Answered | None:
+    def incr(self, asked: Incr, origin: Origin, now: float) -> Answer | None:
         slot = slot_of(asked.key)
 
-        def change(found: list[Found | None], now: float) -> Answered | None:
+        def change(found: list[Found | None], now: float) -> Answer | None:
             return self._incr(asked, slot, found[0], origin, now)
 
         return self._change([(asked.key, slot)], change, origin, now, heads=False)
 
     def _incr(
         self, asked: Incr, slot: int, found: Found | None, origin: Origin, now: float
-    ) -> Answered | None:
+    ) -> Answer | None:
         if found is not None:
             if found.flags != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
                 return OK, Counter(True, False, 0, found.version), b""
@@ -518,7 +512,7 @@ class WriteVerbs:
         if asked.most is not None and total > asked.most:
             return OK, Counter(True, True, total, NOT_STORED), b""
 
-        def answer(versions: list[int]) -> Answered:
+        def answer(versions: list[int]) -> Answer:
             if versions[0]:
                 return OK, Counter(True, True, total, versions[0]), b""
             return _NO_TIER if self._store.tier_health.is_emergency else _NOT_KEPT
@@ -530,7 +524,7 @@ class WriteVerbs:
         return self._answer(versions, NOT_STORED, (slot,), on_disk, answer, origin, now)
 
 
-def _stored(versions: list[int]) -> Answered:
+def _stored(versions: list[int]) -> Answer:
     return OK, Stored(tuple(versions)), b""
 
 
@@ -560,19 +554,19 @@ class ScanVerbs:
         walk: Walk,
         purge: Purge,
         replication: Replication,
-        effects: Effects,
+        outbox: Outbox,
     ) -> None:
         self._store = store
         self._walk = walk
         self._purge = purge
         self._replication = replication
-        self._effects = effects
+        self._outbox = outbox
         self._counting: dict[int, Mark] = {}  # the newest marks, by version
 
     def _owned(self) -> list[int]:
         return list(compress(range(SLOTS), self._store.directory.owned))
 
-    def scan(self, asked: Scan, origin: Origin, now: float) -> Answered | None:
+    def scan(self, asked: Scan, origin: Origin, now: float) -> Answer | None:
         """A page of keys; it may be longer than ``limit``, or empty. A cursor is a position without
         the namespace: ``slot << 24 | hash``."""
         if not 0 <= asked.cursor < SLOTS << TAG_BITS:
@@ -582,18 +576,16 @@ class ScanVerbs:
 
         def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
             if page is None or owned != self._store.directory.owned:
-                self._effects.answer(origin, NOT_NOW)
+                self._outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
             if asked.to_delete:
-                # A key that is read from a near cache looks unused here, and may be evicted. The
+                # A key that is read from a near cache rounds unused here, and may be evicted. The
                 # page lacks it then, so no delete follows that would recall the copy.
                 covered = range(slot, min((end >> WORD_BITS) + 1, SLOTS))
                 self._store.invalidation.fire_prefix(asked.prefix, covered)
             after = end >> WORD_BITS << TAG_BITS | end % (1 << TAG_BITS)
-            self._effects.answer(
-                origin, (OK, Page(tuple(keys), LAST if end == END else after), b"")
-            )
+            self._outbox.answer(origin, (OK, Page(tuple(keys), LAST if end == END else after), b""))
 
         first = slot << WORD_BITS | words_of(asked.prefix)[tag]
         listing = Listing(asked.prefix, self._owned(), first, enough=min(max(asked.limit, 1), PAGE))
@@ -602,7 +594,7 @@ class ScanVerbs:
         self._walk.keys(listing, listed, now, everywhere)
         return None
 
-    def delete_prefix(self, asked: DeletePrefix, origin: Origin, now: float) -> Answered | None:
+    def delete_prefix(self, asked: DeletePrefix, origin: Origin, now: float) -> Answer | None:
         """With cursor 0, delete the keys here and on the replicas. With the cursor that this
         returns, count them, a page at a time. Entries that cannot be read are not counted."""
         if asked.cursor:
@@ -618,14 +610,14 @@ class ScanVerbs:
         self._replication.clear(asked.prefix, slots, version)
         return OK, Count(0, version), b""
 
-    def _count(self, version: int, origin: Origin, now: float) -> Answered | None:
+    def _count(self, version: int, origin: Origin, now: float) -> Answer | None:
         mark = self._counting.get(version)
         if mark is None:
             return OK, Count(0, LAST), b""
 
         def answer(now: float) -> None:
             count, mark.count = mark.count, 0
-            self._effects.answer(
+            self._outbox.answer(
                 origin, (OK, Count(count, LAST if mark.is_counted else version), b"")
             )
 

@@ -15,15 +15,14 @@ from operator import itemgetter
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import HOT, Entry
+from tiercluster.node.tiers.entry import GONE, HOT, Entry
 from tiercluster.node.tiers.hot import part_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
 from .cold_queue import PATIENCE_S
-from .lookup import LOOKS, Listed, Replicas
+from .lookup import MOST_ROUNDS, Listed, Replicas
 from .packed_index import WORD_BITS, word_of, words_of
-from .sight import GONE, OUT, Below, Seen, Unknown
-from .store import EntryStore
+from .store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 END = 1 << 80  # the position after all slots
 PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
@@ -50,10 +49,10 @@ class Listing:
     most: int = PAGE
     gives_up: bool = True  # entries in a tier that is out; else the page is not known
     end: int = END
-    looks: int = LOOKS
+    rounds: int = MOST_ROUNDS
     hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
-    below: list[Below] = field(default_factory=list)
-    seen: Seen = field(default_factory=dict)
+    below: list[NeedsFetch] = field(default_factory=list)
+    seen: Fetched = field(default_factory=dict)
 
 
 class Walk:
@@ -69,8 +68,8 @@ class Walk:
             # An entry that is gone from its address may be at another one now.
             results = [(below.address, listing.seen[below.address]) for below in listing.below]
             again = [at for at, one in results if not isinstance(one, Record) and one is not OUT]
-            listing.looks -= 1
-            if again and listing.looks:
+            listing.rounds -= 1
+            if again and listing.rounds:
                 for address in again:
                     del listing.seen[address]
                 self.read(listing, then, now)
@@ -80,7 +79,7 @@ class Walk:
         self._choose(listing, now)
         unread = [below for below in listing.below if below.address not in listing.seen]
         until = now + PATIENCE_S
-        self._reads.ask(Reading(unread, listing.seen, arrived, until, listing.heads), now)
+        self._reads.start(Reading(unread, listing.seen, arrived, until, listing.heads), now)
 
     def _choose(self, listing: Listing, now: float) -> None:
         store, words, prefix = self._store, words_of(listing.prefix), listing.prefix
@@ -110,7 +109,7 @@ class Walk:
                 elif expires > store.expired_before(slot, now):
                     place, _, block_bytes = store.packed.locate(which)
                     size_bytes += block_bytes
-                    listing.below += [Below(slot, which)] * (place != GONE)
+                    listing.below += [NeedsFetch(slot, which)] * (place != GONE)
             if span.stop < words.stop:
                 listing.end = base + span.stop
                 return

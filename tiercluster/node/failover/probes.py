@@ -23,7 +23,7 @@ from tiercluster.node.cold_messages import (
     ColdTrim,
     ColdWritten,
 )
-from tiercluster.node.effects import Effects
+from tiercluster.node.effects import Outbox
 from tiercluster.node.entries.cold_queue import ColdQueue, ColdResult, Finish
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.failures import Failure, FailureKind
@@ -56,21 +56,21 @@ class Probes:
         queue: ColdQueue,
         recovery: Recovery,
         settings: NodeSettings,
-        effects: Effects,
+        outbox: Outbox,
     ) -> None:
         self._queue = queue
         self._full_since: float | None = None  # of the probes in a row that found no space
         self._recovery = recovery
         self._store = store
         self._deadline_s = settings.cold.deadline_s
-        self._effects = effects
+        self._outbox = outbox
 
     def probe(self, tier: Tier, now: float) -> None:
         place = TIERS.index(tier)
         tier_health = self._store.tier_health.tiers[place]
         breaker = tier_health.breaker
         if tier_health.is_closing:  # a probe would open its files again, and might hang there
-            self._effects.control(ProbeDenied(tier, CLOSING_S))
+            self._outbox.control(ProbeDenied(tier, CLOSING_S))
             return
         if breaker.is_probing(now):
             return
@@ -78,7 +78,7 @@ class Probes:
         if token is not None or breaker.allows(now):
             self._begin(place, token, now)
         else:
-            self._effects.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
+            self._outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
 
     def _begin(self, place: int, token: int | None, now: float) -> None:
         """``token`` is that of the breaker, None if it is closed."""
@@ -134,7 +134,7 @@ class Probes:
         if place == COLD and tier_health.closed_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
             self._queue.close_store(now)
-        self._effects.control(Probed(TIERS[place], failure, took_s, is_emptied))
+        self._outbox.control(Probed(TIERS[place], failure, took_s, is_emptied))
 
 
 def trim(store: EntryStore, queue: ColdQueue, capacity_bytes: int, now: float) -> None:
@@ -265,7 +265,7 @@ class RoutineProbes:
             watch.failures += 1
             if watch.failures >= max(limits.trip_failures, limits.trip_rate * watch.probes):
                 detail = f"{outcome.detail}; {watch.failures} of {watch.probes} probes failed"
-                self._tier_health.is_dead_now(place, Failure(outcome.kind, detail), now)
+                self._tier_health.trip(place, Failure(outcome.kind, detail), now)
         if watch.failures < limits.trip_rate * watch.probes:
             self._trust(place, now)
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol, assert_never
 
-from tiercluster.node.effects import Effects
+from tiercluster.node.effects import Outbox
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import RecoveryAttempted
 from tiercluster.node.settings import NodeSettings
@@ -68,12 +68,12 @@ class _Treated:
 class Recovery:
     """Chooses and carries out the strategies. ``evict`` brings a place below its limit."""
 
-    def __init__(self, settings: NodeSettings, tier_health: TierHealth, effects: Effects) -> None:
+    def __init__(self, settings: NodeSettings, tier_health: TierHealth, outbox: Outbox) -> None:
         limits = (settings.hot, settings.warm, settings.cold)
         self._full = tuple(limit.capacity_bytes for limit in limits)
         self._windows_s = tuple(limit.window_s for limit in limits)
         self._tier_health = tier_health
-        self._effects = effects
+        self._outbox = outbox
         self._treated = tuple(_Treated() for _ in TIERS)
         self._sized: tuple[Sized, ...] = ()
         self._evict: Callable[[int, float], None] = lambda place, now: None
@@ -162,7 +162,7 @@ class Recovery:
         if self._treated[place].unproven:
             self._treated[place].unproven = False
             self._tell(place, Strategy.REALLOCATE, failure.kind, False, "there is still no space")
-        self._tier_health.is_dead_now(place, failure, now)
+        self._tier_health.trip(place, failure, now)
 
     # --- REALLOCATE -----------------------------------------------------------------------------
 
@@ -188,7 +188,7 @@ class Recovery:
             self._tell(place, Strategy.DEGRADE, FailureKind.READ_ONLY, True, "a read succeeded")
             return
         self._tell(place, Strategy.DEGRADE, failure.kind, False, "reads fail, too")
-        self._tier_health.is_dead_now(place, failure, now)
+        self._tier_health.trip(place, failure, now)
 
     def write_succeeded(self, place: int) -> None:
         """End read-only mode: a probe could write to the tier."""
@@ -231,7 +231,7 @@ class Recovery:
         self.emergencies += self._is_emergency
         note = "reads miss, writes are not stored" if self._is_emergency else "it is over"
         tier, kind = self._last
-        self._effects.control(
+        self._outbox.control(
             RecoveryAttempted(tier, str(Strategy.EMERGENCY), kind, True, evidence(note=note))
         )
 
@@ -253,7 +253,7 @@ class Recovery:
     def _tell(self, place: int, strategy: Strategy, kind: FailureKind, ok: bool, note: str) -> None:
         sized = self._sized[place]
         facts = evidence(note=note, capacity_bytes=sized.capacity, holds_bytes=sized.size_bytes)
-        self._effects.control(RecoveryAttempted(TIERS[place], str(strategy), str(kind), ok, facts))
+        self._outbox.control(RecoveryAttempted(TIERS[place], str(strategy), str(kind), ok, facts))
 
 
 def _is_back(record: TierRecord | None, since: int) -> bool:

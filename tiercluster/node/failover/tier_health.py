@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tiercluster.node.effects import Effects
+from tiercluster.node.effects import Outbox
 from tiercluster.node.failures import Failure
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import TierTripped
@@ -91,9 +91,9 @@ class TierHealth:
     to be readable, NOT_LIVE if the place may not be read. ``writable`` are the places for new
     entries, best first. ``is_emergency``: this member has no tier left."""
 
-    def __init__(self, settings: NodeSettings, view: MapView, effects: Effects) -> None:
+    def __init__(self, settings: NodeSettings, view: MapView, outbox: Outbox) -> None:
         self._node = settings.id
-        self._effects = effects
+        self._outbox = outbox
         limits = (settings.hot, settings.warm, settings.cold)
         self.tiers = tuple(
             LocalTier(tier, Breaker(limit)) for tier, limit in zip(TIERS, limits, strict=True)
@@ -149,15 +149,15 @@ class TierHealth:
         tier_health = self.tiers[place]
         tier_health.is_doubted |= failure.counts
         if tier_health.breaker.record_failure(now, failure.kind, is_write=is_write):
-            self._trip(tier_health, failure, now)
+            self._take_out(tier_health, failure, now)
 
-    def is_dead_now(self, place: int, failure: Failure, now: float) -> None:
+    def trip(self, place: int, failure: Failure, now: float) -> None:
         """Open the breaker whatever it has counted: the tier cannot work any more."""
         tier_health = self.tiers[place]
         if tier_health.breaker.trip(now, failure.kind):
-            self._trip(tier_health, failure, now)
+            self._take_out(tier_health, failure, now)
 
-    def _trip(self, tier_health: LocalTier, failure: Failure, now: float) -> None:
+    def _take_out(self, tier_health: LocalTier, failure: Failure, now: float) -> None:
         tier_health.tripped_in = tier_health.record or TierRecord(tier_health.tier)
         tier_health.was_seen_out = tier_health.tripped_in.health is not Health.UP
         self._refresh()
@@ -169,7 +169,7 @@ class TierHealth:
         )
         first = trip.first_error_at if trip else now
         generation = tier_health.tripped_in.generation
-        self._effects.control(
+        self._outbox.control(
             TierTripped(tier_health.tier, generation, failure.kind, evidence, first)
         )
 

@@ -25,7 +25,7 @@ from typing import Protocol
 
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdClose, ColdKill, ColdOpen
-from tiercluster.node.effects import Effects
+from tiercluster.node.effects import Outbox
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.entries.store import EntryStore
@@ -68,7 +68,7 @@ class Drains:
         writer: BlockWriter,
         queue: ColdQueue,
         replicas: ReplicationSender,
-        effects: Effects,
+        outbox: Outbox,
         count: Callable[[], tuple[int, int]],
     ) -> None:
         self._view = view
@@ -78,7 +78,7 @@ class Drains:
         self._writer = writer
         self._queue = queue
         self._replicas = replicas
-        self._effects = effects
+        self._outbox = outbox
         self._count = count
         self._drains: dict[int, _Drain] = {}
         self._closed_with = 0  # entries, in all tiers that were let go
@@ -241,7 +241,7 @@ class Drains:
     def _tell(self, drain: _Drain, now: float) -> None:
         drain.told_at = now
         assert drain.done is not None
-        self._effects.control(drain.done)
+        self._outbox.control(drain.done)
 
     def _reopen_if_called_off(self, place: int, now: float) -> None:
         if not self._tier_health.is_called_off(place):
@@ -258,7 +258,7 @@ class Drains:
             return  # another drain has begun meanwhile
         self._tier_health.reopen(COLD)
         if isinstance(outcome, Failure):
-            self._tier_health.is_dead_now(COLD, outcome, now)
+            self._tier_health.trip(COLD, outcome, now)
 
     def _is_forgotten(self, place: int) -> bool:
         """Drop a batch of a closed tier's entries; True if none are left."""

@@ -80,7 +80,7 @@ class Auditor:
                 self._compare(entries, reply.fields.versions, now)
 
         keys = tuple(entry.key for entry in entries)
-        self._peers.ask(owner, Kind.PEEK, Peek(keys), b"", finish, now)
+        self._peers.send(owner, Kind.PEEK, Peek(keys), b"", finish, now)
 
     def _compare(self, asked: list[Entry], versions: tuple[int, ...], now: float) -> None:
         for entry, owners in zip(asked, versions, strict=False):

@@ -33,8 +33,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import holders, ring_of, slots_of
 from tiercluster.node.changes import BY_KEY, NO_NAME, Batch, read_name, sets_in
-from tiercluster.node.effects import Answered, Effects, Remembered, ToPeer
-from tiercluster.node.entries.placement import Placer
+from tiercluster.node.effects import Answer, Outbox, Remembered, ToPeer
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.sweep import Purge
 from tiercluster.node.entries.tiering import Tiering
@@ -82,9 +81,8 @@ class ReplicationReceiver:
         view: MapView,
         store: EntryStore,
         tiering: Tiering,
-        placer: Placer,
         replica_state: ReplicaState,
-        effects: Effects,
+        outbox: Outbox,
         purge: Purge,
         refill: Refill,
         contact: Contact,
@@ -93,9 +91,8 @@ class ReplicationReceiver:
         self._node = node
         self._store = store
         self._tiering = tiering
-        self._placer = placer
         self._replica_state = replica_state
-        self._effects = effects
+        self._outbox = outbox
         self._purge = purge
         self._refill = refill
         self._contact = contact
@@ -135,7 +132,7 @@ class ReplicationReceiver:
 
     # --- messages from owners -------------------------------------------------------------------
 
-    def replicate(self, request: Request, now: float, is_closing: bool = False) -> Answered:
+    def replicate(self, request: Request, now: float, is_closing: bool = False) -> Answer:
         """Take one message of a stream; refused while the store is being closed."""
         asked = request.fields
         assert isinstance(asked, Replicate)
@@ -209,29 +206,29 @@ class ReplicationReceiver:
         self._tiering.make_room(now)
 
     def _take_ops(self, asked: Replicate, body: bytes, now: float) -> Batch:
-        placer, slots, values = self._placer, slots_of(asked.keys), values_of(body, asked.sizes)
+        tiering, slots, values = self._tiering, slots_of(asked.keys), values_of(body, asked.sizes)
         sent_at = min(asked.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         expiries = [NEVER] * len(slots)
         if asked.ttls.count(None) < len(slots):
             expiries = [NEVER if ttl is None else sent_at + ttl for ttl in asked.ttls]
         columns = Batch(slots, asked.keys, asked.versions, asked.flags, expiries, values)
         self.taken += len(slots)
-        if len(slots) > 1 and not any(asked.kinds) and placer.takes_in_hot(values):  # only PUTs
-            placer.put_all_in_hot(columns)
+        if len(slots) > 1 and not any(asked.kinds) and tiering.takes_in_hot(values):  # only PUTs
+            tiering.put_all_in_hot(columns)
         else:
             for kind, slot, key, version, flags, expires, value in zip(
                 asked.kinds, *columns, strict=True
             ):
                 if kind == _PUT:
-                    if not placer.put_in_hot(key, slot, value, flags, expires, version):
-                        placer.keep(Record(key, version, flags, value), slot, expires, now)
+                    if not tiering.put_in_hot(key, slot, value, flags, expires, version):
+                        tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
                 elif kind == _DROP:
                     self._store.forget(key, slot)
                 else:
                     self._store.retime(key, slot, expires)
         marks = asked.names[CLIENT_ID_BYTES::NAME_BYTES]
         if BY_KEY in marks:
-            self._effects.waiting += sets_in(asked)
+            self._outbox += sets_in(asked)
         for at, mark in enumerate(marks) if marks.count(BY_KEY) < len(marks) else ():
             if mark == BY_KEY:
                 continue
@@ -261,7 +258,7 @@ class ReplicationReceiver:
             fields = Counter(True, True, total, version)
         else:
             fields = Stored((version,))
-        self._effects.waiting.append(Remembered(client, rid, left_s, (OK, fields, b""), slot))
+        self._outbox.append(Remembered(client, rid, left_s, (OK, fields, b""), slot))
 
     # --- missing entries ------------------------------------------------------------------------
 
@@ -285,7 +282,7 @@ class ReplicationReceiver:
             if member is not None and slots:
                 self.is_asking, ticket = True, self._store.completeness.ticket
                 fields = Fill(self._node, me.incarnation, member.incarnation, tuple(slots), ticket)
-                self._effects.waiting.append(ToPeer(owner, Kind.FILL, fields, b"", 0))
+                self._outbox.append(ToPeer(owner, Kind.FILL, fields, b"", 0))
 
     @property
     def waits_for_room(self) -> bool:
@@ -294,7 +291,7 @@ class ReplicationReceiver:
         is_full = bool(self._tiering.pressure & Pressure.NO_ROOM)
         return bool(state.incomplete) and (is_full or state.incomplete <= postponed.keys())
 
-    def fill(self, request: Request) -> Answered:
+    def fill(self, request: Request) -> Answer:
         """Start a refill for a replica that asks for slots owned by this node."""
         asked = request.fields
         assert isinstance(asked, Fill)

@@ -17,16 +17,14 @@ from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.entries.cold_queue import PATIENCE_S
-from tiercluster.node.entries.lookup import Looking, Lookup, Outcome
+from tiercluster.node.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.entries.packed_index import WORD_BITS
-from tiercluster.node.entries.placement import Placer
-from tiercluster.node.entries.sight import GONE, Found, Keys, Seen, Unknown
-from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.store import EntryStore, Fetched, Found, Keys, Unknown
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.walk import END, Listing, Walk
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import REMOTE
+from tiercluster.node.tiers.entry import GONE, REMOTE
 
 from .replica_reads import ReplicaReads
 from .sender import ReplicationSender
@@ -49,7 +47,7 @@ class _Fill:
     page: list[int] = field(default_factory=list)
     position: int = 0
     keys: Keys = field(default_factory=list)
-    seen: Seen = field(default_factory=dict)
+    seen: Fetched = field(default_factory=dict)
     is_busy: bool = False
     due: float = 0.0
 
@@ -61,7 +59,6 @@ class Refill:
         self,
         store: EntryStore,
         tiering: Tiering,
-        placer: Placer,
         lookup: Lookup,
         walk: Walk,
         replicas: ReplicaReads,
@@ -70,7 +67,6 @@ class Refill:
         self._store = store
         self._completeness = store.completeness
         self._tiering = tiering
-        self._placer = placer
         self._lookup = lookup
         self._walk = walk
         self._replicas = replicas
@@ -150,7 +146,7 @@ class Refill:
             self._replicas.keys(b"", fill.page, fill.position, listed, now)
 
     def _listed(
-        self, fill: _Fill, seen: Seen, page: tuple[list[bytes], int] | None, now: float
+        self, fill: _Fill, seen: Fetched, page: tuple[list[bytes], int] | None, now: float
     ) -> None:
         if page is None or self._fills.get(fill.node) is not fill:
             fill.is_busy, fill.due = False, now + PAUSE_S
@@ -165,9 +161,9 @@ class Refill:
         if not fill.node:
             fill.keys = [(key, slot) for key, slot in fill.keys if self._lacks(key, slot, now)]
         act, seen, fill.seen = partial(self._deliver, fill), fill.seen, {}
-        looking = Looking(fill.keys, act, None, now + 2 * PATIENCE_S, seen=seen)
-        looking.most_bytes = PORTION_BYTES
-        self._lookup.look(looking, now)
+        query = Query(fill.keys, act, None, now + 2 * PATIENCE_S, seen=seen)
+        query.most_bytes = PORTION_BYTES
+        self._lookup.run(query, now)
 
     def _lacks(self, key: bytes, slot: int, now: float) -> bool:
         place = self._store.place_of(key, slot, now)
@@ -195,7 +191,7 @@ class Refill:
         if node:
             self._sender.fill(node, slot, key, *found[:4])
         else:
-            self._placer.keep(found.record(key), slot, found.expires, now)
+            self._tiering.place_copy(found.record(key), slot, found.expires, now)
 
     def _end_page(self, fill: _Fill) -> None:
         done = tuple(slot for slot in fill.page if slot + 1 << WORD_BITS <= fill.position)

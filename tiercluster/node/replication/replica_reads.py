@@ -6,7 +6,7 @@ removes such a key from the answers (`ReplicationSender.watch`), and the owner a
 
 A replica may also have an orphan (`tail`): an earlier owner's write that this owner never saw. To
 pass it on to a reader would let the older value return with the owner's disk, or from another
-replica. So the replica marks it, with the place REMOTE, and the owner writes it as its own.
+replica. So the replica marks it, with the place ORPHAN, and the owner writes it as its own.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
-from tiercluster.node.effects import Answered, Effects, Origin
+from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.entries.cold_queue import PATIENCE_S
-from tiercluster.node.entries.lookup import NOT_NOW, Listed, Looking, Lookup, Outcome
+from tiercluster.node.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
 from tiercluster.node.entries.packed_index import WORD_BITS
-from tiercluster.node.entries.placement import Placer
-from tiercluster.node.entries.sight import FAILED, LATER, Found, Keys, Told
+from tiercluster.node.entries.store import FAILED, LATER, Found, Keys, ReplicaEntries
+from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import Gathering
 from tiercluster.node.entries.walk import END, Listing, Walk, position_of
 from tiercluster.node.peer_requests import PeerRequests
-from tiercluster.node.tiers.entry import NEVER, REMOTE
+from tiercluster.node.tiers.entry import NEVER, ORPHAN, REMOTE
 
 from .sender import ReplicationSender
 from .tail import Tail
@@ -56,10 +56,10 @@ class ReplicaReads:
     """The owner's side. A replica that answers no ping for ``silent_s`` counts as failed."""
 
     def __init__(
-        self, sender: ReplicationSender, placer: Placer, peers: PeerRequests, silent_s: float
+        self, sender: ReplicationSender, tiering: Tiering, peers: PeerRequests, silent_s: float
     ) -> None:
         self._sender = sender
-        self._placer = placer
+        self._tiering = tiering
         self._peers = peers
         self._silent_s = silent_s
         self.forget = sender.unwatch
@@ -70,7 +70,7 @@ class ReplicaReads:
     def get(
         self,
         keys: Keys,
-        told: Told,
+        told: ReplicaEntries,
         heads: bool,
         then: Callable[[float], None],
         now: float,
@@ -96,7 +96,7 @@ class ReplicaReads:
             for key, one in zip(asked, found, strict=True):
                 if one is None or key not in told:
                     continue
-                if isinstance(one, Found) and one.place == REMOTE:
+                if isinstance(one, Found) and one.place == ORPHAN:
                     self._adopt(key, one, now)
                 elif not isinstance(told[key], Found):
                     told[key] = one._replace(place=REMOTE) if isinstance(one, Found) else one
@@ -108,14 +108,14 @@ class ReplicaReads:
         for node, asked in asks:
             fields, done = ReplicaGet(tuple(asked), heads), partial(finish, node, asked)
             patience_s = min((until - now) / 2, PATIENCE_S)
-            if not self._peers.ask(node, Kind.REPLICA_GET, fields, b"", done, now, patience_s):
+            if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, patience_s):
                 done(None, now)
         return bool(asks)
 
     def _adopt(self, key: bytes, orphan: Found, now: float) -> None:
         """This is a change, so the key leaves the answers and is looked up again."""
         slot = slot_of(key)
-        self._placer.keep(orphan.record(key), slot, orphan.expires, now)
+        self._tiering.place_copy(orphan.record(key), slot, orphan.expires, now)
         self._sender.put(slot, key, *orphan[:4])
 
     def keys(
@@ -140,7 +140,7 @@ class ReplicaReads:
 
         for node, its in by_node.items():
             asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS))
-            if not self._peers.ask(node, Kind.REPLICA_KEYS, asked, b"", finish, now, PATIENCE_S):
+            if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, PATIENCE_S):
                 finish(None, now)
         if not by_node:
             then(([], END), now)
@@ -186,31 +186,31 @@ class ReplicaAnswers:
         lookup: Lookup,
         walk: Walk,
         tail: Tail,
-        effects: Effects,
+        outbox: Outbox,
         may_answer: Callable[[Sequence[int], int], bool],
         gives_up: Callable[[float], bool],
     ) -> None:
         self._lookup = lookup
         self._walk = walk
         self._tail = tail
-        self._effects = effects
+        self._outbox = outbox
         self._may_answer = may_answer
         self._gives_up = gives_up
 
-    def get(self, request: Request, origin: Origin, now: float) -> Answered | None:
+    def get(self, request: Request, origin: Origin, now: float) -> Answer | None:
         asked = request.fields
         assert isinstance(asked, ReplicaGet)
         slots, count = slots_of(asked.keys), len(asked.keys)
         orphans = [*map(self._tail.is_orphan, asked.keys)]
 
-        def answer(outcomes: list[Outcome], now: float) -> Answered:
+        def answer(outcomes: list[Outcome], now: float) -> Answer:
             if not self._may_answer(slots, request.map_version):
                 return _NO_REPLICA
             sizes = [MISS if one is None else LEFT_OUT for one in outcomes]
             gathering = Gathering(True, sizes, [0] * count, [b""] * count)
             for index, one in enumerate(outcomes):
                 if isinstance(one, Found) and orphans[index]:
-                    gathering.fill(index, one._replace(place=REMOTE))
+                    gathering.fill(index, one._replace(place=ORPHAN))
                 elif isinstance(one, Found):
                     gathering.fill(index, one._replace(value=b"") if asked.heads else one)
             return gathering.answer(now, MAX_VALUE_BYTES)
@@ -219,21 +219,21 @@ class ReplicaAnswers:
             return _NO_REPLICA
         keys, until = list(zip(asked.keys, slots, strict=True)), now + PATIENCE_S / 2
         heads = asked.heads and not any(orphans)
-        looking = Looking(keys, answer, origin, until, heads, most_bytes=PORTION_BYTES)
-        return self._lookup.look(looking, now)
+        query = Query(keys, answer, origin, until, heads, most_bytes=PORTION_BYTES)
+        return self._lookup.run(query, now)
 
-    def keys(self, request: Request, origin: Origin, now: float) -> Answered | None:
+    def keys(self, request: Request, origin: Origin, now: float) -> Answer | None:
         asked = request.fields
         assert isinstance(asked, ReplicaKeys)
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
 
         def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
             if page is None or not self._may_answer(slots, request.map_version):
-                self._effects.answer(origin, NOT_NOW)
+                self._outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
             after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
-            self._effects.answer(origin, (OK, ReplicaPage(tuple(keys), *after), b""))
+            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), *after), b""))
 
         if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA

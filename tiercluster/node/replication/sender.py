@@ -27,8 +27,8 @@ from itertools import repeat
 from tiercluster.cluster.protocol.messages import Confirmed, Kind, OpKind, Pressure
 from tiercluster.cluster.protocol.routing import Choices, slots_of
 from tiercluster.node.changes import NO_NAME, Batch
-from tiercluster.node.effects import Answered, Effects, Origin, ToPeer
-from tiercluster.node.entries.sight import Told
+from tiercluster.node.effects import Answer, Origin, Outbox, ToPeer
+from tiercluster.node.entries.store import ReplicaEntries
 from tiercluster.node.membership.contact import Contact
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, Tier, TierMap
@@ -49,9 +49,9 @@ class ReplicationSender:
     waiting. ``is_suspended``: this node, in a minority, answers without some replica.
     ``tail``: the unsettled changes of slots that it replicates."""
 
-    def __init__(self, node: str, effects: Effects, waits: bool = True) -> None:
+    def __init__(self, node: str, outbox: Outbox, waits: bool = True) -> None:
         self._node = node
-        self._effects = effects
+        self._outbox = outbox
         self._waits = waits
         self._incarnation = ""
         self._ring_version = 0
@@ -68,7 +68,7 @@ class ReplicationSender:
         self._with_disk: set[str] = set()
         self.is_pressed = False
         self.contact = Contact()
-        self._answers = HeldAnswers(effects)
+        self._answers = HeldAnswers(outbox)
         self.now = 0.0
         self.sent = self.resent = self.refused = 0
 
@@ -180,7 +180,7 @@ class ReplicationSender:
     def can_keep(self, slot: int, needs_disk: bool) -> bool:
         return any(not needs_disk or node in self._with_disk for node in self.replicas_of(slot))
 
-    def watch(self, told: Told, keys: Sequence[bytes]) -> None:
+    def watch(self, told: ReplicaEntries, keys: Sequence[bytes]) -> None:
         """Enter the keys whose changes all replicas have confirmed, and remove each again as soon
         as it changes, until `unwatch`."""
         messages = [message for stream in self._streams.values() for message in stream.unconfirmed]
@@ -196,7 +196,7 @@ class ReplicationSender:
         messages = [message for stream in self._streams.values() for message in stream.unconfirmed]
         return [op.key for m in messages for op in m.ops if op.kind == _PUT and op.slot in slots]
 
-    def unwatch(self, told: Told) -> None:
+    def unwatch(self, told: ReplicaEntries) -> None:
         self._answers.watches.pop(id(told), None)
 
     def _spoil(self, prefix: bytes) -> None:
@@ -349,7 +349,7 @@ class ReplicationSender:
                 return True
         return False
 
-    def hold(self, origin: Origin, answered: Answered) -> None:
+    def hold(self, origin: Origin, answered: Answer) -> None:
         """Hold the answer until everything queued so far has been confirmed."""
         newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
         self._answers.hold(origin, answered, newest)
@@ -370,7 +370,7 @@ class ReplicationSender:
         sent_ms = self.contact.clock_ms(stream.node, now)
         marks = sent_ms, self._position, self._settled
         fields, body = packed(stream, message, self._node, self._incarnation, now, *marks)
-        self._effects.waiting.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
+        self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
     def not_sent(self, node: str, seq: int, now: float) -> None:
         """The link did not take this message: send it and all later ones after a pause."""

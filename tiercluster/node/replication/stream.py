@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import Replicate
 from tiercluster.node.changes import NO_NAME
-from tiercluster.node.effects import Answered, Effects, Origin, Release
-from tiercluster.node.entries.sight import Told
+from tiercluster.node.effects import Answer, Origin, Outbox, Release
+from tiercluster.node.entries.store import ReplicaEntries
 from tiercluster.node.tiers.entry import NEVER
 
 MESSAGE_OPS = 1000
@@ -295,7 +295,7 @@ class HeldAnswer:
 
     __slots__ = ("answered", "origin", "waits")
 
-    def __init__(self, origin: Origin, answered: Answered) -> None:
+    def __init__(self, origin: Origin, answered: Answer) -> None:
         self.origin, self.answered = origin, answered
         self.waits = 0
 
@@ -303,11 +303,12 @@ class HeldAnswer:
 class HeldAnswers:
     """Which keys have unconfirmed changes, and which answers wait for them."""
 
-    def __init__(self, effects: Effects) -> None:
+    def __init__(self, outbox: Outbox) -> None:
         self._dirty: dict[bytes, int] = {}  # by key: how many changes are unconfirmed
         self._held: dict[HeldAnswer, None] = {}  # in order
-        self._effects = effects
-        self.watches: dict[int, Told] = {}  # by id(); a key that changes is removed from each
+        self._outbox = outbox
+        # By id(). A key that changes is removed from each.
+        self.watches: dict[int, ReplicaEntries] = {}
 
     def __len__(self) -> int:
         return len(self._held)
@@ -336,10 +337,10 @@ class HeldAnswers:
             if left := dirty.pop(key, 1) - 1:
                 dirty[key] = left
 
-    def hold(self, origin: Origin, answered: Answered, waited: list[list[HeldAnswer]]) -> None:
+    def hold(self, origin: Origin, answered: Answer, waited: list[list[HeldAnswer]]) -> None:
         """Hold the answer until each of these lists has been settled."""
         if not waited:
-            self._effects.waiting.append(Release(origin, answered, True))
+            self._outbox.append(Release(origin, answered, True))
             return
         held = HeldAnswer(origin, answered)
         for others in waited:
@@ -359,14 +360,14 @@ class HeldAnswers:
             held.waits -= 1
             if not held.waits and held in self._held:
                 del self._held[held]
-                self._effects.waiting.append(Release(held.origin, held.answered, True))
+                self._outbox.append(Release(held.origin, held.answered, True))
 
     def give_up(self, is_lost: Callable[[HeldAnswer], bool]) -> None:
         """Release the answers that match ``is_lost`` with an unknown outcome."""
         for held in list(self._held):
             if is_lost(held):
                 del self._held[held]
-                self._effects.waiting.append(Release(held.origin, held.answered, False))
+                self._outbox.append(Release(held.origin, held.answered, False))
 
     def fail_all(self) -> None:
         """Give up all answers and changes: their outcomes are unknown."""

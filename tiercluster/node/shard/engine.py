@@ -1,6 +1,6 @@
 """The shard's engine: what one node does with its keys. No socket, clock, thread or randomness.
 
-    request --handle--> answer at once, or None and an Answer effect later
+    request --handle--> answer at once, or None and an LateAnswer effect later
     cold_answer, peer_answer, tick, use_map --> effects
 
 ``now`` is monotonic seconds. Tokens of cold commands count from 1; 0 is the shell's own.
@@ -34,13 +34,12 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import slots_of
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdFault, ColdOpened
-from tiercluster.node.effects import Answered, Effects, EngineEffect, Origin
+from tiercluster.node.effects import Answer, EngineEffect, Origin, Outbox
 from tiercluster.node.entries.block_reads import BlockReads
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import ColdQueue
 from tiercluster.node.entries.lookup import Lookup
 from tiercluster.node.entries.packed import ColdDisk
-from tiercluster.node.entries.placement import Placer
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.sweep import ExpirySweep, Purge
 from tiercluster.node.entries.tiering import SecondChance, Tiering
@@ -82,42 +81,42 @@ class ShardEngine:
     def __init__(self, settings: NodeSettings, token: str, now: float = 0.0) -> None:
         self.view = MapView(settings.id, token, now)
         self._settings = settings
-        self._effects = Effects()
+        self._outbox = Outbox()
         self._now = 0.0
         cold_s, pace_s = settings.cold.deadline_s, settings.slowness.pace_window_s
-        self._tier_health = TierHealth(settings, self.view, self._effects)
-        self._recovery = Recovery(settings, self._tier_health, self._effects)
-        self._queue = ColdQueue(cold_s, self._tier_health, self._recovery, self._effects, pace_s)
+        self._tier_health = TierHealth(settings, self.view, self._outbox)
+        self._recovery = Recovery(settings, self._tier_health, self._outbox)
+        self._queue = ColdQueue(cold_s, self._tier_health, self._recovery, self._outbox, pace_s)
         self.held_up = self._queue.held_up
         self.invalidations = InvalidationTable(first_subscription(token))
         self._store = store = EntryStore(settings, self._tier_health, self.invalidations)
-        self._peers = PeerRequests(cold_s, self._effects)
+        self._peers = PeerRequests(cold_s, self._outbox)
         self.replica_state = ReplicaState(settings.id, token, store.completeness)
-        self.sender = ReplicationSender(settings.id, self._effects, settings.write_ack == "all")
+        self.sender = ReplicationSender(settings.id, self._outbox, settings.write_ack == "all")
         self._writer = BlockWriter(store, self._queue)
         self._tiering = Tiering(store, self._writer, self._recovery, self.sender)
         self._recovery.watch((store.hot, store.packed.warm, store.packed.disk), self._tiering.evict)
         self._readonly = ReadOnlyProber(store, self._queue, self._recovery, settings)
         self._reads = BlockReads(store, self._queue)
         self._second_chance = SecondChance(store, self._tiering, self._queue, self._writer)
-        placer = Placer(store, self._tiering, self.sender)
-        replicas = ReplicaReads(self.sender, placer, self._peers, settings.detector.down_after_s)
-        lookup = Lookup(store, self._reads, replicas, self._effects)
+        replicas = ReplicaReads(
+            self.sender, self._tiering, self._peers, settings.detector.down_after_s
+        )
+        lookup = Lookup(store, self._reads, replicas, self._outbox)
         walk = Walk(store, self._reads, replicas)
         self._read = ReadVerbs(store, self._tiering, lookup)
         self.in_hot = self._read.in_hot
-        self._write = WriteVerbs(store, self._tiering, placer, lookup, self._effects, self.sender)
+        self._write = WriteVerbs(store, self._tiering, lookup, self._outbox, self.sender)
         self._purge = Purge(store, walk)
-        self._scan = ScanVerbs(store, walk, self._purge, self.sender, self._effects)
-        self._refill = Refill(store, self._tiering, placer, lookup, walk, replicas, self.sender)
+        self._scan = ScanVerbs(store, walk, self._purge, self.sender, self._outbox)
+        self._refill = Refill(store, self._tiering, lookup, walk, replicas, self.sender)
         self._receiver = ReplicationReceiver(
             settings.id,
             self.view,
             store,
             self._tiering,
-            placer,
             self.replica_state,
-            self._effects,
+            self._outbox,
             self._purge,
             self._refill,
             self.sender.contact,
@@ -127,13 +126,13 @@ class ShardEngine:
             lookup,
             walk,
             self.sender.tail,
-            self._effects,
+            self._outbox,
             self._receiver.may_answer,
             self._refill.gives_up,
         )
         self._auditor = Auditor(self.view, store, self.replica_state, self._peers)
         self.locks = LockRequests(settings.id, self.view, store.directory, self._peers)
-        self._probes = Probes(store, self._queue, self._recovery, settings, self._effects)
+        self._probes = Probes(store, self._queue, self._recovery, settings, self._outbox)
         self._routine = RoutineProbes(store, self._queue, self._recovery, settings)
         self._sweep = ExpirySweep(store)
         self._drains = Drains(
@@ -143,7 +142,7 @@ class ShardEngine:
             self._writer,
             self._queue,
             self.sender,
-            self._effects,
+            self._outbox,
             self._read.count,
         )
         self._restart = ColdAdoption(store, self._queue)
@@ -171,9 +170,7 @@ class ShardEngine:
         if changed or is_new_table:
             mine = (self._settings.id,)
             owned = bytes([kept_by[:1] == mine for kept_by in replica_state.table])
-            self.set_incarnation(
-                tier_map.ring_version, replica_state.floors, replica_state.era, owned
-            )
+            self.set_slots(tier_map.ring_version, replica_state.floors, replica_state.era, owned)
         self.sender.use_map(tier_map, incarnation, replica_state.table, now)
         self._receiver.use_floors()
         self.sender.send_tail()
@@ -182,12 +179,10 @@ class ShardEngine:
             self._refill.stop()
         self._peers.give_up(lambda node: node not in self.view.others_up, now)
 
-    def set_incarnation(
-        self, ring_version: int, floors: Sequence[int], era: int, owned: bytes
-    ) -> None:
+    def set_slots(self, ring_version: int, floors: Sequence[int], era: int, owned: bytes) -> None:
         """New versions are above ``ring_version << 40``. An entry is invisible if it was stored in
         an era before ``floors[slot]``."""
-        self._store.directory.set_incarnation(ring_version, owned)
+        self._store.directory.set_slots(ring_version, owned)
         self._store.set_floors(floors, era)
 
     def use_wall(self, offset_s: float) -> None:
@@ -198,8 +193,8 @@ class ShardEngine:
 
     def handle(
         self, request: Request, origin: Origin, now: float, slots: Sequence[int] = ()
-    ) -> Answered | None:
-        """Return (status, fields, body), or None if an Answer effect with ``origin`` will follow.
+    ) -> Answer | None:
+        """The answer, or None if a `LateAnswer` with ``origin`` will follow.
         ``slots``: the slots of the request's keys, if the caller has already computed them."""
         self._now = now
         asked = request.fields
@@ -237,7 +232,7 @@ class ShardEngine:
                 return self._receiver.fill(request)
             case Fault():
                 is_allowed = self._settings.allow_faults
-                return inject(asked, self._store, self._effects, now) if is_allowed else _NO_FAULTS
+                return inject(asked, self._store, self._outbox, now) if is_allowed else _NO_FAULTS
             case _:
                 return _NOT_OURS
 
@@ -255,12 +250,12 @@ class ShardEngine:
 
     def cold_is_missing(self, failure: Failure, now: float) -> None:
         """Stop using cold, because its store did not open."""
-        self._tier_health.is_dead_now(COLD, failure, now)
+        self._tier_health.trip(COLD, failure, now)
 
     def peer_answer(self, token: int, reply: Reply | None, now: float) -> None:
         """Handle the reply to a ToPeer; None if it failed or was not answered."""
         self._now = now
-        self._peers.answered(token, reply, now)
+        self._peers.finish(token, reply, now)
 
     @property
     def is_working(self) -> bool:
@@ -302,9 +297,7 @@ class ShardEngine:
     def is_still(self) -> bool:
         """True if no I/O or effect is pending, so an answered read needs no follow-up."""
         is_idle = self._queue.is_idle and self._writer.is_idle and self._peers.is_idle
-        return is_idle and not (
-            self._effects.waiting or self._reads.ready or self._tiering.is_overfull
-        )
+        return is_idle and not (self._outbox or self._reads.ready or self._tiering.is_overfull)
 
     def tick(self, now: float) -> None:
         """Run what is due: deadlines, a slice of the sweep, of each drain and of each walk."""
@@ -375,10 +368,9 @@ class ShardEngine:
         if self._queue.waiting:
             self._queue.flush(self._now)
         if self.invalidations.has_news:
-            self._effects.waiting[:0] = self.invalidations.take()
-        waiting = self._effects.waiting
-        if waiting:
-            self._effects.waiting = []
+            self._outbox[:0] = self.invalidations.take()
+        waiting = self._outbox.copy()
+        self._outbox.clear()
         return waiting or _NOTHING
 
     def stats(self) -> ShardStats:
@@ -412,8 +404,8 @@ class ShardEngine:
             ("peer_requests_refused", self._peers.refused),
             ("near_invalidations", self.invalidations.count),
             ("near_told", self.invalidations.told),
-            ("leases", self.locks.table.count),
-            ("leases_refused_unknown", self.locks.table.refused),
+            ("locks", self.locks.table.count),
+            ("locks_refused_unknown", self.locks.table.refused),
         )
 
 
@@ -423,7 +415,7 @@ class ShardEngine:
 _ACK = Status.OK, Ack(), b""
 
 
-def inject(asked: Fault, store: EntryStore, effects: Effects, now: float) -> Answered:
+def inject(asked: Fault, store: EntryStore, outbox: Outbox, now: float) -> Answer:
     """Begin the fault, or end it if ``asked`` names no kind."""
     try:
         tier = Tier(asked.tier)
@@ -432,7 +424,7 @@ def inject(asked: Fault, store: EntryStore, effects: Effects, now: float) -> Ans
     except ValueError as error:
         return Status.BAD_REQUEST, Refusal(str(error)), b""
     if tier is Tier.COLD:
-        effects.cold(ColdFault(*faults))
+        outbox.cold(ColdFault(*faults))
     else:
         faults_of = store.hot.faults if tier is Tier.HOT else store.packed.warm.faults
         faults_of.use(plan, now)

@@ -29,9 +29,9 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
 from tiercluster.node.effects import (
     Answer,
-    Answered,
     Effect,
     EngineEffect,
+    LateAnswer,
     Origin,
     Recall,
     Release,
@@ -359,7 +359,7 @@ class RequestPipeline:
             self._sender.resume(now)
             self._sender.flush(now)  # a read may wait for these, and no other flush is due
 
-    def _answer(self, origin: Origin, answered: Answered, now: float) -> None:
+    def _answer(self, origin: Origin, answered: Answer, now: float) -> None:
         """Answer once the replicas have the data, so that the answer holds if this node dies."""
         if origin.done:
             answered = answered[0], whole(answered[1], origin.done), answered[2]
@@ -429,7 +429,7 @@ class RequestPipeline:
                 self._sets.remember(effect, self._engine.replica_state.era, now)
             case Recall(identity, news):
                 self._replies.recall(identity, news, now)
-            case Answer(origin, status, fields, body):
+            case LateAnswer(origin, status, fields, body):
                 if status is Status.OK and self._has_moved(origin):
                     self._say_moved(origin, whole(fields, origin.done), now)
                 else:

@@ -14,6 +14,10 @@ OVERHEAD_BYTES = 270
 NEVER = float("inf")
 
 HOT, WARM, COLD, REMOTE = (int(p) for p in Place)
+GONE = -1  # the place of an entry that is in no tier
+# In a replica's answer: an earlier owner's write that the present one may never have seen.
+# A replica reads only its own tiers, so the number of REMOTE is free there.
+ORPHAN = REMOTE
 
 
 class Entry(NamedTuple):

@@ -59,7 +59,7 @@ def test_replicas_do_not_keep_what_their_owner_leaves_out() -> None:
 def test_only_an_owner_leaves_entries_out() -> None:
     world = selective(World())
     before = counter(world, "not_admitted")
-    world.shard.set_incarnation(2, [1] * SLOTS, 1, bytes(SLOTS))
+    world.shard.set_slots(2, [1] * SLOTS, 1, bytes(SLOTS))
     read_through(world, range(5000, 5100))
     assert counter(world, "not_admitted") == before > 0
 
@@ -181,7 +181,7 @@ MEANWHILE: dict[str, tuple[Callable[[World], object], bytes | None]] = {
     "a delete": (lambda world: world.shard._store.forget(key("last"), slot_of(key("last"))), None),
     "a clear": (lambda world: world.ask(DeletePrefix(key("la"), 0)), None),
     "a shorter time to live": (retime, None),
-    "a gap": (lambda w: w.shard.set_incarnation(2, [2] * SLOTS, 2, b"\1" * SLOTS), None),
+    "a gap": (lambda w: w.shard.set_slots(2, [2] * SLOTS, 2, b"\1" * SLOTS), None),
 }
 
 

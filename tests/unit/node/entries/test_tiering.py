@@ -19,7 +19,7 @@ from tiercluster.tiermap import Tier
 
 def take_away(world: World, ring: int) -> None:
     """Another node owned all keys for a while."""
-    world.shard.set_incarnation(ring, [ring] * SLOTS, ring, bytes((1,)) * SLOTS)
+    world.shard.set_slots(ring, [ring] * SLOTS, ring, bytes((1,)) * SLOTS)
 
 
 def test_what_hot_gives_up_is_read_from_warm_and_what_warm_gives_up_from_cold() -> None:

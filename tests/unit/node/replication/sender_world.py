@@ -8,13 +8,13 @@ from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Ack, Confirmed, Kind, Replicate, Status
 from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of
-from tiercluster.node.effects import Answered, Effects, Origin, Release, ToPeer
+from tiercluster.node.effects import Answer, Origin, Outbox, Release, ToPeer
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import Member, TierMap
 
 N1, N2, N3 = (Member(f"n{i}", "a:1", incarnation=f"i{i}") for i in (1, 2, 3))
-DONE: Answered = (Status.OK, Ack(), b"")
+DONE: Answer = (Status.OK, Ack(), b"")
 
 
 ALL = map_of(1, N1, N2, N3)
@@ -25,8 +25,8 @@ class World:
 
     def __init__(self, tier_map: TierMap = ALL) -> None:
         self.now = 100.0
-        self.effects = Effects()
-        self.streams = ReplicationSender("n1", self.effects)
+        self.outbox = Outbox()
+        self.streams = ReplicationSender("n1", self.outbox)
         self.use(tier_map)
 
     def use(self, tier_map: TierMap) -> None:
@@ -51,8 +51,8 @@ class World:
         self.streams.put(slot_of(name), name, 1, 0, NEVER, value)
 
     def _take(self, kind: type) -> list[Any]:
-        waiting = self.effects.waiting
-        self.effects.waiting = [effect for effect in waiting if type(effect) is not kind]
+        waiting = self.outbox.copy()
+        self.outbox[:] = [effect for effect in waiting if type(effect) is not kind]
         return [effect for effect in waiting if type(effect) is kind]
 
     def sent(self) -> list[tuple[str, Replicate]]:

@@ -10,7 +10,7 @@ from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.cluster.protocol.routing import holders, ring_of, slot_of
-from tiercluster.node.effects import Effects, Origin
+from tiercluster.node.effects import Origin, Outbox
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.replication.stream import RESEND_S
 from tiercluster.node.tiers.entry import NEVER
@@ -49,8 +49,8 @@ def test_a_read_of_what_is_on_its_way_waits_and_one_of_another_key_does_not() ->
 
 
 def test_without_waiting_no_answer_is_concerned() -> None:
-    effects = Effects()
-    streams = ReplicationSender("n1", effects, waits=False)
+    outbox = Outbox()
+    streams = ReplicationSender("n1", outbox, waits=False)
     streams.use_map(ALL, "i1", holders(ALL), 1.0)
     world = World()
     name = world.key_to("n2")

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.node.maps import down, map_of
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.control.replica_health import ReplicaHealth
-from tiercluster.node.effects import Effects
+from tiercluster.node.effects import Outbox
 from tiercluster.node.messages import ShardTurn
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
@@ -54,14 +54,14 @@ def test_a_peer_that_is_silent_counts_only_by_a_map_of_this_incarnation() -> Non
 
 
 def streams_of(tier_map: TierMap) -> ReplicationSender:
-    streams = ReplicationSender("n2", Effects())
+    streams = ReplicationSender("n2", Outbox())
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 1.0)
     return streams
 
 
 def test_a_peer_is_silent_only_since_this_node_has_pinged_it() -> None:
     tier_map = with_3_replicas(5, *ALL)
-    streams = ReplicationSender("n2", Effects())
+    streams = ReplicationSender("n2", Outbox())
     streams.use_map(tier_map, "", [()] * SLOTS, 1.0)
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)
     assert not streams.unreachable(9.1, 0.5)
