@@ -1,4 +1,4 @@
-"""The commands with the real client and admin, against nodes that only speak the protocol."""
+"""The commands with the real client and admin, against the cluster in memory."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from dataclasses import dataclass
 import pytest
 from click.testing import CliRunner
 
-from tests.integration.fake_cluster import FakeCluster
+from tests.harness.served_cluster import ServedCluster
 from tiercluster.cli.main import cli
 from tiercluster.cluster.protocol.messages import Decided, Kind, Refusal, Status
 
 
 @dataclass(frozen=True)
 class Shell:
-    cluster: FakeCluster
+    cluster: ServedCluster
 
     def __call__(self, *args: str, at: str | None = None) -> tuple[int, str, str]:
         where = at or self.cluster.address
@@ -27,9 +27,8 @@ class Shell:
 
 @pytest.fixture
 def shell() -> Iterator[Shell]:
-    cluster = FakeCluster()
-    yield Shell(cluster)
-    cluster.stop()
+    with ServedCluster() as cluster:
+        yield Shell(cluster)
 
 
 def test_a_value_goes_there_and_back_and_is_deleted(shell: Shell) -> None:
@@ -50,9 +49,13 @@ def test_any_one_reachable_member_is_enough(shell: Shell) -> None:
 
 
 def test_status_shows_what_each_node_says(shell: Shell) -> None:
+    key = shell.cluster.key_of("n1")
+    shell("set", key, "v")
+    for _ in range(3):
+        shell("get", key)
     document = json.loads(shell("status", "--json")[1])
-    assert (document["cluster"], document["version"]) == ("c1", 10)
-    assert [t["hits"] for t in document["nodes"][0]["tiers"]] == [3, 3, 0]
+    assert (document["cluster"], document["version"]) == ("c1", shell.cluster.map.version)
+    assert [t["hits"] for t in document["nodes"][0]["tiers"]] == [3, 0, 0]
 
 
 def test_locate_and_the_client_agree(shell: Shell) -> None:

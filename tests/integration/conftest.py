@@ -14,26 +14,24 @@ from typing import Any
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 
 from .both_clients import Blocking, Make
-from .fake_cluster import FakeCluster
 
 
 @pytest.fixture
-def fake() -> Iterator[FakeCluster]:
-    """Three nodes in memory."""
-    cluster = FakeCluster(3)
-    yield cluster
-    cluster.stop()
+def triple() -> Iterator[ServedCluster]:
+    """Three nodes in memory, without replicas."""
+    with ServedCluster(3) as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def single() -> Iterator[FakeCluster]:
+def single() -> Iterator[ServedCluster]:
     """One node in memory."""
-    cluster = FakeCluster(1)
-    yield cluster
-    cluster.stop()
+    with ServedCluster(1) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -43,9 +41,8 @@ def cluster_address() -> Iterator[str]:
     if given:
         yield given
         return
-    cluster = FakeCluster(3)
-    yield cluster.address
-    cluster.stop()
+    with ServedCluster(3, replicas=2) as cluster:
+        yield cluster.address
 
 
 @pytest.fixture(params=["Client", "AsyncClient"])

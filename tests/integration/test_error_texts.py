@@ -10,12 +10,11 @@ from pathlib import Path
 import pytest
 import zmq
 
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, errors
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Refusal, Status, Welcome
 from tiercluster.tiermap import TierMap, encode_map
-
-from .fake_cluster import FakeCluster
 
 
 def what_get_raises(address: str, timeout: float = 0.3) -> str:
@@ -41,7 +40,7 @@ def test_a_member_that_wants_keys_is_not_taken_for_one_that_is_down(with_keys: s
 
 
 def test_a_member_without_keys_is_not_taken_for_one_that_is_down(
-    single: FakeCluster, tmp_path: Path
+    single: ServedCluster, tmp_path: Path
 ) -> None:
     for name in ("cluster", "client"):
         make_keys(tmp_path, name)
@@ -63,7 +62,7 @@ def test_an_address_that_no_name_server_knows_is_named() -> None:
     assert "nowhere.invalid:7701" in what_get_raises("nowhere.invalid:7701")
 
 
-def test_a_cluster_that_has_not_formed_says_so(single: FakeCluster) -> None:
+def test_a_cluster_that_has_not_formed_says_so(single: ServedCluster) -> None:
     nothing = encode_map(TierMap())
     node = single["n1"]
     node.script(Kind.HELLO, lambda _: (Status.OK, Welcome("n1", "n1-1", nothing), b""))
@@ -83,16 +82,16 @@ def test_a_cluster_that_has_not_formed_says_so(single: FakeCluster) -> None:
     ],
 )
 def test_what_kept_a_node_from_answering_in_time_is_said(
-    single: FakeCluster, status: Status, text: str
+    single: ServedCluster, status: Status, text: str
 ) -> None:
     single["n1"].script(Kind.GET, lambda _: (status, Refusal("settling"), b""))
     assert text in what_get_raises(single.address)
 
 
 def test_a_swallowed_error_says_where_the_others_are_counted(
-    single: FakeCluster, caplog: pytest.LogCaptureFixture
+    single: ServedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    single.stop()
+    single.close()
     with caplog.at_level(logging.WARNING), Client(single.address, on_error="miss") as client:
         assert client.get("k") is None
     assert "(returned as a miss; further errors are only counted, see client.stats()" in caplog.text

@@ -1,27 +1,26 @@
-"""Helpers of the tests that run a client against fake nodes."""
+"""Helpers of the tests that run a client against the cluster in memory."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
-from tests.integration.fake_cluster import Answer, FakeCluster
+from tests.harness.memory_cluster import Answer, MemoryNode
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import (
     Kind,
     NearGrant,
+    Reply,
     Request,
-    Status,
-    Values,
     Watched,
-    WatchGet,
 )
-from tiercluster.node.near_cache import NEAR_LEASE_S
 
 
-def connect_to_all(fake: FakeCluster, client: Client) -> None:
-    for node in fake.nodes:
-        client.set(fake.key_of(node), node)
+def connect_to_all(triple: ServedCluster, client: Client) -> None:
+    for node in triple.nodes:
+        client.set(triple.key_of(node), node)
 
 
 def once(*answers: Answer | None, then: Callable[[Request], Answer | None]) -> Any:
@@ -30,36 +29,17 @@ def once(*answers: Answer | None, then: Callable[[Request], Answer | None]) -> A
     return lambda request: left.pop(0) if left else then(request)
 
 
-LEASE_MS = int(NEAR_LEASE_S * 1000)
+def hide_changes(node: MemoryNode) -> None:
+    """The node grants near caches their leases, but neither reports nor counts any change."""
+
+    def tamper(reply: Reply) -> Reply | None:
+        if isinstance(reply.fields, NearGrant | Watched):
+            return replace(reply, fields=replace(reply.fields, seq=0))
+        return None if reply.kind is Kind.INVALIDATE else reply
+
+    node.tamper = tamper
 
 
-class Coherent:
-    """A fake node that grants leases, watches every key requested, and can lose invalidations."""
-
-    def __init__(self, cluster: FakeCluster, node: str = "n1") -> None:
-        self.node = cluster[node]
-        self.subscription, self.seq, self.is_silent = 1, 0, False
-        self.node.script(Kind.NEAR_LEASE, self._grant)
-        self.node.script(Kind.WATCH_GET, self._read)
-
-    def _grant(self, request: Request) -> Answer | None:
-        if self.is_silent:
-            return None
-        return Status.OK, NearGrant(self.subscription, self.seq, LEASE_MS), b""
-
-    def _read(self, request: Request) -> Answer:
-        asked = request.fields
-        assert isinstance(asked, WatchGet)
-        status, values, body = self.node._get(_AsGet(asked.keys), b"")
-        assert isinstance(values, Values)
-        watched = Watched(
-            values.sizes, values.flags, values.versions, values.ttls, self.subscription, self.seq
-        )
-        return status, watched, body
-
-
-class _AsGet:
-    meta = True
-
-    def __init__(self, keys: tuple[bytes, ...]) -> None:
-        self.keys = keys
+def lose(node: MemoryNode, *kinds: Kind) -> None:
+    """No message of these kinds gets from the node to a client."""
+    node.tamper = lambda reply: None if reply.kind in kinds else reply

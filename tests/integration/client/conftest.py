@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.fake_cluster import FakeCluster
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 
 
 @pytest.fixture
-def caller(fake: FakeCluster) -> Iterator[Client]:
-    with Client(fake.address, timeout=2.0) as client:
+def caller(triple: ServedCluster) -> Iterator[Client]:
+    with Client(triple.address, timeout=2.0) as client:
         yield client

@@ -10,23 +10,25 @@ from typing import Any
 
 import pytest
 
-from tests.integration.fake_cluster import FakeCluster
-from tests.integration.fake_entries import Answer
+from tests.harness.memory_cluster import Answer, failed
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, errors
 from tiercluster.cluster.client.session import members
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Get, Kind, Request, Status, Values
 from tiercluster.tiermap import Event
 
 
-def run(fake: FakeCluster, test: Callable[[AsyncClient], Awaitable[Any]], **options: Any) -> None:
+def run(
+    triple: ServedCluster, test: Callable[[AsyncClient], Awaitable[Any]], **options: Any
+) -> None:
     async def main() -> None:
-        async with AsyncClient(fake.address, **{"timeout": 30.0} | options) as client:
+        async with AsyncClient(triple.address, **{"timeout": 30.0} | options) as client:
             await test(client)
 
     asyncio.run(main())
 
 
-def test_many_tasks_share_a_client(fake: FakeCluster) -> None:
+def test_many_tasks_share_a_client(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         keys = [f"k{i}" for i in range(300)]
         assert all(await asyncio.gather(*(client.set(k, k) for k in keys)))
@@ -35,15 +37,15 @@ def test_many_tasks_share_a_client(fake: FakeCluster) -> None:
         assert await client.get("n") == 100
         assert (await client.stats()).connections == 3
 
-    run(fake, test)
+    run(triple, test)
 
 
 def test_reads_begun_together_are_one_request_and_one_left_out_asks_alone(
-    fake: FakeCluster,
+    triple: ServedCluster,
 ) -> None:
     async def test(client: AsyncClient) -> None:
-        node = fake["n1"]
-        keys = [f"k{i}" for i in range(60) if fake.owner(b"\0k%d" % i) == "n1"]
+        node = triple["n1"]
+        keys = [f"k{i}" for i in range(60) if triple.owner(f"k{i}") == "n1"]
         await client.set_many(dict.fromkeys(keys, 1))
         assert await asyncio.gather(*map(client.get, keys)) == [1] * len(keys)
         assert [len(request.fields.keys) for request in node.asked(Kind.GET)] == [len(keys)]
@@ -52,7 +54,7 @@ def test_reads_begun_together_are_one_request_and_one_left_out_asks_alone(
             asked = request.fields
             assert isinstance(asked, Get)
             if not asked.at_once:
-                return node.apply(request)
+                return node.answer(request)
             sizes = (LEFT_OUT,) * len(asked.keys)
             return Status.OK, Values(sizes, bytes(len(sizes))), b""
 
@@ -60,11 +62,11 @@ def test_reads_begun_together_are_one_request_and_one_left_out_asks_alone(
         assert await asyncio.gather(*map(client.get, keys)) == [1] * len(keys)
         assert (await client.stats()).hits == 2 * len(keys)
 
-    run(fake, test)
+    run(triple, test)
 
 
-def test_a_client_can_be_used_in_one_loop_after_the_other(fake: FakeCluster) -> None:
-    client = AsyncClient(fake.address)
+def test_a_client_can_be_used_in_one_loop_after_the_other(triple: ServedCluster) -> None:
+    client = AsyncClient(triple.address)
     assert asyncio.run(client.set("k", 1)) is True
     assert asyncio.run(client.get("k")) == 1
 
@@ -74,22 +76,22 @@ def test_a_client_can_be_used_in_one_loop_after_the_other(fake: FakeCluster) -> 
     asyncio.run(close())
 
 
-def test_a_cancelled_call_leaves_the_client_usable(fake: FakeCluster) -> None:
+def test_a_cancelled_call_leaves_the_client_usable(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         await client.set("k", 1)
-        for node in fake.nodes.values():
+        for node in triple.nodes.values():
             node.script(Kind.GET, lambda _: None)
         with pytest.raises(asyncio.TimeoutError):
             await asyncio.wait_for(client.get("k"), 0.1)
-        for node in fake.nodes.values():
+        for node in triple.nodes.values():
             node.script(Kind.GET, None)
         assert await client.get("k") == 1
 
-    run(fake, test)
+    run(triple, test)
 
 
 def test_a_call_that_is_cancelled_in_any_turn_raises_that_and_leaves_nothing(
-    single: FakeCluster,
+    single: ServedCluster,
 ) -> None:
     async def test(client: AsyncClient) -> None:
         await client.set("k", 1)
@@ -110,11 +112,11 @@ def test_a_call_that_is_cancelled_in_any_turn_raises_that_and_leaves_nothing(
     run(single, test)
 
 
-def test_a_value_that_cannot_be_read_does_not_swallow_a_cancellation(fake: FakeCluster) -> None:
+def test_a_value_that_cannot_be_read_does_not_swallow_a_cancellation(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
-        fake["n1"].script(Kind.GET, lambda _: (Status.OK, Values((2,), b"\2"), b"\xff\xff"))
-        fake["n2"].script(Kind.GET, lambda _: None)
-        task = asyncio.create_task(client.get_many([fake.key_of("n1"), fake.key_of("n2")]))
+        triple["n1"].script(Kind.GET, lambda _: (Status.OK, Values((2,), b"\2"), b"\xff\xff"))
+        triple["n2"].script(Kind.GET, lambda _: None)
+        task = asyncio.create_task(client.get_many([triple.key_of("n1"), triple.key_of("n2")]))
         waiting = client._connection.own()._waiting
         while not any(any(attempt.operation.datas) for attempt in waiting):
             await asyncio.sleep(0.001)
@@ -122,12 +124,12 @@ def test_a_value_that_cannot_be_read_does_not_swallow_a_cancellation(fake: FakeC
         with pytest.raises(asyncio.CancelledError):
             await task
 
-    run(fake, test, on_error="miss")
+    run(triple, test, on_error="miss")
 
 
-def test_the_deadline_holds_beside_calls_that_are_answered(fake: FakeCluster) -> None:
+def test_the_deadline_holds_beside_calls_that_are_answered(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
-        good, bad = fake.key_of("n1"), fake.key_of("n2")
+        good, bad = triple.key_of("n1"), triple.key_of("n2")
 
         async def are_answered() -> bool:
             """A busy machine may not answer in so short a time."""
@@ -137,7 +139,7 @@ def test_the_deadline_holds_beside_calls_that_are_answered(fake: FakeCluster) ->
 
         while not await are_answered():
             pass
-        fake["n2"].script(Kind.GET, lambda _: None)
+        triple["n2"].script(Kind.GET, lambda _: None)
         slow = asyncio.create_task(client.get(bad))
         while not slow.done():
             with suppress(errors.DeadlineExceeded, errors.Unavailable):
@@ -145,14 +147,14 @@ def test_the_deadline_holds_beside_calls_that_are_answered(fake: FakeCluster) ->
         with pytest.raises(errors.DeadlineExceeded):
             await slow
 
-    run(fake, test, timeout=0.3)
+    run(triple, test, timeout=0.3)
 
 
-def test_calls_that_wait_at_the_close_are_unavailable(fake: FakeCluster) -> None:
+def test_calls_that_wait_at_the_close_are_unavailable(triple: ServedCluster) -> None:
     async def main() -> None:
-        client = AsyncClient(fake.address, timeout=5)
+        client = AsyncClient(triple.address, timeout=5)
         await client.set("k", 1)
-        for node in fake.nodes.values():
+        for node in triple.nodes.values():
             node.script(Kind.GET, lambda _: None)
         waiting = asyncio.create_task(client.get("k"))
         await asyncio.sleep(0.05)
@@ -165,21 +167,21 @@ def test_calls_that_wait_at_the_close_are_unavailable(fake: FakeCluster) -> None
     asyncio.run(main())
 
 
-def test_a_node_that_dies_is_left_when_the_map_says_so(fake: FakeCluster) -> None:
+def test_a_node_that_dies_is_left_when_the_map_says_so(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
-        keys = [fake.key_of(node) for node in fake.nodes]
+        keys = [triple.key_of(node) for node in triple.nodes]
         await client.set_many(dict.fromkeys(keys, 1))
-        fake["n3"].stop()
-        timer = threading.Timer(0.2, lambda: fake.down("n3"))
+        triple.kill("n3")
+        timer = threading.Timer(0.2, lambda: triple.down("n3"))
         timer.start()
         assert await client.set_many(dict.fromkeys(keys, 2)) == []
         timer.join()
         assert await client.get_many(keys) == dict.fromkeys(keys, 2)
 
-    run(fake, test)
+    run(triple, test)
 
 
-def test_cached_coroutine_functions(fake: FakeCluster) -> None:
+def test_cached_coroutine_functions(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         calls: list[Any] = []
 
@@ -202,10 +204,10 @@ def test_cached_coroutine_functions(fake: FakeCluster) -> None:
         assert await load.refresh(1) == 1
         assert calls == [1, 3, 3, 1, 1]
 
-    run(fake, test)
+    run(triple, test)
 
 
-def test_results_of_none_are_cached_unless_told(fake: FakeCluster) -> None:
+def test_results_of_none_are_cached_unless_told(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         calls: list[int] = []
 
@@ -219,10 +221,10 @@ def test_results_of_none_are_cached_unless_told(fake: FakeCluster) -> None:
             await uncached(2)
         assert calls == [1, 2, 2]
 
-    run(fake, test)
+    run(triple, test)
 
 
-def test_arguments_that_make_no_key_are_an_error(fake: FakeCluster) -> None:
+def test_arguments_that_make_no_key_are_an_error(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         @client.cached(60)
         async def load(thing: object) -> int:
@@ -231,10 +233,10 @@ def test_arguments_that_make_no_key_are_an_error(fake: FakeCluster) -> None:
         with pytest.raises(errors.SerializationError, match="give cached"):
             await load(object())
 
-    run(fake, test)
+    run(triple, test)
 
 
-def test_one_task_of_many_makes_the_value(fake: FakeCluster) -> None:
+def test_one_task_of_many_makes_the_value(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         made: list[int] = []
 
@@ -247,30 +249,27 @@ def test_one_task_of_many_makes_the_value(fake: FakeCluster) -> None:
         assert await asyncio.gather(*calls) == [1] * 10
         assert made == [1]
 
-    run(fake, test)
+    run(triple, test)
 
 
-def test_events_reach_coroutine_functions(fake: FakeCluster) -> None:
+def test_events_reach_coroutine_functions(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         told: asyncio.Queue[Event] = asyncio.Queue()
         await client.on_event(told.put)
-        event = Event(11, 0.0, "n3", "UP", "DOWN", "n1", "unreachable")
-        for node in fake.nodes.values():
-            node.do(lambda node=node: node.events.append(event))
-        fake.down("n3")
-        assert (await asyncio.wait_for(told.get(), 5)).version == 11
+        triple.down("n3")
+        assert (await asyncio.wait_for(told.get(), 5)).version == triple.map.version
 
-    run(fake, test)
+    run(triple, test)
 
 
 def test_a_client_that_waits_for_events_and_calls_nothing_stays_subscribed(
-    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    triple: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node drops a subscription that has not been renewed for a while."""
     monkeypatch.setattr(members, "RENEW_S", 0.1)
 
     def subscriptions() -> int:
-        return sum(len(node.asked(Kind.SUBSCRIBE)) for node in fake.nodes.values())
+        return sum(len(node.asked(Kind.SUBSCRIBE)) for node in triple.nodes.values())
 
     async def test(client: AsyncClient) -> None:
         await client.on_event(lambda event: None)
@@ -280,10 +279,10 @@ def test_a_client_that_waits_for_events_and_calls_nothing_stays_subscribed(
             while subscriptions() < before + 3:
                 await asyncio.sleep(0.02)
 
-    run(fake, test)
+    run(triple, test)
 
 
-def test_a_callback_that_raises_is_told_the_next_event(fake: FakeCluster) -> None:
+def test_a_callback_that_raises_is_told_the_next_event(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         told: asyncio.Queue[int] = asyncio.Queue()
 
@@ -292,10 +291,10 @@ def test_a_callback_that_raises_is_told_the_next_event(fake: FakeCluster) -> Non
             raise RuntimeError("a callback that raises is not the end")
 
         await client.on_event(callback)
-        events = [Event(v, 0.0, "n3", "UP", "DOWN", "n1", "unreachable") for v in (11, 12)]
-        for node in fake.nodes.values():
-            node.do(lambda node=node: node.events.extend(events))
-        fake.down("n3")
-        assert [await asyncio.wait_for(told.get(), 5) for _ in events] == [11, 12]
+        versions = [triple.map.version + 1, triple.map.version + 2]
+        with triple.lock:  # so that one answer has both
+            triple.commit(failed("n3/cold"))
+            triple.down("n3")
+        assert [await asyncio.wait_for(told.get(), 5) for _ in versions] == versions
 
-    run(fake, test)
+    run(triple, test)

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Make
-from tests.integration.fake_cluster import FakeCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.cluster.protocol.messages import Kind
 
@@ -61,14 +61,16 @@ def test_a_pipeline_gives_the_results_in_order(client: Any) -> None:
     assert client.get("a") == 2
 
 
-def test_a_pipeline_sends_each_owner_one_message_for_each_kind_of_call(fake: FakeCluster) -> None:
-    with Client(fake.address, timeout=30) as client:
-        client.get_many(fake.key_of(node) for node in fake.nodes)
+def test_a_pipeline_sends_each_owner_one_message_for_each_kind_of_call(
+    triple: ServedCluster,
+) -> None:
+    with Client(triple.address, timeout=30) as client:
+        client.get_many(triple.key_of(node) for node in triple.nodes)
         pipeline = client.pipeline()
         for i in range(100):
             pipeline.set(f"k{i}", i).get(f"k{i}")
         assert pipeline.execute()[1::2] == list(range(100))
-        for node in fake.nodes.values():
+        for node in triple.nodes.values():
             assert len(node.asked(Kind.STORE)) == 1
             assert len(node.asked(Kind.GET)) == 2
 

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.integration.fake_cluster import FakeCluster
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.client.session import members, pool
 
@@ -66,14 +66,14 @@ def test_tasks_that_call_together_fail_together(nobody: str) -> None:
 
 
 def test_a_node_that_nobody_follows_is_not_waited_for_by_each_call(
-    fake: FakeCluster, waits: list[object], monkeypatch: pytest.MonkeyPatch
+    triple: ServedCluster, waits: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when the quorum is lost: the map keeps showing the node as up."""
     monkeypatch.setattr(members, "PATIENCE_S", 0.0)
-    good, bad = fake.key_of("n1"), fake.key_of("n2")
-    with Client(fake.address, timeout=0.3) as client:
+    good, bad = triple.key_of("n1"), triple.key_of("n2")
+    with Client(triple.address, timeout=0.3) as client:
         client.set_many({good: 1, bad: 2})
-        fake["n2"].stop()
+        triple.kill("n2")
         with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
             client.get(bad)
         waits.clear()

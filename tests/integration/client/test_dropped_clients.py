@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.process import python_output
-from tests.integration.fake_cluster import FakeCluster
+from tests.harness.served_cluster import ServedCluster
 
 _PROGRAM = """
 import asyncio, gc, sys, threading
@@ -42,5 +42,7 @@ print("ended")
 
 
 @pytest.mark.parametrize("kind", ["cycle", "failed", "late", "asyncio", "loops"])
-def test_a_client_that_is_dropped_does_not_hang_the_process(single: FakeCluster, kind: str) -> None:
+def test_a_client_that_is_dropped_does_not_hang_the_process(
+    single: ServedCluster, kind: str
+) -> None:
     assert python_output("-c", _PROGRAM, single.address, kind) == "ended\n"

@@ -9,14 +9,14 @@ import cbor2
 import pytest
 
 from tests.harness.cluster import wait_until
-from tests.integration.fake_cluster import Answer, FakeCluster
+from tests.harness.memory_cluster import Answer
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, errors
 from tiercluster.cluster.protocol.messages import (
     UNSTORED,
     Counter,
     Kind,
     Refusal,
-    Request,
     Status,
     Stored,
     Values,
@@ -26,7 +26,7 @@ from tiercluster.tiermap import PROTOCOL
 from .client_world import connect_to_all
 
 
-def test_what_no_tier_takes_is_no_condition_that_did_not_hold(single: FakeCluster) -> None:
+def test_what_no_tier_takes_is_no_condition_that_did_not_hold(single: ServedCluster) -> None:
     single["n1"].script(Kind.STORE, lambda _: (Status.OK, Stored((UNSTORED,)), b""))
     with Client(single.address) as client:
         for write in (
@@ -48,7 +48,7 @@ def test_what_no_tier_takes_is_no_condition_that_did_not_hold(single: FakeCluste
     ],
 )
 def test_each_refusal_is_an_error_of_its_own(
-    single: FakeCluster, status: Status, error: type[Exception]
+    single: ServedCluster, status: Status, error: type[Exception]
 ) -> None:
     single["n1"].script(Kind.STORE, lambda _: (status, Refusal("because"), b""))
     with Client(single.address) as client, pytest.raises(error, match="because"):
@@ -65,7 +65,7 @@ def test_each_refusal_is_an_error_of_its_own(
     ],
 )
 def test_an_answer_that_does_not_fit_is_a_protocol_error(
-    single: FakeCluster, answer: Answer
+    single: ServedCluster, answer: Answer
 ) -> None:
     single["n1"].script(Kind.GET, lambda _: answer)
     with Client(single.address) as client:
@@ -75,16 +75,11 @@ def test_an_answer_that_does_not_fit_is_a_protocol_error(
         assert client.set("k", 1) is True
 
 
-def test_bytes_that_are_no_answer_fail_the_call_and_not_the_client(single: FakeCluster) -> None:
+def test_bytes_that_are_no_answer_fail_the_call_and_not_the_client(single: ServedCluster) -> None:
     node = single["n1"]
-
-    def garbage(request: Request) -> None:
-        identity = next(iter(node.subscribers))
-        node._socket.send_multipart([identity, b"\xff" * 40, b""])
-
     with Client(single.address) as client:
         client.set("k", 1)
-        node.script(Kind.GET, garbage)
+        node.script(Kind.GET, lambda _: [b"\xff" * 40, b""])
         with pytest.raises(errors.ProtocolError):
             client.get("k")
         node.script(Kind.GET, None)
@@ -92,14 +87,10 @@ def test_bytes_that_are_no_answer_fail_the_call_and_not_the_client(single: FakeC
 
 
 def test_a_node_of_another_version_is_an_error_that_says_which_side_to_upgrade(
-    single: FakeCluster,
+    single: ServedCluster,
 ) -> None:
-    node = single["n1"]
-
-    def answer(identity: bytes, request: Request) -> None:
-        node._socket.send_multipart([identity, cbor2.dumps([PROTOCOL + 1, "whatever"])])
-
-    node._serve = answer  # type: ignore[method-assign]
+    for kind in Kind:
+        single["n1"].script(kind, lambda _: [cbor2.dumps([PROTOCOL + 1, "whatever"])])
     with Client(single.address, timeout=2.0) as client:
         began = time.monotonic()
         with pytest.raises(errors.ProtocolError, match="upgrade this client"):
@@ -107,7 +98,7 @@ def test_a_node_of_another_version_is_an_error_that_says_which_side_to_upgrade(
         assert time.monotonic() - began < 1.0, "at once, not at the deadline"
 
 
-def test_unreadable_stored_bytes_are_a_serialization_error(single: FakeCluster) -> None:
+def test_unreadable_stored_bytes_are_a_serialization_error(single: ServedCluster) -> None:
     single["n1"].script(Kind.GET, lambda _: (Status.OK, Values((2,), b"\2"), b"\xff\xff"))
     with Client(single.address) as client, pytest.raises(errors.SerializationError):
         client.get("k")
@@ -117,16 +108,16 @@ def test_unreadable_stored_bytes_are_a_serialization_error(single: FakeCluster) 
 
 
 def test_a_failing_cluster_is_a_miss_if_so_told(
-    fake: FakeCluster, caplog: pytest.LogCaptureFixture
+    triple: ServedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     with (
-        Client(fake.address, timeout=30, on_error="miss") as client,
+        Client(triple.address, timeout=30, on_error="miss") as client,
         caplog.at_level(logging.WARNING, "tiercluster"),
     ):
-        connect_to_all(fake, client)
+        connect_to_all(triple, client)
         for kind in (Kind.GET, Kind.STORE, Kind.DELETE, Kind.INCR, Kind.TOUCH, Kind.PEEK):
-            fake["n2"].script(kind, lambda _: (Status.SHED, Refusal("full"), b""))
-        good, bad = fake.key_of("n1"), fake.key_of("n2")
+            triple["n2"].script(kind, lambda _: (Status.SHED, Refusal("full"), b""))
+        good, bad = triple.key_of("n1"), triple.key_of("n2")
         assert client.get(bad, "default") == "default"
         assert client.gets(bad) is None
         assert client.get_many([good, bad]) == {good: "n1"}
@@ -149,12 +140,12 @@ def test_a_failing_cluster_is_a_miss_if_so_told(
         stats = client.stats()
         assert stats.swallowed == {"Unavailable": 12}
         assert stats.errors == 12
-        fake["n2"].script(Kind.DELETE, None)  # else the close logs what it could not delete
+        triple["n2"].script(Kind.DELETE, None)  # else the close logs what it could not delete
         wait_until(lambda: client.stats().unconfirmed == 0, "the deletes are confirmed")
     assert len(caplog.records) == 1
 
 
-def test_wrong_arguments_are_raised_even_where_errors_are_swallowed(single: FakeCluster) -> None:
+def test_wrong_arguments_are_raised_even_where_errors_are_swallowed(single: ServedCluster) -> None:
     with Client(single.address, on_error="miss") as client:
         with pytest.raises(errors.InvalidKey):
             client.get("")
@@ -162,7 +153,7 @@ def test_wrong_arguments_are_raised_even_where_errors_are_swallowed(single: Fake
             client.set("k", b"x" * (9 * 2**20))
 
 
-def test_an_invalid_version_is_wrong_usage(single: FakeCluster) -> None:
+def test_an_invalid_version_is_wrong_usage(single: ServedCluster) -> None:
     with Client(single.address) as client:
         for wrong in (2**63, -(2**63) - 1):
             with pytest.raises(ValueError, match="64-bit"):
@@ -173,7 +164,7 @@ def test_an_invalid_version_is_wrong_usage(single: FakeCluster) -> None:
             client.cas("k", 1, "7")  # type: ignore[arg-type]
 
 
-def test_counters_that_no_owner_knows(single: FakeCluster) -> None:
+def test_counters_that_no_owner_knows(single: ServedCluster) -> None:
     single["n1"].script(Kind.INCR, lambda _: (Status.BAD_REQUEST, Refusal("past 64 bits"), b""))
     with Client(single.address) as client:
         with pytest.raises(errors.SerializationError, match="64 bits"):

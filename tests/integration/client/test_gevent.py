@@ -9,7 +9,8 @@ import sys
 
 import pytest
 
-from tests.integration.fake_cluster import Answer, FakeCluster
+from tests.harness.memory_cluster import Answer
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import Kind, Request
 
@@ -30,12 +31,12 @@ with Client(sys.argv[1], timeout=20) as cache:
 
 
 @pytest.mark.skipif(importlib.util.find_spec("gevent") is None, reason="gevent is not installed")
-def test_other_greenlets_run_while_a_call_waits(single: FakeCluster) -> None:
+def test_other_greenlets_run_while_a_call_waits(single: ServedCluster) -> None:
     """The node answers no read before it has been written to."""
     node = single["n1"]
 
     def read(request: Request) -> Answer | None:
-        return node.apply_once(request) if node.asked(Kind.STORE) else None
+        return node.answer(request) if node.asked(Kind.STORE) else None
 
     node.script(Kind.GET, read)
     arguments = [sys.executable, "-c", PROGRAM, single.address]
@@ -44,7 +45,7 @@ def test_other_greenlets_run_while_a_call_waits(single: FakeCluster) -> None:
 
 
 def test_where_there_is_no_poll_a_call_does_without(
-    single: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    single: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """eventlet removes it."""
     monkeypatch.delattr(select, "poll")

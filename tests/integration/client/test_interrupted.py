@@ -7,9 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.process import python_output
-from tests.integration.fake_cluster import FakeCluster
-
-from .client_world import Coherent
+from tests.harness.served_cluster import ServedCluster
 
 PROGRAM = Path(__file__).with_name("interrupting.py")
 
@@ -17,8 +15,7 @@ PROGRAM = Path(__file__).with_name("interrupting.py")
 @pytest.mark.parametrize("every", [5, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["cut", "again"])
 def test_a_client_is_whole_wherever_it_was_interrupted(
-    single: FakeCluster, kind: str, every: int
+    single: ServedCluster, kind: str, every: int
 ) -> None:
     """It answers, it can be closed, and no descriptor is left."""
-    Coherent(single)
     assert python_output(PROGRAM, single.address, kind, str(every), timeout_s=300) == "True 0\n"

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from tests.harness.cluster import wait_until
-from tests.integration.fake_cluster import FakeCluster
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.client.session import event_loop, members, pool
 from tiercluster.cluster.client.session.members import _is_silent
@@ -23,9 +23,9 @@ from .interrupting import descriptors
 
 
 @contextmanager
-def stuck(fake: FakeCluster, threads: int, read: Callable[[str], object]) -> Iterator[None]:
+def stuck(triple: ServedCluster, threads: int, read: Callable[[str], object]) -> Iterator[None]:
     """So many threads wait for n2 throughout the block. Afterwards each gets its answer."""
-    node, keys = fake["n2"], [fake.key_of("n2", 40 * i) for i in range(threads)]
+    node, keys = triple["n2"], [triple.key_of("n2", 40 * i) for i in range(threads)]
     node.script(Kind.GET, lambda _: None)
     with ThreadPoolExecutor(threads) as executor:
         reads = executor.map(read, keys)
@@ -33,14 +33,16 @@ def stuck(fake: FakeCluster, threads: int, read: Callable[[str], object]) -> Ite
             wait_until(lambda: len({r.fields.keys for r in node.asked(Kind.GET)}) == threads, "all")
             yield
         finally:
-            node.stop()
-            fake.down("n2")
+            triple.kill("n2")
+            triple.down("n2")
         assert list(reads) == [None] * threads
 
 
-def test_200_threads_need_few_connections_and_do_not_wait_for_each_other(fake: FakeCluster) -> None:
-    before, keys = descriptors(), [fake.key_of(node) for node in ("n1", "n3")]
-    with Client(fake.address, timeout=60) as client, stuck(fake, 200, client.get):
+def test_200_threads_need_few_connections_and_do_not_wait_for_each_other(
+    triple: ServedCluster,
+) -> None:
+    before, keys = descriptors(), [triple.key_of(node) for node in ("n1", "n3")]
+    with Client(triple.address, timeout=60) as client, stuck(triple, 200, client.get):
         assert client.set_many(dict.fromkeys(keys, 1)) == []
         assert client.get_many(keys) == dict.fromkeys(keys, 1)
         assert client.get_many([]) == {}
@@ -50,16 +52,16 @@ def test_200_threads_need_few_connections_and_do_not_wait_for_each_other(fake: F
     wait_until(lambda: descriptors() <= before, "all are given back")
 
 
-def test_many_loops_need_few_connections(fake: FakeCluster) -> None:
-    client = AsyncClient(fake.address, timeout=60)
-    with stuck(fake, 2 * MAX_SESSIONS, lambda key: asyncio.run(client.get(key))):
-        assert asyncio.run(client.set(fake.key_of("n1"), 1))
+def test_many_loops_need_few_connections(triple: ServedCluster) -> None:
+    client = AsyncClient(triple.address, timeout=60)
+    with stuck(triple, 2 * MAX_SESSIONS, lambda key: asyncio.run(client.get(key))):
+        assert asyncio.run(client.set(triple.key_of("n1"), 1))
         assert len(client._connection.sessions()) <= MAX_SESSIONS + 1
     assert asyncio.run(client.stats()).calls == 2 * MAX_SESSIONS + 1
     asyncio.run(client.aclose())
 
 
-def test_a_loop_that_pauses_keeps_its_connections(single: FakeCluster) -> None:
+def test_a_loop_that_pauses_keeps_its_connections(single: ServedCluster) -> None:
     """Its thread may run it again at any moment."""
     client = AsyncClient(single.address, timeout=60)
     with closing(asyncio.new_event_loop()) as loop:
@@ -72,17 +74,17 @@ def test_a_loop_that_pauses_keeps_its_connections(single: FakeCluster) -> None:
     asyncio.run(client.aclose())
 
 
-def test_a_new_loop_finds_the_cluster_when_its_seed_is_gone(fake: FakeCluster) -> None:
-    client = AsyncClient(fake["n1"].address, timeout=60)
+def test_a_new_loop_finds_the_cluster_when_its_seed_is_gone(triple: ServedCluster) -> None:
+    client = AsyncClient(triple["n1"].address, timeout=60)
     asyncio.run(client.get("k"))
-    fake["n1"].stop()
-    fake.down("n1")
+    triple.kill("n1")
+    triple.down("n1")
     assert asyncio.run(client.set("k", 1))
     asyncio.run(client.aclose())
 
 
 def test_a_node_that_refused_a_call_is_still_asked_for_the_map(
-    single: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    single: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     single["n1"].script(Kind.DELETE, lambda _: (Status.READ_ONLY, Refusal("no quorum"), b""))
     monkeypatch.setattr(members, "RENEW_S", 3600.0)
@@ -96,7 +98,7 @@ def test_a_node_that_refused_a_call_is_still_asked_for_the_map(
 
 
 def test_the_shared_session_keeps_deadlines_and_ends_when_idle(
-    single: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    single: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "MAX_SESSIONS", 0)
     monkeypatch.setattr(pool, "IDLE_S", 0.0)
@@ -110,7 +112,7 @@ def test_the_shared_session_keeps_deadlines_and_ends_when_idle(
 
 
 def test_a_cancelled_call_leaves_the_shared_session(
-    single: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    single: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_loop, "MAX_SESSIONS", 0)
     asked = threading.Event()

@@ -6,65 +6,76 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from tests.integration.fake_cluster import FakeCluster, FakeNode
+from tests.harness.memory_cluster import failed
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, errors
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Status
-from tiercluster.tiermap import Event, Health, NodeState, TierMap, TierRecord, encode_map
+from tiercluster.tiermap import TIERS, Event, encode_map
 
-from .client_world import connect_to_all, once
+from .client_world import connect_to_all, lose, once
+
+
+def lose_pushes(cluster: ServedCluster) -> None:
+    for node in cluster.nodes.values():
+        lose(node, Kind.MAP_PUSH)
 
 
 def test_a_stale_map_is_replaced_and_the_request_planned_again(
-    fake: FakeCluster, caller: Client
+    triple: ServedCluster, caller: Client
 ) -> None:
-    connect_to_all(fake, caller)
-    key = fake.key_of("n2")
-    fake.down("n1", push=False)
-    assert caller.get(key) == "n2"
+    connect_to_all(triple, caller)
+    key = triple.key_of("n1")
+    lose_pushes(triple)
+    for tier in TIERS:  # it still answers, but owns nothing
+        triple.commit(failed(f"n1/{tier}"))
+    with Client(triple.address) as other:
+        other.set(key, "moved")
+    assert caller.get(key) == "moved"
     stats = caller.stats()
     assert stats.stale_maps >= 1
-    assert stats.map_version == fake.map.version
+    assert stats.map_version == triple.map.version
 
 
 def test_a_write_that_waits_at_a_frozen_node_becomes_a_new_request_at_the_next_owner(
-    fake: FakeCluster, caller: Client
+    triple: ServedCluster, caller: Client
 ) -> None:
-    connect_to_all(fake, caller)
-    caller.set(fake.key_of("n1"), 1)
-    key = fake.key_of("n2")
-    fake["n2"].script(Kind.INCR, lambda _: None)
-    timer = threading.Timer(0.3, lambda: fake.down("n2"))
+    connect_to_all(triple, caller)
+    caller.set(triple.key_of("n1"), 1)
+    key = triple.key_of("n2")
+    triple["n2"].script(Kind.INCR, lambda _: None)
+    timer = threading.Timer(0.3, lambda: triple.down("n2"))
     timer.start()
     assert caller.incr(key, initial=5) == 6
     timer.join()
-    first = fake["n2"].asked(Kind.INCR)[0]
-    last = fake[fake.owner(b"\0" + key.encode())].asked(Kind.INCR)[-1]
+    first = triple["n2"].asked(Kind.INCR)[0]
+    last = triple[triple.owner(key)].asked(Kind.INCR)[-1]
     assert last.rid != first.rid
     assert last.retry is False
     assert caller.stats().rerouted == 1
 
 
 def test_a_write_that_failed_while_the_node_was_away_is_not_delivered_later(
-    single: FakeCluster,
+    single: ServedCluster,
 ) -> None:
     with Client(single.address, timeout=0.5) as client:
         client.set("k", 1)
-        single["n1"].stop()
+        single.kill("n1")
         for _ in range(3):
             with pytest.raises(errors.TierclusterError):
                 client.set("k", 2)
-        replaced(single, "n1", single.map)
+        single.restart("n1")
         assert eventually(lambda: client.get("k")) is None
         assert single["n1"].asked(Kind.STORE) == []
 
 
 def test_no_member_reachable_is_said_at_once() -> None:
-    cluster = FakeCluster(2)
+    cluster = ServedCluster(2)
     addresses = cluster.address
-    cluster.stop()
+    cluster.close()
     with Client(addresses, timeout=10) as client:
         start = time.monotonic()
         with pytest.raises(errors.Unavailable, match="no member reachable"):
@@ -72,11 +83,11 @@ def test_no_member_reachable_is_said_at_once() -> None:
         assert time.monotonic() - start < 2
 
 
-def test_a_write_that_was_sent_before_all_went_may_have_been_applied(single: FakeCluster) -> None:
+def test_a_write_that_was_sent_before_all_went_may_have_been_applied(single: ServedCluster) -> None:
     with Client(single.address, timeout=10) as client:
         client.get("k")
         single["n1"].script(Kind.STORE, lambda request: None)
-        gone = threading.Timer(0.2, single.stop)
+        gone = threading.Timer(0.2, single.close)
         gone.start()
         with pytest.raises(errors.Unavailable, match="not known whether this was applied: no mem"):
             client.set("k", 1)
@@ -85,32 +96,23 @@ def test_a_write_that_was_sent_before_all_went_may_have_been_applied(single: Fak
             client.set("k", 1)
 
 
-def test_dead_seeds_do_not_matter_while_one_lives(fake: FakeCluster) -> None:
-    seeds = f"127.0.0.1:9,{fake['n2'].address},127.0.0.1:10"
+def test_dead_seeds_do_not_matter_while_one_lives(triple: ServedCluster) -> None:
+    seeds = f"127.0.0.1:9,{triple['n2'].address},127.0.0.1:10"
     with Client(seeds) as client:
-        connect_to_all(fake, client)
+        connect_to_all(triple, client)
 
 
-@pytest.mark.parametrize("changed", [{"cluster": "another"}, {"founded": "z"}])
+@pytest.mark.parametrize("changed", [{"name": "another"}, {"life": "z"}])
 def test_a_cluster_recreated_at_the_same_address_is_accepted(
-    single: FakeCluster, changed: dict[str, str]
+    single: ServedCluster, changed: dict[str, Any]
 ) -> None:
+    single.restart("n1")  # so that its map has a higher version than a new one
     with Client(single.address, timeout=1) as client:
         client.set("k", 1)
-        members = tuple(replace(m, incarnation="z") for m in single.map.members)
-        single.map = replace(single.map, **changed, version=1, ring_version=1, members=members)
-        replaced(single, "n1", single.map)
-        assert eventually(lambda: client.set("k", 2)) is True
-        assert client.explain("k").version == 1
-
-
-def replaced(fake: FakeCluster, node: str, tier_map: TierMap) -> None:
-    """Start another process at the node's address, with another map."""
-    fake[node].stop()
-    new = FakeNode(fake.context, port=fake[node].port)
-    new.id, fake.nodes[node] = node, new
-    new.use_map_before_start(tier_map)
-    new.start()
+        single.close()
+        with ServedCluster(addresses=[single.address], **changed):
+            assert eventually(lambda: client.set("k", 2)) is True
+            assert client.explain("k").version == 1
 
 
 def eventually(call: Callable[[], object]) -> object:
@@ -122,65 +124,68 @@ def eventually(call: Callable[[], object]) -> object:
             assert time.monotonic() < until
 
 
-def test_a_member_that_was_recreated_alone_captures_nobody(fake: FakeCluster) -> None:
+def test_a_member_that_was_recreated_alone_captures_nobody(triple: ServedCluster) -> None:
     """The client has spoken to nobody else so far; the other two of its cluster live, but are slow
     to greet it."""
-    key, other = fake.key_of("n1"), fake.key_of("n2")
-    with Client(fake["n1"].address, timeout=1) as client:
+    key, other = triple.key_of("n1"), triple.key_of("n2")
+    with Client(triple["n1"].address, timeout=1) as client:
         client.set(key, "ours")
         for node in ("n2", "n3"):
-            fake[node].do(lambda node=node: setattr(fake[node], "greets", False))
-        replaced(fake, "n1", TierMap("c1", 99, 99, fake.map.members[:1], "z", founded="z"))
-        with pytest.raises(errors.TierclusterError):
-            client.set(key, "for another")
-        for node in ("n2", "n3"):
-            fake[node].do(lambda node=node: setattr(fake[node], "greets", True))
-        assert eventually(lambda: client.set(other, "ours")) is True
-        assert client.explain(other).version == fake.map.version
-        assert not fake["n1"].entries
+            triple[node].script(Kind.HELLO, lambda _: None)
+        triple.kill("n1")
+        with ServedCluster(addresses=[triple["n1"].address], life="z") as alone:
+            while alone.map.version <= triple.map.version:
+                alone.restart("n1")
+            with pytest.raises(errors.TierclusterError):
+                client.set(key, "for another")
+            for node in ("n2", "n3"):
+                triple[node].script(Kind.HELLO, None)
+            assert eventually(lambda: client.set(other, "ours")) is True
+            assert client.explain(other).version == triple.map.version
+            assert not alone["n1"].asked(Kind.STORE)
 
 
-def test_a_whole_cluster_recreated_is_accepted(fake: FakeCluster) -> None:
-    with Client(fake.address, timeout=1) as client:
-        connect_to_all(fake, client)
-        members = tuple(replace(m, incarnation="z") for m in fake.map.members)
-        fake.map = TierMap("c1", 3, 3, members, "z", founded="z")
-        for node in list(fake.nodes):
-            replaced(fake, node, fake.map)
-        for node in fake.nodes:
-            assert eventually(lambda node=node: client.set(fake.key_of(node), "new")) is True
-        assert client.explain("k").version == 3
+def test_a_whole_cluster_recreated_is_accepted(triple: ServedCluster) -> None:
+    triple.commit(failed("n1/cold"))  # so that its map has a higher version than a new one
+    with Client(triple.address, timeout=1) as client:
+        connect_to_all(triple, client)
+        triple.close()
+        with ServedCluster(addresses=triple.address.split(","), life="z") as new:
+            for node in new.nodes:
+                assert eventually(lambda node=node: client.set(new.key_of(node), "new")) is True
+            assert client.explain("k").version == new.map.version < triple.map.version
 
 
 def test_a_map_of_another_cluster_is_ignored_while_ours_lives(
-    fake: FakeCluster, caller: Client
+    triple: ServedCluster, caller: Client
 ) -> None:
-    connect_to_all(fake, caller)
-    foreign = replace(fake.map, cluster="foreign", version=99, ring_version=99)
-    node = fake["n1"]
+    connect_to_all(triple, caller)
+    foreign = replace(triple.map, cluster="foreign", version=99, ring_version=99)
+    node = triple["n1"]
     node.script(
         Kind.GET,
-        once((Status.STALE_MAP, MapUpdate(0, encode_map(foreign)), b""), then=node.apply_once),
+        once((Status.STALE_MAP, MapUpdate(0, encode_map(foreign)), b""), then=node.answer),
     )
-    assert caller.get(fake.key_of("n1")) == "n1"
-    assert caller.stats().map_version == fake.map.version
+    assert caller.get(triple.key_of("n1")) == "n1"
+    assert caller.stats().map_version == triple.map.version
 
 
 def test_the_newest_map_is_fetched_when_an_answer_is_ahead(
-    fake: FakeCluster, caller: Client
+    triple: ServedCluster, caller: Client
 ) -> None:
-    connect_to_all(fake, caller)
-    fake.change("n1", push=False, ring=False, reason="nothing that moves keys")
-    key = fake.key_of("n2")
+    connect_to_all(triple, caller)
+    lose_pushes(triple)
+    triple.commit(failed("n1/cold"))  # moves no keys
+    key = triple.key_of("n2")
     until = time.monotonic() + 2
-    while caller.stats().map_version < fake.map.version:
+    while caller.stats().map_version < triple.map.version:
         caller.get(key)
         assert time.monotonic() < until
 
 
-def test_a_degraded_answer_says_so(fake: FakeCluster, caller: Client) -> None:
-    key = fake.key_of("n1")
-    fake.down("n1")
+def test_a_degraded_answer_says_so(triple: ServedCluster, caller: Client) -> None:
+    key = triple.key_of("n1")
+    triple.down("n1")
     caller.set(key, 1)
     item = caller.gets(key)
     assert item is not None
@@ -190,7 +195,7 @@ def test_a_degraded_answer_says_so(fake: FakeCluster, caller: Client) -> None:
     assert "n1" in placement.skipped
 
 
-def test_events_are_told_in_order(fake: FakeCluster, caller: Client) -> None:
+def test_events_are_told_in_order(triple: ServedCluster, caller: Client) -> None:
     told: list[Event] = []
     arrived = threading.Event()
 
@@ -200,37 +205,28 @@ def test_events_are_told_in_order(fake: FakeCluster, caller: Client) -> None:
             arrived.set()
         raise RuntimeError("a callback that raises is not the end")
 
-    fake["n1"].do(lambda: None)
     caller.on_event(callback)
-    for version in (11, 12):
-        event = Event(version, 0.0, "n3/cold", "UP", "DOWN", "n3", "sick")
-        for node in fake.nodes.values():
-            node.do(lambda node=node, event=event: node.events.append(event))
-        fake.change(
-            "n3",
-            tiers=tuple(
-                TierRecord(t.tier, Health.DOWN) if t.tier == "cold" else t
-                for t in fake.map.members[2].tiers
-            ),
-            reason=str(version),
-        )
+    for ref in ("n3/cold", "n3/warm"):
+        triple.commit(failed(ref))
     assert arrived.wait(5)
-    assert [event.version for event in told] == [11, 12]
+    assert [event.version for event in told] == [triple.map.version - 1, triple.map.version]
 
 
-def test_tiers_of_a_node_that_is_down_have_no_figures(fake: FakeCluster, caller: Client) -> None:
-    fake.change("n1", state=NodeState.DOWN)
+def test_tiers_of_a_node_that_is_down_have_no_figures(
+    triple: ServedCluster, caller: Client
+) -> None:
+    triple.down("n1")
     tiers = {t.ref: t for t in caller.tiers()}
     assert tiers["n1/hot"].entries is None
     assert tiers["n2/hot"].entries == 0
     assert len(tiers) == 9
 
 
-def test_a_scan_goes_on_when_a_node_goes_down(fake: FakeCluster, caller: Client) -> None:
+def test_a_scan_goes_on_when_a_node_goes_down(triple: ServedCluster, caller: Client) -> None:
     caller.set_many({f"k{i}": i for i in range(60)})
-    fake["n2"].script(Kind.SCAN, lambda _: None)
-    timer = threading.Timer(0.2, lambda: fake.down("n2"))
+    triple["n2"].script(Kind.SCAN, lambda _: None)
+    timer = threading.Timer(0.2, lambda: triple.down("n2"))
     timer.start()
-    left = [k for k in list(caller.scan()) if fake.owner(b"\0" + k.encode()) != "n2"]
+    left = [k for k in list(caller.scan()) if triple.owner(k) != "n2"]
     timer.join()
     assert 0 < len(left) < 60

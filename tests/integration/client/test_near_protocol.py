@@ -6,26 +6,32 @@ import asyncio
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from tests.harness.cluster import wait_until
 from tests.harness.process import PATIENCE_S
+from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
-from tests.integration.fake_cluster import FakeCluster
 from tiercluster import Client
 from tiercluster.cluster.client.near_cache.feed import RENEW_S
-from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
+from tiercluster.cluster.protocol.messages import Delete, Kind, NearLease, Refusal, Status, wire_key
 from tiercluster.node.near_cache import NEAR_LEASE_S
 
-from .client_world import Coherent
+from .client_world import hide_changes, lose
 
 
 @pytest.fixture
-def near(single: FakeCluster) -> Iterator[Client]:
+def near(single: ServedCluster) -> Iterator[Client]:
     with Client(single.address, near_cache=10) as client:
         yield client
+
+
+def delete_unnoticed(single: ServedCluster, key: str = "k", namespace: bytes = b"") -> None:
+    hide_changes(single["n1"])
+    assert single["n1"].ask(Delete((wire_key(namespace, key.encode()),))).fields.found == (True,)
 
 
 def is_near(client: Client) -> bool:
@@ -34,7 +40,9 @@ def is_near(client: Client) -> bool:
     return client.stats().near_hits > before
 
 
-def test_nodes_that_know_no_near_caches_are_read_as_ever(single: FakeCluster, near: Client) -> None:
+def test_nodes_that_know_no_near_caches_are_read_as_ever(
+    single: ServedCluster, near: Client
+) -> None:
     refusal = Status.BAD_REQUEST, Refusal("no request of kind 28"), b""
     single["n1"].script(Kind.NEAR_LEASE, lambda request: refusal)
     near.set("k", 1)
@@ -47,46 +55,47 @@ def test_nodes_that_know_no_near_caches_are_read_as_ever(single: FakeCluster, ne
     assert single["n1"].asked(Kind.WATCH_GET) == []
 
 
-def test_of_nodes_that_partly_know_near_caches_none_is_asked_to_watch(fake: FakeCluster) -> None:
+def test_of_nodes_that_partly_know_near_caches_none_is_asked_to_watch(
+    triple: ServedCluster,
+) -> None:
     """A GET may go to any of them by the time it is sent, and one of kind WATCH_GET is an error to
     an old node."""
     refusal = Status.BAD_REQUEST, Refusal("no request of kind 28"), b""
-    fake["n1"].script(Kind.NEAR_LEASE, lambda request: refusal)
-    for node in ("n2", "n3"):
-        Coherent(fake, node)
-    with Client(fake.address, near_cache=10) as near:
+    triple["n1"].script(Kind.NEAR_LEASE, lambda request: refusal)
+    with Client(triple.address, near_cache=10) as near:
         near.set("k", 1)
         near.get("k")
-        wait_until(lambda: all(fake[n].asked(Kind.NEAR_LEASE) for n in fake.nodes), "all asked")
+        wait_until(lambda: all(triple[n].asked(Kind.NEAR_LEASE) for n in triple.nodes), "all asked")
         for _ in range(20):
             assert near.get("k") == 1
         assert near.stats().near_hits == 0
 
 
-def test_news_that_were_lost_show_in_the_lease(single: FakeCluster, near: Client) -> None:
-    node = Coherent(single)
+def test_news_that_were_lost_show_in_the_lease(single: ServedCluster, near: Client) -> None:
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")
-    node.node.do(lambda: node.node.entries.clear())
+    delete_unnoticed(single)
     assert is_near(near)
-    node.node.do(lambda: setattr(node, "seq", 1))
+    lose(single["n1"], Kind.INVALIDATE)  # from now on its grants count the change
     wait_until(lambda: near.get("k") is None, "the copy is gone")
     assert near.stats().near_resets == 1
 
 
-def test_a_node_that_restarted_ends_the_copies(single: FakeCluster, near: Client) -> None:
-    node = Coherent(single)
+def test_a_node_that_restarted_ends_the_copies(single: ServedCluster, near: Client) -> None:
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")
-    node.node.do(lambda: (node.node.entries.clear(), setattr(node, "subscription", 2))[0])
+    delete_unnoticed(single)
+    node = single["n1"]  # like a new process, it knows no earlier subscription
+    node.script(Kind.NEAR_LEASE, lambda request: node.answer(replace(request, fields=NearLease(0))))
     wait_until(lambda: near.get("k") is None, "the copy is gone")
 
 
-def test_a_node_that_says_no_more_ends_the_copies(single: FakeCluster, near: Client) -> None:
-    node = Coherent(single)
+def test_a_node_that_says_no_more_ends_the_copies(single: ServedCluster, near: Client) -> None:
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")
-    node.node.do(lambda: (node.node.entries.clear(), setattr(node, "is_silent", True))[0])
+    with single.lock:
+        single["n1"].script(Kind.NEAR_LEASE, lambda _: None)
+        delete_unnoticed(single)
     silent = last = time.monotonic()
 
     def is_gone() -> bool:
@@ -101,19 +110,17 @@ def test_a_node_that_says_no_more_ends_the_copies(single: FakeCluster, near: Cli
     assert last - silent < NEAR_LEASE_S
 
 
-def test_a_lost_connection_ends_the_copies(single: FakeCluster, near: Client) -> None:
-    Coherent(single)
+def test_a_lost_connection_ends_the_copies(single: ServedCluster, near: Client) -> None:
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")
-    single["n1"].stop()
+    single.kill("n1")
     wait_until(lambda: near.stats().near_resets > 0, "the copies are dropped")
 
 
 def test_a_client_that_does_not_read_asks_for_no_lease(
-    single: FakeCluster, near: Client, monkeypatch: pytest.MonkeyPatch
+    single: ServedCluster, near: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tiercluster.cluster.client.near_cache.feed.IDLE_S", 0.3)
-    Coherent(single)
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")
     asked = single["n1"].asked
@@ -127,9 +134,9 @@ def test_a_client_that_does_not_read_asks_for_no_lease(
     wait_until(lambda: is_near(near), "it is kept again")
 
 
-def test_a_copy_that_outlived_a_write_is_found_out(single: FakeCluster, near: Client) -> None:
+def test_a_copy_that_outlived_a_write_is_found_out(single: ServedCluster, near: Client) -> None:
     """The node reports no change, which is a bug; the near cache's audit finds the change."""
-    Coherent(single)
+    hide_changes(single["n1"])
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")
     wait_until(lambda: is_near(near) and near.stats().near_audited > 0, "it was looked at")
@@ -145,8 +152,9 @@ def test_a_copy_that_outlived_a_write_is_found_out(single: FakeCluster, near: Cl
 
 
 @pytest.mark.parametrize("how", ["client", "Django", "cashews"])
-def test_a_pattern_ends_the_copy_of_a_key_that_no_scan_finds(single: FakeCluster, how: str) -> None:
-    Coherent(single)
+def test_a_pattern_ends_the_copy_of_a_key_that_no_scan_finds(
+    single: ServedCluster, how: str
+) -> None:
     options = {"near_cache": 10, "timeout": PATIENCE_S, "namespace": "shop"}
     if how == "Django":
         django = pytest.importorskip("tiercluster.contrib.django")
@@ -164,7 +172,7 @@ def test_a_pattern_ends_the_copy_of_a_key_that_no_scan_finds(single: FakeCluster
         used = Blocking(loop, client)
         used.set(key, 1)
         wait_until(lambda: used.get(key) and used.stats().near_hits > 0, "it is near")
-        single["n1"].do(single["n1"].entries.clear)  # evicted
+        delete_unnoticed(single, key, client.namespace.encode())  # as if it had been evicted
         calls.delete("k?y")
         assert used.get(key) is None
         client._near.close()

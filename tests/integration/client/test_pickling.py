@@ -10,12 +10,10 @@ from typing import Any
 
 import pytest
 
-from tests.integration.fake_cluster import FakeCluster
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.contrib.settings import client_arguments
-
-from .client_world import Coherent
 
 
 def copied(client: Any) -> Any:
@@ -23,8 +21,7 @@ def copied(client: Any) -> Any:
 
 
 @pytest.mark.parametrize("serializer", ["json", marshal])
-def test_the_copy_of_a_used_client_works_by_itself(single: FakeCluster, serializer: Any) -> None:
-    Coherent(single)
+def test_the_copy_of_a_used_client_works_by_itself(single: ServedCluster, serializer: Any) -> None:
     with Client(single.address, timeout=60, near_cache=5, serializer=serializer) as client:
         shop = client.namespaced("shop")
         shop.set("k", [1])

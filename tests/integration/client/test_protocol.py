@@ -6,20 +6,21 @@ import asyncio
 import os
 import threading
 import time
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 
 from tests.harness.cluster import wait_until
-from tests.integration.fake_cluster import Answer, FakeCluster
+from tests.harness.memory_cluster import Answer, MemoryNode
+from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.protocol.messages import Count, Kind, Refusal, Request, Status, Values
 
 from .client_world import connect_to_all, once
 
 
-def test_load_that_is_shed_three_times_is_given_up(single: FakeCluster) -> None:
+def test_load_that_is_shed_three_times_is_given_up(single: ServedCluster) -> None:
     single["n1"].script(Kind.GET, lambda _: (Status.SHED, Refusal("full"), b""))
     with Client(single.address, timeout=5) as client:
         with pytest.raises(errors.Unavailable, match="is shedding load"):
@@ -27,10 +28,10 @@ def test_load_that_is_shed_three_times_is_given_up(single: FakeCluster) -> None:
         assert len(single["n1"].asked(Kind.GET)) == 3
 
 
-def test_an_unknown_outcome_is_repeated_only_if_that_does_no_harm(single: FakeCluster) -> None:
+def test_an_unknown_outcome_is_repeated_only_if_that_does_no_harm(single: ServedCluster) -> None:
     node = single["n1"]
     unknown: Answer = Status.UNKNOWN_OUTCOME, Refusal("forgotten"), b""
-    node.script(Kind.STORE, once(unknown, unknown, then=node.apply_once))
+    node.script(Kind.STORE, once(unknown, unknown, then=node.answer))
     node.script(Kind.INCR, lambda _: unknown)
     with Client(single.address) as client:
         with pytest.raises(errors.DeadlineExceeded, match="not known"):
@@ -41,9 +42,9 @@ def test_an_unknown_outcome_is_repeated_only_if_that_does_no_harm(single: FakeCl
     assert len(node.asked(Kind.INCR)) == 1
 
 
-def test_a_silent_node_is_asked_again_with_the_same_id(single: FakeCluster) -> None:
+def test_a_silent_node_is_asked_again_with_the_same_id(single: ServedCluster) -> None:
     node = single["n1"]
-    node.script(Kind.INCR, once(None, then=node.apply_once))
+    node.script(Kind.INCR, once(None, then=node.answer))
     with Client(single.address) as client:
         client.set("n", 1)
         assert client.incr("n") == 2
@@ -53,7 +54,7 @@ def test_a_silent_node_is_asked_again_with_the_same_id(single: FakeCluster) -> N
     assert second.deadline_ms <= first.deadline_ms
 
 
-def test_the_deadline_is_the_callers_whatever_the_node_does(single: FakeCluster) -> None:
+def test_the_deadline_is_the_callers_whatever_the_node_does(single: ServedCluster) -> None:
     single["n1"].script(Kind.GET, lambda _: None)
     for timeout in (0.05, 0.3):
         with Client(single.address, timeout=timeout) as client:
@@ -64,20 +65,16 @@ def test_the_deadline_is_the_callers_whatever_the_node_does(single: FakeCluster)
 
 
 def test_requests_carry_the_deadline_on_the_nodes_clock() -> None:
-    cluster = FakeCluster(1, skew_ms=5_000_000)
-    try:
-        with Client(cluster.address, timeout=0.5) as client:
-            for i in range(10):
-                client.set(f"k{i}", i)
-            sent = time.monotonic() * 1000 + 5_000_000
-            last = cluster["n1"].asked(Kind.STORE)[-1]
-            assert sent < last.deadline_ms < sent + 501
-            assert last.map_version == cluster.map.version
-    finally:
-        cluster.stop()
+    with ServedCluster(1, skew_s=5000) as cluster, Client(cluster.address, timeout=0.5) as client:
+        for i in range(10):
+            client.set(f"k{i}", i)
+        sent = time.monotonic() * 1000 + 5_000_000
+        last = cluster["n1"].asked(Kind.STORE)[-1]
+        assert sent < last.deadline_ms < sent + 501
+        assert last.map_version == cluster.map.version
 
 
-def test_a_late_answer_is_ignored(single: FakeCluster) -> None:
+def test_a_late_answer_is_ignored(single: ServedCluster) -> None:
     node = single["n1"]
     with Client(single.address, timeout=0.1) as client:  # too short for a busy machine
         wait_until(lambda: client.set("k", "right"), "it is stored")
@@ -94,42 +91,40 @@ def test_a_late_answer_is_ignored(single: FakeCluster) -> None:
         wait_until(lambda: client.stats().late_answers >= 1, "the late answer has come")
 
 
-def test_all_parts_are_sent_before_any_answer_is_awaited(fake: FakeCluster, caller: Client) -> None:
-    connect_to_all(fake, caller)
-    barrier = threading.Barrier(3, timeout=2)
+def test_all_parts_are_sent_before_any_answer_is_awaited(
+    triple: ServedCluster, caller: Client
+) -> None:
+    connect_to_all(triple, caller)
+    nodes = triple.nodes.values()
 
-    def meet(node: Any) -> Callable[[Request], Answer]:
-        def answer(request: Request) -> Answer:
-            barrier.wait()
-            return node.apply(request)
+    def once_all_are_asked(node: MemoryNode, request: Request) -> Answer | None:
+        return node.answer(request) if all(one.asked(Kind.GET) for one in nodes) else None
 
-        return answer
-
-    for node in fake.nodes.values():
-        node.script(Kind.GET, meet(node))
-    keys = [fake.key_of(node) for node in fake.nodes]
+    for node in nodes:
+        node.script(Kind.GET, partial(once_all_are_asked, node))
+    keys = [triple.key_of(node) for node in triple.nodes]
     assert len(caller.get_many(keys)) == 3
 
 
-def test_many_keys_are_one_message_an_owner(fake: FakeCluster, caller: Client) -> None:
+def test_many_keys_are_one_message_an_owner(triple: ServedCluster, caller: Client) -> None:
     caller.set_many({f"k{i}": i for i in range(1000)})
     assert len(caller.get_many([f"k{i}" for i in range(1000)])) == 1000
-    for node in fake.nodes.values():
+    for node in triple.nodes.values():
         assert len(node.asked(Kind.GET)) == len(node.asked(Kind.STORE)) == 1
 
 
-def test_more_keys_than_a_message_takes_are_split(fake: FakeCluster) -> None:
+def test_more_keys_than_a_message_takes_are_split(triple: ServedCluster) -> None:
     keys = [f"k{i}" for i in range(25_000)]
-    with Client(fake.address, timeout=60) as client:
+    with Client(triple.address, timeout=60) as client:
         assert client.get_many(keys) == {}
     asked = [
-        len(r.fields.keys) for n in fake.nodes.values() for r in n.asked(Kind.GET) if not r.retry
+        len(r.fields.keys) for n in triple.nodes.values() for r in n.asked(Kind.GET) if not r.retry
     ]
     assert sum(asked) == 25_000
     assert max(asked) <= 10_000
 
 
-def test_threads_share_a_client(fake: FakeCluster, caller: Client) -> None:
+def test_threads_share_a_client(triple: ServedCluster, caller: Client) -> None:
     wrong: list[Any] = []
 
     def work(number: int) -> None:
@@ -150,7 +145,7 @@ def test_threads_share_a_client(fake: FakeCluster, caller: Client) -> None:
     assert caller.stats().calls >= 6 * 40 * 3
 
 
-def test_a_client_works_on_both_sides_of_a_fork(fake: FakeCluster, caller: Client) -> None:
+def test_a_client_works_on_both_sides_of_a_fork(triple: ServedCluster, caller: Client) -> None:
     caller.set("k", "parent")
     read, write = os.pipe()
     child = os.fork()
@@ -170,8 +165,8 @@ def test_a_client_works_on_both_sides_of_a_fork(fake: FakeCluster, caller: Clien
     assert caller.get("child") == "parent"
 
 
-def test_a_closed_client_says_so(fake: FakeCluster) -> None:
-    client = Client(fake.address)
+def test_a_closed_client_says_so(triple: ServedCluster) -> None:
+    client = Client(triple.address)
     client.set("k", 1)
     client.close()
     client.close()
@@ -179,7 +174,7 @@ def test_a_closed_client_says_so(fake: FakeCluster) -> None:
         client.get("k")
 
 
-def test_the_deadline_of_a_clear_ends_its_counting(single: FakeCluster) -> None:
+def test_the_deadline_of_a_clear_ends_its_counting(single: ServedCluster) -> None:
     """Each request is answered in time, but the counting never ends."""
     single["n1"].script(Kind.DELETE_PREFIX, lambda _: (Status.OK, Count(1, 1), b""))
 

@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from tests.integration.fake_cluster import FakeCluster
+from tests.harness.served_cluster import ServedCluster
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 from tiercluster.errors import Unavailable
 from tiercluster.telemetry import AsyncClient, Client
@@ -39,8 +39,10 @@ def spans(exporter: InMemorySpanExporter) -> Callable[[], list[Any]]:
 COMMON = {"db.system.name": "tiercluster", "db.namespace": "shop"}
 
 
-def test_a_span_tells_the_operation_the_node_and_the_tier(fake: FakeCluster, spans: Any) -> None:
-    with Client(fake.address, timeout=30, namespace="shop") as client:
+def test_a_span_tells_the_operation_the_node_and_the_tier(
+    triple: ServedCluster, spans: Any
+) -> None:
+    with Client(triple.address, timeout=30, namespace="shop") as client:
         client.set("k", 1)
         assert client.get("k") == 1
         assert client.namespaced("shop").get_many(f"k{i}" for i in range(100)) == {}
@@ -53,23 +55,23 @@ def test_a_span_tells_the_operation_the_node_and_the_tier(fake: FakeCluster, spa
     assert many == ("GET", common | {"db.operation.name": "GET", "db.operation.batch.size": 100})
 
 
-def test_a_span_tells_that_another_node_stands_in(fake: FakeCluster, spans: Any) -> None:
-    with Client(fake.address, timeout=30, namespace="shop") as client:
+def test_a_span_tells_that_another_node_stands_in(triple: ServedCluster, spans: Any) -> None:
+    with Client(triple.address, timeout=30, namespace="shop") as client:
         client.set("k", 1)
-        fake.down(client.explain("k").owner)
+        triple.down(client.explain("k").owner)
         client.set("k", 2)
     degraded = [told["tiercluster.degraded"] for name, told in spans() if name == "STORE"]
     assert degraded == [False, True]
 
 
-def test_a_failure_and_its_time_are_reported(fake: FakeCluster, spans: Any) -> None:
+def test_a_failure_and_its_time_are_reported(triple: ServedCluster, spans: Any) -> None:
     reader = InMemoryMetricReader()
     metrics.set_meter_provider(MeterProvider([reader]))
-    for node in fake.nodes.values():
+    for node in triple.nodes.values():
         node.script(Kind.GET, lambda _: (Status.SHED, Refusal("full"), b""))
 
     async def test() -> None:
-        async with AsyncClient(fake.address, timeout=0.2, namespace="shop") as client:
+        async with AsyncClient(triple.address, timeout=0.2, namespace="shop") as client:
             await client.set("k", 1)
             with pytest.raises(Unavailable):
                 await client.get("k")

@@ -11,15 +11,16 @@ from typing import Any
 import pytest
 
 from tests.harness.cluster import wait_until
+from tests.harness.memory_cluster import MemoryNode
 from tests.harness.process import python_output
+from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
-from tests.integration.fake_cluster import FakeCluster, FakeNode
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.client import background
 from tiercluster.cluster.client.async_client import twin_of
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
-from .client_world import Coherent, once
+from .client_world import once
 
 REFUSAL = Status.READ_ONLY, Refusal("no quorum"), b""
 WRITES = (Kind.STORE, Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX)
@@ -43,7 +44,7 @@ def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(params=["Client", "AsyncClient"])
-def lax(request: pytest.FixtureRequest, single: FakeCluster) -> Iterator[Any]:
+def lax(request: pytest.FixtureRequest, single: ServedCluster) -> Iterator[Any]:
     with closing(asyncio.new_event_loop()) as loop:
         kind = Client if request.param == "Client" else AsyncClient
         with closing(Blocking(loop, kind(single.address, timeout=60, on_error="miss"))) as client:
@@ -51,22 +52,24 @@ def lax(request: pytest.FixtureRequest, single: FakeCluster) -> Iterator[Any]:
 
 
 @pytest.fixture
-def other(single: FakeCluster) -> Iterator[Client]:
+def other(single: ServedCluster) -> Iterator[Client]:
     with Client(single.address, timeout=60) as client:
         yield client
 
 
 @contextmanager
-def refusing(node: FakeNode) -> Iterator[None]:
+def refusing(node: MemoryNode) -> Iterator[None]:
     """It answers reads, and no writes."""
-    node.do(lambda: node.scripts.update(dict.fromkeys(WRITES, lambda _: REFUSAL)))
+    for kind in WRITES:
+        node.script(kind, lambda _: REFUSAL)
     yield
-    node.do(lambda: [node.scripts.pop(kind) for kind in WRITES] and None)
+    for kind in WRITES:
+        node.script(kind, None)
 
 
 @pytest.mark.parametrize("how", INVALIDATIONS)
 def test_it_reads_as_a_miss_and_is_deleted_without_another_call(
-    single: FakeCluster, lax: Any, other: Client, how: str
+    single: ServedCluster, lax: Any, other: Client, how: str
 ) -> None:
     other.set("key", "old", tags=["tag"] * (how == "tag"))
     other.set("spared", 1)
@@ -86,7 +89,7 @@ def test_it_reads_as_a_miss_and_is_deleted_without_another_call(
 
 @pytest.mark.parametrize("how", ["delete", "prefix", "pattern"])
 def test_a_later_write_does_not_see_the_old_value_and_is_not_undone(
-    single: FakeCluster, lax: Any, other: Client, how: str, monkeypatch: pytest.MonkeyPatch
+    single: ServedCluster, lax: Any, other: Client, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(background.Retrying, "retry_soon", lambda _: None)
     other.set("key", 100)
@@ -96,40 +99,39 @@ def test_a_later_write_does_not_see_the_old_value_and_is_not_undone(
     assert (lax.stats().unconfirmed, lax.get("key")) == (0, 1)
 
 
-def test_a_caller_that_gets_the_error_leaves_nothing(single: FakeCluster, other: Client) -> None:
+def test_a_caller_that_gets_the_error_leaves_nothing(single: ServedCluster, other: Client) -> None:
     with refusing(single["n1"]), pytest.raises(errors.NoQuorum):
         other.delete("key")
     assert other.stats().unconfirmed == 0
 
 
-def test_an_owner_that_fails_does_not_hold_up_the_others(fake: FakeCluster) -> None:
-    keys = [fake.key_of(node) for node in fake.nodes]
-    with Client(fake.address, timeout=60, on_error="miss") as client, refusing(fake["n1"]):
-        with refusing(fake["n2"]), refusing(fake["n3"]):
+def test_an_owner_that_fails_does_not_hold_up_the_others(triple: ServedCluster) -> None:
+    keys = [triple.key_of(node) for node in triple.nodes]
+    with Client(triple.address, timeout=60, on_error="miss") as client, refusing(triple["n1"]):
+        with refusing(triple["n2"]), refusing(triple["n3"]):
             client.delete_many(keys)
         wait_until(lambda: client.stats().unconfirmed == 1, "only that of n1 is left")
 
 
 @pytest.mark.parametrize("is_twin", [False, True])
 def test_a_delete_reaches_the_next_owner_when_the_only_seed_is_gone(
-    fake: FakeCluster, is_twin: bool
+    triple: ServedCluster, is_twin: bool
 ) -> None:
-    first = Client(fake["n1"].address, timeout=0.3, on_error="miss")
+    first = Client(triple["n1"].address, timeout=0.3, on_error="miss")
     with (
         first,
         closing(asyncio.new_event_loop()) as loop,
         closing(Blocking(loop, twin_of(first) if is_twin else first)) as client,
     ):
         wait_until(lambda: client.set_many(dict.fromkeys("abcdef", 1)) == [], "it knows the map")
-        fake["n1"].stop()
-        client.delete(fake.key_of("n1"))
+        triple.kill("n1")
+        client.delete(triple.key_of("n1"))
         assert first.stats().unconfirmed == 1
-        fake.down("n1")
+        triple.down("n1")
         wait_until(lambda: client.stats().unconfirmed == 0, "it is confirmed")
 
 
-def test_the_near_cache_neither_serves_nor_keeps_the_old_value(single: FakeCluster) -> None:
-    Coherent(single)
+def test_the_near_cache_neither_serves_nor_keeps_the_old_value(single: ServedCluster) -> None:
     with Client(single.address, timeout=60, on_error="miss", near_cache=10) as client:
         client.set("key", "old")
         wait_until(lambda: client.get("key") and client.stats().near_hits > 0, "it is near")
@@ -139,7 +141,10 @@ def test_the_near_cache_neither_serves_nor_keeps_the_old_value(single: FakeClust
 
 
 def test_a_close_gives_up_in_the_end_and_says_so(
-    single: FakeCluster, lax: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    single: ServedCluster,
+    lax: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(background, "LAST_S", 0.05)
     with refusing(single["n1"]):
@@ -151,10 +156,12 @@ def test_a_close_gives_up_in_the_end_and_says_so(
 
 
 @pytest.mark.parametrize("end", ["", "client.close(); os._exit(0)", "del client"])
-def test_a_program_that_ends_tries_once_more(single: FakeCluster, other: Client, end: str) -> None:
+def test_a_program_that_ends_tries_once_more(
+    single: ServedCluster, other: Client, end: str
+) -> None:
     node = single["n1"]
     other.set("key", "old")
-    node.script(Kind.DELETE, once(REFUSAL, REFUSAL, then=node.apply_once))
+    node.script(Kind.DELETE, once(REFUSAL, REFUSAL, then=node.answer))
     program = (
         "import os, sys; from tiercluster import Client; "
         "from tiercluster.cluster.client import background; background.LAST_S = 60; "
@@ -165,7 +172,7 @@ def test_a_program_that_ends_tries_once_more(single: FakeCluster, other: Client,
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_the_child_of_a_fork_reads_a_miss_too(single: FakeCluster, other: Client) -> None:
+def test_the_child_of_a_fork_reads_a_miss_too(single: ServedCluster, other: Client) -> None:
     other.set("key", "old")
     with Client(single.address, timeout=60, on_error="miss") as client, refusing(single["n1"]):
         client.delete("key")

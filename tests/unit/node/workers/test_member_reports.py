@@ -6,26 +6,25 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.fake_cluster import FakeCluster
+from tests.harness.served_cluster import ServedCluster
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.node.workers import http
 from tiercluster.node.workers.http import MemberReports
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCluster]:
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[ServedCluster]:
     monkeypatch.setattr(http, "CONNECTED_S", 60.0)  # a busy machine takes its time
-    made = FakeCluster(3)
-    yield made
-    made.stop()
+    with ServedCluster(3) as made:
+        yield made
 
 
 def test_a_node_that_is_late_has_its_last_answer_for_a_while(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reports = MemberReports("n1", None)
     assert set(reports.ask(cluster.map)) == {"n2", "n3"}
-    cluster["n2"].scripts[Kind.STATUS] = lambda request: None
+    cluster["n2"].script(Kind.STATUS, lambda request: None)
     assert set(reports.ask(cluster.map)) == {"n2", "n3"}
     monkeypatch.setattr(http, "KEPT_S", 0.2)  # less than the wait for an answer
     monkeypatch.setattr(http, "ANSWER_S", 0.5)
@@ -33,7 +32,7 @@ def test_a_node_that_is_late_has_its_last_answer_for_a_while(
     reports.close()
 
 
-def test_only_members_that_are_up_are_asked(cluster: FakeCluster) -> None:
+def test_only_members_that_are_up_are_asked(cluster: ServedCluster) -> None:
     cluster.down("n3")
     reports = MemberReports("n1", None)
     assert set(reports.ask(cluster.map)) == {"n2"}
