@@ -26,10 +26,10 @@ from servers import free_port
 
 from tiercluster.node.workers.raft_member import RaftWorker
 from tiercluster.tiermap.raft import (
+    Application,
     Applied,
     BarrierDone,
     LeaderStatus,
-    Machine,
     RaftKeys,
     RaftSettings,
 )
@@ -37,7 +37,7 @@ from tiercluster.tiermap.raft import (
 NAMES = ("n1", "n2", "n3")
 REPROPOSE_S = 0.02
 
-COUNTER: Machine[tuple[int, str]] = Machine(
+COUNTER: Application[tuple[int, str]] = Application(
     initial=(0, ""),
     apply=lambda state, frame: (state[0] + 1, frame.decode()),
     encode=lambda state: json.dumps(state).encode(),

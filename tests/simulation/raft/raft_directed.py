@@ -23,15 +23,14 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from tiercluster.tiermap.raft.admission import VoterAdmission
-from tiercluster.tiermap.raft.consensus import HardenedSyncObj
+from tiercluster.tiermap.raft.consensus import Application, HardenedSyncObj
 from tiercluster.tiermap.raft.journal import Journal
-from tiercluster.tiermap.raft.machine import Machine
 from tiercluster.tiermap.raft.pysyncobj_setup import COMMAND, library_conf
 from tiercluster.tiermap.raft.snapshot import SnapshotStore
 
 Commands = tuple[str, ...]
 
-MACHINE: Machine[Commands] = Machine(
+APPLICATION: Application[Commands] = Application(
     initial=(),
     apply=lambda state, frame: (*state, frame.decode()),
     encode=lambda state: "\n".join(state).encode(),
@@ -146,7 +145,7 @@ class Bench:
         self.disks: dict[str, PerfectJournal] = {}
         self.journals: dict[str, Journal] = {}
         self.outcomes: dict[str, int | None] = {}
-        self.machine = MACHINE
+        self.application = APPLICATION
         patch.setattr(pysyncobj.syncobj, "monotonicTime", self.clock)
         patch.setattr(pysyncobj.syncobj, "random", random.Random(7))
         patch.setattr(pysyncobj.syncobj, "createPoller", lambda kind: NullPoller())
@@ -207,7 +206,7 @@ class Bench:
             SnapshotStore(directory / "snapshot", fsync=False),
             VoterAdmission(peers, True, self.clock(), 1.0),
             lambda: None,
-            self.machine,
+            self.application,
             self.clock,
             first_request_id=int(self.clock.now * 1e6),
         )
@@ -218,7 +217,7 @@ class Bench:
         self.net.ends.pop(name, None)
         self.members.pop(name)
         if journal := self.journals.pop(name, None):
-            journal._close()
+            journal.abandon()
 
     def close(self) -> None:
         for name in list(self.members):
@@ -255,6 +254,10 @@ class Bench:
             return False
         self.net.ends[b]._onMessageReceived(Node(a), pickle.loads(queue.popleft()))
         return True
+
+    def inject(self, a: str, b: str, message: dict[str, Any]) -> None:
+        """A message to b that a has never sent."""
+        self.net.ends[b]._onMessageReceived(Node(a), message)
 
     def drain(self, a: str, b: str) -> None:
         while self.deliver(a, b):

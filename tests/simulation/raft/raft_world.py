@@ -27,7 +27,7 @@ from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.messages import Raft, decode
 from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES, RaftSettings
 
-from .raft_directed import MACHINE, Clock, Commands, NullPoller
+from .raft_directed import APPLICATION, Clock, Commands, NullPoller
 
 STEP_S = 0.05
 MAX_WIPED = 1  # at a time: more would be a majority of three
@@ -113,7 +113,7 @@ class World:
         )
         wire = SimWire(name, self)
         self.members[name] = RaftMember(
-            settings, MACHINE, lambda settings: wire, self.clock, self.sessions
+            settings, APPLICATION, lambda settings: wire, self.clock, self.sessions
         )
         self.checked[name] = 0
 
@@ -124,8 +124,6 @@ class World:
         journal = member.consensus._SyncObj__raftLog
         durable, end = journal._durable, journal._end
         journal._broken = OSError("the power is gone")  # so that closing saves nothing
-        member._closers.remove(journal._destroy)
-        journal._close()
         member.close()
         with journal._path.open("r+b") as file:
             file.truncate(self.rng.randint(durable, end))

@@ -15,7 +15,7 @@ import pytest
 from pysyncobj import FAIL_REASON
 from pysyncobj.node import Node
 
-from .raft_directed import MACHINE, Bench
+from .raft_directed import APPLICATION, Bench
 
 pytestmark = [
     # The plain library leaves the files of its dumps open.
@@ -289,7 +289,7 @@ def _die(*args: object) -> None:
 
 def test_h13_a_command_that_raises_does_not_wedge_the_cluster(kind: str, make: MakeBench) -> None:
     bench = make()
-    bench.machine = replace(MACHINE, apply=_apply_or_raise)
+    bench.application = replace(APPLICATION, apply=_apply_or_raise)
     for name in "ABC":
         bench.crash(name)
         bench.boot(name)
@@ -306,7 +306,7 @@ def test_h13_a_command_that_raises_does_not_wedge_the_cluster(kind: str, make: M
 def _apply_or_raise(state: tuple[str, ...], frame: bytes) -> tuple[str, ...]:
     if frame == b"raise":
         raise RuntimeError("a machine that raises")
-    return MACHINE.apply(state, frame)
+    return APPLICATION.apply(state, frame)
 
 
 def _run_whatever_it_raises(bench: Bench, seconds: float) -> None:

@@ -72,9 +72,9 @@ def test_a_vote_that_arrives_twice_counts_once(
     bench.stand("A")
     bench.tick("A")
     for _ in range(3):
-        bench.members["A"]._on_response_vote(Node("B"), {"type": "response_vote", "term": 1})
+        bench.inject("B", "A", {"type": "response_vote", "term": 1})
     assert not bench.leads("A")
-    bench.members["A"]._on_response_vote(Node("C"), {"type": "response_vote", "term": 1})
+    bench.inject("C", "A", {"type": "response_vote", "term": 1})
     assert bench.leads("A")
     bench.close()
 
@@ -84,11 +84,10 @@ def test_a_heartbeat_commits_only_what_it_has_verified(ours: Bench) -> None:
     noop = [b"\x01", 2, 1]
     tail = [[b"\x01", 3, 1], [b"\x01", 4, 1]]  # of a leader of term 1, never committed
     append = {"type": "append_entries", "prevLogIdx": 1, "prevLogTerm": 0}
-    follower._on_append_entries(
-        Node("B"), {**append, "term": 1, "commit_index": 1, "entries": [noop, *tail]}
-    )
-    follower._on_append_entries(
-        Node("C"),
+    ours.inject("B", "A", {**append, "term": 1, "commit_index": 1, "entries": [noop, *tail]})
+    ours.inject(
+        "C",
+        "A",
         {**append, "term": 2, "commit_index": 4, "entries": [], "prevLogIdx": 2, "prevLogTerm": 1},
     )
 

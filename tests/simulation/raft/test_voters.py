@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tiercluster.tiermap.raft import groups
-from tiercluster.tiermap.raft.machine import Machine
+from tiercluster.tiermap.raft.consensus import Application
 
 from .raft_world import Weather
 from .voters_world import State, VotersWorld
@@ -72,12 +72,12 @@ def test_new_voters_agree_although_too_few_of_them_begin_with_a_vote(
     world.live(0)
 
 
-def _goes_on(machine: Machine[Any], since: int) -> Machine[Any]:
-    return machine
+def _goes_on(application: Application[Any], since: int) -> Application[Any]:
+    return application
 
 
 BUGS: dict[str, tuple[object, str, Callable[..., object], int]] = {
-    "two changes at once": (Machine, "until_succeeded", _goes_on, 1),
+    "two changes at once": (Application, "until_succeeded", _goes_on, 1),
 }
 
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from tiercluster.tiermap.raft import groups
+from tiercluster.tiermap.raft.consensus import Application
 from tiercluster.tiermap.raft.data_directory import read_marker
-from tiercluster.tiermap.raft.machine import Machine
 from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.settings import RaftSettings
 
@@ -52,8 +52,8 @@ def _decode(data: bytes) -> State:
     return State(since, voters, tuple(commands))
 
 
-def machine_of(voters: tuple[str, ...]) -> Machine[State]:
-    return Machine(
+def application_of(voters: tuple[str, ...]) -> Application[State]:
+    return Application(
         initial=State(0, dict.fromkeys(voters, 0), ()),
         apply=_apply,
         encode=lambda state: json.dumps(state).encode(),
@@ -69,13 +69,13 @@ class VotersWorld(World):
     """``first``: the voters of the settings."""
 
     first: tuple[str, ...] = ("a", "b", "c")
-    machine: Machine[Any] = field(init=False)
+    application: Application[Any] = field(init=False)
     groups: dict[str, int] = field(default_factory=dict)  # of voters that each node knows
     processes: dict[str, int] = field(default_factory=dict)  # of nodes that run
     known: dict[str, State] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.machine = machine_of(self.first)
+        self.application = application_of(self.first)
         World.__post_init__(self)
 
     # --- nodes ------------------------------------------------------------------------------------
@@ -84,7 +84,7 @@ class VotersWorld(World):
         """A process starts. It votes if its disk says so; at first, if its settings do."""
         self.sessions += 1
         self.processes[name] = self.sessions
-        self.known[name] = self.machine.initial
+        self.known[name] = self.application.initial
         group = self.groups[name] = groups.newest_group(self.path / name)
         marker = read_marker(groups.directory_of(self.path / name, group))
         if marker is not None:
@@ -113,9 +113,9 @@ class VotersWorld(World):
     def _open(self, name: str, group: int, peers: Peers) -> None:
         self.sessions += 1
         wire = SimWire(name, self)
-        machine = self.machine.until_succeeded(group)
+        application = self.application.until_succeeded(group)
         settings = self._settings(name, group, peers)
-        member = RaftMember(settings, machine, lambda _: wire, self.clock, self.sessions)
+        member = RaftMember(settings, application, lambda _: wire, self.clock, self.sessions)
         self.members[name], self.groups[name], self.checked[name] = member, group, 0
 
     def take_up(self, name: str, state: State) -> None:
@@ -133,7 +133,7 @@ class VotersWorld(World):
         has_vote = groups.may_begin(state.since, len(state.commands), had_vote, was_there)
         self.counts["began"] += has_vote
         settings = self._settings(name, state.since, peers)
-        groups.enter(settings, self.machine.encode(state), has_vote)
+        groups.enter(settings, self.application.encode(state), has_vote)
         groups.forget_earlier(self.path / name, state.since)
         self._open(name, state.since, peers)
 

@@ -21,10 +21,10 @@ from tiercluster.tiermap import (
     encode_state,
 )
 from tiercluster.tiermap.raft import (
+    Application,
     Applied,
     ConsensusEvent,
     JournalError,
-    Machine,
     RaftKeys,
     RaftSettings,
     groups,
@@ -48,9 +48,9 @@ def _apply_frame(state: MapState, frame: bytes) -> MapState:
     return apply(state, command)
 
 
-def machine() -> Machine[MapState]:
+def machine() -> Application[MapState]:
     """The tier map as the consensus sees it: the same on every node, whatever its settings."""
-    return Machine(
+    return Application(
         initial=MapState(),
         apply=_apply_frame,
         encode=encode_state,
@@ -212,9 +212,9 @@ class RaftWorkers:
             if self._worker is worker:
                 self._deliver(event)
 
-        its_machine = machine().until_succeeded(settings.group)
+        application = machine().until_succeeded(settings.group)
         worker = RaftWorker(
-            settings, its_machine, deliver, "" if has_vote else NO_VOTE_YET, prepare
+            settings, application, deliver, "" if has_vote else NO_VOTE_YET, prepare
         )
         worker.use_addresses(self._flags)
         self._worker = worker

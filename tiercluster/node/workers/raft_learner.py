@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from tiercluster.tiermap.raft.events import ConsensusEvent, Reached
-from tiercluster.tiermap.raft.files import JournalError, replace_durably, wrote
+from tiercluster.tiermap.raft.files import JournalError, cannot_write, replace_durably
 from tiercluster.tiermap.raft.links import Links, OwnStatus
 from tiercluster.tiermap.raft.settings import RaftKeys, RaftSettings
 
@@ -77,7 +77,7 @@ class Learner:
         try:
             path.unlink()
         except OSError as error:
-            raise wrote(path, error) from error
+            raise cannot_write(path, error) from error
 
     def _greet(self) -> None:
         wire = self._wire = ZmqWire(self._settings)

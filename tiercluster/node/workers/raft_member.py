@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
 from tiercluster.tiermap import are_strangers
-from tiercluster.tiermap.raft.consensus import DigestError, HardenedSyncObj
+from tiercluster.tiermap.raft.consensus import Application, DigestError, HardenedSyncObj
 from tiercluster.tiermap.raft.events import (
     Applied,
     BarrierDone,
@@ -28,7 +28,6 @@ from tiercluster.tiermap.raft.events import (
     Sick,
 )
 from tiercluster.tiermap.raft.files import JournalError
-from tiercluster.tiermap.raft.machine import Machine
 from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.pysyncobj_setup import monotonic
 from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES, RaftKeys, RaftSettings
@@ -61,12 +60,12 @@ class RaftWorker(Generic[S]):
     def __init__(
         self,
         settings: RaftSettings,
-        machine: Machine[S],
+        application: Application[S],
         deliver: Callable[[ConsensusEvent[Any]], None],
         no_vote_yet: str = "",
         prepare: Callable[[], None] | None = None,
     ) -> None:
-        self._settings, self._machine, self._deliver = settings, machine, deliver
+        self._settings, self._application, self._deliver = settings, application, deliver
         self._prepare = prepare
         self._lock = threading.Lock()
         self._proposals: deque[tuple[float, bytes]] = deque()
@@ -80,7 +79,7 @@ class RaftWorker(Generic[S]):
         self._cut_until = 0.0
         self._barriers: dict[bytes, _Barrier] = {}
         self._barrier_count = 0
-        self._published: S = machine.initial
+        self._published: S = application.initial
         self._leader_status = NOBODY
         self._counted_before = Counted()  # the sum over the members closed so far
         self._counted: Counted | None = None  # the last one delivered
@@ -198,7 +197,7 @@ class RaftWorker(Generic[S]):
         self._take_keys()
         member: RaftMember[S] = RaftMember(
             self._settings,
-            self._machine,
+            self._application,
             self._open_wire,
             monotonic,
             session=time.time_ns(),
@@ -313,7 +312,7 @@ class RaftWorker(Generic[S]):
 
     def _publish_states(self, consensus: HardenedSyncObj[S]) -> None:
         """Deliver every version, in order: a node's replication state depends on each of them."""
-        version = self._machine.version
+        version = self._application.version
         while consensus.passed:
             state = consensus.passed.popleft()
             if version(state) > version(self._published):
@@ -323,7 +322,11 @@ class RaftWorker(Generic[S]):
     def _publish_state(self, state: S) -> None:
         """Deliver a state, however it was reached (H16). After a restart of the member it may be
         older than the last one delivered, and is skipped."""
-        version, founded, last = self._machine.version, self._machine.founded, self._published
+        version, founded, last = (
+            self._application.version,
+            self._application.founded,
+            self._published,
+        )
         if state is last:
             return
         if are_strangers(founded(state), founded(last)) or version(state) >= version(last):

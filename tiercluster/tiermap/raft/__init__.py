@@ -5,6 +5,7 @@ docs/decisions/0003-raft-hardening.md which hazards of the library are closed, a
 """
 
 from . import groups
+from .consensus import Application
 from .events import (
     Applied,
     BarrierDone,
@@ -18,23 +19,22 @@ from .events import (
     Superseded,
 )
 from .files import DamagedError, JournalError, lock_directory
-from .machine import Machine
 from .settings import MAX_FRAME_BYTES, RaftKeys, RaftSettings
 
 __all__ = [
     "MAX_FRAME_BYTES",
+    "Application",
     "Applied",
     "BarrierDone",
+    "ConsensusEvent",
     "Counted",
     "DamagedError",
     "Healed",
     "JournalError",
     "LeaderStatus",
-    "Machine",
     "RaftKeys",
-    "Reached",
-    "ConsensusEvent",
     "RaftSettings",
+    "Reached",
     "Sick",
     "Stalled",
     "Superseded",

@@ -99,7 +99,7 @@ class VoterAdmission:
         """Whether this member may accept and acknowledge entries."""
         return self.phase is not AdmissionPhase.COLLECTING
 
-    def heard(self, peer: str, term: int, last_index: int) -> None:
+    def on_answer(self, peer: str, term: int, last_index: int) -> None:
         """A peer has answered our current session. Only the first answer counts: it is the earliest
         one given after the peer stopped using the acknowledgements of our earlier sessions. (Unless
         the peer had nothing then.)"""
@@ -108,10 +108,10 @@ class VoterAdmission:
             if known is None or known.last_index < self._least:
                 self._answers[peer] = LogPosition(term, last_index)
 
-    def heard_of_successor(self, peer: str) -> None:
+    def on_successor(self, peer: str) -> None:
         """This peer has moved on to a later group, so our group is not new."""
         self._has_successor = True
-        self.heard(peer, FIRST_TERM, EMPTY_INDEX)
+        self.on_answer(peer, FIRST_TERM, EMPTY_INDEX)
 
     def forget_answers(self) -> None:
         """Our session has changed; ask again."""

@@ -1,9 +1,18 @@
-"""pysyncobj 0.3.17 with its known hazards closed, by overriding the private methods in question.
+"""One member's Raft: pysyncobj 0.3.17, with its known hazards closed.
 
-docs/decisions/0003-raft-hardening.md describes the hazards, H1 to H18, and the override that closes
-each. The append_entries handler is rewritten: it compares entries before it cuts any, acknowledges
-only entries that are on disk, and advances the commit index only as far as the current message has
-verified the log.
+The library keeps the terms, counts the votes, sends the log and advances a leader's commit index.
+`HardenedSyncObj` overrides the private methods around that core, and handles every message first:
+
+    message                          handled by     what we add
+    pre_vote, and its answer         us             the library has no pre-vote
+    request_vote                     the library    only an admitted member votes
+    response_vote                    the library    a vote counts once
+    append_entries                   us             H2, H3, H5, H8, H10
+    next_node_idx, its answer        us             H1, H5
+    apply_command, and its answer    the library    H4, H6, H7
+
+H1 to H18 are the hazards of docs/decisions/0003-raft-hardening.md. Those that are closed here are
+told above their lines, and tests/simulation/raft plays them step by step.
 """
 
 from __future__ import annotations
@@ -11,8 +20,8 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from dataclasses import dataclass, field, replace
+from typing import Any, Generic, Protocol, TypeVar
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
@@ -21,7 +30,6 @@ from .admission import Adopt, VoterAdmission
 from .files import REJOIN, DamagedError, JournalError
 from .journal import Entry, Journal
 from .links import Links, OwnStatus
-from .machine import Machine
 from .messages import Body, PeerHello
 from .pysyncobj_setup import (
     BARRIER,
@@ -36,16 +44,68 @@ from .pysyncobj_setup import (
 )
 from .snapshot import Snapshot, SnapshotStore
 
+log = logging.getLogger(__name__)
+
 S = TypeVar("S")
-
-# --- Pysyncobj private ----------------------------------------------------------------------------
-# The private state of pysyncobj that we rely on, named and typed in one place.
-
 Callback = Callable[..., None]
 
+FIRST_ENTRY: Entry = (NO_OP, 1, 0)  # the library starts every log with it
+MAX_PASSED = 256  # versions in one tick; a death takes one for each report, by half of all members
+MAX_DIGESTS = 1024  # log indices whose digest is kept, to compare with slower members
+FORGOTTEN = "(forgotten)"  # stands for a vote that this member may have given and forgotten
 
-class Internals(SyncObj):  # type: ignore[misc]
-    """Attributes named ``_SyncObj__...`` are the library's private ones; the others are ours."""
+
+class DivergedError(DamagedError):
+    """An entry that is committed here is not the one that the cluster committed."""
+
+
+class DigestError(JournalError):
+    """This member's state differs from that of a majority."""
+
+
+@dataclass(frozen=True, slots=True)
+class Application(Generic[S]):
+    """What the log is applied to, as pure functions of immutable states: the tier map, or a list
+    of strings in tests.
+
+    ``apply`` is deterministic and does not raise; ``decode`` raises ValueError for bad bytes.
+    ``voters_since``: the version that set the current voters, 0 for the configured ones.
+    ``founded``: tells the cluster from others of its name; empty until it has begun."""
+
+    initial: S
+    apply: Callable[[S, bytes], S]
+    encode: Callable[[S], bytes]
+    decode: Callable[[bytes], S]
+    digest: Callable[[S], str]
+    version: Callable[[S], int]
+    voters_since: Callable[[S], int] = lambda state: 0
+    founded: Callable[[S], str] = lambda state: ""
+
+    def until_succeeded(self, since: int) -> Application[S]:
+        """The application for the voters set in version ``since``. Once the voters change, further
+        entries of this log have no effect, so the next log starts from exactly that state."""
+
+        def apply(state: S, frame: bytes) -> S:
+            # Without this check, one log could have two successors:
+            #   1. Two changes of the voters are proposed at once, and the old voters commit both.
+            #   2. One member begins the next log with the state after the first change.
+            #   3. Another has applied both by then, and begins a log with the other voters.
+            #   4. Each log finds a majority, and they decide different things.
+            return self.apply(state, frame) if self.voters_since(state) == since else state
+
+        return replace(self, apply=apply)
+
+
+class Poller(Protocol):
+    """What the library waits in at the end of a tick."""
+
+    def poll(self, timeout_s: float) -> None: ...
+
+
+class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
+    """One member of the consensus. Not thread-safe: its one thread ticks it and feeds its links.
+
+    Names that begin with ``_SyncObj__`` are the library's private ones."""
 
     _SyncObj__raftLog: Journal
     _SyncObj__raftState: int
@@ -67,68 +127,237 @@ class Internals(SyncObj):  # type: ignore[misc]
     _SyncObj__needLoadDumpFile: bool
     _SyncObj__serializer: SnapshotStore
     _SyncObj__pipeNotifier: Any
-    _SyncObj__transport: Links
 
-    _admission: VoterAdmission
-    _prevote: PreVote
-    _snapshots: SnapshotStore
-    _clock: Callable[[], float]
-    _leader_heard_at: float
-    _confirmed_at: float
+    def __init__(
+        self,
+        node_id: str,
+        peers: frozenset[str],
+        conf: SyncObjConf,
+        links: Links,
+        journal: Journal,
+        snapshots: SnapshotStore,
+        admission: VoterAdmission,
+        admit: Callable[[], None],
+        application: Application[S],
+        clock: Callable[[], float],
+        first_request_id: int,
+    ) -> None:
+        if conf.dynamicMembershipChange or conf.autoTick:
+            raise ValueError("voters are fixed (H4) and the worker's own thread ticks (H18)")
+        self._links, self._journal, self._snapshots = links, journal, snapshots
+        self._admission, self._admit = admission, admit
+        self._application, self._clock = application, clock
+        self._prevote = PreVote(len(peers) + 1, conf.raftMinTimeout / 4, conf.raftMinTimeout)
+        self._votes_for_us: tuple[int, set[str]] = (0, set())  # a term, and the voters in it
+        self._leader_heard_at = float("-inf")
+        self._acknowledged = ("", 0, 0)  # leader, term and index of the last answered heartbeat
+        self._acknowledged_at = 0.0
+        self.state: S = application.initial
+        self.passed: deque[S] = deque(maxlen=MAX_PASSED)  # states before it; the owner takes them
+        self.barriers: list[bytes] = []  # the keys of applied barriers; likewise
+        self.failed_frames = 0
+        self.digests = Digests(len(peers) + 1)
+        others = [Node(peer) for peer in sorted(peers)]
+        super().__init__(Node(node_id), others, conf, transport=links)
+        self._replace_components(first_request_id)
+        self._load_snapshot()
+        links.status = self._status
+        links.on_hello = self._on_hello
+        links.on_new_session = admission.forget_answers
+        links.on_successor = admission.on_successor
+        if not peers:
+            self._SyncObj__raftElectionDeadline = 0.0
+
+    def _replace_components(self, first_request_id: int) -> None:
+        """Replace what the library's constructor has made with our own."""
+        close_pipe(vars(self).get("_SyncObj__pipeNotifier"))
+        self._SyncObj__pipeNotifier = NullNotifier()
+        # H6. The library counts request ids from zero in every process:
+        #   1. A follower forwards a command to the leader as request 1, and restarts.
+        #   2. It forwards another command, again as request 1. That one is lost.
+        #   3. The leader's answer to the first arrives, and the second is reported as committed.
+        # Our ids start from the session, which only grows.
+        self._SyncObj__commandsLocalCounter = first_request_id
+        self._SyncObj__serializer = self._snapshots
+        self._SyncObj__needLoadDumpFile = False
+        journal = self._SyncObj__raftLog = self._journal
+        if len(journal) == 0:
+            journal.add(*FIRST_ENTRY)
+            journal.sync()
+        self._SyncObj__raftCurrentTerm = max(journal.getCurrentTerm(), journal.last_term)
+        self._SyncObj__votedForNodeId = journal.getVotedForNodeId()
+        self._SyncObj__raftCommitIndex = journal.getRaftCommitIndex()
+
+    def use_poller(self, poller: Poller) -> None:
+        self._poller = poller
+
+    # --- what the owner reads ---------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
         return self._SyncObj__raftState == LEADER
 
     @property
-    def commit_index(self) -> int:
-        return self._SyncObj__raftCommitIndex
+    def leader_id(self) -> str | None:
+        leader = self._SyncObj__raftLeader
+        return None if leader is None else str(leader.id)
 
     @property
     def term(self) -> int:
         return self._SyncObj__raftCurrentTerm
 
-    def _postpone_election(self) -> None:
-        timeout = self._SyncObj__generateRaftTimeout()
-        self._SyncObj__raftElectionDeadline = self._clock() + timeout
+    @property
+    def commit_index(self) -> int:
+        return self._SyncObj__raftCommitIndex
 
-    def _step_down(self, term: int, hurries: bool = False) -> None:
-        """Follow in ``term``, with no leader yet; ``hurries`` keeps the current election
-        deadline."""
-        self._SyncObj__setCurrentTerm(term, None)
-        self._SyncObj__setState(FOLLOWER)
-        self._SyncObj__raftLeader = None
-        self._SyncObj__onLeaderChanged()
-        if not hurries:
-            self._postpone_election()
+    def hears_leader(self) -> bool:
+        # Three heartbeats are shorter than any election timeout. So the first to ask is not refused
+        # by a member that heard the leader a moment later (both would then stand at once).
+        return bool(self._clock() - self._leader_heard_at < 3 * self.conf.appendEntriesPeriod)
 
+    def has_quorum(self, now: float) -> bool:
+        """Whether leader and majority have heard from each other within the fallback time. Being
+        the leader proves nothing: one that is cut off believes it until it steps down (H14)."""
+        if self.leader_id is None:
+            return False
+        since = now - self.conf.leaderFallbackTimeout
+        if not self.is_leader:
+            return bool(self._leader_heard_at > since)
+        heard = sum(at > since for at in self._SyncObj__lastResponseTime.values())
+        return bool(2 * (1 + heard) > len(self.otherNodes) + 1)
 
-# --- Elections ------------------------------------------------------------------------------------
-# Elections: votes count once, only admitted members give them, and a pre-vote comes first.
+    def pause_s(self) -> float:
+        """How long to sleep if no message arrives: not at all while entries wait for their sync,
+        else until a leader's next heartbeat is due, or until a follower considers its leader
+        silent. Without a leader, it is the library's tick period."""
+        if not self._journal.is_synced():
+            return 0.0
+        if self.is_leader:
+            due = self._SyncObj__newAppendEntriesTime
+        elif self.hears_leader():
+            due = self._leader_heard_at + 3 * self.conf.appendEntriesPeriod
+        else:
+            return float(self.conf.autoTickPeriod)
+        return max(0.0, due - self._clock())
 
+    # --- ticks, messages and links ----------------------------------------------------------------
 
-class Elections(Internals):
-    """The override of the candidacy check, and the handlers of vote messages."""
+    def doTick(self, timeToWait: float = 0.0) -> None:
+        """One round of the library; JournalError if this member's log can no longer be trusted."""
+        self._advance_admission()
+        # H10. A leader sends an entry before its own sync, so that two disks work at the same time.
+        # But the library counts the leader's copy from the moment it is appended:
+        #   1. A, the leader of three, appends an entry and sends it to B, which acknowledges it.
+        #   2. A counts two copies, and commits the entry.
+        #   3. A loses power, and its copy with it. A and C elect a leader that lacks the entry.
+        # The library counts only inside a tick, before it appends, so we sync before each.
+        self._journal.sync()
+        super().doTick(timeToWait)
 
-    _voted_for_us: tuple[int, set[str]]
+    def _advance_admission(self) -> None:
+        while step := self._admission.decide(self.commit_index, self._clock()):
+            if isinstance(step, Adopt):
+                term = max(step.term, self.term)
+                self._SyncObj__setCurrentTerm(term, FORGOTTEN if term else None)
+            else:
+                self._admit()
+
+    def _SyncObj__onMessageReceived(self, node: Node, message: Body) -> None:
+        to_library = super()._SyncObj__onMessageReceived
+        match message["type"]:
+            case "pre_vote":
+                self._on_pre_vote(node, message)
+            case "pre_vote_answer":
+                self._on_pre_vote_answer(node, message)
+            case "request_vote" if self._admission.may_vote:
+                to_library(node, message)
+            case "response_vote" if self._record_vote(node, message["term"]):
+                to_library(node, message)
+            case "append_entries" if self._admission.may_follow:
+                self._on_append_entries(node, message)
+            case "next_node_idx":
+                self._on_next_node_idx(node, message)
+            case "apply_command" if is_append(message["command"]):  # no change of members (H4)
+                to_library(node, message)
+            case "apply_command_response":
+                to_library(node, message)
+
+    def _SyncObj__onNodeConnected(self, node: Node) -> None:
+        super()._SyncObj__onNodeConnected(node)
+        self._acknowledged_at = float("-inf")  # acknowledgements on the old link may be lost
+        if self.is_leader:
+            # H9. The peer may have lost its disk since its last link:
+            #   1. A, the leader of five, appends an entry. B acknowledges it.
+            #   2. B's disk is replaced, and B starts again, empty.
+            #   3. C acknowledges the entry. A counts three copies and commits, but two exist.
+            # So a new link starts from nothing. A peer acknowledges again what it still has.
+            self._SyncObj__raftMatchIndex[node] = 0
+            self._SyncObj__raftNextIndex[node] = self._journal.last_index + 1
+
+    def _SyncObj__onNodeDisconnected(self, node: Node) -> None:
+        super()._SyncObj__onNodeDisconnected(node)
+        self._snapshots.cancelTransmisstion(node)
+        # H7. The library fails a forwarded command only when the leader changes:
+        #   1. A follower forwards a command, and the connection breaks before it arrives.
+        #   2. The connection comes back, and the leader is still the same.
+        #   3. No answer ever comes, and the caller waits for good.
+        if node == self._SyncObj__raftLeader:
+            self._SyncObj__onLeaderChanged()
+
+    def _SyncObj__onLeaderChanged(self) -> None:
+        """Fail the commands that are on their way to the leader."""
+        waiting, self._SyncObj__commandsWaitingReply = self._SyncObj__commandsWaitingReply, {}
+        for _, callback in sorted(waiting.items()):
+            call_back(callback, None, FAIL_REASON.LEADER_CHANGED)
+
+    def _on_hello(self, peer: str, hello: PeerHello) -> None:
+        self._admission.on_answer(peer, hello.term, hello.last_index)
+        self.digests.record_peer(peer, hello.applied, hello.digest)
+
+    def _status(self) -> OwnStatus:
+        return OwnStatus(
+            self.term,
+            self._journal.last_index,
+            self.raftLastApplied,
+            self._application.digest(self.state),
+            self._application.founded(self.state),
+        )
+
+    # H4. The library changes its members when such an entry is appended, and takes a second change
+    # before the first is committed. A leader of three that is cut off can so remove both others,
+    # and commit alone, while those two elect a leader of their own. Here the voters of a log are
+    # fixed, and other voters begin another log (groups.py).
+
+    def addNodeToCluster(self, node: Node, callback: Any = None) -> None:
+        call_back(callback, None, FAIL_REASON.REQUEST_DENIED)
+
+    def removeNodeFromCluster(self, node: Node, callback: Any = None) -> None:
+        call_back(callback, None, FAIL_REASON.REQUEST_DENIED)
+
+    # --- elections --------------------------------------------------------------------------------
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Whether to stand for election now; called when the election timeout has passed."""
-        if not self._admission.may_lead(self._SyncObj__raftLog[-1][1]):
+        """Whether to stand for election now. The library asks once the timeout has passed."""
+        if not self._admission.may_lead(self._journal.last_index):
             return False
         now = self._clock()
+        # The library would stand at once:
+        #   1. A member is cut off. At each timeout it raises its term, and gets no votes.
+        #   2. It comes back with a term far above that of the healthy leader.
+        #   3. The leader sees that term and steps down. Nothing is decided until the next election.
+        # So a member first asks whether the others would vote for it, which changes no term. Those
+        # that hear a leader say no (Ongaro's thesis, 9.6).
         if self._prevote.has_won(now):
             return True
         if self._prevote.begins_round(now):
-            last = self._SyncObj__raftLog[-1]
             for node in self.otherNodes:
-                self._SyncObj__transport.send(
+                self._links.send(
                     node,
                     {
                         "type": "pre_vote",
                         "round": self._prevote.round,
-                        "last_log_index": last[1],
-                        "last_log_term": last[2],
+                        "last_log_index": self._journal.last_index,
+                        "last_log_term": self._journal.last_term,
                     },
                 )
         return False
@@ -137,7 +366,7 @@ class Elections(Internals):
         granted = self._would_vote(message)
         if granted:
             self._give_way()
-        self._SyncObj__transport.send(
+        self._links.send(
             node,
             {
                 "type": "pre_vote_answer",
@@ -145,6 +374,15 @@ class Elections(Internals):
                 "term": self.term,
                 "granted": granted,
             },
+        )
+
+    def _would_vote(self, message: Body) -> bool:
+        own_log = (self._journal.last_term, self._journal.last_index)
+        return bool(
+            self._admission.may_vote
+            and not self.is_leader
+            and not self.hears_leader()
+            and (message["last_log_term"], message["last_log_index"]) >= own_log
         )
 
     def _give_way(self) -> None:
@@ -155,97 +393,82 @@ class Elections(Internals):
         deadline = self._clock() + (spread + self.conf.appendEntriesPeriod) / 4
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, deadline)
 
-    def _would_vote(self, message: Body) -> bool:
-        last = self._SyncObj__raftLog[-1]
-        return bool(
-            self._admission.may_vote
-            and not self.is_leader
-            and not self.hears_leader()
-            and (message["last_log_term"], message["last_log_index"]) >= (last[2], last[1])
-        )
-
-    def hears_leader(self) -> bool:
-        # Three heartbeats are shorter than any election timeout. So the first to ask is not refused
-        # by a member that heard the leader a moment later (both would then stand at once).
-        return bool(self._clock() - self._leader_heard_at < 3 * self.conf.appendEntriesPeriod)
-
-    def pause_s(self) -> float:
-        """How long to sleep if no message arrives: until a leader's next heartbeat is due, or until
-        a follower considers its leader silent. Without a leader, it is the library's tick
-        period."""
-        if self.is_leader:
-            due = self._SyncObj__newAppendEntriesTime
-        elif self.hears_leader():
-            due = self._leader_heard_at + 3 * self.conf.appendEntriesPeriod
-        else:
-            return float(self.conf.autoTickPeriod)
-        return max(0.0, due - self._clock())
-
     def _on_pre_vote_answer(self, node: Node, message: Body) -> None:
         if self.is_leader or self.hears_leader() or message["round"] != self._prevote.round:
             return
         if message["term"] > self.term and self._admission.may_vote:
-            self._step_down(message["term"], hurries=True)  # so that our next term is a new one
+            self._step_down(message["term"])  # so that our next term is a new one
         if message["granted"]:
             self._prevote.granted(node.id, message["round"])
 
-    def _on_request_vote(self, node: Node, message: Body) -> None:
-        if self._admission.may_vote:
-            super()._SyncObj__onMessageReceived(node, message)
+    def _record_vote(self, voter: Node, term: int) -> bool:
+        """Whether this vote is for our term, and new. The library counts messages, not voters."""
+        if self._votes_for_us[0] != self.term:
+            self._votes_for_us = (self.term, set())
+        voters = self._votes_for_us[1]
+        if term != self.term or voter.id in voters:
+            return False
+        voters.add(voter.id)
+        return True
 
-    def _on_response_vote(self, node: Node, message: Body) -> None:
-        """Count each vote once."""
-        term, voters = self._voted_for_us
-        if term != self.term:
-            voters = set()
-        if message["term"] == self.term and node.id not in voters:
-            self._voted_for_us = (self.term, voters | {node.id})
-            super()._SyncObj__onMessageReceived(node, message)
+    def _step_down(self, term: int) -> None:
+        """Follow in ``term``, with no leader yet."""
+        self._SyncObj__setCurrentTerm(term, None)
+        self._SyncObj__setState(FOLLOWER)
+        self._SyncObj__raftLeader = None
+        self._SyncObj__onLeaderChanged()
 
+    def _postpone_election(self) -> None:
+        timeout = self._SyncObj__generateRaftTimeout()
+        self._SyncObj__raftElectionDeadline = self._clock() + timeout
 
-# --- Following ------------------------------------------------------------------------------------
-# Following: the log is truncated only on a conflict, and acknowledged only once it is on disk.
+    # --- leading ----------------------------------------------------------------------------------
 
-
-class DivergedError(DamagedError):
-    """An entry that is committed here is not the one that the cluster committed."""
-
-
-class Following(Internals, Generic[S]):
-    """The rewritten append_entries handler (H2, H3, H5), and snapshots (H8)."""
-
-    _machine: Machine[S]
-    state: S
-    _confirmed = ("", 0, 0)  # leader, term, index of the last acknowledgement
-    _confirmed_at = 0.0
-
-    def _SyncObj__sendNextNodeIdx(
-        self, node: Node, reset: bool = False, nextNodeIdx: int = 1, success: bool = False
-    ) -> None:
-        self._SyncObj__transport.send(
-            node,
-            {
-                "type": "next_node_idx",
-                "next_node_idx": nextNodeIdx,
-                "reset": reset,
-                "success": success,
-                "term": self.term,
-            },
-        )
-
-    def _on_append_entries(self, node: Node, message: Body) -> None:
-        if not self._admission.may_follow:
+    def _on_next_node_idx(self, node: Node, message: Body) -> None:
+        """A follower's answer to append_entries: an acknowledgement, or a reset, which asks the
+        leader to go back in the log."""
+        if message["term"] > self.term:
+            if self._admission.may_vote:
+                self._step_down(message["term"])
+                self._postpone_election()
             return
+        match, upcoming = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
+        # H1. The library's acknowledgements carry no term. With five members:
+        #   1. A leads. Some entries reach only B, whose acknowledgements are delayed.
+        #   2. C is elected, and replaces those entries in A's log.
+        #   3. A is elected again. It appends new entries at the same indices, which reach only D.
+        #   4. B's old acknowledgements arrive. A counts A, D and B, and commits the new entries.
+        #   5. A and D die. B, C and E go on without entries that were committed.
+        if message["term"] != self.term or not self.is_leader or node not in match:
+            return
+        index = message["next_node_idx"] - 1
+        if message["success"] and index <= self._journal.last_index:
+            match[node] = max(match[node], index)
+            upcoming[node] = max(upcoming[node], index + 1)
+        elif message["reset"]:
+            # H5. The library obeys the last reset that arrives:
+            #   1. A follower has a divergent tail, and lacks several batches. All are sent at once.
+            #   2. The first batch conflicts with its tail, so it asks to go back.
+            #   3. The others begin beyond its log, so it asks to go on from the end of that log.
+            #   4. That undoes step 2. The same batches are sent and refused for ever.
+            # So a reset never moves forward, nor below what the follower has acknowledged.
+            upcoming[node] = max(min(upcoming[node], index + 1), match[node] + 1, 2)
+            self._SyncObj__newAppendEntriesTime = 0.0  # try again at the next tick
+        self._SyncObj__lastResponseTime[node] = self._clock()
+
+    # --- following --------------------------------------------------------------------------------
+
+    def _on_append_entries(self, leader: Node, message: Body) -> None:
         if message["term"] < self.term:
-            self._SyncObj__sendNextNodeIdx(node)  # our term tells the sender that it was deposed
+            self._answer_leader(leader, 1)  # our term tells it that it was deposed
             return
-        self._follow(node, message)
+        self._follow(leader, message)
         if "prevLogIdx" in message:
-            self._take_entries(node, message)
+            self._on_entries(leader, message)
         elif message["serialized"] is not None:
-            snapshot = self._snapshots.feed(node, tuple(message["serialized"]))
+            snapshot = self._snapshots.add_chunk(leader, tuple(message["serialized"]))
             if snapshot is not None:
-                self._take_snapshot(node, snapshot)
+                self._on_snapshot(leader, snapshot)
 
     def _follow(self, leader: Node, message: Body) -> None:
         self._postpone_election()
@@ -258,63 +481,64 @@ class Following(Internals, Generic[S]):
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__leaderCommitIndex = message["commit_index"]
 
-    def _take_entries(self, leader: Node, message: Body) -> None:
-        """Raft's AppendEntries: nothing is truncated without a conflict (H3)."""
-        journal = self._SyncObj__raftLog
-        first, last = journal[0][1], journal[-1][1]
+    def _on_entries(self, leader: Node, message: Body) -> None:
+        """Raft's AppendEntries. Without entries it is a heartbeat."""
+        journal = self._journal
         prev, entries = message["prevLogIdx"], message["entries"]
-        if prev is None or prev > last:
-            self._SyncObj__sendNextNodeIdx(leader, reset=True, nextNodeIdx=last + 1)
+        if prev is None or prev > journal.last_index:
+            self._answer_leader(leader, journal.last_index + 1, reset=True)
             return
         if entries and entries[0][1] != prev + 1:
             return
-        if prev < first:
+        if prev < journal.first_index:
             # Trimmed entries were committed, so they are the same in every leader's log.
-            entries = entries[first - prev :]
-            prev = min(first, prev + len(message["entries"]))
-        elif journal[prev - first][2] != message["prevLogTerm"]:
+            entries = entries[journal.first_index - prev :]
+            prev = min(journal.first_index, prev + len(message["entries"]))
+        elif journal.term_at(prev) != message["prevLogTerm"]:
             self._refuse_if_committed(prev)
-            self._SyncObj__sendNextNodeIdx(leader, reset=True, nextNodeIdx=self._conflict(prev))
+            self._answer_leader(leader, self._start_of_term(prev), reset=True)
             return
         self._merge(entries)
         verified = prev + len(entries)
+        # H2. The library takes the leader's commit index from any message, up to the end of its own
+        # log, whether that log was compared or not:
+        #   1. A leads, is cut off, and appends entries that nobody else gets.
+        #   2. B is elected, commits other entries at those indices, and trims its log.
+        #   3. A is back. B begins to send a snapshot, whose first chunk carries B's commit index.
+        #   4. A commits and applies its own entries, which the cluster never had.
+        # So the commit index moves only as far as this very message has verified the log. For a
+        # snapshot that is its own index, once it is whole and on the disk.
         self._advance_commit(min(message["commit_index"], verified))
-        if entries or self._is_worth_saying((leader.id, self.term, verified)):
-            self._SyncObj__sendNextNodeIdx(leader, nextNodeIdx=verified + 1, success=True)
-
-    def _is_worth_saying(self, confirmed: tuple[str, int, int]) -> bool:
-        """Whether a heartbeat needs an answer. An acknowledgement that the leader already has is
-        repeated only now and then, to show that this member is alive."""
-        now = self._clock()
-        again_at = self._confirmed_at + self.conf.leaderFallbackTimeout / 3
-        if confirmed == self._confirmed and now < again_at:
-            return False
-        self._confirmed, self._confirmed_at = confirmed, now
-        return True
+        if entries or self._should_answer_heartbeat((leader.id, self.term, verified)):
+            self._answer_leader(leader, verified + 1, success=True)
 
     def _merge(self, entries: list[Entry]) -> None:
-        """Append new entries, drop only conflicting ones, and sync the log."""
-        journal = self._SyncObj__raftLog
-        first, last = journal[0][1], journal[-1][1]
+        """Append the new entries, in place of those that conflict, and sync the log."""
+        journal = self._journal
+        # H3. The library cuts off all that follows prevLogIdx, and then appends the batch:
+        #   1. B has asked more than once to go back. A sends the batches, and B stores them all.
+        #   2. One of the old resets reaches A only now, so A sends the batches again.
+        #   3. B's acknowledgements arrive, and A commits all the entries.
+        #   4. The first repeated batch arrives, and B cuts off all later entries.
+        #   5. A dies. B and C go on without entries that were committed.
+        # So we skip the entries that we have, and cut only from one whose term differs.
         known = 0
-        while known < len(entries):
-            _, index, term = entries[known]
-            if index > last or journal[index - first][2] != term:
+        for _, index, term in entries:
+            if index > journal.last_index or journal.term_at(index) != term:
                 break
             known += 1
         new = entries[known:]
-        if new and new[0][1] <= last:
+        if new and new[0][1] <= journal.last_index:
             self._refuse_if_committed(new[0][1])
-            journal.deleteEntriesFrom(new[0][1] - first)
+            journal.deleteEntriesFrom(new[0][1] - journal.first_index)
         journal.extend(new)
-        journal.sync()
+        journal.sync()  # before they are acknowledged (H10)
 
-    def _conflict(self, index: int) -> int:
-        """Where the leader should start: the whole conflicting term is skipped at once."""
-        journal = self._SyncObj__raftLog
-        first = journal[0][1]
-        term = journal[index - first][2]
-        while index - 1 > self.commit_index and journal[index - 1 - first][2] == term:
+    def _start_of_term(self, index: int) -> int:
+        """The first uncommitted entry with the term of this one. A leader that goes back there
+        skips a whole conflicting term at once (H5)."""
+        term = self._journal.term_at(index)
+        while index - 1 > self.commit_index and self._journal.term_at(index - 1) == term:
             index -= 1
         return index
 
@@ -328,262 +552,60 @@ class Following(Internals, Generic[S]):
     def _advance_commit(self, index: int) -> None:
         if index > self.commit_index:
             self._SyncObj__raftCommitIndex = index
-            self._SyncObj__raftLog.setRaftCommitIndex(index)
+            self._journal.setRaftCommitIndex(index)
 
-    def _take_snapshot(self, leader: Node, snapshot: Snapshot) -> None:
-        """Install a snapshot. It verifies the log up to its own index, no further (H2)."""
-        if snapshot.index > self.commit_index:
-            try:
-                state = self._machine.decode(snapshot.state)
-            except ValueError:
-                log.critical("the leader's snapshot at %d cannot be read here", snapshot.index)
-                return
-            self._snapshots.write(snapshot)
-            self._restore(snapshot, state)
-        self._SyncObj__sendNextNodeIdx(leader, nextNodeIdx=snapshot.index + 1, success=True)
+    def _should_answer_heartbeat(self, acknowledged: tuple[str, int, int]) -> bool:
+        """An acknowledgement that the leader already has is repeated only now and then, to show
+        that this member is alive."""
+        now = self._clock()
+        again_at = self._acknowledged_at + self.conf.leaderFallbackTimeout / 3
+        if acknowledged == self._acknowledged and now < again_at:
+            return False
+        self._acknowledged, self._acknowledged_at = acknowledged, now
+        return True
 
-    def _load_snapshot(self) -> None:
-        """Load the snapshot at start; DamagedError if entries between it and the log are
-        missing."""
-        snapshot, first = self._snapshots.read(), self._SyncObj__raftLog[0][1]
-        if first > (1 if snapshot is None else snapshot.previous[1]):
-            raise DamagedError(
-                f"the log starts at entry {first}, its snapshot is missing; {REJOIN}"
-            )
-        if snapshot is None:
-            return
-        try:
-            state = self._machine.decode(snapshot.state)
-        except ValueError as error:
-            raise DamagedError(f"{self._snapshots.path}: {error}; {REJOIN}") from error
-        self._restore(snapshot, state)
-
-    def _restore(self, snapshot: Snapshot, state: S) -> None:
-        """Set state and log from a durable snapshot. Later entries are kept if the log contains the
-        snapshot's last one, so a crash between snapshot and trim loses nothing (H8)."""
-        journal = self._SyncObj__raftLog
-        at = snapshot.index - journal[0][1]
-        holds_it = at < len(journal) and journal[at][1:] == snapshot.last[1:]
-        kept = journal[at + 1 :] if holds_it else []
-        if not (holds_it and at == 1):
-            journal.replace([snapshot.previous, snapshot.last, *kept])
-        self.state = state
-        self._SyncObj__raftLastApplied = snapshot.index
-        self._advance_commit(snapshot.index)
-        waiting = self._SyncObj__commandsWaitingCommit
-        for index in [index for index in waiting if index <= snapshot.index]:
-            for _, callback in waiting.pop(index):
-                call_back(callback, None, FAIL_REASON.UNKNOWN_OUTCOME)
-
-    def _SyncObj__tryLogCompaction(self) -> None:
-        """Write a durable snapshot, and only then trim the log (H8)."""
-        journal = self._SyncObj__raftLog
-        is_forced = self._SyncObj__forceLogCompaction
-        if len(journal) <= self.conf.logCompactionMinEntries and not is_forced:
-            return
-        self._SyncObj__forceLogCompaction = False
-        at = self.raftLastApplied - journal[0][1]
-        if at < 2:  # a trimmed log starts with two entries: nothing before them
-            return
-        journal.sync()
-        state = self._machine.encode(self.state)
-        self._snapshots.write(Snapshot(state, journal[at], journal[at - 1]))
-        journal.deleteEntriesTo(at - 1)
-
-
-# --- Leading --------------------------------------------------------------------------------------
-# Leading: which acknowledgements count, and the fate of commands on their way to a leader.
-
-
-class Leading(Internals):
-    """The handlers of acknowledgements, forwarded commands, and new or lost links."""
-
-    def _on_next_node_idx(self, node: Node, message: Body) -> None:
-        """An answer to append_entries. Only answers of this term count (H1). A reset never moves
-        forward, nor below the entries that the member has acknowledged (H5)."""
-        if message["term"] > self.term:
-            if self._admission.may_vote:
-                self._step_down(message["term"])
-            return
-        match, upcoming = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
-        if message["term"] != self.term or not self.is_leader or node not in match:
-            return
-        index = message["next_node_idx"] - 1
-        if message["success"] and index <= self._SyncObj__raftLog[-1][1]:
-            match[node] = max(match[node], index)
-            upcoming[node] = max(upcoming[node], index + 1)
-        elif message["reset"]:
-            upcoming[node] = max(min(upcoming[node], index + 1), match[node] + 1, 2)
-            self._SyncObj__newAppendEntriesTime = 0.0  # try again at the next tick
-        self._SyncObj__lastResponseTime[node] = self._clock()
-
-    def _SyncObj__onNodeConnected(self, node: Node) -> None:
-        """The peer may have lost its disk since the last link: forget its acknowledgements."""
-        super()._SyncObj__onNodeConnected(node)
-        self._confirmed_at = float("-inf")  # acknowledgements on the old link may be lost
-        if self.is_leader:
-            self._SyncObj__raftMatchIndex[node] = 0
-            self._SyncObj__raftNextIndex[node] = self._SyncObj__raftLog[-1][1] + 1
-
-    def _SyncObj__onNodeDisconnected(self, node: Node) -> None:
-        """Commands on their way to the leader may be lost: tell the callers that wait for them
-        (H7)."""
-        super()._SyncObj__onNodeDisconnected(node)
-        self._snapshots.cancelTransmisstion(node)
-        if node == self._SyncObj__raftLeader:
-            self._SyncObj__onLeaderChanged()
-
-    def _SyncObj__onLeaderChanged(self) -> None:
-        waiting, self._SyncObj__commandsWaitingReply = self._SyncObj__commandsWaitingReply, {}
-        for _, callback in sorted(waiting.items()):
-            call_back(callback, None, FAIL_REASON.LEADER_CHANGED)
-
-    def _on_apply_command(self, node: Node, message: Body) -> None:
-        """Only calls of ``append`` get into the log, whatever a member sends."""
-        if is_append(message["command"]):
-            super()._SyncObj__onMessageReceived(node, message)
-
-    def _on_apply_command_response(self, node: Node, message: Body) -> None:
-        super()._SyncObj__onMessageReceived(node, message)
-
-
-# --- Consensus ------------------------------------------------------------------------------------
-
-log = logging.getLogger(__name__)
-
-FIRST_ENTRY: Entry = (NO_OP, 1, 0)  # the library starts every log with it
-MAX_PASSED = 256  # versions in one tick; a death takes one for each report, by half of all members
-FORGOTTEN = "(forgotten)"  # stands for a vote that this member may have given and forgotten
-
-
-class HardenedSyncObj(Elections, Leading, Following[S]):
-    """One member of the consensus. Not thread-safe: its one thread ticks it and feeds its links."""
-
-    def __init__(
-        self,
-        node_id: str,
-        peers: frozenset[str],
-        conf: SyncObjConf,
-        links: Links,
-        journal: Journal,
-        snapshots: SnapshotStore,
-        admission: VoterAdmission,
-        admit: Callable[[], None],
-        machine: Machine[S],
-        clock: Callable[[], float],
-        first_request_id: int,
+    def _answer_leader(
+        self, leader: Node, next_index: int, *, reset: bool = False, success: bool = False
     ) -> None:
-        if conf.dynamicMembershipChange or conf.autoTick:
-            raise ValueError("voters are fixed (H4) and the Raft worker's own thread ticks (H18)")
-        self._links, self._snapshots, self._machine = links, snapshots, machine
-        self._admission, self._admit, self._clock = admission, admit, clock
-        self._leader_heard_at = float("-inf")
-        self._voted_for_us: tuple[int, set[str]] = (0, set())
-        self._prevote = PreVote(len(peers) + 1, conf.raftMinTimeout / 4, conf.raftMinTimeout)
-        self.failed_frames = 0
-        self.digests = Digests(len(peers) + 1)
-        self.barriers: list[bytes] = []  # tokens applied since the owner last looked
-        self.state: S = machine.initial
-        self.passed: deque[S] = deque(maxlen=MAX_PASSED)  # states since the owner last looked
-        others = [Node(peer) for peer in sorted(peers)]
-        super().__init__(Node(node_id), others, conf, transport=links)
-        self._take_over(journal, first_request_id)
-        links.status = self._status
-        links.on_hello = self._on_hello
-        links.on_new_session = admission.forget_answers
-        links.on_successor = admission.heard_of_successor
-        if not peers:
-            self._SyncObj__raftElectionDeadline = 0.0
+        self._links.send(
+            leader,
+            {
+                "type": "next_node_idx",
+                "next_node_idx": next_index,
+                "reset": reset,
+                "success": success,
+                "term": self.term,
+            },
+        )
 
-    def _take_over(self, journal: Journal, first_request_id: int) -> None:
-        """Replace components created by the library's constructor with our own."""
-        close_pipe(vars(self).get("_SyncObj__pipeNotifier"))
-        self._SyncObj__pipeNotifier = NullNotifier()
-        self._SyncObj__commandsLocalCounter = first_request_id  # H6
-        self._SyncObj__serializer = self._snapshots
-        self._SyncObj__needLoadDumpFile = False
-        self._SyncObj__raftLog = journal
-        if len(journal) == 0:
-            journal.add(*FIRST_ENTRY)
-            journal.sync()
-        self._SyncObj__raftCurrentTerm = max(journal.getCurrentTerm(), journal[-1][2])
-        self._SyncObj__votedForNodeId = journal.getVotedForNodeId()
-        self._SyncObj__raftCommitIndex = journal.getRaftCommitIndex()
-        self._load_snapshot()
+    # --- applying ---------------------------------------------------------------------------------
 
     @replicated  # type: ignore[untyped-decorator]
     def append(self, frame: bytes) -> None:
-        """The only replicated method: a kind, then a machine's command or a barrier's token."""
+        """The only replicated method: a kind, then the application's command or a barrier's key.
+        Calling it proposes the frame; this body runs on every member once that is committed."""
         if frame[:1] == BARRIER:
             self.barriers.append(frame[1:])
         else:
-            before, self.state = self.state, self._machine.apply(self.state, frame[1:])
-            if self._machine.version(self.state) != self._machine.version(before):
+            before, self.state = self.state, self._application.apply(self.state, frame[1:])
+            if self._application.version(self.state) != self._application.version(before):
                 self.passed.append(before)
 
-    @property
-    def leader_id(self) -> str | None:
-        leader = self._SyncObj__raftLeader
-        return None if leader is None else str(leader.id)
-
-    def has_quorum(self, now: float) -> bool:
-        """Whether leader and majority have heard from each other within the fallback time (H14)."""
-        if self.leader_id is None:
-            return False
-        since = now - self.conf.leaderFallbackTimeout
-        if not self.is_leader:
-            return bool(self._leader_heard_at > since)
-        heard = sum(at > since for at in self._SyncObj__lastResponseTime.values())
-        return bool(2 * (1 + heard) > len(self.otherNodes) + 1)
-
-    def is_urgent(self) -> bool:
-        """Whether the next tick has work to do even if no message arrives."""
-        return not self._SyncObj__raftLog.is_synced()
-
-    def doTick(self, timeToWait: float = 0.0) -> None:
-        """One round of the library; JournalError if this member's log can no longer be trusted."""
-        self._proceed_admission()
-        self._SyncObj__raftLog.sync()  # before a leader counts its own log towards a commit
-        super().doTick(timeToWait)
-
-    def _proceed_admission(self) -> None:
-        while step := self._admission.decide(self.commit_index, self._clock()):
-            if isinstance(step, Adopt):
-                term = max(step.term, self.term)
-                self._SyncObj__setCurrentTerm(term, FORGOTTEN if term else None)
-            else:
-                self._admit()
-
-    def _on_hello(self, peer: str, hello: PeerHello) -> None:
-        self._admission.heard(peer, hello.term, hello.last_index)
-        self.digests.told(peer, hello.applied, hello.digest)
-
-    def _status(self) -> OwnStatus:
-        return OwnStatus(
-            self.term,
-            self._SyncObj__raftLog[-1][1],
-            self.raftLastApplied,
-            self._machine.digest(self.state),
-            self._machine.founded(self.state),
-        )
-
-    def _SyncObj__onMessageReceived(self, node: Node, message: Body) -> None:
-        handler = _HANDLERS.get(message["type"])
-        if handler is not None:
-            handler(self, node, message)
-
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Every member skips an entry that raises. A callback that raises does not affect the
-        others (H13)."""
+        """Apply the committed entries. Returns whether a leader should send a heartbeat now."""
         applied = self.raftLastApplied
         count = max(0, self.commit_index - applied)
         pending = self._SyncObj__getEntries(applied + 1, count)
+        # H13. The library counts an entry as applied only after its method and its callbacks have
+        # returned. If the method raises, it is tried again at every tick, on every member, and no
+        # later entry is ever applied. If a callback raises, the proposer alone applies the entry a
+        # second time. Here neither can raise: see `_apply` and `call_back`.
         for command, index, term in pending:
             result = self._apply(command, index)
             self._SyncObj__raftLastApplied = index
-            self.digests.applied(index, self._machine.digest(self.state))
-            for asked_term, callback in self._SyncObj__commandsWaitingCommit.pop(index, ()):
-                if asked_term == term:
+            self.digests.record_own(index, self._application.digest(self.state))
+            for proposed_in, callback in self._SyncObj__commandsWaitingCommit.pop(index, ()):
+                if proposed_in == term:
                     call_back(callback, result, FAIL_REASON.SUCCESS)
                 else:
                     call_back(callback, None, FAIL_REASON.DISCARDED)
@@ -599,32 +621,71 @@ class HardenedSyncObj(Elections, Leading, Following[S]):
             log.critical("entry %d failed, on every member alike", index, exc_info=True)
             return None
 
-    def addNodeToCluster(self, node: Node, callback: Any = None) -> None:
-        """H4: refused; voters are fixed."""
-        call_back(callback, None, FAIL_REASON.REQUEST_DENIED)
+    # --- snapshots --------------------------------------------------------------------------------
 
-    def removeNodeFromCluster(self, node: Node, callback: Any = None) -> None:
-        """H4: refused; voters are fixed."""
-        call_back(callback, None, FAIL_REASON.REQUEST_DENIED)
+    def _SyncObj__tryLogCompaction(self) -> None:
+        """Write a durable snapshot, and only then trim the log (H8)."""
+        journal = self._journal
+        is_forced = self._SyncObj__forceLogCompaction
+        if len(journal) <= self.conf.logCompactionMinEntries and not is_forced:
+            return
+        self._SyncObj__forceLogCompaction = False
+        at = self.raftLastApplied - journal.first_index
+        if at < 2:  # a trimmed log starts with two entries: nothing before them
+            return
+        journal.sync()
+        state = self._application.encode(self.state)
+        self._snapshots.write(Snapshot(state, journal[at], journal[at - 1]))
+        journal.deleteEntriesTo(at - 1)
 
+    def _on_snapshot(self, leader: Node, snapshot: Snapshot) -> None:
+        """Install a snapshot. It verifies the log up to its own index, no further (H2)."""
+        if snapshot.index > self.commit_index:
+            try:
+                state = self._application.decode(snapshot.state)
+            except ValueError:
+                log.critical("the leader's snapshot at %d cannot be read here", snapshot.index)
+                return
+            self._snapshots.write(snapshot)
+            self._restore(snapshot, state)
+        self._answer_leader(leader, snapshot.index + 1, success=True)
 
-_HANDLERS: dict[str, Callable[[HardenedSyncObj[Any], Node, Body], None]] = {
-    "request_vote": HardenedSyncObj._on_request_vote,
-    "response_vote": HardenedSyncObj._on_response_vote,
-    "pre_vote": HardenedSyncObj._on_pre_vote,
-    "pre_vote_answer": HardenedSyncObj._on_pre_vote_answer,
-    "append_entries": HardenedSyncObj._on_append_entries,
-    "next_node_idx": HardenedSyncObj._on_next_node_idx,
-    "apply_command": HardenedSyncObj._on_apply_command,
-    "apply_command_response": HardenedSyncObj._on_apply_command_response,
-}
+    def _load_snapshot(self) -> None:
+        """Load the snapshot at start; DamagedError if entries between it and the log are
+        missing."""
+        snapshot, first = self._snapshots.read(), self._journal.first_index
+        if first > (1 if snapshot is None else snapshot.previous[1]):
+            raise DamagedError(
+                f"the log starts at entry {first}, its snapshot is missing; {REJOIN}"
+            )
+        if snapshot is None:
+            return
+        try:
+            state = self._application.decode(snapshot.state)
+        except ValueError as error:
+            raise DamagedError(f"{self._snapshots.path}: {error}; {REJOIN}") from error
+        self._restore(snapshot, state)
 
-
-# --- Prevote --------------------------------------------------------------------------------------
-# Pre-votes: before a member raises its term, it asks whether others would vote for it.
-#
-# So a member that is isolated, or that only the leader cannot reach, uses up no terms and deposes
-# no leader (Ongaro's thesis, 9.6).
+    def _restore(self, snapshot: Snapshot, state: S) -> None:
+        """Set state and log from a durable snapshot."""
+        journal = self._journal
+        at = snapshot.index - journal.first_index
+        holds_it = at < len(journal) and journal[at][1:] == snapshot.last[1:]
+        # H8. The library clears a log that does not begin where its snapshot ends:
+        #   1. B and C acknowledge an entry. A commits it, and dies before they know that.
+        #   2. B and C write snapshots, which end before the entry, and crash before the trim.
+        #   3. They start again, clear their logs, and go on without the committed entry.
+        # So later entries are kept whenever the log holds the snapshot's last one.
+        kept = journal[at + 1 :] if holds_it else []
+        if not (holds_it and at == 1):
+            journal.replace([snapshot.previous, snapshot.last, *kept])
+        self.state = state
+        self._SyncObj__raftLastApplied = snapshot.index
+        self._advance_commit(snapshot.index)
+        waiting = self._SyncObj__commandsWaitingCommit
+        for index in [index for index in waiting if index <= snapshot.index]:
+            for _, callback in waiting.pop(index):
+                call_back(callback, None, FAIL_REASON.UNKNOWN_OUTCOME)
 
 
 @dataclass(slots=True)
@@ -661,22 +722,12 @@ class PreVote:
             self._granted.add(peer)
 
 
-# --- State digests --------------------------------------------------------------------------------
-# Belt and braces: members compare digests of their states at the same log index.
-#
-# A mismatch means that a member has applied different entries from the rest, which the protocol
-# rules out. If it happens anyway, it is logged and counted, and a member that differs from a
-# majority discards its state.
-
-REMEMBERED = 1024  # log indices whose digest is kept, to compare with slower members
-
-
-class DigestError(JournalError):
-    """This member's state differs from that of a majority."""
-
-
 class Digests:
-    """One member's digests, and those that its peers have reported."""
+    """One member's digests, compared with those that its peers report for the same log index.
+
+    A mismatch means that a member has applied different entries from the rest, which the protocol
+    rules out. If it happens anyway, it is logged and counted, and a member that differs from a
+    majority discards its state."""
 
     def __init__(self, voters: int) -> None:
         self._voters = voters
@@ -685,16 +736,16 @@ class Digests:
         self._differing: set[str] = set()
         self.mismatches = 0
 
-    def applied(self, index: int, digest: str) -> None:
+    def record_own(self, index: int, digest: str) -> None:
         """Record our digest after entry ``index``. DigestError if a majority disagrees."""
         self._ours[index] = digest
-        if len(self._ours) > REMEMBERED:
+        if len(self._ours) > MAX_DIGESTS:
             self._ours.popitem(last=False)
-        for peer, (told, _) in list(self._theirs.items()):
-            if told == index:
+        for peer, (theirs_at, _) in list(self._theirs.items()):
+            if theirs_at == index:
                 self._compare(peer)
 
-    def told(self, peer: str, index: int, digest: str) -> None:
+    def record_peer(self, peer: str, index: int, digest: str) -> None:
         """Record a peer's digest after entry ``index``. DigestError if a majority disagrees."""
         if self._theirs.get(peer) != (index, digest):
             self._theirs[peer] = (index, digest)

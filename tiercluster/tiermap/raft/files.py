@@ -2,6 +2,10 @@
 
 A small file is sealed: ``magic, crc32, body``. Errors of the operating system become JournalError,
 which takes this member out of voting and has no other effect.
+
+The cold tier or other programs may fill the disk, so the file ``reserve`` only takes up room. A
+write that finds the disk full gets a part of it and is tried again at once. The file grows back
+when there is space, so the cold tier is what yields.
 """
 
 from __future__ import annotations
@@ -19,6 +23,14 @@ from typing import Any
 from tiercluster.files import sync_directory, write_all
 from tiercluster.tiermap.encoding import cbor
 
+RESERVE_FILE = "reserve"
+RESERVE_BYTES = 4 * 2**20  # some hundreds of decisions, even if another program takes all it can
+BLOCK_BYTES = 4096  # given up at first; twice as much after each try that fails
+GROWTH_BYTES = 2**16  # taken at a time
+REJOIN = (
+    "this member refuses to vote. Stop it, move its raft directory away and start it again: it "
+    "rejoins without a vote until it has caught up"
+)
 _SEAL = struct.Struct("<4sI")
 
 
@@ -30,7 +42,7 @@ class DamagedError(JournalError):
     """The files on disk are damaged or contradictory; only an operator can decide what to do."""
 
 
-def wrote(path: Path, error: OSError) -> JournalError:
+def cannot_write(path: Path, error: OSError) -> JournalError:
     return JournalError(f"cannot write {path}: {error.strerror or error}")
 
 
@@ -39,7 +51,7 @@ def replace_durably(path: Path, data: bytes, fsync: bool = True) -> None:
     try:
         with_reserve(path.parent, lambda: _replace(path, data, fsync))
     except OSError as error:
-        raise wrote(path, error) from error
+        raise cannot_write(path, error) from error
 
 
 def _replace(path: Path, data: bytes, fsync: bool) -> None:
@@ -91,24 +103,6 @@ def read_file(path: Path, most: int) -> bytes | None:
         raise JournalError(f"cannot read {path}: {error.strerror or error}") from error
 
 
-REJOIN = (
-    "this member refuses to vote. Stop it, move its raft directory away and start it again: it "
-    "rejoins without a vote until it has caught up"
-)
-
-
-# --- Reserve --------------------------------------------------------------------------------------
-# Space that is kept for the Raft files, on a disk that the cold tier or other programs may fill.
-#
-# The file ``reserve`` only takes up room. A write that finds the disk full gets a part of it and is
-# tried again at once. The file grows back when there is space, so the cold tier is what yields.
-
-NAME = "reserve"
-RESERVE_BYTES = 4 * 2**20  # some hundreds of decisions, even if another program takes all it can
-BLOCK_BYTES = 4096  # given up at first; twice as much after each try that fails
-GROWTH_BYTES = 2**16  # taken at a time
-
-
 def with_reserve(directory: Path, write: Callable[[], None]) -> None:
     """Call ``write`` until it finds room. It raises its OSError once the reserve is used up."""
     size_bytes = BLOCK_BYTES
@@ -117,12 +111,12 @@ def with_reserve(directory: Path, write: Callable[[], None]) -> None:
             return write()
         except OSError as error:
             is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-            if not is_full or not _give_up(directory / NAME, size_bytes):
+            if not is_full or not _shrink(directory / RESERVE_FILE, size_bytes):
                 raise
         size_bytes *= 2
 
 
-def _give_up(path: Path, size_bytes: int) -> bool:
+def _shrink(path: Path, size_bytes: int) -> bool:
     try:
         held = path.stat().st_size
         os.truncate(path, max(0, held - size_bytes))
@@ -134,7 +128,7 @@ def _give_up(path: Path, size_bytes: int) -> bool:
 def refill_reserve(directory: Path) -> None:
     """Take what the reserve lacks, as far as the disk has it."""
     with suppress(OSError):
-        fd = os.open(directory / NAME, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        fd = os.open(directory / RESERVE_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             for at in range(os.fstat(fd).st_size, RESERVE_BYTES, GROWTH_BYTES):
                 _allocate(fd, at, min(GROWTH_BYTES, RESERVE_BYTES - at))
@@ -147,10 +141,6 @@ def _allocate(fd: int, at: int, size_bytes: int) -> None:
         os.posix_fallocate(fd, at, size_bytes)
     else:
         write_all(fd, bytes(size_bytes), at)
-
-
-# --- Lock -----------------------------------------------------------------------------------------
-# An exclusive lock on a directory.
 
 
 def lock_directory(path: Path) -> int:

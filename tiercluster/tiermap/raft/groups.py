@@ -4,8 +4,8 @@
 
 Within a group the voters never change, so all guarantees of fixed-membership Raft hold. A group
 ends with the entry that names the next voters: later entries have no effect
-(`Machine.until_succeeded`). A log is totally ordered, so there is one successor, whose log begins
-with the state at that entry ("Stoppable Paxos", Lamport, Malkhi and Zhou, 2008).
+(`Application.until_succeeded`). A log is totally ordered, so there is one successor, whose log
+begins with the state at that entry ("Stoppable Paxos", Lamport, Malkhi and Zhou, 2008).
 
 A member that enters a group with that state may vote at once, provided it has never been in the
 group before and so cannot have forgotten a promise (`may_begin`). All others are admitted as if
@@ -21,10 +21,17 @@ from pathlib import Path
 
 from tiercluster.files import sync_directory
 
-from . import files
 from .admission import EMPTY_INDEX, FIRST_TERM
 from .data_directory import DataDirectory, Marker, read_marker
-from .files import read_file, replace_durably, seal, unseal, wrote
+from .files import (
+    RESERVE_FILE,
+    cannot_write,
+    read_file,
+    replace_durably,
+    seal,
+    unseal,
+    with_reserve,
+)
 from .journal import Entry, Journal
 from .pysyncobj_setup import NO_OP
 from .settings import MAX_SNAPSHOT_BYTES, RaftSettings
@@ -84,19 +91,19 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
         if settings.fsync:
             sync_directory(path.parent)
     except OSError as error:
-        raise wrote(path, error) from error
+        raise cannot_write(path, error) from error
 
 
 def _prepare(beside: Path) -> None:
     """Make a directory that holds nothing but the largest reserve of the earlier logs. On a full
     disk that is all the room there is, and another program would take it if it were freed."""
-    kept = sorted(beside.parent.glob(f"raft*/{files.NAME}"), key=lambda one: one.stat().st_size)
+    kept = sorted(beside.parent.glob(f"raft*/{RESERVE_FILE}"), key=lambda one: one.stat().st_size)
     make = partial(beside.mkdir, parents=True, exist_ok=True)
-    files.with_reserve(kept[-1].parent if kept else beside, make)
+    with_reserve(kept[-1].parent if kept else beside, make)
     if kept:
-        kept[-1].replace(beside / files.NAME)
+        kept[-1].replace(beside / RESERVE_FILE)
     for left in beside.iterdir():
-        if left.name != files.NAME:
+        if left.name != RESERVE_FILE:
             left.unlink()
 
 
@@ -129,7 +136,7 @@ def _begin(path: Path, state: bytes, fsync: bool) -> None:
     journal = Journal(path, fsync)
     journal.extend(FIRST)
     journal.setCurrentTerm(last[2], NOBODY)
-    journal._destroy()
+    journal.close()
 
 
 def forget_earlier(data: Path, group: int) -> None:

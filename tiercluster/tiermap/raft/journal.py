@@ -11,7 +11,11 @@ Entries are written at once and made durable by ``sync`` (one fdatasync for all 
 Raft worker calls before it acknowledges or counts them. Trims and other rewrites go to a new file
 that is fsynced and renamed. After any disk error, every operation raises.
 
-This class implements the journal interface of pysyncobj, hence the camelCase.
+Term and vote are in a small file of their own, which is durable before any vote is answered. It
+also holds the commit index, as a hint written about once a second. With it, a restarted member
+applies committed entries before it has found a leader.
+
+`Journal` implements the journal interface of pysyncobj, hence the camelCase.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ import struct
 import zlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from pathlib import Path
 from typing import overload
 
@@ -34,13 +39,13 @@ from .files import (
     REJOIN,
     DamagedError,
     JournalError,
+    cannot_write,
     read_file,
     refill_reserve,
     replace_durably,
     seal,
     unseal_plain,
     with_reserve,
-    wrote,
 )
 
 log = logging.getLogger(__name__)
@@ -52,6 +57,15 @@ MAX_RECORD_BYTES = 2**20
 MAX_BYTES = 2**32  # trimmed at 20,000 entries of at most 256 KiB, mostly a few hundred bytes
 _HEAD = struct.Struct("<4sII")  # magic, then length and crc32 of the rest
 _KEY = struct.Struct("<QQQ")  # durable, index, term
+VOTE_MAGIC = b"tcV1"
+MAX_VOTE_BYTES = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class Vote:
+    term: int = 0
+    voted_for: str | None = None
+    commit: int = 1
 
 
 class Journal(JournalInterface):  # type: ignore[misc]
@@ -75,7 +89,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
             if rewrite:
                 self._rewrite(self._entries)
         except BaseException:
-            self._close()
+            self.abandon()
             raise
 
     def _read_files(self) -> tuple[Vote, bytes]:
@@ -109,7 +123,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
                 os.ftruncate(self._fd, self._end)
                 self._datasync()
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._mark_broken(error) from error
 
     # --- entries ------------------------------------------------------------------------------
 
@@ -128,17 +142,17 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
     def sync(self) -> None:
         """Make all added entries durable."""
-        self._check()
+        self._raise_if_broken()
         if self._durable < self._end:
             try:
                 self._datasync()
             except OSError as error:
-                raise self._failed(error) from error
+                raise self._mark_broken(error) from error
             self._durable = self._end
 
     def replace(self, entries: Sequence[Entry]) -> None:
         """Replace the log; whatever happens, it holds these entries or the old ones."""
-        self._check()
+        self._raise_if_broken()
         self._rewrite(entries)
 
     def clear(self) -> None:
@@ -149,7 +163,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Truncate the log durably, so that new entries cannot mix with the old ones."""
-        self._check()
+        self._raise_if_broken()
         if entryFrom >= len(self._entries):
             return
         end = self._starts[entryFrom]
@@ -157,7 +171,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
             os.ftruncate(self._fd, end)
             self._datasync()
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._mark_broken(error) from error
         self._durable = self._end = end
         del self._entries[entryFrom:], self._starts[entryFrom:]
 
@@ -171,6 +185,22 @@ class Journal(JournalInterface):  # type: ignore[misc]
     def __len__(self) -> int:
         return len(self._entries)
 
+    @property
+    def first_index(self) -> int:
+        return self._entries[0][1]
+
+    @property
+    def last_index(self) -> int:
+        return self._entries[-1][1]
+
+    @property
+    def last_term(self) -> int:
+        return self._entries[-1][2]
+
+    def term_at(self, index: int) -> int:
+        """The term of the entry with this index, which must be in the log."""
+        return self._entries[index - self.first_index][2]
+
     def is_synced(self) -> bool:
         return self._durable == self._end
 
@@ -178,7 +208,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         """Store term and vote, durably, so that the vote may be sent."""
-        self._keep(replace(self._vote, term=term, voted_for=votedForNodeId))
+        self._store_vote(replace(self._vote, term=term, voted_for=votedForNodeId))
 
     def getCurrentTerm(self) -> int:
         return self._vote.term
@@ -195,17 +225,17 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return self._vote.commit
 
     def onOneSecondTimer(self) -> None:
-        self._keep_hint()
+        self._store_hint()
         if self._fsync:
             refill_reserve(self._path.parent)
 
-    def _keep_hint(self) -> None:
+    def _store_hint(self) -> None:
         if self._hint_is_dirty:
             self.sync()  # the hint must not be durable before the entries that it refers to
-            self._keep(self._vote)
+            self._store_vote(self._vote)
 
-    def _keep(self, vote: Vote) -> None:
-        self._check()
+    def _store_vote(self, vote: Vote) -> None:
+        self._raise_if_broken()
         try:
             write_vote(self._vote_path, vote, self._fsync)
         except JournalError as error:
@@ -213,23 +243,29 @@ class Journal(JournalInterface):  # type: ignore[misc]
             raise
         self._vote, self._hint_is_dirty = vote, False
 
-    def _destroy(self) -> None:
+    def close(self) -> None:
         """Flush, unless the disk has failed, and close."""
         try:
             if self._broken is None:
-                self._keep_hint()
+                self._store_hint()
                 self.sync()
         finally:
-            self._close()
+            self.abandon()
+
+    def abandon(self) -> None:
+        """Close without flushing, as a crash does."""
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
 
     # --- the file -------------------------------------------------------------------------------
 
     def _write(self, data: bytes) -> None:
-        self._check()
+        self._raise_if_broken()
         try:
             with_reserve(self._path.parent, lambda: write_all(self._fd, data, self._end))
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._mark_broken(error) from error
 
     def _rewrite(self, entries: Sequence[Entry]) -> None:
         kept = list(entries)
@@ -253,38 +289,25 @@ class Journal(JournalInterface):  # type: ignore[misc]
                 os.close(fd)
                 raise
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._mark_broken(error) from error
         os.close(self._fd)
         self._fd, self._end, self._durable = fd, end, end
         self._entries = kept
-        self._starts = [sum_ - size for sum_, size in zip(_running(sizes), sizes, strict=True)]
+        self._starts = list(accumulate(sizes, initial=0))[:-1]
 
     def _datasync(self) -> None:
         if self._fsync:
             os.fdatasync(self._fd)
 
-    def _check(self) -> None:
+    def _raise_if_broken(self) -> None:
         if self._broken is not None:
             raise self._broken
 
-    def _failed(self, error: OSError) -> JournalError:
+    def _mark_broken(self, error: OSError) -> JournalError:
         # After a failed fsync, the content of the page cache is undefined: this file is not used
         # again until it has been read and rewritten.
-        self._broken = wrote(self._path, error)
+        self._broken = cannot_write(self._path, error)
         return self._broken
-
-    def _close(self) -> None:
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
-
-
-def _running(sizes: Iterable[int]) -> list[int]:
-    total, sums = 0, []
-    for size in sizes:
-        total += size
-        sums.append(total)
-    return sums
 
 
 def _record(entry: Entry, durable: int) -> bytes:
@@ -295,7 +318,7 @@ def _record(entry: Entry, durable: int) -> bytes:
     return _HEAD.pack(MAGIC, len(body), zlib.crc32(body)) + body
 
 
-def _sound(data: bytes, at: int) -> tuple[int, Entry, int] | None:
+def _record_at(data: bytes, at: int) -> tuple[int, Entry, int] | None:
     """The record at ``at`` as (durable length, entry, end offset); None if it is invalid."""
     body_at = at + _HEAD.size
     if body_at + _KEY.size > len(data):
@@ -317,7 +340,7 @@ def _scan(path: Path, data: bytes) -> tuple[list[Entry], list[int], int]:
     starts: list[int] = []
     at = 0
     while at < len(data):
-        record = _sound(data, at)
+        record = _record_at(data, at)
         if record is None:
             _refuse_if_durable(path, data, at)
             break
@@ -336,30 +359,12 @@ def _refuse_if_durable(path: Path, data: bytes, bad: int) -> None:
     """DamagedError if a later record shows that the bad record's offset was durable."""
     at = data.find(MAGIC, bad + 1)
     while at != -1:
-        record = _sound(data, at)
+        record = _record_at(data, at)
         if record is not None and record[0] > bad:
             raise DamagedError(
                 f"{path} is damaged at byte {bad}, in the middle of acknowledged entries; {REJOIN}"
             )
         at = data.find(MAGIC, at + 1)
-
-
-# --- Vote -----------------------------------------------------------------------------------------
-# Term and vote in a small file that is durable before any vote is answered.
-#
-# The file also holds the commit index, as a hint written about once a second. With it, a restarted
-# member applies committed entries before it has found a leader, and recognises damage at the
-# journal's end that reaches below this index.
-
-VOTE_MAGIC = b"tcV1"
-MAX_VOTE_BYTES = 4096
-
-
-@dataclass(frozen=True, slots=True)
-class Vote:
-    term: int = 0
-    voted_for: str | None = None
-    commit: int = 1
 
 
 def read_vote(path: Path) -> Vote | None:

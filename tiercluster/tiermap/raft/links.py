@@ -69,7 +69,7 @@ class _Peer:
     is_up: bool = False
     heard_at: float = 0.0
     unheard_since: float = math.inf  # we hear it, but it does not echo our session
-    is_other_told: bool = False  # a mismatch was logged since its last new session
+    is_mismatch_logged: bool = False  # a mismatch was logged since its last new session
 
 
 class Links(Transport):  # type: ignore[misc]
@@ -102,7 +102,7 @@ class Links(Transport):  # type: ignore[misc]
         self._keep_warm_s, self._link_timeout_s = keep_warm_s, link_timeout_s
         self._peers = {peer: _Peer(Node(peer)) for peer in sorted(peers)}
         self._next_hello = clock()
-        self.learner = ""  # gets answers to its hellos, and nothing else (learner.py)
+        self.learner = ""  # gets answers to its hellos, and nothing else (raft_learner.py)
         self.refused = 0  # messages that were invalid, or not for us
 
     # --- called by the wire's owner ---------------------------------------------------------------
@@ -118,15 +118,15 @@ class Links(Transport):  # type: ignore[misc]
             try:
                 message = decode(data)
             except OtherRaftProtocol as error:
-                _tell_other(peer, error.version)
+                _log_other_protocol(peer, error.version)
             except ValueError as error:
                 log.debug("from %s: %s", sender, error)
         if peer is None or message is None:
             self.refused += 1
         elif isinstance(message, PeerHello):
-            self._hello(peer, message)
+            self._on_hello(peer, message)
         else:
-            self._raft(peer, message)
+            self._on_raft(peer, message)
 
     @property
     def linked(self) -> tuple[str, ...]:
@@ -138,12 +138,12 @@ class Links(Transport):  # type: ignore[misc]
         now = self._clock()
         for peer in self._peers.values():
             if peer.is_up and now - peer.heard_at > self._link_timeout_s:
-                self._down(peer)
+                self._mark_down(peer)
         if now >= self._next_hello:
             are_up = all(peer.is_up for peer in self._peers.values())
             self._next_hello = now + (self._link_timeout_s / 2 if are_up else self._keep_warm_s)
             for peer in self._peers.values():
-                self._greet(peer)
+                self._send_hello(peer)
 
     # --- called by pysyncobj ----------------------------------------------------------------------
 
@@ -157,7 +157,7 @@ class Links(Transport):  # type: ignore[misc]
             return False
         if self._wire.send(node.id, encode_raft(self._session, peer.session, message)):
             return True
-        self._down(peer)
+        self._mark_down(peer)
         return False
 
     def destroy(self) -> None:
@@ -165,7 +165,7 @@ class Links(Transport):  # type: ignore[misc]
 
     # --- sessions ---------------------------------------------------------------------------------
 
-    def _hello(self, peer: _Peer, hello: PeerHello) -> None:
+    def _on_hello(self, peer: _Peer, hello: PeerHello) -> None:
         if (hello.cluster, hello.sender) != (self._cluster, peer.node.id):
             self.refused += 1
             return
@@ -175,27 +175,27 @@ class Links(Transport):  # type: ignore[misc]
         if hello.address:
             self._wire.found(peer.node.id, hello.address)
         if hello.group != self._group:
-            self._other_group(peer, hello.group)
+            self._on_other_group(peer, hello.group)
             return
         if hello.voters != self._voters:
             self._refuse(peer, "it counts other voters; give all the same --peer, or add --join")
             return
         if hello.session < peer.session:
-            self._greet(peer)  # so that a peer whose clock was set back learns of it
+            self._send_hello(peer)  # so that a peer whose clock was set back learns of it
             return
         if hello.echo > self._session:
-            self._renew(hello.echo + 1)
+            self._renew_session(hello.echo + 1)
         is_new = hello.session > peer.session
         if is_new:
-            self._down(peer)
-            peer.session, peer.is_other_told = hello.session, False
+            self._mark_down(peer)
+            peer.session, peer.is_mismatch_logged = hello.session, False
         if hello.echo == self._session:
-            self._alive(peer)
+            self._mark_up(peer)
             self.on_hello(peer.node.id, hello)
         else:
-            self._unheard(peer)
+            self._on_unechoed_hello(peer)
         if is_new or hello.echo != self._session:
-            self._greet(peer)
+            self._send_hello(peer)
 
     def _answer_learner(self, data: bytes) -> bool:
         try:
@@ -212,47 +212,47 @@ class Links(Transport):  # type: ignore[misc]
     def _refuse(self, peer: _Peer, why: str) -> None:
         """Forget the peer's session, so that none of its messages counts."""
         self.refused += 1
-        self._down(peer)
+        self._mark_down(peer)
         peer.session = 0
-        if not peer.is_other_told:
-            peer.is_other_told = True
+        if not peer.is_mismatch_logged:
+            peer.is_mismatch_logged = True
             log.error("no link to %s: %s", peer.node.id, why)
 
-    def _other_group(self, peer: _Peer, group: int) -> None:
+    def _on_other_group(self, peer: _Peer, group: int) -> None:
         """A peer in another group of voters gets no link. If it is behind, tell it our group."""
         if group < self._group:
-            self._greet(peer)
+            self._send_hello(peer)
             return
         self.on_successor(peer.node.id)
-        if not peer.is_other_told:
-            peer.is_other_told = True
+        if not peer.is_mismatch_logged:
+            peer.is_mismatch_logged = True
             log.warning(
                 "%s has a newer set of voters. If this node's disk is new, start it with "
                 "--join and the address of any member",
                 peer.node.id,
             )
 
-    def _raft(self, peer: _Peer, message: Raft) -> None:
+    def _on_raft(self, peer: _Peer, message: Raft) -> None:
         if message.session != peer.session or message.to_session != self._session:
             self.refused += 1
             return
-        self._alive(peer)  # it was sent to our session, so the peer knows it
+        self._mark_up(peer)  # it was sent to our session, so the peer knows it
         self._onMessageReceived(peer.node, message.body)
 
-    def _renew(self, session: int) -> None:
+    def _renew_session(self, session: int) -> None:
         self._session = session
         for peer in self._peers.values():
-            self._down(peer)
-            self._greet(peer)
+            self._mark_down(peer)
+            self._send_hello(peer)
         self.on_new_session()
 
-    def _alive(self, peer: _Peer) -> None:
+    def _mark_up(self, peer: _Peer) -> None:
         peer.heard_at, peer.unheard_since = self._clock(), math.inf
         if not peer.is_up:
             peer.is_up = True
             self._onNodeConnected(peer.node)
 
-    def _unheard(self, peer: _Peer) -> None:
+    def _on_unechoed_hello(self, peer: _Peer) -> None:
         """We hear this peer, but our hellos do not reach it: another node may have its old
         address."""
         now = self._clock()
@@ -260,13 +260,13 @@ class Links(Transport):  # type: ignore[misc]
         if now - peer.unheard_since > UNHEARD_S:
             self._wire.reconnect(peer.node.id)
 
-    def _down(self, peer: _Peer) -> None:
+    def _mark_down(self, peer: _Peer) -> None:
         if peer.is_up:
             peer.is_up = False
             self._next_hello = min(self._next_hello, self._clock() + self._keep_warm_s)
             self._onNodeDisconnected(peer.node)
 
-    def _greet(self, peer: _Peer) -> None:
+    def _send_hello(self, peer: _Peer) -> None:
         status = self.status()
         hello = PeerHello(
             self._cluster,
@@ -285,8 +285,8 @@ class Links(Transport):  # type: ignore[misc]
         self._wire.send(peer.node.id, encode_hello(hello))
 
 
-def _tell_other(peer: _Peer, version: int) -> None:
+def _log_other_protocol(peer: _Peer, version: int) -> None:
     """Log a version mismatch, but only once: the peer says hello several times a second."""
-    if not peer.is_other_told:
-        peer.is_other_told = True
+    if not peer.is_mismatch_logged:
+        peer.is_mismatch_logged = True
         log.error("no link: %s", other_protocol(peer.node.id, version, "this node"))

@@ -8,13 +8,12 @@ from typing import Generic, Protocol, TypeVar
 from pysyncobj import SyncObjConf
 
 from .admission import VoterAdmission
-from .consensus import HardenedSyncObj
+from .consensus import Application, HardenedSyncObj
 from .data_directory import DataDirectory, Marker
 from .files import JournalError
 from .groups import least_index
 from .journal import Journal
 from .links import Links, Wire
-from .machine import Machine
 from .pysyncobj_setup import BARRIER, COMMAND, library_conf
 from .settings import RaftSettings
 from .snapshot import SnapshotStore
@@ -40,7 +39,7 @@ class RaftMember(Generic[S]):
     def __init__(
         self,
         settings: RaftSettings,
-        machine: Machine[S],
+        application: Application[S],
         open_wire: Callable[[RaftSettings], PolledWire],
         clock: Callable[[], float],
         session: int,
@@ -49,7 +48,7 @@ class RaftMember(Generic[S]):
         self._closers: list[Callable[[], None]] = []
         self._clock = clock
         try:
-            self._open(settings, machine, open_wire, session, was_sick)
+            self._open(settings, application, open_wire, session, was_sick)
         except BaseException:
             self.close()
             raise
@@ -57,7 +56,7 @@ class RaftMember(Generic[S]):
     def _open(
         self,
         settings: RaftSettings,
-        machine: Machine[S],
+        application: Application[S],
         open_wire: Callable[[RaftSettings], PolledWire],
         session: int,
         was_sick: bool,
@@ -68,7 +67,7 @@ class RaftMember(Generic[S]):
         directory = DataDirectory(path, marker, fsync)
         self._closers.append(directory.close)
         journal = Journal(path, fsync, rewrite=was_sick)
-        self._closers.append(journal._destroy)
+        self._closers.append(journal.close)
         self.wire = open_wire(settings)
         self._closers.append(self.wire.close)
         self.links = Links(
@@ -99,11 +98,11 @@ class RaftMember(Generic[S]):
             SnapshotStore(path / "snapshot", fsync),
             self.admission,
             directory.admit,
-            machine,
+            application,
             self._clock,
             first_request_id=session,
         )
-        self.consensus._poller = self
+        self.consensus.use_poller(self)
         self.consensus.addOnTickCallback(self.links.tick)
         self.wire.deliver = self.links.receive
 
@@ -114,8 +113,7 @@ class RaftMember(Generic[S]):
 
     def poll(self, timeout_s: float) -> None:
         """Called by the library at the end of a tick."""
-        pause_s = 0.0 if self.consensus.is_urgent() else self.consensus.pause_s()
-        self.wire.poll(min(timeout_s, pause_s))
+        self.wire.poll(min(timeout_s, self.consensus.pause_s()))
 
     @property
     def can_propose(self) -> bool:

@@ -39,7 +39,7 @@ class PeerHello:
     """Sent to each peer after a change, and now and then. A session lasts as long as its process,
     or less. ``echo`` is the receiver's session as the sender knows it, 0 if unknown.
     ``applied`` and ``digest`` let members compare their states. ``group``: see groups.py;
-    ``founded``: see machine.py. ``voters``: a checksum of the ids that the sender counts;
+    ``founded``: see `Application`. ``voters``: a checksum of the ids that the sender counts;
     ``address``: where it is reached, if it says."""
 
     cluster: str

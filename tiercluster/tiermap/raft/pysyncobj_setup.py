@@ -1,4 +1,14 @@
-"""Checks and restricts pysyncobj at import: its version, options, pickle and pipes."""
+"""Checks and restricts pysyncobj at import: its version, options, pickle and pipes.
+
+The library pickles log entries (method id, arguments). Our transport and our snapshots use CBOR, so
+nothing else is ever unpickled, and an entry may hold plain values only (H11). Protocol 4 writes
+byte strings natively (the library's protocol 2 needs a global for them), so the allow-list is
+empty: no class, function or module can be named.
+
+A pickle's opcodes are checked before it is loaded. Only those for small numbers, strings, bytes and
+tuples pass. This rejects a memo with four billion slots, a dictionary whose keys take an hour to
+hash, and a string longer than the data.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +29,17 @@ from pysyncobj.version import VERSION
 
 from .settings import MAX_FRAME_BYTES
 
-# --- Unpickle -------------------------------------------------------------------------------------
-# Restricted pickle: pysyncobj can unpickle plain values only, and no globals at all.
-#
-# Log entries are pickled inside the library (method id, arguments). Our transport and our snapshots
-# use CBOR, so nothing else is ever unpickled. Protocol 4 writes byte strings natively (the
-# library's protocol 2 needs a global for them), so the allow-list is empty: no class, function or
-# module can be named.
-#
-# A pickle's opcodes are checked before it is loaded. Only those for small numbers, strings, bytes
-# and tuples pass. This rejects a memo with four billion slots, a dictionary whose keys take an hour
-# to hash, and a string longer than the data.
+if VERSION != "0.3.17":
+    # Every override in consensus.py was checked against the source of this
+    # release. In another one the hazards may be open again without anything failing.
+    raise ImportError(f"tiercluster needs pysyncobj 0.3.17 exactly, found {VERSION}")
+
+log = logging.getLogger(__name__)
+
+FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
+REGULAR, NO_OP = b"\x00", b"\x01"
+COMMAND, BARRIER = b"\x00", b"\x01"  # first byte of the argument of ``append``
+MAX_COMMAND_BYTES = MAX_FRAME_BYTES + 64  # a frame as the library wraps it
 
 PROTOCOL = 4
 MAX_STEPS = 64  # a call of the one replicated method takes nine
@@ -126,21 +136,7 @@ def install() -> None:
     pysyncobj.journal.loads = loads
 
 
-# --- Pysyncobj setup ------------------------------------------------------------------------------
-
-if VERSION != "0.3.17":
-    # Every override in consensus.py and its base classes was checked against the source of this
-    # release. In another one the hazards may be open again without anything failing.
-    raise ImportError(f"tiercluster needs pysyncobj 0.3.17 exactly, found {VERSION}")
-
 install()
-
-log = logging.getLogger(__name__)
-
-FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
-REGULAR, NO_OP = b"\x00", b"\x01"
-COMMAND, BARRIER = b"\x00", b"\x01"  # first byte of the argument of ``append``
-MAX_COMMAND_BYTES = MAX_FRAME_BYTES + 64  # a frame as the library wraps it
 
 
 class NullNotifier:

@@ -75,7 +75,7 @@ class SnapshotStore:
         replace_durably(self.path, data, self.fsync)
         self._sending.clear()
 
-    def feed(self, sender: object, chunk: Chunk) -> Snapshot | None:
+    def add_chunk(self, sender: object, chunk: Chunk) -> Snapshot | None:
         """The snapshot, once its last chunk has arrived. None before that, and for an invalid one
         (the leader sends it again)."""
         data, is_first, is_last = chunk

@@ -13,11 +13,11 @@ from typing import Any
 from tests.harness.ports import free_ports
 from tiercluster.node.workers.raft_member import RaftWorker
 from tiercluster.tiermap.raft import (
+    Application,
     Applied,
     BarrierDone,
     ConsensusEvent,
     LeaderStatus,
-    Machine,
     RaftKeys,
     RaftSettings,
 )
@@ -25,7 +25,7 @@ from tiercluster.tiermap.raft import (
 Commands = tuple[str, ...]
 PATIENCE_S = 120.0
 
-MACHINE: Machine[Commands] = Machine(
+APPLICATION: Application[Commands] = Application(
     initial=(),
     apply=lambda state, frame: (*state, frame.decode()),
     encode=lambda state: "\n".join(state).encode(),
@@ -77,18 +77,18 @@ class Loopback:
         self.names = [f"n{i + 1}" for i in range(size)]
         self.ports = dict(zip(self.names, free_ports(len(self.names)), strict=True))
         self.ears: dict[str, Ear] = {}
-        self.machines: dict[str, Callable[[Commands, bytes], Commands]] = {}  # other than MACHINE
+        self.applies: dict[str, Callable[[Commands, bytes], Commands]] = {}  # if not the usual
         self.workers: dict[str, RaftWorker[Commands]] = {}
 
     def start(self, *names: str) -> None:
         for name in names or self.names:
             self.ears[name] = Ear()
-            machine = replace(MACHINE, apply=partial(self._apply, name))
-            self.workers[name] = RaftWorker(self.settings(name), machine, self.ears[name])
+            application = replace(APPLICATION, apply=partial(self._apply, name))
+            self.workers[name] = RaftWorker(self.settings(name), application, self.ears[name])
             self.workers[name].start()
 
     def _apply(self, name: str, state: Commands, frame: bytes) -> Commands:
-        return self.machines.get(name, MACHINE.apply)(state, frame)
+        return self.applies.get(name, APPLICATION.apply)(state, frame)
 
     def settings(self, name: str) -> RaftSettings:
         return RaftSettings(
@@ -111,7 +111,7 @@ class Loopback:
         for name in names or list(self.workers):
             worker = self.workers.pop(name)
             worker.stop(timeout_s=5.0)
-            assert not worker._thread.is_alive()
+            assert not worker.is_alive()
 
     def leader(self) -> str:
         """Wait for one that leads with a quorum."""

@@ -25,9 +25,9 @@ def test_a_member_without_peers_needs_nobody() -> None:
 
 def test_at_a_first_start_all_are_empty_and_all_vote() -> None:
     member = fresh()
-    member.heard("b", 0, 1)
+    member.on_answer("b", 0, 1)
     assert member.decide(1, 0.1) is None
-    member.heard("c", 0, 1)
+    member.on_answer("c", 0, 1)
     assert member.decide(1, 0.2) == Adopt(0, 1)
     assert member.decide(1, 0.2) == Admit()
     assert member.may_vote
@@ -35,14 +35,14 @@ def test_at_a_first_start_all_are_empty_and_all_vote() -> None:
 
 def test_an_empty_majority_waits_for_the_rest_and_then_begins_without() -> None:
     member = fresh()
-    member.heard("b", 0, 1)
+    member.on_answer("b", 0, 1)
     assert member.decide(1, 2.9) is None
     assert member.decide(1, 3.0) == Admit()
 
 
 def test_one_peer_that_remembers_anything_forbids_beginning_without_the_rest() -> None:
     member = fresh()
-    member.heard("b", 1, 2)
+    member.on_answer("b", 1, 2)
     assert member.decide(1, 100.0) is None
     assert not member.may_vote
     assert not member.may_follow
@@ -65,11 +65,11 @@ def test_in_a_later_group_a_member_votes_at_once_if_the_first_election_needs_it(
 ) -> None:
     """No answer: that peer has gone on to the next group, so this one has decided something."""
     member = VoterAdmission(PEERS, admitted=False, now=0.0, patience_s=3.0, least=11)
-    member.heard("b", 1, 11)
+    member.on_answer("b", 1, 11)
     if answer is None:
-        member.heard_of_successor("c")
+        member.on_successor("c")
     else:
-        member.heard("c", *answer)
+        member.on_answer("c", *answer)
     while member.decide(1, 0.1):
         pass
     assert (member.may_vote, member.may_lead(11), member.may_lead(1)) == (votes, votes, False)
@@ -77,8 +77,8 @@ def test_in_a_later_group_a_member_votes_at_once_if_the_first_election_needs_it(
 
 def test_a_wiped_member_follows_without_a_vote_until_it_has_caught_up() -> None:
     member = fresh()
-    member.heard("b", 5, 90)
-    member.heard("c", 7, 80)
+    member.on_answer("b", 5, 90)
+    member.on_answer("c", 7, 80)
     assert member.decide(1, 1.0) == Adopt(7, 90)
     assert member.phase is AdmissionPhase.CATCHING_UP
     assert member.may_follow
@@ -89,22 +89,22 @@ def test_a_wiped_member_follows_without_a_vote_until_it_has_caught_up() -> None:
 
 def test_only_the_first_answer_of_a_session_counts() -> None:
     member = fresh()
-    member.heard("b", 5, 90)
-    member.heard("b", 6, 200)
-    member.heard("c", 5, 90)
+    member.on_answer("b", 5, 90)
+    member.on_answer("b", 6, 200)
+    member.on_answer("c", 5, 90)
     assert member.decide(1, 1.0) == Adopt(5, 90)
 
 
 def test_after_a_new_session_everybody_is_asked_again() -> None:
     member = fresh()
-    member.heard("b", 5, 90)
+    member.on_answer("b", 5, 90)
     member.forget_answers()
-    member.heard("c", 5, 90)
+    member.on_answer("c", 5, 90)
     assert member.decide(1, 1.0) is None
 
 
 def test_strangers_have_no_say() -> None:
     member = fresh()
-    member.heard("b", 0, 1)
-    member.heard("x", 0, 1)
+    member.on_answer("b", 0, 1)
+    member.on_answer("x", 0, 1)
     assert member.decide(1, 1.0) is None

@@ -26,7 +26,7 @@ def filled(directory: Path, count: int = 5) -> Journal:
 
 
 def closed(journal: Journal) -> None:
-    journal._destroy()
+    journal.close()
 
 
 def spoil(file: Path, at: int) -> None:
@@ -76,7 +76,7 @@ def test_several_unsynced_entries_may_be_torn_in_any_order(tmp_path: Path) -> No
     journal = filled(tmp_path, 2)
     hole = journal._end
     journal.extend([(b"x" * 50, 3, 1), (b"y" * 50, 4, 1)])  # one write, no sync
-    journal._close()
+    journal.abandon()
     data = bytearray((tmp_path / "journal").read_bytes())
     data[hole : hole + 40] = bytes(40)  # the page of the first came late, the second's is there
     (tmp_path / "journal").write_bytes(data)
@@ -185,7 +185,7 @@ def test_a_crash_during_a_trim_leaves_the_old_log(
         crash.setattr(os, step, no_space)
         with pytest.raises(JournalError):
             journal.deleteEntriesTo(3)
-    journal._close()
+    journal.abandon()
 
     assert [entry[1] for entry in reopened(tmp_path)] == [1, 2, 3, 4, 5]
 
@@ -218,7 +218,7 @@ def test_whatever_is_cut_off_only_whole_entries_are_left(
     for index, size in enumerate(sizes, start=1):
         journal.add(bytes(size), index, 1)
         ends.append(journal._end)
-    journal._close()
+    journal.abandon()
     length = data.draw(st.integers(0, ends[-1]))
     os.truncate(directory / "journal", length)
 

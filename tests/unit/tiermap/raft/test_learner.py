@@ -13,7 +13,7 @@ from tiercluster.node.workers.raft_learner import Learner
 from tiercluster.node.workers.raft_member import RaftWorker
 from tiercluster.tiermap.raft import Counted, RaftSettings, Reached
 
-from .loopback import MACHINE, Ear, Loopback
+from .loopback import APPLICATION, Ear, Loopback
 from .test_transport_keys import with_keys
 
 MakeLoopback = Callable[..., Loopback]
@@ -37,7 +37,7 @@ def test_it_is_answered_once_the_voter_knows_of_it_although_its_key_was_refused(
     pair = with_keys(make(2, fsync=False))
     keys, told = pair.keys["n1"], Ear()
     alone = replace(pair.settings("n1"), peers=(), keys=replace(keys, peers=()))
-    voter = pair.workers["n1"] = RaftWorker(alone, MACHINE, told)
+    voter = pair.workers["n1"] = RaftWorker(alone, APPLICATION, told)
     voter.start()
     with learning(pair.settings("n2")) as ear:
         told.wait(lambda: any(isinstance(e, Counted) and e.denied for e in told.events))

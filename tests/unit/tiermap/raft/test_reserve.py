@@ -13,8 +13,8 @@ import pytest
 from tiercluster.tiermap.raft import groups
 from tiercluster.tiermap.raft.files import (
     BLOCK_BYTES,
-    NAME,
     RESERVE_BYTES,
+    RESERVE_FILE,
     JournalError,
     replace_durably,
 )
@@ -23,7 +23,7 @@ from tiercluster.tiermap.raft.settings import RaftSettings
 
 
 def reserved(directory: Path) -> int:
-    return (directory / NAME).stat().st_size
+    return (directory / RESERVE_FILE).stat().st_size
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Journal
 
     monkeypatch.setattr(os, "pwrite", pwrite)
     yield journal
-    journal._close()
+    journal.abandon()
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_the_whole_reserve_can_be_used_and_then_the_disk_is_full(
 def test_the_next_log_inherits_the_reserve_without_freeing_it(tmp_path: Path, holder: str) -> None:
     (tmp_path / holder).mkdir()
     (tmp_path / holder / "journal").write_bytes(b"earlier")
-    (tmp_path / holder / NAME).write_bytes(b"this very file")
+    (tmp_path / holder / RESERVE_FILE).write_bytes(b"this very file")
     directory = groups.directory_of(tmp_path, 7)
     groups.enter(RaftSettings("n1", "127.0.0.1:1", (), directory, group=7), b"state", True)
-    assert (directory / NAME).read_bytes() == b"this very file"
+    assert (directory / RESERVE_FILE).read_bytes() == b"this very file"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.tiermap.raft.consensus import REMEMBERED, DigestError, Digests
+from tiercluster.tiermap.raft.consensus import MAX_DIGESTS, DigestError, Digests
 
 
 @pytest.mark.parametrize(
@@ -19,30 +19,30 @@ def test_states_that_differ_at_one_index_are_counted(
     told: list[tuple[str, int, str]], mismatches: int
 ) -> None:
     digests = Digests(voters=3)
-    digests.applied(5, "x")
+    digests.record_own(5, "x")
     for one in told:
-        digests.told(*one)
+        digests.record_peer(*one)
     assert digests.mismatches == mismatches
 
 
 def test_a_node_that_differs_from_a_majority_gives_up() -> None:
     digests = Digests(voters=3)
-    digests.applied(5, "x")
-    digests.told("b", 5, "y")
+    digests.record_own(5, "x")
+    digests.record_peer("b", 5, "y")
     with pytest.raises(DigestError, match="after entry 5"):
-        digests.told("c", 5, "y")
+        digests.record_peer("c", 5, "y")
 
 
 def test_what_a_faster_member_told_is_compared_when_we_get_there() -> None:
     digests = Digests(voters=2)
-    digests.told("b", 7, "y")
-    digests.applied(7, "x")
+    digests.record_peer("b", 7, "y")
+    digests.record_own(7, "x")
     assert digests.mismatches == 1
 
 
 def test_old_digests_are_forgotten() -> None:
     digests = Digests(voters=3)
-    for index in range(REMEMBERED + 2):
-        digests.applied(index, "x")
-    digests.told("b", 0, "y")
+    for index in range(MAX_DIGESTS + 2):
+        digests.record_own(index, "x")
+    digests.record_peer("b", 0, "y")
     assert digests.mismatches == 0

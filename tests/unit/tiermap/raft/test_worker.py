@@ -205,11 +205,11 @@ def test_a_member_whose_state_differs_drops_it_and_rejoins(
     leader = three.leader()
     wrong, _ = (name for name in three.names if name != leader)
     three.barrier(wrong, "well")
-    three.machines[wrong] = lambda state, frame: (*state, "nonsense")
+    three.applies[wrong] = lambda state, frame: (*state, "nonsense")
     three.commit(leader, "a")
     ear = three.ears[wrong]
     ear.wait(lambda: ear.has(Sick))
-    three.machines.clear()  # the fault is healed
+    three.applies.clear()  # the fault is healed
     ear.wait(lambda: ear.has(Healed))
     three.commit(three.leader(), "b")
     ear.wait(lambda: ear.state[-1:] == ("b",))
@@ -227,7 +227,7 @@ def test_an_entry_that_cannot_be_applied_is_counted_and_the_next_one_is(make: Ma
         return (*state, frame.decode())
 
     alone = make(1)
-    alone.machines["n1"] = apply
+    alone.applies["n1"] = apply
     alone.start()
     alone.commit("n1", "a")
     assert alone.workers["n1"].propose(b"poison")
@@ -283,7 +283,7 @@ def test_even_a_peer_can_send_a_bomb_only_into_a_refusal(
 def test_every_version_of_a_burst_is_delivered(make: MakeLoopback) -> None:
     """As when the leader of 300 nodes dies, and each repeats its report during the election."""
     alone = make(1)
-    alone.machines["n1"] = lambda state, frame: tuple(dict.fromkeys((*state, frame.decode())))
+    alone.applies["n1"] = lambda state, frame: tuple(dict.fromkeys((*state, frame.decode())))
     alone.start()
     alone.barrier("n1", "ready")
     for number in range(450):
