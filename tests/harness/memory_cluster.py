@@ -38,8 +38,8 @@ from tiercluster.node.cold_messages import ColdCommand
 from tiercluster.node.control.admin_requests import AdminRequests
 from tiercluster.node.messages import (
     AdminAnswer,
-    AdminAsked,
-    LeaderKnown,
+    AdminRequested,
+    ConsensusReport,
     Probed,
     RunProbe,
     ShardReport,
@@ -312,7 +312,7 @@ class MemoryNode:
         self._core = ShardCore(self._settings, self.process, self._cluster.now)
         self.step(Started())
         self.step(Withhold(frozenset(), True))
-        self.step(LeaderKnown("n1", True, True, "", is_first_hand=True))
+        self.step(ConsensusReport("n1", True, True, "", is_first_hand=True))
         return self._core
 
     def end_turn(self) -> None:
@@ -358,14 +358,14 @@ class MemoryNode:
 
     def tell_control(self, report: ShardReport) -> None:
         """Only operators' requests are attended to."""
-        if isinstance(report, AdminAsked):
+        if isinstance(report, AdminRequested):
             orders = self._decide(report)
         else:
             orders = self._admin.probed(report) if isinstance(report, Probed) else []
         for order in orders:
             self._cluster.post(self, order)
 
-    def _decide(self, asked: AdminAsked) -> Sequence[AdminAnswer | RunProbe]:
+    def _decide(self, asked: AdminRequested) -> Sequence[AdminAnswer | RunProbe]:
         """A proposal is committed at once."""
         fields = asked.request.fields
         if isinstance(fields, Propose):

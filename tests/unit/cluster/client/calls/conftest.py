@@ -1,4 +1,4 @@
-"""The fakes that call scripts run against."""
+"""The node in memory that call scripts run against."""
 
 from __future__ import annotations
 
@@ -9,23 +9,13 @@ import pytest
 from tiercluster.cluster.client.calls import holds, locks, making, scripts
 
 from .memory import Memory
-from .owner import Owner
 
 
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
     """The scripts use the memory's clock, and random numbers are always 0.5."""
     made = Memory()
-    for module in (scripts, making, holds):
-        monkeypatch.setattr(module, "monotonic", lambda: made.now)
-    monkeypatch.setattr(random, "random", lambda: 0.5)
-    return made
-
-
-@pytest.fixture
-def owner(monkeypatch: pytest.MonkeyPatch) -> Owner:
-    """The scripts use the owner's clock."""
-    made = Owner()
     for module in (scripts, making, locks, holds):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
+    monkeypatch.setattr(random, "random", lambda: 0.5)
     return made

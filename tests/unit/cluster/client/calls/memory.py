@@ -1,151 +1,152 @@
-"""Carries out the scripts of calls on entries in memory, one step at a time, on a clock that tests
+"""Carries out the scripts of calls on one node in memory, one step at a time, on a clock that tests
 move."""
 
 from __future__ import annotations
 
+import heapq
+import itertools
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
+from tests.harness.memory_cluster import MemoryCluster, joined
 from tiercluster.cluster.client.calls.on_error import Swallowed
 from tiercluster.cluster.client.calls.scripts import Api
 from tiercluster.cluster.client.calls.steps import Make, Pause, Script, Step
 from tiercluster.cluster.client.options import make_options
-from tiercluster.cluster.client.session.operations import (
-    DeleteOp,
-    GetOp,
-    IncrOp,
-    LockOp,
-    PeekOp,
-    StoreOp,
-    TouchOp,
-)
+from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.errors import DeadlineExceeded
 from tiercluster.cluster.protocol.keys import Space
-from tiercluster.cluster.protocol.messages import Counter, Mode
+from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
+from tiercluster.node.locks import is_lock
 
 
-@dataclass(slots=True)
-class Entry:
-    data: bytes
-    flags: int
+def calls(on_error: str = "raise", timeout: float = 1.0) -> Api:
+    """The calls of one more client."""
+    options = make_options("127.0.0.1:1", "", None, "cbor", timeout, on_error, 0)
+    return Api(options, Space(b""), Swallowed())
+
+
+class Entry(NamedTuple):
     version: int
-    ends: float
+    ends: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Takes:
+    """The result or exception of a function called there, and how long it takes."""
+
+    seconds: float
+    result: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    at: float
+    result: Any
 
 
 class Memory:
-    """``steps``: the steps carried out; ``fails``: the error of the next operations of a kind."""
+    """``steps``: the steps carried out; ``made``: the results of the functions called.
+    ``fails``: the error of the next operations of a kind; ``late_s``: how late answers come;
+    ``is_silent``: in `run_all`, none come."""
 
     def __init__(self, on_error: str = "raise") -> None:
-        options = make_options("h:1", "", None, "cbor", 1.0, on_error, 0)
-        self.api = Api(options, Space(b""), Swallowed())
+        self.api = calls(on_error)
         self.now = 100.0
-        self.entries: dict[bytes, Entry] = {}
+        self.cluster = MemoryCluster([joined("n1")], lambda: self.now)
         self.steps: list[Step] = []
+        self.made: list[Any] = []
         self.fails: dict[type, Exception] = {}
-        self._version = 0
+        self.late_s = 0.0
+        self.is_silent = False
+        self._keys: dict[bytes, None] = {}  # all that were ever named
 
-    def run(self, script: Script[Any]) -> Any:
-        """To its end."""
-        going = Going(self, script)
-        while not going.is_done:
-            going.step()
-        return going.result
+    @property
+    def entries(self) -> dict[bytes, Entry]:
+        """All that the node has, by wire key: values, tokens of tags, claims and locks."""
+        found = {}
+        for key in self._keys:
+            peeked = self.cluster["n1"].ask(Peek((key,))).fields
+            assert isinstance(peeked, Peeked)
+            (version,), (ttl,) = peeked.versions, peeked.ttls
+            if version > 0:
+                found[key] = Entry(version, None if ttl is None else round(self.now + ttl, 6))
+        return found
+
+    @property
+    def locks(self) -> dict[bytes, Entry]:
+        return {key: entry for key, entry in self.entries.items() if is_lock(key)}
+
+    def evict(self, *keys: bytes) -> None:
+        for key in keys:
+            self.cluster["n1"].ask(Delete((key,)))
 
     def carry_out(self, step: Step) -> Any:
         self.steps.append(step)
         if type(step) in self.fails:
             raise self.fails[type(step)]
+        result = None
         match step:
             case Make():
-                return step.function()
+                self.made.append(result := step.function())
             case Pause():
                 self.now += step.seconds
-            case StoreOp():
-                step.versions = [self._store(step, at) for at in range(len(step.keys))]
-            case LockOp():
-                step.answers = [self._lock(step)]
-            case GetOp():
-                self._get(step)
-            case DeleteOp():
-                step.found = [self._delete(key, step.version) for key in step.keys]
-            case IncrOp():
-                step.counter = self._incr(step)
-            case PeekOp():
-                found = [self._live(key) for key in step.keys]
-                step.versions = [entry.version if entry else 0 for entry in found]
-                step.ttls = [entry.ends - self.now if entry else None for entry in found]
-                step.flags = bytearray(entry.flags if entry else 0 for entry in found)
-            case TouchOp():
-                found = [self._live(key) for key in step.keys]
-                for at, entry in enumerate(found):
-                    if entry is not None:
-                        entry.ends = self._end(step.ttls[at] if step.ttls else step.ttl)
-                step.found = [entry is not None for entry in found]
             case _:
-                raise AssertionError(step)
-        return None
+                self._send(step)
+        self.now += self.late_s
+        return result
 
-    def _end(self, ttl: float | None) -> float:
-        return float("inf") if ttl is None else self.now + ttl
+    def _send(self, operation: Operation) -> None:
+        operation.until = min(operation.until, self.now + self.api.options.timeout)
+        self._keys |= dict.fromkeys(operation.keys)
+        part = tuple(range(len(operation.keys)))
+        while part:
+            reply = self.cluster["n1"].ask(*operation.build_request(part))
+            assert reply.status is Status.OK, reply
+            part = operation.read_reply(part, reply)
 
-    def _live(self, key: bytes) -> Entry | None:
-        entry = self.entries.get(key)
-        return entry if entry is not None and entry.ends > self.now else None
+    def run(self, script: Script[Any], answer: Any = None) -> Any:
+        """Run a script to its end; ``answer`` is that of the step that it waits for, if any."""
+        going = Going(self, script, answer)
+        while not going.is_done:
+            going.step()
+        return going.result
 
-    def _put(self, key: bytes, data: bytes, flags: int, ends: float) -> int:
-        self._version += 1
-        self.entries[key] = Entry(data, flags, self._version, ends)
-        return self._version
+    def run_all(self, scripts: list[Script[Any]], timeout: float = 1.0) -> list[Outcome]:
+        """Run all scripts concurrently; their functions return `Takes`."""
+        order, outcomes = itertools.count(), dict[int, Outcome]()
+        waiting: list[Any] = [(self.now, next(order), i, None) for i in range(len(scripts))]
+        while waiting:
+            self.now, _, index, answer = heapq.heappop(waiting)
+            script = scripts[index]
+            try:
+                is_raised = isinstance(answer, BaseException)
+                step = script.throw(answer) if is_raised else script.send(answer)
+            except StopIteration as stop:
+                outcomes[index] = Outcome(self.now, stop.value)
+            except BaseException as error:  # noqa: BLE001 - it is what came of it
+                outcomes[index] = Outcome(self.now, error)
+            else:
+                takes = self._begin(step, timeout)
+                heapq.heappush(
+                    waiting, (self.now + takes.seconds, next(order), index, takes.result)
+                )
+        return [outcomes[index] for index in range(len(scripts))]
 
-    def _store(self, step: StoreOp, at: int) -> int:
-        key, old = step.keys[at], self._live(step.keys[at])
-        if step.mode is Mode.ADD and old is not None:
-            return 0
-        if step.mode is Mode.CAS and (old is None or old.version != step.expected):
-            return 0
-        ends = self._end(step.ttls[at] if step.ttls else step.ttl)
-        return self._put(key, step.datas[at], step.flags[at], ends)
-
-    def _lock(self, step: LockOp) -> int:
-        """Only takes and releases."""
-        key, holder, old = step.keys[0], step.claims[0][:8], self._live(step.keys[0])
-        if step.mode is Mode.ADD:
-            return 0 if old else self._put(key, holder, 0, self._end(step.ttls[0]))
-        return self.entries.pop(key).version if old and old.data == holder else 0
-
-    def _get(self, step: GetOp) -> None:
-        for at, key in enumerate(step.keys):
-            entry = self._live(key)
-            step.datas[at] = entry.data if entry else None
-            step.flags[at] = entry.flags if entry else 0
-            if entry and step.meta:
-                ttl = None if entry.ends == float("inf") else entry.ends - self.now
-                step._metas[at] = entry.version, ttl, 0
-
-    def _delete(self, key: bytes, version: int | None) -> bool:
-        entry = self._live(key)
-        if entry is None or version not in (None, entry.version):
-            return False
-        del self.entries[key]
-        return True
-
-    def _incr(self, step: IncrOp) -> Counter:
-        fields, entry = step.fields, self._live(step.fields.key)
-        if entry is None and fields.initial is None:
-            return Counter(False, True, 0, 0)
-        value = (int(entry.data) if entry else fields.initial or 0) + fields.delta
-        if fields.most is not None and value > fields.most:
-            return Counter(True, True, value, 0)
-        ends = entry.ends if entry else self._end(fields.ttl)
-        return Counter(True, True, value, self._put(fields.key, b"%d" % value, 0, ends))
+    def _begin(self, step: Step, timeout: float) -> Takes:
+        if isinstance(step, Pause):
+            return Takes(step.seconds, None)
+        if isinstance(step, Operation) and self.is_silent:
+            return Takes(max(min(timeout, step.until - self.now), 0.0), DeadlineExceeded("silent"))
+        return self.carry_out(step) or Takes(0.001, None)
 
 
 class Going:
     """A script that is carried out step by step, among others. ``result`` may be an exception only
     if the script returned one; errors are raised."""
 
-    def __init__(self, memory: Memory, script: Script[Any]) -> None:
-        self._memory, self._script = memory, script
-        self._answer: Any = None
+    def __init__(self, memory: Memory, script: Script[Any], answer: Any = None) -> None:
+        self._memory, self._script, self._answer = memory, script, answer
         self.is_done = False
         self.result: Any = None
 

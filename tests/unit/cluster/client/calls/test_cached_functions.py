@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness.seeds import seeds
 from tiercluster.cluster.client.calls.cached_functions import (
     CLAIM_S,
     CachedCalls,
@@ -289,7 +290,7 @@ def computing(report: Report) -> Going:
     return going
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(10, 40))
 def test_no_result_is_served_that_was_begun_before_an_invalidation(
     memory: Memory, seed: int
 ) -> None:
@@ -301,7 +302,7 @@ def test_no_result_is_served_that_was_begun_before_an_invalidation(
     for _ in range(600):
         memory.now += chance.random() / 4
         if chance.random() < 0.02 and memory.entries:
-            del memory.entries[chance.choice(list(memory.entries))]
+            memory.evict(chance.choice(list(memory.entries)))
         if len(going) < 4:
             verb = chance.choice([calls.call] * 4 + [calls.invalidate, calls.refresh])
             changes = verb != calls.call

@@ -10,108 +10,109 @@ from tiercluster.cluster.client.calls.making import MAKER_LOCK_S, get_or_set
 from tiercluster.cluster.client.calls.scripts import Api
 from tiercluster.cluster.client.calls.steps import Make, Pause, Script
 
-from .owner import Outcome, Owner, Takes, calls
+from .memory import Memory, Outcome, Takes, calls
 
 
-def test_a_lease_whose_answer_came_after_its_end_makes_nothing(owner: Owner) -> None:
+def test_a_lease_whose_answer_came_after_its_end_makes_nothing(memory: Memory) -> None:
     """Another caller may hold it now, and two would make the value."""
     first, second = (get_or_set(calls(), "k", lambda: "made", None, 0.5) for _ in range(2))
-    owner.answer(next(first))  # a miss
+    memory.carry_out(next(first))  # a miss
     add = first.send(None)
-    owner.answer(add)
-    assert add.answers == [1]
-    owner.now += 0.55
-    making = steps_until(Make, owner, second)
+    memory.carry_out(add)
+    assert add.answers == [held.version for held in memory.locks.values()]
+    memory.now += 0.55
+    making = steps_until(Make, memory, second)
+    held = memory.locks
     step = first.send(None)  # the answer to the ADD of the first comes only now
     while not isinstance(step, Pause):
         assert not isinstance(step, Make), "two makers at once"
-        owner.answer(step)
+        memory.carry_out(step)
         step = first.send(None)
-    assert not owner.deleted, "what the other holds is not touched"
-    owner.answer(making)
-    assert owner.run(second, owner.made[-1]) == "made"
-    assert owner.made == ["made"]
+    assert memory.locks == held != {}, "what the other holds is not touched"
+    memory.carry_out(making)
+    assert memory.run(second, memory.made[-1]) == "made"
+    assert memory.made == ["made"]
 
 
-def steps_until(kind: type, owner: Owner, script: Any) -> Any:
+def steps_until(kind: type, memory: Memory, script: Any) -> Any:
     step = next(script)
     while not isinstance(step, kind):
-        owner.answer(step)
+        memory.carry_out(step)
         step = script.send(None)
     return step
 
 
-def test_a_maker_whose_answers_come_in_time_makes_it_once(owner: Owner) -> None:
-    owner.late_s = 0.1
-    assert owner.run(get_or_set(calls(), "k", lambda: "a", None, 0.5)) == "a"
-    assert owner.made == ["a"]
-    assert not owner.held, "its lease is given back"
+def test_a_maker_whose_answers_come_in_time_makes_it_once(memory: Memory) -> None:
+    memory.late_s = 0.1
+    assert memory.run(get_or_set(calls(), "k", lambda: "a", None, 0.5)) == "a"
+    assert memory.made == ["a"]
+    assert not memory.locks, "its lease is given back"
 
 
 def callers(count: int, takes: Takes, api: Api | None = None) -> list[Script[Any]]:
     return [get_or_set(api or calls(), "k", lambda: takes, None, True) for _ in range(count)]
 
 
-def longest(owner: Owner, outcomes: list[Outcome], began: float) -> float:
+def longest(memory: Memory, outcomes: list[Outcome], began: float) -> float:
     return max(outcome.at for outcome in outcomes) - began
 
 
-def test_one_makes_what_takes_longer_than_a_call_may(owner: Owner) -> None:
-    outcomes = owner.run_all(callers(10, Takes(5.0, "made")))
+def test_one_makes_what_takes_longer_than_a_call_may(memory: Memory) -> None:
+    outcomes = memory.run_all(callers(10, Takes(5.0, "made")))
     assert {outcome.result for outcome in outcomes} == {"made"}
-    assert len(owner.made) == 1
+    assert len(memory.made) == 1
 
 
 @pytest.mark.parametrize("result", [RuntimeError("the database is away"), object()], ids=type)
 def test_those_who_wait_for_a_maker_that_leaves_nothing_do_not_follow_in_a_line(
-    owner: Owner, result: Any
+    memory: Memory, result: Any
 ) -> None:
-    began = owner.now
-    outcomes = owner.run_all(callers(50, Takes(5.0, result)))
+    began = memory.now
+    outcomes = memory.run_all(callers(50, Takes(5.0, result)))
     assert [outcome.result for outcome in outcomes] == [result] * 50
-    assert longest(owner, outcomes, began) < 2 * 5.0 + 1.0
-    assert len(owner.made) == 50
+    assert longest(memory, outcomes, began) < 2 * 5.0 + 1.0
+    assert len(memory.made) == 50
 
 
-def test_a_maker_that_is_interrupted_is_followed_by_one(owner: Owner) -> None:
+def test_a_maker_that_is_interrupted_is_followed_by_one(memory: Memory) -> None:
     scripts = callers(1, Takes(1.0, KeyboardInterrupt())) + callers(9, Takes(1.0, "made"))
-    outcomes = owner.run_all(scripts)
+    outcomes = memory.run_all(scripts)
     assert isinstance(outcomes[0].result, KeyboardInterrupt)
     assert {outcome.result for outcome in outcomes[1:]} == {"made"}
-    assert len(owner.made) == 2
+    assert len(memory.made) == 2
 
 
-def test_with_misses_for_errors_nobody_waits_longer_than_a_call_may(owner: Owner) -> None:
+def test_with_misses_for_errors_nobody_waits_longer_than_a_call_may(memory: Memory) -> None:
     """The holder died, or the owner of the lease did and the next one cannot know."""
     script = get_or_set(calls(), "k", lambda: "never", None, True)
-    steps_until(Make, owner, script)
-    began = owner.now
-    outcomes = owner.run_all(callers(4, Takes(0.2, "made"), calls("miss", 0.5)))
+    steps_until(Make, memory, script)
+    began = memory.now
+    outcomes = memory.run_all(callers(4, Takes(0.2, "made"), calls("miss", 0.5)))
     assert {outcome.result for outcome in outcomes} == {"made"}
-    assert longest(owner, outcomes, began) == pytest.approx(0.7, abs=0.05)
+    assert longest(memory, outcomes, began) == pytest.approx(0.7, abs=0.05)
 
 
-def test_without_them_a_lease_whose_holder_died_is_waited_for(owner: Owner) -> None:
-    steps_until(Make, owner, get_or_set(calls(), "k", lambda: "never", None, True))
-    began = owner.now
-    outcomes = owner.run_all(callers(4, Takes(0.2, "made")))
-    assert len(owner.made) == 1
-    assert longest(owner, outcomes, began) == pytest.approx(MAKER_LOCK_S + 0.2, abs=0.5)
+def test_without_them_a_lease_whose_holder_died_is_waited_for(memory: Memory) -> None:
+    steps_until(Make, memory, get_or_set(calls(), "k", lambda: "never", None, True))
+    began = memory.now
+    outcomes = memory.run_all(callers(4, Takes(0.2, "made")))
+    assert len(memory.made) == 1
+    assert longest(memory, outcomes, began) == pytest.approx(MAKER_LOCK_S + 0.2, abs=0.5)
 
 
 @pytest.mark.parametrize("lock", [None, True])
 def test_a_cluster_that_is_silent_costs_one_call_before_and_one_after(
-    owner: Owner, lock: Any
+    memory: Memory, lock: Any
 ) -> None:
-    owner.is_dead, began = True, owner.now
+    memory.is_silent, began = True, memory.now
     api = calls("miss", 0.5)
-    [outcome] = owner.run_all([get_or_set(api, "k", lambda: Takes(0.2, "made"), None, lock)], 0.5)
+    [outcome] = memory.run_all([get_or_set(api, "k", lambda: Takes(0.2, "made"), None, lock)], 0.5)
     assert outcome.result == "made"
     assert outcome.at - began == pytest.approx(0.5 + 0.2 + 0.5)
 
 
-def test_a_call_that_nobody_carries_on_ends_without_a_word(owner: Owner) -> None:
+def test_a_call_that_nobody_carries_on_ends_without_a_word(memory: Memory) -> None:
     script = get_or_set(calls(), "k", lambda: "never", None, True)
-    steps_until(Make, owner, script)
+    steps_until(Make, memory, script)
     script.close()
-    assert owner.held, "its lease ends by itself"
+    assert memory.locks, "its lease ends by itself"

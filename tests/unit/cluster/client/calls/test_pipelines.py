@@ -7,9 +7,12 @@ from typing import Any
 
 import pytest
 
+from tests.harness.seeds import seeds
 from tiercluster.cluster.client.calls.pipelines import MAX_CALLS, Calls
 from tiercluster.cluster.client.session.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.cluster.errors import CannotWrite, InvalidKey, Unavailable
+from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.protocol.serialization import Encoding
 
 from .memory import Memory
 
@@ -30,7 +33,7 @@ def test_calls_of_a_kind_travel_together_and_each_key_keeps_its_order(memory: Me
     assert len(calls) == 0
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(10, 40))
 def test_a_pipeline_gives_what_the_calls_give_one_by_one(seed: int) -> None:
     chance = random.Random(seed)
     together, alone = Memory(), Memory()
@@ -72,8 +75,7 @@ def test_failures_are_misses_if_so_told() -> None:
 
 def test_a_value_that_cannot_be_read_is_a_miss_if_so_told() -> None:
     memory = Memory("miss")
-    memory.run(memory.api.set("k", [1], None))
-    memory.entries[b"\0k"].data = b"\xff\xff"
+    memory.carry_out(StoreOp(Mode.SET, [b"\0k"], [b"\xff\xff"], bytes([Encoding.CBOR]), None))
     assert run(memory, Calls(memory.api).get("k", 5), raises=True) == [5]
     assert memory.api.swallowed.counts() == {"SerializationError": 1}
 

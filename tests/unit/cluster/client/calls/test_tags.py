@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.harness.seeds import seeds
 from tiercluster.cluster.client.calls.making import get_or_set
 from tiercluster.cluster.client.session.operations import GetOp, PeekOp
 from tiercluster.cluster.errors import InvalidKey, SerializationError, Unavailable, ValueTooLarge
@@ -68,7 +69,7 @@ def test_a_value_that_cannot_get_tokens_is_not_stored(memory: Memory) -> None:
     written = Going(memory, memory.api.set("a", 1, None, ["x"]))
     while not written.is_done:
         written.step()
-        memory.entries.clear()  # every write is evicted at once
+        memory.evict(*memory.entries)  # every write is evicted at once
     assert written.result is False
 
 
@@ -122,14 +123,14 @@ class Past:
     ended: int = 0
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(15, 60))
 def test_whatever_is_evicted_no_invalidated_value_is_served(seed: int) -> None:
     """Writers, readers and invalidations take turns at each message; entries and tokens vanish."""
     chance, memory = random.Random(seed), Memory()
     api, going, written, invalidated = memory.api, list[Past](), dict[int, Past](), list[Past]()
     for now in range(600):
         if chance.random() < 0.1 and memory.entries:
-            del memory.entries[chance.choice(list(memory.entries))]
+            memory.evict(chance.choice(list(memory.entries)))
         if len(going) < 4:
             key, tags = chance.choice("ab"), tuple(chance.sample("xyz", chance.randint(1, 2)))
             match chance.randrange(4):
