@@ -5,7 +5,7 @@ from __future__ import annotations
 import hiredis
 
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.node.redis.resp import NoRequest, RequestReader
+from tiercluster.node.redis.resp import MalformedRequest, RequestReader, encode
 
 SEEDS = tuple(
     b"\x09"
@@ -26,21 +26,15 @@ SEEDS = tuple(
 
 def redis_port(data: bytes) -> None:
     """As many answers as requests, all of them RESP."""
-    world, reader = RedisWorld(), RequestReader()
-    size, asked, answers = max(data[0], 1) if data else 1, 0, b""
-    rest = data[1:]
-    try:
-        while rest:
-            for request in reader.feed(rest[:size]):
-                asked += not world.talk.is_closing
-                world.lane.take(request)
-                while output := world.lane.take_output():
-                    answers += output
-            rest = rest[size:]
-    except NoRequest as error:
-        asked += not world.talk.is_closing
-        world.lane.end(f"ERR {error}")
-        answers += world.lane.take_output()
+    world, size, answers = RedisWorld(), max(data[0], 1) if data else 1, b""
+    queue, rest = world.queue, data[1:]
+    for at in range(0, len(rest), size):
+        if queue.wants_input:
+            queue.data_received(rest[at : at + size])
+        while output := queue.take_output():
+            answers += output
+            queue.resume()
+    asked = _requests_in(rest, size)
     check = hiredis.Reader()
     check.feed(answers)
     found = 0
@@ -48,3 +42,20 @@ def redis_port(data: bytes) -> None:
         found += 1
     assert not check.has_data()
     assert found == asked, f"{found} answers to {asked} requests"
+
+
+def _requests_in(data: bytes, size: int) -> int:
+    """Those up to the one that ends the connection; malformed input counts as one."""
+    world, reader, count = RedisWorld(), RequestReader(), 0
+    try:
+        for at in range(0, len(data), size):
+            for request in reader.feed(data[at : at + size]):
+                count += 1
+                world.queue.data_received(encode(request))
+                while world.queue.take_output():
+                    pass
+                if world.client.is_closing:
+                    return count
+    except MalformedRequest:
+        count += 1
+    return count

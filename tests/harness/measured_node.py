@@ -13,7 +13,7 @@ from typing import Any
 
 from tiercluster.cli.main import main
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.workers.tcp import Poller
+from tiercluster.node.workers.poller import Poller
 
 VARIABLE = "MEASURED_TURNS"
 # The most seconds that one turn has taken: as a whole, outside the core, and in it.

@@ -1,4 +1,4 @@
-"""The Redis port of a simulated process: the real lanes and operations, without their sockets.
+"""The Redis port of a simulated process: the real `RedisPort`, without its sockets.
 
 Each pipeline of commands comes on a connection of its own. Operations for other nodes' keys go
 through the port's real session, over the simulated network.
@@ -6,20 +6,19 @@ through the port's real session, over the simulated network.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import hiredis
 
-from tiercluster.cluster.protocol.messages import Reply, Request
-from tiercluster.cluster.protocol.routing import Router
-from tiercluster.node.redis.lane import Lane
-from tiercluster.node.redis.talk import Here, Talk
-from tiercluster.node.redis.tracking import Tracker
-from tiercluster.node.workers.redis_operations import Operations
-from tiercluster.tiermap import TierMap
+from tiercluster.cluster.client.session.session import Session
+from tiercluster.cluster.protocol.messages import Reply
+from tiercluster.node.redis.command_queue import CommandQueue
+from tiercluster.node.redis.port import RedisPort, Serve
+from tiercluster.node.redis.resp import encode_each
+from tiercluster.node.redis.state import ServerState
 
 from .fake_zmq import FakeContext
 from .loop import Loop
@@ -34,20 +33,10 @@ HUNG_UP = ConnectionError("the node has gone")
 OnAnswer = Callable[[Any], None]  # takes the decoded answer; an error is an Exception
 
 
-class _NoPoller:
-    """The fake sockets wake the thread by themselves."""
-
-    def register(self, socket: object, events: int) -> None:
-        pass
-
-    def unregister(self, socket: object) -> None:
-        pass
-
-
 @dataclass(slots=True)
 class _Connection:
-    lane: Lane
-    unread: deque[list[bytes]]
+    queue: CommandQueue
+    unread: bytes
     waiting: deque[OnAnswer]
     reader: Any = field(default_factory=hiredis.Reader)
 
@@ -60,28 +49,21 @@ class RedisSeat:
         node: SimNode,
         loop: Loop,
         network: Network,
-        serve: Callable[[bytes, Request], None],
+        serve: Serve,
         wake: Callable[[], None],
     ) -> None:
-        self._node, self._loop, self._serve, self._wake = node, loop, serve, wake
-        self._here = Here(node.name)
-        context: Any = FakeContext(network, node, wake)
-        tracker = Tracker(lambda number, push: None)
-        poller, address = cast(Any, _NoPoller()), node.settings.listen
-        self._operations = Operations(
-            context, poller, address, None, self, self._here, tracker, node.clock, lambda: True
-        )
-        client = f"{node.name}-{node.boot:<8}".encode()[:8]
-        self._operations._client = self._operations._session.client = client
+        self._node, self._loop, self._wake = node, loop, wake
+        context: Any = FakeContext(network, node, wake)  # its sockets wake the thread by themselves
+        session = Session(context, (node.settings.listen,), None, opened=lambda link: None)
+        session.client = f"{node.name}-{node.boot:<8}".encode()[:8]
+        self.port = RedisPort(ServerState(node.name), serve, session, node.clock, Counter())
         self._connections: list[_Connection] = []
-        self._count = 0
         self._wake_at = 0.0
 
     def send(self, commands: list[tuple[list[bytes], OnAnswer]]) -> None:
-        self._count += 1
-        lane = Lane(Talk(self._count, self._here), self._operations)
         requests, answered = zip(*commands, strict=True)
-        self._connections.append(_Connection(lane, deque(requests), deque(answered)))
+        queue = self.port.connect("", lambda: None)  # `turn` flushes all
+        self._connections.append(_Connection(queue, encode_each(requests, 2), deque(answered)))
         self._wake()
 
     def hang_up(self) -> None:
@@ -93,40 +75,35 @@ class RedisSeat:
 
     # --- the shard's side -----------------------------------------------------------------------
 
-    def request(self, identity: bytes, request: Request, now: float) -> None:
-        self._serve(identity, request)
-
-    def answered(self, reply: Reply) -> bool:
+    def reply_received(self, reply: Reply) -> bool:
         self._wake()
-        return self._operations.answered(reply)
-
-    def use_map(self, tier_map: TierMap) -> None:
-        self._here.router = Router(tier_map)
+        return self.port.reply_received(reply)
 
     def turn(self) -> None:
         if not self._connections:
             return
-        operations, now = self._operations, self._node.clock()
-        operations.now, self._here.wall = now, self._node.wall()
+        port, now = self.port, self._node.clock()
+        port.server.wall = self._node.wall()
+        port.time_slice.renew()
         for connection in self._connections:
-            while connection.unread:
-                connection.lane.take(connection.unread.popleft())
-        operations.resumable += operations.turn(True)
-        while operations.resumable:
-            run = operations.resumable.popleft()
-            run.lane.resume(run)
+            if connection.unread:
+                data, connection.unread = connection.unread, b""
+                connection.queue.data_received(data)
+        port.turn(now, is_session_readable=True)
         for connection in self._connections:
             self._flush(connection)
         self._connections = [one for one in self._connections if one.waiting]
-        self._sleep(min(operations.due - now, 0.1))
+        self._sleep(min(port.due - now, 0.1))
 
     def _flush(self, connection: _Connection) -> None:
-        connection.reader.feed(connection.lane.take_output())
+        connection.reader.feed(connection.queue.take_output())
         while (answer := connection.reader.gets()) is not False:
             connection.waiting.popleft()(answer)
-        if connection.lane.is_cut:
-            connection.lane.go()
+        if connection.queue.is_paused:
+            connection.queue.resume()
             self._wake()
+        if not connection.waiting:
+            connection.queue.connection_lost()
 
     def _sleep(self, wait_s: float) -> None:
         at = self._loop.now + max(wait_s, SHORTEST_SLEEP_S)

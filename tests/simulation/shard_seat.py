@@ -57,7 +57,13 @@ class ShardSeat:
         self._busy_until, self._ring_version = 0.0, 0
         self.redis: RedisSeat | None = None
         if node.has_redis:
-            self.redis = RedisSeat(node, loop, network, self._take_request, self._wake)
+            self.redis = RedisSeat(
+                node,
+                loop,
+                network,
+                lambda identity, request, now: self._take_request(identity, request),
+                self._wake,
+            )
 
     def resume(self, stopped_s: float, is_in_mid_turn: bool) -> None:
         """The process goes on after it was stopped for so long."""
@@ -148,7 +154,7 @@ class ShardSeat:
     def reply(self, identity: bytes, reply: Reply) -> bool:
         self._checkers.replied(self._node, identity, reply)
         if not identity:
-            return self.redis is not None and self.redis.answered(reply)
+            return self.redis is not None and self.redis.reply_received(reply)
         plain = reply.kind >= Kind.PEER_PING and not self._uses_wire
         self._network.reply(identity, reply if plain else encode_reply(reply))
         return True
@@ -165,7 +171,7 @@ class ShardSeat:
 
     def link_peers(self, tier_map: TierMap) -> None:
         if self.redis is not None:
-            self.redis.use_map(tier_map)
+            self.redis.port.use_map(tier_map)
         wanted = {m.id: m.address for m in tier_map.members if m.id != self._node.name}
         for node in [n for n in self._links if wanted.get(n) != self._links[n].address]:
             self._links.pop(node).close()

@@ -18,8 +18,8 @@ from tiercluster.cluster.client.session.operations import (
 )
 from tiercluster.cluster.protocol.keys import Space
 from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.node.redis.port import CALL_S
 from tiercluster.node.redis.values import PREFIX
-from tiercluster.node.workers.redis_operations import CALL_S
 
 from . import scripts
 from .checkers import Checkers

@@ -100,7 +100,7 @@ def test_increments_at_both_nodes_are_all_counted(
             assert 60 - unknown <= counted <= 60
 
 
-def test_only_a_client_that_has_the_map_is_sent_to_another_node(
+def test_only_a_cluster_client_is_answered_with_moved(
     cluster: RedisClusterUnderTest, secrets: Path
 ) -> None:
     with connect(cluster, secrets) as client:
@@ -136,7 +136,7 @@ def test_a_cluster_client_finds_both_owners(cluster: RedisClusterUnderTest, secr
     wait_until(lambda: ports() == set(map(cluster.redis_port, cluster.ids)), "both own keys")
 
 
-def test_values_of_the_other_node_are_not_kept(
+def test_tracked_values_of_another_node_are_invalidated_at_once(
     cluster: RedisClusterUnderTest, secrets: Path
 ) -> None:
     names = [f"kept{i}" for i in range(20)]
@@ -154,7 +154,7 @@ def _reads(client: redis.Redis, names: list[str], values: list[bytes]) -> bool:
     return [client.get(name) for name in names] == values
 
 
-def test_only_the_password_opens_it_and_everything_is_encrypted(
+def test_the_port_requires_its_password_and_tls(
     cluster: RedisClusterUnderTest, secrets: Path
 ) -> None:
     with connect(cluster, secrets, PASSWORD) as client:
@@ -193,7 +193,7 @@ def test_a_new_certificate_and_password_are_used_without_a_restart(
         assert before.get("k") == b"1"  # existing connections stay open
 
 
-def test_a_port_that_everybody_could_use_is_refused(
+def test_a_node_refuses_to_start_with_an_unprotected_public_port(
     cluster: RedisClusterUnderTest, tmp_path: Path
 ) -> None:
     start = ["start", "--data", str(tmp_path), "--redis", "127.0.0.1:1"]

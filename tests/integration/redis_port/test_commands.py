@@ -73,7 +73,7 @@ def _accepts(port: int) -> bool:
         return s.connect_ex(("127.0.0.1", port)) == 0
 
 
-def test_values_go_between_our_clients_and_those_of_redis(
+def test_our_clients_and_redis_clients_read_each_others_values(
     client: redis.Redis, ours: Client
 ) -> None:
     for value in ("grüße", b"\0\xff", 5, -(2**63), 2**70, 1.5):
@@ -89,7 +89,9 @@ def test_values_go_between_our_clients_and_those_of_redis(
     assert ours.get("b") == b"text"
 
 
-def test_a_value_that_is_no_text_is_another_kind(client: redis.Redis, ours: Client) -> None:
+def test_a_value_that_is_not_text_is_answered_with_wrongtype(
+    client: redis.Redis, ours: Client
+) -> None:
     ours.set("k", {"a": 1})
     with pytest.raises(redis.ResponseError, match="wrong kind of value"):
         client.get("k")
@@ -125,7 +127,7 @@ def test_resp3_has_maps_and_its_own_null(cluster: RedisClusterUnderTest, wire: W
         assert client.get("none") is None
 
 
-def test_a_client_that_keeps_values_is_told_when_they_change(
+def test_a_tracking_client_gets_an_invalidation_when_a_value_changes(
     cluster: RedisClusterUnderTest, ours: Client
 ) -> None:
     """Uses redis-py's client-side cache."""
@@ -152,7 +154,9 @@ def test_a_client_that_keeps_values_is_told_when_they_change(
 @pytest.mark.parametrize(
     ("mode", "word", "other"), [("OPTIN", "YES", "NO"), ("OPTOUT", "NO", "YES")]
 )
-def test_a_client_may_say_what_it_will_keep(wire: Wire, mode: str, word: str, other: str) -> None:
+def test_client_caching_is_accepted_only_in_its_tracking_mode(
+    wire: Wire, mode: str, word: str, other: str
+) -> None:
     wire.ask("HELLO 3")
     assert wire.ask(f"CLIENT TRACKING ON {mode}") == b"OK"
     assert wire.ask("CLIENT TRACKINGINFO")[b"flags"] == [b"on", mode.lower().encode()]
@@ -173,7 +177,7 @@ def test_a_client_may_say_what_it_will_keep(wire: Wire, mode: str, word: str, ot
         b"x" * 10_000,
     ],
 )
-def test_bytes_that_are_no_request_are_refused_at_once(wire: Wire, sent: bytes) -> None:
+def test_malformed_input_is_refused_at_once(wire: Wire, sent: bytes) -> None:
     began = time.monotonic()
     wire.socket.sendall(b"PING\r\n" + sent)
     assert wire.receive() == b"PONG"
@@ -183,7 +187,7 @@ def test_bytes_that_are_no_request_are_refused_at_once(wire: Wire, sent: bytes) 
     assert time.monotonic() - began < 20
 
 
-def test_a_client_that_does_not_read_is_not_served_without_end(
+def test_a_client_that_does_not_read_is_served_only_up_to_a_limit(
     cluster: RedisClusterUnderTest, wire: Wire
 ) -> None:
     wire.send(b"SET", b"k", b"x" * 2**20)

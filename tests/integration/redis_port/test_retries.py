@@ -92,7 +92,7 @@ def test_a_command_that_is_sent_again_is_applied_again(
         assert client.get("k") == after
 
 
-def test_a_client_that_does_not_repeat_is_told_that_the_connection_was_lost(port: int) -> None:
+def test_a_client_without_retries_sees_a_connection_error(port: int) -> None:
     with redis.Redis(port=port) as client:
         client.set("k", 5)
         with pytest.raises(redis.ConnectionError):

@@ -3,32 +3,37 @@
 from __future__ import annotations
 
 import math
+from collections import deque
+from itertools import count
 
 import hiredis
 
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.node.redis.lane import Lane, Run
-from tiercluster.node.redis.talk import Here, Talk
+from tiercluster.node.redis.command_queue import CommandQueue, Run
+from tiercluster.node.redis.resp import encode
+from tiercluster.node.redis.state import ClientState, ServerState
 
 from .core_world import ALONE, CoreWorld
+
+_RIDS = count(1000)
 
 
 class RedisWorld:
     """One connection. With ``is_slow`` operations wait until `finish`."""
 
-    def __init__(self) -> None:
-        self.core = CoreWorld(ALONE, peers=())
-        self.here = Here("n1", router=Router(ALONE), wall=1000.0)
-        self.talk = Talk(1, self.here)
-        self.lane = Lane(self.talk, self)
+    def __init__(self, core: CoreWorld | None = None) -> None:
+        self.core = core or CoreWorld(ALONE, peers=())
+        self.server = ServerState("n1", router=Router(ALONE), wall=1000.0)
+        self.client = ClientState(1, self.server)
+        self.queue = CommandQueue(self.client, self, lambda client_id: None)
+        self._unread: deque[bytes] = deque()
         self.is_slow = False
         self.waiting: list[Run] = []
-        self.put_offs: list[Run] = []
+        self.deferred: list[Run] = []
         self.steps_left = math.inf  # in this turn
-        self._last_rid = 0
 
-    def ask(self, operation: Operation, run: Run) -> bool:
+    def execute(self, operation: Operation, run: Run) -> bool:
         if self.is_slow:
             self.waiting.append(run)
             return False
@@ -39,15 +44,14 @@ class RedisWorld:
         self.steps_left -= 1
         return self.steps_left >= 0
 
-    def put_off(self, run: Run) -> None:
-        self.put_offs.append(run)
+    def defer(self, run: Run) -> None:
+        self.deferred.append(run)
 
     def _carry_out(self, operation: Operation) -> None:
         part = tuple(range(len(operation.keys)))
         fields, body = operation.build_request(part)
-        self._last_rid += 1
-        reply = self.core.ask(self._last_rid, fields, body)
-        operation.router = self.here.router
+        reply = self.core.ask(next(_RIDS), fields, body)
+        operation.router = self.server.router
         operation.read_reply(part, reply)
 
     def finish(self, index: int = 0) -> None:
@@ -55,15 +59,25 @@ class RedisWorld:
         run = self.waiting.pop(index)
         assert run.operation is not None
         self._carry_out(run.operation)
-        self.lane.resume(run)
+        self.queue.continue_run(run)
+        self._read()
 
     def send(self, command: str) -> None:
-        self.lane.take([word.encode() for word in command.split()])
+        self._unread.append(encode(command.encode().split()))
+        self._read()
+
+    def resume(self) -> None:
+        self.queue.resume()
+        self._read()
+
+    def _read(self) -> None:
+        while self._unread and self.queue.wants_input:
+            self.queue.data_received(self._unread.popleft())
 
     def answers(self) -> list[object]:
         """The answers since the last call, with bytes decoded to text."""
         reader = hiredis.Reader(encoding="latin-1")
-        while output := self.lane.take_output():
+        while output := self.queue.take_output():
             reader.feed(output)
         found: list[object] = []
         while (answer := reader.gets()) is not False:

@@ -1,4 +1,4 @@
-"""Parses command arguments, with the same error messages as Redis."""
+"""Parses the arguments of commands as Redis does: integers, times, options, glob patterns."""
 
 from __future__ import annotations
 
@@ -89,11 +89,7 @@ def _lifetime(text: bytes | None, time: Time, wall: float, command: str) -> floa
     return max(seconds(text, time, wall, command), 0.0)
 
 
-# --- Glob -----------------------------------------------------------------------------------------
-# The patterns of SCAN and KEYS, as regular expressions that take linear time for each star.
-#
-# Between two stars a pattern has a fixed length. So it is enough to try the first place where such
-# a part fits, and an atomic group never tries another.
+# --- glob patterns --------------------------------------------------------------------------------
 
 MAX_PATTERN_BYTES = 1024
 _TOKEN = re.compile(
@@ -105,7 +101,11 @@ _RANGE = re.compile(rb"\\(.)|(.)-(.)|(.)", re.DOTALL)
 
 @lru_cache(100)
 def matcher(pattern: bytes) -> re.Pattern[bytes]:
-    """For `fullmatch`. The pattern has at most MAX_PATTERN_BYTES."""
+    """A pattern of at most MAX_PATTERN_BYTES as a regular expression, for `fullmatch`.
+
+    It takes linear time for each star. Between two stars a pattern has a fixed length, so it is
+    enough to try the first place where such a part fits, and an atomic group never tries another.
+    """
     parts = [b""]
     for token in _TOKEN.finditer(pattern):
         if token["star"]:

@@ -13,33 +13,23 @@ from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     GetOp,
     OnceStoreOp,
-    Operation,
     Part,
 )
 from tiercluster.cluster.errors import ProtocolError
 from tiercluster.cluster.protocol.messages import (
     MAX_BODY_BYTES,
     UNSTORED,
-    Fields,
-    Get,
-    Kind,
     Mode,
     Reply,
-    Store,
-    Stored,
-    Values,
 )
-from tiercluster.cluster.protocol.serialization import INT, RAW
 
 from .arguments import KEEP
 from .resp import CommandError
-from .talk import Steps
+from .state import Steps
 from .values import flags_for, text_of
 
-FLAG_BYTES = {flags: bytes((flags,)) for flags in (INT, RAW)}
-NOTHING = 0  # no entry has this version
+NO_VERSION = 0  # no entry has this version
 TRIES = 100  # a try fails only if another write succeeded, so some caller always progresses
-_SET = int(Mode.SET)
 
 
 class BoundedRead(GetOp):
@@ -55,52 +45,7 @@ class BoundedRead(GetOp):
         return left
 
 
-class ReadOne(Operation):
-    """A read of one key. ``data``: its value, None: absent."""
-
-    kind = Kind.GET
-
-    def __init__(self, key: bytes) -> None:
-        self.keys = (key,)
-        self.data: bytes | None = None
-        self.flags = 0
-
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
-        return Get(self.keys), b""  # type: ignore[arg-type]
-
-    def read_reply(self, part: Part, reply: Reply) -> Part:
-        fields = reply.fields
-        assert isinstance(fields, Values)
-        size = fields.sizes[0]
-        if size >= 0:
-            self.data, self.flags = reply.body, fields.flags[0]
-        return ()
-
-
-class StoreOne(Operation):
-    """An unconditional write of one key. ``version`` is 0 if no tier took the value."""
-
-    kind = Kind.STORE
-    is_write = True
-
-    def __init__(self, key: bytes, data: bytes, ttl: float | None) -> None:
-        self.keys = (key,)
-        self.data = data
-        self.flags = FLAG_BYTES[flags_for(data)]
-        self.ttl = ttl
-        self.version = 0
-
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
-        sizes = (len(self.data),)
-        return Store(_SET, self.keys, sizes, self.flags, (self.ttl,)), self.data  # type: ignore[arg-type]
-
-    def read_reply(self, part: Part, reply: Reply) -> Part:
-        assert isinstance(reply.fields, Stored)
-        (self.version,) = reply.fields.versions
-        return ()
-
-
-class TakeOp(DeleteOp):
+class DeleteOnceOp(DeleteOp):
     """Deletes a value that is returned to the client. A retry would find nothing to return."""
 
     is_repeatable = False
@@ -178,22 +123,24 @@ def store_if(mode: Mode, key: bytes, new: New, version: int = 0) -> Steps[bool]:
 
 
 def remove(key: bytes) -> Steps[Current | None]:
-    """Delete the key and return its value, which must be a string.
-
-    A temporarily unreadable value looks like a miss, but could reappear. So a miss is confirmed by
-    deleting version NOTHING, which is refused while such a value may exist.
-    """
-    is_sure = False
+    """Delete the key and return its value, which must be a string."""
+    # A read that misses does not prove that the key is absent:
+    # 1. The value is on a disk that does not answer, so the read is a miss.
+    # 2. GETDEL answers nil, and its client takes the key for deleted.
+    # 3. The disk answers again, and the next GET finds the value.
+    # So a miss is confirmed by deleting NO_VERSION, which is refused while such a value may exist.
+    # A value that shows up meanwhile is found by the read after it.
+    is_miss_confirmed = False
     for _ in range(TRIES):
         before = yield from current(key)
-        if before is None and is_sure:
+        if before is None and is_miss_confirmed:
             return None
         require_text(before)
-        operation = TakeOp((key,), before.version if before is not None else NOTHING)
+        operation = DeleteOnceOp((key,), before.version if before is not None else NO_VERSION)
         yield operation
         if operation.found[0]:
             return before
-        is_sure = before is None
+        is_miss_confirmed = before is None
     raise too_busy()
 
 
@@ -206,12 +153,12 @@ def not_stored() -> CommandError:
 
 
 def retime(
-    key: bytes, ttl: float | None, may: Callable[[Current], bool] = lambda _: True
+    key: bytes, ttl: float | None, condition: Callable[[Current], bool] = lambda _: True
 ) -> Steps[Current | None]:
-    """Change a key's time to live if ``may`` allows it. Return the previous entry."""
+    """Change a key's time to live if ``condition`` allows it. Return the previous entry."""
 
     def decide(before: Current | None) -> New | None:
-        if before is None or not may(before):
+        if before is None or not condition(before):
             return None
         return New(before.data, ttl, before.flags)
 

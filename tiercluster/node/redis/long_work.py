@@ -9,7 +9,7 @@ from itertools import accumulate
 from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES
 
 from .resp import Answer, CommandError, Encoded, encode_each, pieces_of
-from .talk import Talk
+from .state import ClientState
 
 SLICE_KEYS, SLICE_BYTES = 256, 2**20  # what a command works on before others may have their turn
 MAX_ANSWER_BYTES = MAX_BODY_BYTES + 2**20  # the values, and what RESP puts around them
@@ -30,8 +30,8 @@ class LongAnswer:
     """An array that is encoded while it is found. Inside ``with``, its bytes count as held by the
     connection. The methods raise CommandError if it gets too large, or nobody waits for it."""
 
-    def __init__(self, talk: Talk) -> None:
-        self._talk = talk
+    def __init__(self, client: ClientState) -> None:
+        self._client = client
         self._pieces: list[bytes] = []
         self._count = self._size_bytes = 0
 
@@ -39,27 +39,27 @@ class LongAnswer:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._talk.held_bytes -= self._size_bytes
+        self._client.held_bytes -= self._size_bytes
 
     def extend(self, items: Sequence[Answer]) -> None:
-        self._add(len(items), (encode_each(items, self._talk.protocol),))
+        self._add(len(items), (encode_each(items, self._client.protocol),))
 
     def append(self, item: Answer) -> None:
-        self._add(1, pieces_of(item, self._talk.protocol))
+        self._add(1, pieces_of(item, self._client.protocol))
 
     def append_error(self, error: CommandError) -> None:
         """Never raises: there is always room to say that there is none."""
-        self._pieces += pieces_of(error, self._talk.protocol)
+        self._pieces += pieces_of(error, self._client.protocol)
         self._count += 1
 
     def _add(self, count: int, pieces: Sequence[bytes]) -> None:
         size = sum(map(len, pieces))
-        if self._size_bytes + size > MAX_ANSWER_BYTES or self._talk.is_gone:
+        if self._size_bytes + size > MAX_ANSWER_BYTES or self._client.is_closed:
             raise CommandError(TOO_LARGE)
         self._pieces += pieces
         self._count += count
         self._size_bytes += size
-        self._talk.held_bytes += size
+        self._client.held_bytes += size
 
     def whole(self) -> Encoded:
         return Encoded((b"*%d\r\n" % self._count, *self._pieces))

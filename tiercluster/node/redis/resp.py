@@ -1,4 +1,8 @@
-"""Writes answers in RESP, in the version that the client has chosen."""
+"""RESP, the protocol of Redis: writes answers in version 2 or 3, and reads requests.
+
+A request is one flat array of strings, or a line of words. Nothing else of RESP is read: a parser
+for all of it builds whatever a header announces, and these bytes may come from anybody.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,8 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
+
+# --- answers --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,19 +107,15 @@ def _one_line(text: str) -> bytes:
     return text.replace("\r", " ").replace("\n", " ").encode("utf-8", "replace")
 
 
-# --- Requests -------------------------------------------------------------------------------------
-# Splits a Redis client's byte stream into requests, with limits on their size.
-#
-# A request is one flat array of strings, or a line of words. Nothing else of RESP is read: a parser
-# for all of it builds whatever a header announces, and these bytes may come from anybody.
+# --- requests -------------------------------------------------------------------------------------
 
 MAX_ARGUMENTS = 20_001  # an MSET with our maximum number of keys
 MAX_ARGUMENT_BYTES = MAX_VALUE_BYTES + 2**20  # a value that is a little too large gets an answer
 MAX_REQUEST_BYTES = 64 * 2**20
 MAX_LINE_BYTES = 4096  # of an inline command (plain text, not RESP)
 # Before a client has given its password, as in Redis.
-MAX_STRANGERS_ARGUMENTS = 10
-MAX_STRANGERS_BYTES = 16 * 1024
+MAX_UNAUTHENTICATED_ARGUMENTS = 10
+MAX_UNAUTHENTICATED_BYTES = 16 * 1024
 ARGUMENT_BYTES = 48  # the memory that an argument takes besides its bytes
 
 _ARRAY = ord("*")
@@ -126,7 +128,7 @@ _LONGEST_HEAD = len(b"$123456789\r\n")
 Request = list[bytes]
 
 
-class NoRequest(ValueError):
+class MalformedRequest(ValueError):
     """Malformed input; the connection must be closed."""
 
 
@@ -136,17 +138,17 @@ def size_of(request: Request) -> int:
 
 
 class RequestReader:
-    """The requests of one connection. ``trusts``: the client has given its password."""
+    """The requests of one connection. The limits are low until it ``is_authenticated``."""
 
-    __slots__ = ("_kept", "_missing", "_needed", "_size", "_words", "trusts")
+    __slots__ = ("_kept", "_missing", "_needed", "_size", "_words", "is_authenticated")
 
-    def __init__(self, trusts: bool = True) -> None:
+    def __init__(self, is_authenticated: bool = True) -> None:
         self._words: Request = []  # of the request that has begun
         self._missing = 0  # its words that are yet to come
         self._size = 0  # its bytes so far
         self._kept = bytearray()  # the beginning of a header, a word or a line
-        self._needed = 0  # how long that must be before it is worth another look
-        self.trusts = trusts
+        self._needed = 0  # how long that must be before it is worth parsing again
+        self.is_authenticated = is_authenticated
 
     @property
     def held_bytes(self) -> int:
@@ -154,7 +156,7 @@ class RequestReader:
         return self._size + ARGUMENT_BYTES * len(self._words) + len(self._kept)
 
     def feed(self, data: bytes) -> Iterator[Request]:
-        """The requests that ``data`` completes; NoRequest for malformed input. Each is parsed when
+        """The requests that ``data`` completes, or MalformedRequest. Each is parsed when
         it is taken, and all must be taken before the next call."""
         if self._kept:
             self._kept += data
@@ -175,8 +177,8 @@ class RequestReader:
         """Read the header of a request, or an inline command. Like the methods below, it returns
         where to go on."""
         if (head := _COUNT(data, at)) and (count := int(head[1])):
-            if count > (MAX_ARGUMENTS if self.trusts else MAX_STRANGERS_ARGUMENTS):
-                raise NoRequest("Protocol error: invalid multibulk length")
+            if count > (MAX_ARGUMENTS if self.is_authenticated else MAX_UNAUTHENTICATED_ARGUMENTS):
+                raise MalformedRequest("Protocol error: invalid multibulk length")
             self._missing = count
             return head.end()
         nothing = _NOTHING(data, at)
@@ -189,7 +191,7 @@ class RequestReader:
     def _read_line(self, data: bytes, at: int) -> int:
         stop = data.find(b"\n", at)
         if (stop if stop >= 0 else len(data)) - at > MAX_LINE_BYTES:
-            raise NoRequest("Protocol error: too big inline request")
+            raise MalformedRequest("Protocol error: too big inline request")
         if stop < 0:
             return self._keep(data, at, 0)
         self._words = data[at:stop].split()
@@ -223,13 +225,13 @@ class RequestReader:
             return self._keep_header(data, at, "a request is an array of bulk strings")
         stop = head.end() + int(head[1]) + 2
         if stop <= len(data) or int(head[1]) > MAX_ARGUMENT_BYTES:
-            raise NoRequest("Protocol error: invalid bulk length")
+            raise MalformedRequest("Protocol error: invalid bulk length")
         self._check_size(self._size + stop - at)
         return self._keep(data, at, stop - at)
 
     def _keep_header(self, data: bytes, at: int, fault: str) -> int:
         if len(data) - at >= _LONGEST_HEAD or b"\n" in data[at:]:
-            raise NoRequest(f"Protocol error: {fault}")
+            raise MalformedRequest(f"Protocol error: {fault}")
         return self._keep(data, at, 0)
 
     def _keep(self, data: bytes, at: int, needed: int) -> int:
@@ -238,5 +240,5 @@ class RequestReader:
         return len(data)
 
     def _check_size(self, size: int) -> None:
-        if size > (MAX_REQUEST_BYTES if self.trusts else MAX_STRANGERS_BYTES):
-            raise NoRequest("Protocol error: too big a request")
+        if size > (MAX_REQUEST_BYTES if self.is_authenticated else MAX_UNAUTHENTICATED_BYTES):
+            raise MalformedRequest("Protocol error: too big a request")

@@ -1,4 +1,4 @@
-"""The commands about this server: INFO, CONFIG, TIME."""
+"""The commands that touch no key: about the connection, this server, and the cluster."""
 
 from __future__ import annotations
 
@@ -17,103 +17,10 @@ from tiercluster.tiermap import Member, NodeState
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, matcher
 from .long_work import SLICE_KEYS
 from .resp import OK, Answer, CommandError, Simple
-from .talk import Command, CommandSteps, Here, Talk
-from .values import wire
+from .state import ClientState, Command, CommandSteps, ServerState
+from .values import checked_key
 
-# Fixed answers to the settings that clients query at startup; not the node's real configuration.
-SETTINGS = {
-    b"appendonly": b"no",
-    b"databases": b"1",
-    b"maxmemory": b"0",
-    b"maxmemory-policy": b"allkeys-lru",
-    b"proto-max-bulk-len": b"%d" % MAX_VALUE_BYTES,
-    b"save": b"",
-    b"timeout": b"0",
-}
-
-
-def config(talk: Talk, args: list[bytes]) -> Answer | CommandSteps:
-    match args[0].upper():
-        case b"GET" if len(args) > 1:
-            if max(map(len, args)) > MAX_PATTERN_BYTES:
-                raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
-            return _settings_like(args[1:])
-        case b"RESETSTAT" if len(args) == 1:
-            talk.here.commands = talk.here.hits = talk.here.misses = 0
-            return OK
-        case b"SET":
-            raise CommandError("ERR CONFIG SET failed: use the node's configuration")
-        case _:
-            raise unknown_part("CONFIG", args[0])
-
-
-def _settings_like(patterns: list[bytes]) -> CommandSteps:
-    names: set[bytes] = set()
-    for pattern in patterns:
-        yield None
-        names.update(filter(matcher(pattern.lower()).fullmatch, SETTINGS))
-    return {name: value for name, value in SETTINGS.items() if name in names}
-
-
-def time(talk: Talk, args: list[bytes]) -> Answer:
-    seconds, rest = divmod(talk.here.wall, 1)
-    return [b"%d" % seconds, b"%d" % (rest * 1e6)]
-
-
-def info(talk: Talk, args: list[bytes]) -> Answer:
-    asked = {word.lower() for word in args}
-    is_all = not asked or not asked.isdisjoint((b"all", b"default", b"everything"))
-    wanted = [name for name in SECTIONS if is_all or name.lower().encode() in asked]
-    return "\r\n".join(_section(name, SECTIONS[name](talk.here)) for name in wanted).encode()
-
-
-def _section(name: str, figures: Mapping[str, object]) -> str:
-    return f"# {name}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in figures.items())
-
-
-def _server(here: Here) -> Mapping[str, object]:
-    return {
-        "redis_version": REDIS_VERSION.decode(),
-        "redis_mode": "standalone",
-        "server_name": "tiercluster",
-        "tiercluster_node": here.node,
-        "tiercluster_map_version": here.router.version,
-        "arch_bits": 64,
-        "uptime_in_seconds": int(here.wall - here.started),
-    }
-
-
-def _clients(here: Here) -> Mapping[str, object]:
-    return {"connected_clients": len(here.talks)}
-
-
-def _stats(here: Here) -> Mapping[str, object]:
-    return {
-        "total_commands_processed": here.commands,
-        "keyspace_hits": here.hits,
-        "keyspace_misses": here.misses,
-    }
-
-
-def _replication(here: Here) -> Mapping[str, object]:
-    return {"role": "master", "connected_slaves": 0}
-
-
-def _cluster(here: Here) -> Mapping[str, object]:
-    return {"cluster_enabled": 0}
-
-
-SECTIONS: dict[str, Callable[[Here], Mapping[str, object]]] = {
-    "Server": _server,
-    "Clients": _clients,
-    "Stats": _stats,
-    "Replication": _replication,
-    "Cluster": _cluster,
-}
-
-
-# --- Clients --------------------------------------------------------------------------------------
-# The commands about the connection itself.
+# --- the connection -------------------------------------------------------------------------------
 
 REDIS_VERSION = b"7.4.0"  # the version we emulate: clients select features by it
 USER = b"default"
@@ -126,20 +33,20 @@ NO_PASSWORD = (
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
 )
-WANTS_PASSWORD = "NOAUTH Authentication required."
+NOT_AUTHENTICATED = "NOAUTH Authentication required."
 
 
-def ping(talk: Talk, args: list[bytes]) -> Answer:
+def ping(client: ClientState, args: list[bytes]) -> Answer:
     if len(args) > 1:
         raise CommandError("ERR wrong number of arguments for 'ping' command")
     return args[0] if args else PONG
 
 
-def echo(talk: Talk, args: list[bytes]) -> Answer:
+def echo(client: ClientState, args: list[bytes]) -> Answer:
     return args[0]
 
 
-def select(talk: Talk, args: list[bytes]) -> Answer:
+def select(client: ClientState, args: list[bytes]) -> Answer:
     if not args[0].isdigit():
         raise CommandError("ERR invalid DB index")
     if int(args[0][:20]):
@@ -147,69 +54,69 @@ def select(talk: Talk, args: list[bytes]) -> Answer:
     return OK
 
 
-def quit_(talk: Talk, args: list[bytes]) -> Answer:
-    talk.is_closing = True
+def quit_(client: ClientState, args: list[bytes]) -> Answer:
+    client.is_closing = True
     return OK
 
 
-def reset(talk: Talk, args: list[bytes]) -> Answer:
-    talk.queued, talk.protocol, talk.name = None, 2, b""
-    talk.knows_map = talk.is_tracking = False
-    talk.is_known = not talk.here.password
+def reset(client: ClientState, args: list[bytes]) -> Answer:
+    client.queued, client.protocol, client.name = None, 2, b""
+    client.is_cluster_client = client.is_tracking = False
+    client.is_authenticated = not client.server.password
     return Simple(b"RESET")
 
 
 # --- authentication -----------------------------------------------------------------------------
 
 
-def auth(talk: Talk, args: list[bytes]) -> Answer:
+def auth(client: ClientState, args: list[bytes]) -> Answer:
     if len(args) > 2:
         raise CommandError(SYNTAX)
-    if not talk.here.password and len(args) == 1:
+    if not client.server.password and len(args) == 1:
         raise CommandError(NO_PASSWORD)
-    _check(talk, args[0] if len(args) == 2 else USER, args[-1])
+    _authenticate(client, args[0] if len(args) == 2 else USER, args[-1])
     return OK
 
 
-def _check(talk: Talk, user: bytes, password: bytes) -> None:
-    wanted = talk.here.password
+def _authenticate(client: ClientState, user: bytes, password: bytes) -> None:
+    wanted = client.server.password
     # Without a configured password, the default user may give any, as in Redis.
     is_right = not wanted or hmac.compare_digest(password, wanted)
     if user != USER or not is_right:
         raise CommandError(WRONG_PASSWORD)
-    talk.is_known = True
+    client.is_authenticated = True
 
 
-def hello(talk: Talk, args: list[bytes]) -> Answer:
+def hello(client: ClientState, args: list[bytes]) -> Answer:
     if args and args[0] not in (b"2", b"3"):
         raise CommandError("NOPROTO unsupported protocol version")
-    name = _hello_options(talk, args[1:])
-    if not talk.is_known:
+    name = _hello_options(client, args[1:])
+    if not client.is_authenticated:
         raise CommandError(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the "
             "HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and "
             "select the RESP protocol version at the same time"
         )
-    talk.protocol = int(args[0]) if args else talk.protocol
-    talk.name = talk.name if name is None else name
+    client.protocol = int(args[0]) if args else client.protocol
+    client.name = client.name if name is None else name
     return {
         b"server": b"redis",
         b"version": REDIS_VERSION,
-        b"proto": talk.protocol,
-        b"id": talk.number,
+        b"proto": client.protocol,
+        b"id": client.id,
         b"mode": b"standalone",
         b"role": b"master",
         b"modules": [],
     }
 
 
-def _hello_options(talk: Talk, given: Sequence[bytes]) -> bytes | None:
+def _hello_options(client: ClientState, given: Sequence[bytes]) -> bytes | None:
     """Read AUTH and SETNAME; return the name."""
     name, at = None, 0
     while at < len(given):
         match given[at].upper(), len(given) - at:
             case b"AUTH", left if left > 2:
-                _check(talk, given[at + 1], given[at + 2])
+                _authenticate(client, given[at + 1], given[at + 2])
                 at += 3
             case b"SETNAME", left if left > 1:
                 name = _name(given[at + 1])
@@ -223,37 +130,37 @@ def _hello_options(talk: Talk, given: Sequence[bytes]) -> bytes | None:
 # --- CLIENT -------------------------------------------------------------------------------------
 
 
-def client(talk: Talk, args: list[bytes]) -> Answer:
+def client_(client: ClientState, args: list[bytes]) -> Answer:
     match [args[0].upper(), *args[1:]]:
         case [b"ID"]:
-            return talk.number
+            return client.id
         case [b"GETNAME"]:
-            return talk.name or None
+            return client.name or None
         case [b"SETNAME", name]:
-            talk.name = _name(name)
+            client.name = _name(name)
         case [b"SETINFO", attribute, value]:
-            _set_info(talk, attribute.upper(), _name(value))
+            _set_info(client, attribute.upper(), _name(value))
         case [b"INFO"]:
-            return _client_line(talk)
+            return _client_line(client)
         case [b"LIST"]:
-            return b"".join([_client_line(other) for other in talk.here.talks.values()])
+            return b"".join([_client_line(other) for other in client.server.clients.values()])
         case [b"TRACKING", switch, *given]:
-            _track(talk, switch.upper(), [word.upper() for word in given])
+            _client_tracking(client, switch.upper(), [word.upper() for word in given])
         case [b"TRACKINGINFO"]:
-            flags = [b"on", *talk.tracking_mode] if talk.is_tracking else [b"off"]
-            return {b"flags": flags, b"redirect": talk.is_tracking - 1, b"prefixes": []}
+            flags = [b"on", *client.tracking_mode] if client.is_tracking else [b"off"]
+            return {b"flags": flags, b"redirect": client.is_tracking - 1, b"prefixes": []}
         case [b"CACHING", word]:
-            _choose(talk, word.upper())
+            _client_caching(client, word.upper())
         case [b"GETREDIR"]:
-            return talk.is_tracking - 1
+            return client.is_tracking - 1
         case [b"NO-EVICT" | b"NO-TOUCH", (b"ON" | b"OFF" | b"on" | b"off")]:
             pass  # accepted, but without effect here
         case _:
-            raise unknown_part("CLIENT", args[0])
+            raise unknown_subcommand("CLIENT", args[0])
     return OK
 
 
-def _track(talk: Talk, switch: bytes, given: list[bytes]) -> None:
+def _client_tracking(client: ClientState, switch: bytes, given: list[bytes]) -> None:
     if switch not in (b"ON", b"OFF"):
         raise CommandError(SYNTAX)
     options = {word.lower() for word in given} - {b"noloop"}  # writers are notified anyway
@@ -261,22 +168,22 @@ def _track(talk: Talk, switch: bytes, given: list[bytes]) -> None:
         raise CommandError("ERR CLIENT TRACKING supports only the options OPTIN, OPTOUT and NOLOOP")
     if len(options) > 1:
         raise CommandError("ERR You can't specify both OPTIN mode and OPTOUT mode")
-    if switch == b"ON" and talk.protocol != 3:
+    if switch == b"ON" and client.protocol != 3:
         raise CommandError("ERR CLIENT TRACKING needs RESP3: send HELLO 3 first")
-    talk.is_tracking, talk.tracking_mode = switch == b"ON", tuple(options)
+    client.is_tracking, client.tracking_mode = switch == b"ON", tuple(options)
 
 
-def _choose(talk: Talk, word: bytes) -> None:
+def _client_caching(client: ClientState, word: bytes) -> None:
     """CLIENT CACHING: whether the client will cache its next read. It gets invalidations either
     way, which is harmless."""
     if word not in CACHING:
         raise CommandError(SYNTAX)
-    if not (talk.is_tracking and talk.tracking_mode):
+    if not (client.is_tracking and client.tracking_mode):
         raise CommandError(
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN "
             "or OPTOUT mode enabled"
         )
-    if CACHING[word] not in talk.tracking_mode:
+    if CACHING[word] not in client.tracking_mode:
         mode = CACHING[word].decode().upper()
         raise CommandError(
             f"ERR CLIENT CACHING {word.decode()} is only valid when tracking is "
@@ -292,69 +199,160 @@ def _name(name: bytes) -> bytes:
     return name
 
 
-def _set_info(talk: Talk, attribute: bytes, value: bytes) -> None:
+def _set_info(client: ClientState, attribute: bytes, value: bytes) -> None:
     match attribute:
         case b"LIB-NAME":
-            talk.library = value
+            client.library = value
         case b"LIB-VER":
-            talk.library_version = value
+            client.library_version = value
         case _:
             text = attribute.decode(errors="replace")
             raise CommandError(f"ERR Unrecognized option '{text}'")
 
 
-def _client_line(talk: Talk) -> bytes:
-    age = max(0, int(talk.here.wall - talk.began))
+def _client_line(client: ClientState) -> bytes:
+    age = max(0, int(client.server.wall - client.connected_at))
     return (
-        f"id={talk.number} addr={talk.address} name={talk.name.decode()} age={age} db=0 "
-        f"cmd={talk.last_command} user=default resp={talk.protocol} "
-        f"lib-name={talk.library.decode()} lib-ver={talk.library_version.decode()}\n"
+        f"id={client.id} addr={client.address} name={client.name.decode()} age={age} db=0 "
+        f"cmd={client.last_command} user=default resp={client.protocol} "
+        f"lib-name={client.library.decode()} lib-ver={client.library_version.decode()}\n"
     ).encode()
 
 
-def unknown_part(command: str, part: bytes) -> CommandError:
+def unknown_subcommand(command: str, part: bytes) -> CommandError:
     """Redis's error for an unknown subcommand."""
     text = part[:128].decode(errors="replace")
     return CommandError(f"ERR unknown subcommand '{text}'. Try {command} HELP.")
 
 
-# --- Cluster --------------------------------------------------------------------------------------
-# The commands by which cluster clients find the owner of a key.
-#
-# Redis has 16,384 hash slots; sixteen adjacent ones form one of our slots. Redis ports are not in
-# the tier map: every node must use the same offset from its client port.
+# --- this server ----------------------------------------------------------------------------------
 
+# Fixed answers to the settings that clients query at startup; not the node's real configuration.
+SETTINGS = {
+    b"appendonly": b"no",
+    b"databases": b"1",
+    b"maxmemory": b"0",
+    b"maxmemory-policy": b"allkeys-lru",
+    b"proto-max-bulk-len": b"%d" % MAX_VALUE_BYTES,
+    b"save": b"",
+    b"timeout": b"0",
+}
+
+
+def config(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
+    match args[0].upper():
+        case b"GET" if len(args) > 1:
+            if max(map(len, args)) > MAX_PATTERN_BYTES:
+                raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
+            return _settings_like(args[1:])
+        case b"RESETSTAT" if len(args) == 1:
+            client.server.commands = client.server.hits = client.server.misses = 0
+            return OK
+        case b"SET":
+            raise CommandError("ERR CONFIG SET failed: use the node's configuration")
+        case _:
+            raise unknown_subcommand("CONFIG", args[0])
+
+
+def _settings_like(patterns: list[bytes]) -> CommandSteps:
+    names: set[bytes] = set()
+    for pattern in patterns:
+        yield None
+        names.update(filter(matcher(pattern.lower()).fullmatch, SETTINGS))
+    return {name: value for name, value in SETTINGS.items() if name in names}
+
+
+def time(client: ClientState, args: list[bytes]) -> Answer:
+    seconds, rest = divmod(client.server.wall, 1)
+    return [b"%d" % seconds, b"%d" % (rest * 1e6)]
+
+
+def info(client: ClientState, args: list[bytes]) -> Answer:
+    names = {word.lower() for word in args}
+    is_all = not names or not names.isdisjoint((b"all", b"default", b"everything"))
+    wanted = [name for name in SECTIONS if is_all or name.lower().encode() in names]
+    return "\r\n".join(_section(name, SECTIONS[name](client.server)) for name in wanted).encode()
+
+
+def _section(name: str, figures: Mapping[str, object]) -> str:
+    return f"# {name}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in figures.items())
+
+
+def _server(server: ServerState) -> Mapping[str, object]:
+    return {
+        "redis_version": REDIS_VERSION.decode(),
+        "redis_mode": "standalone",
+        "server_name": "tiercluster",
+        "tiercluster_node": server.node,
+        "tiercluster_map_version": server.router.version,
+        "arch_bits": 64,
+        "uptime_in_seconds": int(server.wall - server.started_at),
+    }
+
+
+def _clients(server: ServerState) -> Mapping[str, object]:
+    return {"connected_clients": len(server.clients)}
+
+
+def _stats(server: ServerState) -> Mapping[str, object]:
+    return {
+        "total_commands_processed": server.commands,
+        "keyspace_hits": server.hits,
+        "keyspace_misses": server.misses,
+    }
+
+
+def _replication(server: ServerState) -> Mapping[str, object]:
+    return {"role": "master", "connected_slaves": 0}
+
+
+def _cluster(server: ServerState) -> Mapping[str, object]:
+    return {"cluster_enabled": 0}
+
+
+SECTIONS: dict[str, Callable[[ServerState], Mapping[str, object]]] = {
+    "Server": _server,
+    "Clients": _clients,
+    "Stats": _stats,
+    "Replication": _replication,
+    "Cluster": _cluster,
+}
+
+
+# --- CLUSTER --------------------------------------------------------------------------------------
+
+# Redis has 16,384 hash slots; sixteen adjacent ones form one of our slots.
 HASH_SLOTS = 16_384
-EACH = 1 << NEIGHBOURS
+HASH_SLOTS_PER_SLOT = 1 << NEIGHBOURS
 
 
-def cluster(talk: Talk, args: list[bytes]) -> Answer:
-    here = talk.here
+def cluster(client: ClientState, args: list[bytes]) -> Answer:
+    server = client.server
     match [args[0].upper(), *args[1:]]:
         case [b"KEYSLOT", key]:
             return hash_slot(key)
         case [b"MYID"]:
-            return _id(here.node)
+            return _id(server.node)
         case [b"INFO"]:
-            return _info(here)
+            return _cluster_info(server)
         case [b"SLOTS"]:
-            answer: Answer = [_range(here, *one) for one in _ranges(here)]
+            answer: Answer = [_range(server, *one) for one in _ranges(server)]
         case [b"SHARDS"]:
-            owned = _owned(here)
-            answer = [_shard(here, m, owned[m.id]) for m in here.router.tier_map.serving]
+            owned = _owned(server)
+            answer = [_shard(server, m, owned[m.id]) for m in server.router.tier_map.serving]
         case [b"NODES"]:
-            owned, members = _owned(here), here.router.tier_map.members
-            answer = "".join(_node_line(here, m, owned[m.id]) for m in members).encode()
+            owned, members = _owned(server), server.router.tier_map.members
+            answer = "".join(_node_line(server, m, owned[m.id]) for m in members).encode()
         case _:
-            raise unknown_part("CLUSTER", args[0])
-    talk.knows_map = True
+            raise unknown_subcommand("CLUSTER", args[0])
+    client.is_cluster_client = True
     return answer
 
 
-def readonly(talk: Talk, args: list[bytes]) -> Answer:
+def readonly(client: ClientState, args: list[bytes]) -> Answer:
     """READONLY and READWRITE, which only cluster clients send. Any node answers reads as the owner
     would."""
-    talk.knows_map = True
+    client.is_cluster_client = True
     return OK
 
 
@@ -365,38 +363,39 @@ def hash_slot(key: bytes) -> int:
     return crc_hqx(key[start + 1 : end] if 0 <= start < end - 1 else key, 0) % HASH_SLOTS
 
 
-def check_owner(talk: Talk, command: Command, request: list[bytes]) -> None:
+def check_owner(client: ClientState, command: Command, request: list[bytes]) -> None:
     """Raise MOVED for a cluster client if another node owns the request's keys. Of very many, the
     first decide: any node serves any key."""
     keys = command.keys(request)[:SLICE_KEYS]
-    here = talk.here
-    owner = here.router.sole_owner([wire(key) for key in keys]) if keys else here.node
-    member = here.router.tier_map.member(owner) if owner else None
-    if owner != here.node and member is not None:
-        host, port = _address(here, member)
+    server = client.server
+    owner = server.router.sole_owner([checked_key(key) for key in keys]) if keys else server.node
+    member = server.router.tier_map.member(owner) if owner else None
+    if owner != server.node and member is not None:
+        host, port = _address(server, member)
         raise CommandError(f"MOVED {hash_slot(keys[0])} {join(host, port)}")
 
 
-def _ranges(here: Here) -> Iterator[tuple[int, int, Member]]:
+def _ranges(server: ServerState) -> Iterator[tuple[int, int, Member]]:
     """First and last hash slot of each range, and its owner. Replicas are omitted: each node is
     both a replica and an owner, which clients do not expect."""
-    tier_map, first = here.router.tier_map, 0
-    for owner, group in groupby(map(here.router.owner, range(SLOTS))):
-        count = EACH * len(list(group))
+    tier_map, first = server.router.tier_map, 0
+    for owner, group in groupby(map(server.router.owner, range(SLOTS))):
+        count = HASH_SLOTS_PER_SLOT * len(list(group))
         member = tier_map.member(owner) if owner else None
         if member is not None:
             yield first, first + count - 1, member
         first += count
 
 
-def _range(here: Here, first: int, last: int, owner: Member) -> Answer:
-    host, port = _address(here, owner)
+def _range(server: ServerState, first: int, last: int, owner: Member) -> Answer:
+    host, port = _address(server, owner)
     return [first, last, [host.encode(), port, _id(owner.id), []]]
 
 
-def _address(here: Here, member: Member) -> tuple[str, int]:
+def _address(server: ServerState, member: Member) -> tuple[str, int]:
+    """Redis ports are not in the tier map: all nodes have the same offset from the client port."""
     host, port = split(member.address)
-    return host, port + here.port_offset
+    return host, port + server.port_offset
 
 
 def _id(node: str) -> bytes:
@@ -404,16 +403,16 @@ def _id(node: str) -> bytes:
     return hashlib.sha1(node.encode(), usedforsecurity=False).hexdigest().encode()
 
 
-def _owned(here: Here) -> defaultdict[str, list[tuple[int, int]]]:
+def _owned(server: ServerState) -> defaultdict[str, list[tuple[int, int]]]:
     """The hash slots of each owner, as ranges."""
     owned: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
-    for first, last, owner in _ranges(here):
+    for first, last, owner in _ranges(server):
         owned[owner.id].append((first, last))
     return owned
 
 
-def _shard(here: Here, member: Member, owned: list[tuple[int, int]]) -> Answer:
-    host, port = _address(here, member)
+def _shard(server: ServerState, member: Member, owned: list[tuple[int, int]]) -> Answer:
+    host, port = _address(server, member)
     return {
         b"slots": [slot for bounds in owned for slot in bounds],
         b"nodes": [
@@ -430,25 +429,25 @@ def _shard(here: Here, member: Member, owned: list[tuple[int, int]]) -> Answer:
     }
 
 
-def _node_line(here: Here, member: Member, owned: list[tuple[int, int]]) -> str:
-    host, port = _address(here, member)
+def _node_line(server: ServerState, member: Member, owned: list[tuple[int, int]]) -> str:
+    host, port = _address(server, member)
     is_up = member.state is NodeState.UP
-    flags = ("myself," if member.id == here.node else "") + ("master" if is_up else "master,fail")
+    flags = ("myself," if member.id == server.node else "") + ("master" if is_up else "master,fail")
     slots = " ".join(f"{first}-{last}" for first, last in owned)
     state = "connected" if is_up else "disconnected"
     return (
         f"{_id(member.id).decode()} {join(host, port)}@{port} {flags} - 0 0 "
-        f"{here.router.version} {state} {slots}\n"
+        f"{server.router.version} {state} {slots}\n"
     )
 
 
-def _info(here: Here) -> Answer:
-    serving = here.router.tier_map.serving
+def _cluster_info(server: ServerState) -> Answer:
+    serving = server.router.tier_map.serving
     figures = {
         "cluster_state": "ok" if serving else "fail",
         "cluster_slots_assigned": HASH_SLOTS if serving else 0,
-        "cluster_known_nodes": len(here.router.tier_map.members),
+        "cluster_known_nodes": len(server.router.tier_map.members),
         "cluster_size": len(serving),
-        "cluster_current_epoch": here.router.version,
+        "cluster_current_epoch": server.router.version,
     }
     return "".join(f"{name}:{value}\r\n" for name, value in figures.items()).encode()

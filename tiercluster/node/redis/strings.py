@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from decimal import Decimal, InvalidOperation
 
-from tiercluster.cluster.client.session.operations import IncrOp, StoreOp
+from tiercluster.cluster.client.session.operations import GetOp, IncrOp, StoreOp
 from tiercluster.cluster.errors import SerializationError
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES, Incr, Mode
 from tiercluster.cluster.protocol.serialization import RAW
@@ -23,8 +23,6 @@ from .changes import (
     BoundedRead,
     Current,
     New,
-    ReadOne,
-    StoreOne,
     change,
     current,
     not_stored,
@@ -36,16 +34,16 @@ from .changes import (
 )
 from .long_work import SLICE_BYTES, LongAnswer, slices
 from .resp import OK, CommandError
-from .talk import CommandSteps, Steps, Talk
+from .state import ClientState, CommandSteps, Steps
 from .values import (
     check_keys,
+    checked_key,
     flags_for,
     flags_for_all,
     integer_in,
+    prefixed,
     text_of,
     text_or_none,
-    wire,
-    wires,
 )
 
 INT64 = range(-(2**63), 2**63)
@@ -57,48 +55,48 @@ LONGEST_FLOAT = 256
 # --- reads --------------------------------------------------------------------------------------
 
 
-def get(talk: Talk, args: list[bytes]) -> CommandSteps:
-    operation = ReadOne(wire(args[0]))
+def get(client: ClientState, args: list[bytes]) -> CommandSteps:
+    operation = GetOp((checked_key(args[0]),))
     yield operation
-    data = operation.data
+    data, flags = operation.datas[0], operation.flags[0]
     if data is None:
-        talk.here.misses += 1
+        client.server.misses += 1
         return None
-    talk.here.hits += 1
-    return data if operation.flags <= RAW else text_of(data, operation.flags)
+    client.server.hits += 1
+    return text_of(data, flags)
 
 
-def mget(talk: Talk, args: list[bytes]) -> CommandSteps:
+def mget(client: ClientState, args: list[bytes]) -> CommandSteps:
     check_keys(args)
-    with LongAnswer(talk) as answer:
+    with LongAnswer(client) as answer:
         for some in slices(map(len, args)):
-            operation = BoundedRead(wires(args[some]))
+            operation = BoundedRead(prefixed(args[some]))
             yield operation
             missing = operation.datas.count(None)
-            talk.here.misses += missing
-            talk.here.hits += len(operation.keys) - missing
-            yield from _add_texts(talk, answer, operation)
+            client.server.misses += missing
+            client.server.hits += len(operation.keys) - missing
+            yield from _add_texts(client, answer, operation)
         return answer.whole()
 
 
-def _add_texts(talk: Talk, answer: LongAnswer, read: BoundedRead) -> Steps[None]:
+def _add_texts(client: ClientState, answer: LongAnswer, read: BoundedRead) -> Steps[None]:
     size_bytes = read.size_bytes
     if size_bytes <= SLICE_BYTES and max(read.flags) <= RAW:
         answer.extend(read.datas)
         return
-    with talk.holding(size_bytes):
+    with client.holding(size_bytes):
         for data, flags in zip(read.datas, read.flags, strict=True):
             yield None
             answer.append(None if data is None else text_or_none(data, flags))
 
 
-def strlen(talk: Talk, args: list[bytes]) -> CommandSteps:
-    return len(text_in((yield from current(wire(args[0])))))
+def strlen(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return len(text_in((yield from current(checked_key(args[0])))))
 
 
-def getrange(talk: Talk, args: list[bytes]) -> CommandSteps:
+def getrange(client: ClientState, args: list[bytes]) -> CommandSteps:
     start, end = integer(args[1]), integer(args[2])
-    text = text_in((yield from current(wire(args[0]))))
+    text = text_in((yield from current(checked_key(args[0]))))
     if start < 0 and end < 0 and start > end:
         return b""
     first, last = (max(at + len(text), 0) if at < 0 else at for at in (start, end))
@@ -108,13 +106,15 @@ def getrange(talk: Talk, args: list[bytes]) -> CommandSteps:
 # --- the SET family -----------------------------------------------------------------------------
 
 
-def set_(talk: Talk, args: list[bytes]) -> CommandSteps:
-    key, value = wire(args[0]), args[1]
-    return _set(key, value, None) if len(args) == 2 else _set_with_options(talk, key, value, args)
+def set_(client: ClientState, args: list[bytes]) -> CommandSteps:
+    key, value = checked_key(args[0]), args[1]
+    return _set(key, value, None) if len(args) == 2 else _set_with_options(client, key, value, args)
 
 
-def _set_with_options(talk: Talk, key: bytes, value: bytes, args: list[bytes]) -> CommandSteps:
-    given = options(args[2:], (b"NX", b"XX", b"GET"), (b"KEEPTTL", KEEP), talk.here.wall, "set")
+def _set_with_options(
+    client: ClientState, key: bytes, value: bytes, args: list[bytes]
+) -> CommandSteps:
+    given = options(args[2:], (b"NX", b"XX", b"GET"), (b"KEEPTTL", KEEP), client.server.wall, "set")
     if {b"NX", b"XX"} <= given.words:
         raise CommandError(SYNTAX)
     if b"GET" in given.words or given.ttl == KEEP:
@@ -144,14 +144,14 @@ def _set_after_reading(key: bytes, value: bytes, given: SetOptions) -> CommandSt
 
 
 def _set(key: bytes, value: bytes, ttl: float | None) -> CommandSteps:
-    operation = StoreOne(key, value, ttl)
+    operation = StoreOp(Mode.SET, (key,), (value,), bytes((flags_for(value),)), ttl)
     yield operation
-    if not operation.version:
+    if not operation.versions[0]:
         raise not_stored()
     return OK
 
 
-def mset(talk: Talk, args: list[bytes]) -> CommandSteps:
+def mset(client: ClientState, args: list[bytes]) -> CommandSteps:
     if len(args) % 2:
         raise CommandError("ERR wrong number of arguments for 'mset' command")
     keys, values = args[::2], args[1::2]
@@ -159,7 +159,7 @@ def mset(talk: Talk, args: list[bytes]) -> CommandSteps:
     flags_for(max(values, key=len))  # nothing is stored if one is too large
     is_stored = True
     for some in slices(map(len, values)):
-        pairs = dict(zip(wires(keys[some]), values[some], strict=True))
+        pairs = dict(zip(prefixed(keys[some]), values[some], strict=True))
         datas = tuple(pairs.values())
         operation = StoreOp(Mode.SET, tuple(pairs), datas, flags_for_all(datas), None)
         yield operation
@@ -169,32 +169,32 @@ def mset(talk: Talk, args: list[bytes]) -> CommandSteps:
     return OK
 
 
-def setnx(talk: Talk, args: list[bytes]) -> CommandSteps:
-    return int((yield from store_if(Mode.ADD, wire(args[0]), New(args[1], None))))
+def setnx(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return int((yield from store_if(Mode.ADD, checked_key(args[0]), New(args[1], None))))
 
 
-def setex(talk: Talk, args: list[bytes]) -> CommandSteps:
-    return (yield from _set_for(talk, args, b"EX", "setex"))
+def setex(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return (yield from _set_for(client, args, b"EX", "setex"))
 
 
-def psetex(talk: Talk, args: list[bytes]) -> CommandSteps:
-    return (yield from _set_for(talk, args, b"PX", "psetex"))
+def psetex(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return (yield from _set_for(client, args, b"PX", "psetex"))
 
 
-def _set_for(talk: Talk, args: list[bytes], unit: bytes, command: str) -> CommandSteps:
+def _set_for(client: ClientState, args: list[bytes], unit: bytes, command: str) -> CommandSteps:
     if integer(args[1]) <= 0:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
-    ttl = seconds(args[1], TIMES[unit], talk.here.wall, command)
-    return (yield from _set(wire(args[0]), args[2], ttl))
+    ttl = seconds(args[1], TIMES[unit], client.server.wall, command)
+    return (yield from _set(checked_key(args[0]), args[2], ttl))
 
 
-def getset(talk: Talk, args: list[bytes]) -> CommandSteps:
-    return set_(talk, [*args, b"GET"])
+def getset(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return set_(client, [*args, b"GET"])
 
 
-def getex(talk: Talk, args: list[bytes]) -> CommandSteps:
-    key = wire(args[0])
-    given = options(args[1:], (), (b"PERSIST", None), talk.here.wall, "getex")
+def getex(client: ClientState, args: list[bytes]) -> CommandSteps:
+    key = checked_key(args[0])
+    given = options(args[1:], (), (b"PERSIST", None), client.server.wall, "getex")
     if given.is_timed:
         found = yield from retime(key, given.ttl, require_text)
     else:
@@ -202,21 +202,21 @@ def getex(talk: Talk, args: list[bytes]) -> CommandSteps:
     return found.text if found else None
 
 
-def getdel(talk: Talk, args: list[bytes]) -> CommandSteps:
-    found = yield from remove(wire(args[0]))
+def getdel(client: ClientState, args: list[bytes]) -> CommandSteps:
+    found = yield from remove(checked_key(args[0]))
     return found.text if found else None
 
 
-def append(talk: Talk, args: list[bytes]) -> CommandSteps:
+def append(client: ClientState, args: list[bytes]) -> CommandSteps:
     def longer(before: Current | None) -> New:
         return New(text_in(before) + args[1])
 
-    before = yield from change(wire(args[0]), longer)
+    before = yield from change(checked_key(args[0]), longer)
     return len(longer(before).data)
 
 
-def setrange(talk: Talk, args: list[bytes]) -> CommandSteps:
-    key, offset, patch = wire(args[0]), integer(args[1]), args[2]
+def setrange(client: ClientState, args: list[bytes]) -> CommandSteps:
+    key, offset, patch = checked_key(args[0]), integer(args[1]), args[2]
     if offset < 0:
         raise CommandError("ERR offset is out of range")
     if offset + len(patch) > MAX_VALUE_BYTES:
@@ -235,23 +235,23 @@ def setrange(talk: Talk, args: list[bytes]) -> CommandSteps:
 # --- counters -----------------------------------------------------------------------------------
 
 
-def incr(talk: Talk, args: list[bytes]) -> CommandSteps:
-    return (yield from _add(wire(args[0]), 1))
+def incr(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return (yield from _add(checked_key(args[0]), 1))
 
 
-def decr(talk: Talk, args: list[bytes]) -> CommandSteps:
-    return (yield from _add(wire(args[0]), -1))
+def decr(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return (yield from _add(checked_key(args[0]), -1))
 
 
-def incrby(talk: Talk, args: list[bytes]) -> CommandSteps:
-    return (yield from _add(wire(args[0]), integer(args[1])))
+def incrby(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return (yield from _add(checked_key(args[0]), integer(args[1])))
 
 
-def decrby(talk: Talk, args: list[bytes]) -> CommandSteps:
+def decrby(client: ClientState, args: list[bytes]) -> CommandSteps:
     delta = -integer(args[1])
     if delta not in INT64:
         raise CommandError("ERR decrement would overflow")
-    return (yield from _add(wire(args[0]), delta))
+    return (yield from _add(checked_key(args[0]), delta))
 
 
 def _add(key: bytes, delta: int) -> CommandSteps:
@@ -282,13 +282,13 @@ def _add_to_text(key: bytes, delta: int) -> CommandSteps:
     return total(before)
 
 
-def incrbyfloat(talk: Talk, args: list[bytes]) -> CommandSteps:
+def incrbyfloat(client: ClientState, args: list[bytes]) -> CommandSteps:
     delta = _decimal(args[1])
 
     def total(before: Current | None) -> bytes:
         return _written(_decimal(before.text if before else b"0") + delta)
 
-    before = yield from change(wire(args[0]), lambda old: New(total(old)))
+    before = yield from change(checked_key(args[0]), lambda old: New(total(old)))
     return total(before)
 
 

@@ -1,4 +1,7 @@
-"""The command table: each command's name, arguments and handler."""
+"""The command table, and the checks that every command passes before it runs.
+
+MULTI, EXEC and COMMAND are here too, as they work on other commands.
+"""
 
 from __future__ import annotations
 
@@ -8,60 +11,55 @@ from typing import TypeAlias
 from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
 
 from . import keys, server, strings
-from . import server as clients
-from . import server as cluster
 from .long_work import LongAnswer
 from .resp import MAX_REQUEST_BYTES, OK, Answer, CommandError, Simple, size_of
-from .server import unknown_part
-from .talk import Command, CommandSteps, Talk
+from .state import ClientState, Command, CommandSteps
 
-# --- Batches --------------------------------------------------------------------------------------
-# MULTI, EXEC and DISCARD: a batch of commands that are run one after the other.
-#
-# Each command is atomic, but the batch is not: other clients' commands may interleave.
+# --- MULTI, EXEC and DISCARD ----------------------------------------------------------------------
+# Each command of a batch is atomic, but the batch is not: other clients' commands may interleave.
 
 MAX_QUEUED = 10_000
 QUEUED = Simple(b"QUEUED")
 ABORTED = "EXECABORT Transaction discarded because of previous errors."
 
 
-def multi(talk: Talk, args: list[bytes]) -> Answer:
-    if talk.queued is not None:
+def multi(client: ClientState, args: list[bytes]) -> Answer:
+    if client.queued is not None:
         raise CommandError("ERR MULTI calls can not be nested")
-    talk.queued, talk.queued_bytes, talk.is_spoiled = [], 0, False
+    client.queued, client.queued_bytes, client.is_batch_aborted = [], 0, False
     return OK
 
 
-def discard(talk: Talk, args: list[bytes]) -> Answer:
-    if talk.queued is None:
+def discard(client: ClientState, args: list[bytes]) -> Answer:
+    if client.queued is None:
         raise CommandError("ERR DISCARD without MULTI")
-    talk.queued = None
+    client.queued = None
     return OK
 
 
-def queue(talk: Talk, command: Command, args: list[bytes]) -> Answer:
+def queue(client: ClientState, command: Command, args: list[bytes]) -> Answer:
     """Keep a command for EXEC."""
-    assert talk.queued is not None
-    size_bytes = talk.queued_bytes + size_of(args)
-    if len(talk.queued) >= MAX_QUEUED or size_bytes > MAX_REQUEST_BYTES:
+    assert client.queued is not None
+    size_bytes = client.queued_bytes + size_of(args)
+    if len(client.queued) >= MAX_QUEUED or size_bytes > MAX_REQUEST_BYTES:
         raise CommandError(
             f"ERR a batch has at most {MAX_QUEUED} commands and {MAX_REQUEST_BYTES} bytes"
         )
-    talk.queued.append((command, args))
-    talk.queued_bytes = size_bytes
+    client.queued.append((command, args))
+    client.queued_bytes = size_bytes
     return QUEUED
 
 
-def exec_(talk: Talk, args: list[bytes]) -> CommandSteps:
-    queued, talk.queued = talk.queued, None
+def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
+    queued, client.queued = client.queued, None
     if queued is None:
         raise CommandError("ERR EXEC without MULTI")
-    if talk.is_spoiled:
+    if client.is_batch_aborted:
         raise CommandError(ABORTED)
-    with talk.holding(talk.queued_bytes), LongAnswer(talk) as answers:
+    with client.holding(client.queued_bytes), LongAnswer(client) as answers:
         for command, arguments in queued:
             yield None
-            answer = yield from _answer(talk, command, arguments)
+            answer = yield from _answer(client, command, arguments)
             try:
                 answers.append(answer)
             except CommandError as error:
@@ -69,17 +67,17 @@ def exec_(talk: Talk, args: list[bytes]) -> CommandSteps:
         return answers.whole()
 
 
-def _answer(talk: Talk, command: Command, args: list[bytes]) -> CommandSteps:
+def _answer(client: ClientState, command: Command, args: list[bytes]) -> CommandSteps:
     try:
-        outcome = command.run(talk, args)
+        outcome = command.run(client, args)
         return (yield from outcome) if isinstance(outcome, Generator) else outcome
     except CommandError as error:
         return error
     except TierclusterError as error:
-        return failed(error, is_sure="write" not in command.flags)
+        return redis_error(error, is_repeatable="write" not in command.flags)
 
 
-# --- Table ----------------------------------------------------------------------------------------
+# --- the table ------------------------------------------------------------------------------------
 
 MAX_SHOWN_BYTES = 128  # of an unknown command, in its refusal
 # Of what follows a command's required arguments, unless these are keys and values.
@@ -88,20 +86,20 @@ MAX_OPTIONS, MAX_OPTIONS_BYTES = 256, 2**16
 # One of these comes before any body.
 HTTP_WORDS = (b"POST", b"HOST:")
 
-Run: TypeAlias = "Callable[[Talk, list[bytes]], Answer | CommandSteps]"
+Handler: TypeAlias = "Callable[[ClientState, list[bytes]], Answer | CommandSteps]"
 
 _COMMANDS: list[Command] = []
 
 
-def _keyless(name: str, arity: int, run: Run, *flags: str) -> None:
+def _keyless(name: str, arity: int, run: Handler, *flags: str) -> None:
     _COMMANDS.append(Command(name, arity, run, (*flags, "fast")))
 
 
-def _reads(name: str, arity: int, run: Run, last: int = 1) -> None:
+def _reads(name: str, arity: int, run: Handler, last: int = 1) -> None:
     _COMMANDS.append(Command(name, arity, run, ("readonly",), 1, last, 1))
 
 
-def _writes(name: str, arity: int, run: Run, last: int = 1, step: int = 1) -> None:
+def _writes(name: str, arity: int, run: Handler, last: int = 1, step: int = 1) -> None:
     _COMMANDS.append(Command(name, arity, run, ("write",), 1, last, step))
 
 
@@ -154,36 +152,36 @@ _keyless("multi", 1, multi, "at_once")
 _keyless("exec", 1, exec_, "at_once")
 _keyless("discard", 1, discard, "at_once")
 
-_keyless("auth", -2, clients.auth, "no_auth")
-_keyless("hello", -1, clients.hello, "no_auth")
-_keyless("quit", -1, clients.quit_, "no_auth", "at_once")
-_keyless("reset", 1, clients.reset, "no_auth", "at_once")
-_keyless("ping", -1, clients.ping)
-_keyless("echo", 2, clients.echo)
-_keyless("select", 2, clients.select)
-_keyless("client", -2, clients.client)
+_keyless("auth", -2, server.auth, "no_auth")
+_keyless("hello", -1, server.hello, "no_auth")
+_keyless("quit", -1, server.quit_, "no_auth", "at_once")
+_keyless("reset", 1, server.reset, "no_auth", "at_once")
+_keyless("ping", -1, server.ping)
+_keyless("echo", 2, server.echo)
+_keyless("select", 2, server.select)
+_keyless("client", -2, server.client_)
 
 _keyless("info", -1, server.info)
 _keyless("config", -2, server.config)
 _keyless("time", 1, server.time)
 
-_keyless("cluster", -2, cluster.cluster)
-_keyless("readonly", 1, cluster.readonly)
-_keyless("readwrite", 1, cluster.readonly)
+_keyless("cluster", -2, server.cluster)
+_keyless("readonly", 1, server.readonly)
+_keyless("readwrite", 1, server.readonly)
 
 
-def _command(talk: Talk, args: list[bytes]) -> Answer:
+def _command(client: ClientState, args: list[bytes]) -> Answer:
     """COMMAND: this table, for clients that want to know where the keys are."""
     match [args[0].upper(), *args[1:]] if args else []:
         case []:
-            return [_told(command) for command in _COMMANDS]
+            return [_described(command) for command in _COMMANDS]
         case [b"COUNT"]:
             return len(_COMMANDS)
         case [b"LIST"]:
             return [command.name.encode() for command in _COMMANDS]
         case [b"INFO", *names]:
             found = [TABLE.get(name.upper()) for name in names]
-            return [_told(command) if command else None for command in found]
+            return [_described(command) if command else None for command in found]
         case [b"DOCS", *_]:
             return {}
         case [b"GETKEYS", *request] if request:
@@ -192,10 +190,10 @@ def _command(talk: Talk, args: list[bytes]) -> Answer:
                 raise CommandError("ERR The command has no key arguments")
             return command.keys(request)
         case _:
-            raise unknown_part("COMMAND", args[0])
+            raise server.unknown_subcommand("COMMAND", args[0])
 
 
-def _told(command: Command) -> Answer:
+def _described(command: Command) -> Answer:
     flags = [Simple(flag.encode()) for flag in command.flags if flag != "at_once"]
     places = (command.first, command.last, command.step)
     return [command.name.encode(), command.arity, flags, *places, [], [], [], []]
@@ -206,20 +204,25 @@ _keyless("command", -1, _command)
 TABLE = {command.name.upper().encode(): command for command in _COMMANDS}
 
 
+# --- starting a command ---------------------------------------------------------------------------
+
+
 def find(request: list[bytes]) -> Command | None:
     name = request[0]
     return TABLE.get(name[:MAX_SHOWN_BYTES].upper())
 
 
-def begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer | CommandSteps:
-    """Begin a command: its answer, or a script that will return it. CommandError if it is
+def start(
+    client: ClientState, command: Command | None, request: list[bytes]
+) -> Answer | CommandSteps:
+    """Start a command: its answer, or a script that will return it. CommandError if it is
     refused."""
-    talk.here.commands += 1
+    client.server.commands += 1
     if command is None and request[0][:6].upper() in HTTP_WORDS:
-        talk.is_closing = True
+        client.is_closing = True
         raise CommandError("ERR this port does not speak HTTP")
-    if not talk.is_known and (command is None or "no_auth" not in command.flags):
-        raise CommandError(clients.WANTS_PASSWORD)
+    if not client.is_authenticated and (command is None or "no_auth" not in command.flags):
+        raise CommandError(server.NOT_AUTHENTICATED)
     if command is None:
         raise _unknown(request)
     count = len(request)
@@ -227,12 +230,12 @@ def begin(talk: Talk, command: Command | None, request: list[bytes]) -> Answer |
         raise CommandError(f"ERR wrong number of arguments for '{command.name}' command")
     if command.arity < 0 <= command.last and count > -command.arity:
         _check_options(command, request[-command.arity :])
-    talk.last_command = command.name
-    if talk.knows_map and command.first:
-        cluster.check_owner(talk, command, request)
-    if talk.queued is not None and "at_once" not in command.flags:
-        return queue(talk, command, request[1:])
-    return command.run(talk, request[1:])
+    client.last_command = command.name
+    if client.is_cluster_client and command.first:
+        server.check_owner(client, command, request)
+    if client.queued is not None and "at_once" not in command.flags:
+        return queue(client, command, request[1:])
+    return command.run(client, request[1:])
 
 
 def _check_options(command: Command, options: list[bytes]) -> None:
@@ -252,15 +255,11 @@ def _unknown(request: list[bytes]) -> CommandError:
     return CommandError(f"ERR unknown command '{text}', with args beginning with: {shown}")
 
 
-# --- Failures -------------------------------------------------------------------------------------
-# Translates the cluster's errors to Redis errors.
-
-
-def failed(error: TierclusterError, is_sure: bool) -> CommandError:
-    """``is_sure``: the client may send the command again without harm. Cluster clients do that by
-    themselves after CLUSTERDOWN."""
+def redis_error(error: TierclusterError, is_repeatable: bool) -> CommandError:
+    """An error of the cluster, as a Redis client gets it. Cluster clients send a command again by
+    themselves after CLUSTERDOWN, so that is said only if it ``is_repeatable``."""
     if isinstance(error, NoQuorum):
         return CommandError(f"READONLY {error}")
-    if is_sure and isinstance(error, Unavailable | DeadlineExceeded):
+    if is_repeatable and isinstance(error, Unavailable | DeadlineExceeded):
         return CommandError(f"CLUSTERDOWN {error}")
     return CommandError(f"ERR {error}")

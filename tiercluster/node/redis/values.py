@@ -51,8 +51,8 @@ _FLOATS = {
 }
 
 
-def wire(key: bytes) -> bytes:
-    """A key as it goes over the wire; CommandError if it is too long or empty."""
+def checked_key(key: bytes) -> bytes:
+    """The wire key of a Redis client's key; CommandError if it is too long or empty."""
     if 0 < len(key) <= MAX_KEY_BYTES:
         return PREFIX + key
     raise CommandError(f"ERR a key is 1 to {MAX_KEY_BYTES} bytes long, this one is {len(key)}")
@@ -61,12 +61,12 @@ def wire(key: bytes) -> bytes:
 def check_keys(keys: list[bytes]) -> None:
     """CommandError unless each of at least one key is valid."""
     by_size = sorted(keys, key=len)  # faster than min and max
-    wire(by_size[0])
-    wire(by_size[-1])
+    checked_key(by_size[0])
+    checked_key(by_size[-1])
 
 
-def wires(keys: list[bytes]) -> tuple[bytes, ...]:
-    """`wire` for keys that have been checked."""
+def prefixed(keys: list[bytes]) -> tuple[bytes, ...]:
+    """The wire keys of keys that have passed `check_keys`."""
     return tuple(map(PREFIX.__add__, keys))
 
 

@@ -6,14 +6,16 @@ keys. Clients that cannot reach it fall back to ZeroMQ, so an ephemeral port is 
 
 from __future__ import annotations
 
+import time
 from collections import Counter, deque
 from collections.abc import Callable
 
 from tiercluster.cluster.protocol.framing import FrameReader, pieces
 from tiercluster.cluster.protocol.messages import WireError
-from tiercluster.node.output import Output
+from tiercluster.node.backpressure import Output, TimeSlice
 
-from .tcp import Poller, TcpClient, TcpClients
+from .poller import Poller
+from .tcp import TcpClient, TcpPort
 
 ID_BYTES = 8  # of a connection; those of ZeroMQ have 5
 
@@ -21,88 +23,89 @@ Serve = Callable[[bytes, list[bytes]], None]
 
 
 class DirectPort:
-    """``serve`` gets the id of a connection and the frames of a request."""
+    """``serve`` gets the identity of a connection and the frames of a request."""
 
     def __init__(self, poller: Poller, serve: Serve, limit: int, counters: Counter[str]) -> None:
         self._serve = serve
-        self.clients = TcpClients("direct", poller, limit, self._greet, counters)
-        self._speakers: dict[bytes, _DirectSpeaker] = {}
-        self._last_client = 0
+        self._time_slice = TimeSlice(time.monotonic)
+        self.tcp = TcpPort("direct", poller, self._time_slice, limit, self._accepted, counters)
+        self._connections: dict[bytes, tuple[_DirectProtocol, TcpClient]] = {}  # by identity
+        self._last_id = 0
 
     def reply(self, identity: bytes, frames: list[bytes]) -> bool:
         """Answer; False if the client has hung up."""
-        speaker = self._speakers.get(identity)
-        if speaker is None:
+        found = self._connections.get(identity)
+        if found is None:
             return False
-        speaker.output.add(pieces(frames))
-        if not speaker.is_heard:
-            self.clients.flush(speaker.client)
+        protocol, client = found
+        protocol.output.add(pieces(frames))
+        if not protocol.is_serving:
+            self.tcp.flush(client)
         return True
 
     def unread_bytes(self, identity: bytes) -> int:
         """Of the answers to this connection."""
-        speaker = self._speakers.get(identity)
-        return speaker.client.unsent_bytes if speaker is not None else 0
+        found = self._connections.get(identity)
+        return found[1].unsent_bytes if found is not None else 0
 
-    def _greet(self, client: TcpClient) -> _DirectSpeaker:
-        self._last_client += 1
-        identity = self._last_client.to_bytes(ID_BYTES, "big")
-        speaker = self._speakers[identity] = _DirectSpeaker(
-            identity, client, self._serve, self._speakers
-        )
-        return speaker
+    def _accepted(self, client: TcpClient) -> _DirectProtocol:
+        self._last_id += 1
+        identity = self._last_id.to_bytes(ID_BYTES, "big")
+        protocol = _DirectProtocol(identity, self._serve, self._time_slice, self._connections.pop)
+        self._connections[identity] = protocol, client
+        return protocol
 
 
-class _DirectSpeaker:
-    """``is_heard``: its requests are being served; the answers are sent together afterwards."""
+class _DirectProtocol:
+    """A `ConnectionProtocol`. ``is_serving``: its requests are being served, and the answers are
+    sent together afterwards."""
 
     def __init__(
         self,
         identity: bytes,
-        client: TcpClient,
         serve: Serve,
-        speakers: dict[bytes, _DirectSpeaker],
+        time_slice: TimeSlice,
+        on_lost: Callable[[bytes], object],
     ) -> None:
         self._identity = identity
         self._serve = serve
-        self._speakers = speakers
+        self._time_slice = time_slice
+        self._on_lost = on_lost
         self._reader = FrameReader()
         self._waiting: deque[list[bytes]] = deque()  # requests that have been read
         self.held_bytes = 0
-        self.client = client
         self.output = Output()
-        self.is_heard = self.is_known = self.is_over = self.is_cut = False
-        self.is_idle = True
+        self.is_serving = self.is_identified = self.is_finished = self.is_paused = False
+        self.wants_input = True
 
-    def hear(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:
         self.held_bytes += len(data)
         try:
             self._waiting += self._reader.feed(data)
         except WireError:  # not one of our clients
-            self.is_over = True
-        self.go()
+            self.is_finished = True
+        self.resume()
 
-    def go(self) -> None:
-        waiting, self.is_heard = self._waiting, True
+    def eof_received(self) -> None:
+        self.wants_input, self.is_finished = False, True
+
+    def resume(self) -> None:
+        waiting, self.is_serving = self._waiting, True
         while waiting and not self.output.is_full:
             self._serve(self._identity, waiting.popleft())
-            self.is_known = True
-            if waiting and not self.client.home.has_time():
+            self.is_identified = True
+            if waiting and not self._time_slice.has_time():
                 break
-        self.is_heard = False
+        self.is_serving = False
         if waiting:
-            self.is_cut, self.is_idle = True, False
+            self.is_paused, self.wants_input = True, False
         else:
-            self.is_cut, self.is_idle = False, not self.is_over
+            self.is_paused, self.wants_input = False, not self.is_finished
             self.held_bytes = self._reader.held_bytes
-
-    def hear_end(self) -> None:
-        self.is_idle, self.is_over = False, True
 
     def take_output(self) -> bytes:
         return self.output.take()
 
-    def hung_up(self) -> None:
+    def connection_lost(self) -> None:
         self._waiting.clear()
-        self._reader = FrameReader()
-        del self._speakers[self._identity]
+        self._on_lost(self._identity)

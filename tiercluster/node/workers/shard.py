@@ -60,8 +60,8 @@ from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
 from .peer_links import PeerLinks, own_curve, server_curve, tune
 from .permissions import Access, Strangers
-from .redis_port import RedisPort
-from .tcp import Poller
+from .poller import Poller
+from .redis_port import RedisSockets
 from .unread_answers import CLOGGED_BYTES, UnreadAnswers
 from .unread_requests import UnreadRequests
 
@@ -102,7 +102,7 @@ class ShardWorker:
         self._connections = Connections(
             self._router, client_places(bool(settings.redis) + (keys is None))
         )
-        self._address = settings.listen
+        self._address, self._redis_address = settings.listen, settings.redis
         self._direct_port = 0
         self._has_rest = False  # frames of a refused message are still to be read
         self._look_at_all_at = 0.0
@@ -127,11 +127,11 @@ class ShardWorker:
         self._backlog = Backlog(self.request, time.monotonic, self._is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._redis = (
-            RedisPort(
+            RedisSockets(
                 settings,
                 self._context,
                 self._poller,
-                self,
+                self.request,
                 keys,
                 self._core.reports.counters,
                 tcp_places(),
@@ -151,10 +151,10 @@ class ShardWorker:
         """Bind the ports; zmq.ZMQError or OSError if that fails."""
         self._port.bind()
         if self._direct is not None:
-            self._direct_port = self._direct.clients.listen(self._address, 0)
+            self._direct_port = self._direct.tcp.listen(self._address, 0)
             self._core.reports.direct_port = self._direct_port
         if self._redis is not None:
-            self._redis.bind()
+            self._redis.tcp.listen(self._redis_address)
 
     def start(self) -> None:
         self._thread.start()
@@ -176,7 +176,7 @@ class ShardWorker:
             if self._redis is not None:
                 self._redis.close()
             if self._direct is not None:
-                self._direct.clients.close()
+                self._direct.tcp.close()
             self._peers.close()
             self._router.close(0)
             if self._authenticator is not None:
@@ -190,7 +190,7 @@ class ShardWorker:
         for readable in (self._router, self.orders, self._connections.monitor):
             self._poller.register(readable, zmq.POLLIN)
         redis, waiting, held = self._redis, self._backlog.waiting, self._backlog.held
-        direct = self._direct.clients if self._direct is not None else None
+        direct = self._direct.tcp if self._direct is not None else None
         drive(core, self, TurnBegan(time.time()), time.monotonic())
         drive(core, self, Started(), time.monotonic())
         while not core.is_stopped:
@@ -209,7 +209,7 @@ class ShardWorker:
             if direct is not None and (requests < len(ready) or now >= direct.due):
                 requests += direct.turn(ready, now)
             if redis is not None and (requests < len(ready) or now >= redis_due):
-                requests += redis.turn(ready, time.monotonic(), time.time())
+                requests += redis.turn(ready, time.monotonic())
             if waiting or held:
                 self._backlog.serve_some()
             now = time.monotonic()
@@ -391,7 +391,7 @@ class ShardWorker:
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
         if not identity:  # the Redis port; ZeroMQ identities are never empty
-            return self._redis is not None and self._redis.answered(reply)
+            return self._redis is not None and self._redis.port.reply_received(reply)
         if len(identity) == ID_BYTES:
             return self._direct is not None and self._direct.reply(identity, encode_reply(reply))
         self._poller.used.add(self._router)
@@ -412,4 +412,4 @@ class ShardWorker:
         self._poller.has_used_zmq = True
         self._peers.use_map(tier_map)
         if self._redis is not None:
-            self._redis.use_map(tier_map)
+            self._redis.port.use_map(tier_map)

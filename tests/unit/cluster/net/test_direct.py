@@ -13,8 +13,9 @@ from tests.harness.cluster import wait_until
 from tiercluster.cluster.net.direct import GREETING_S, MAX_SEND_BYTES, Direct, connect
 from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import Hello, Kind, Reply, Request, Status, Welcome
+from tiercluster.node.backpressure import SLOW_S
 from tiercluster.node.workers.direct_port import DirectPort
-from tiercluster.node.workers.tcp import SLOW_S, Poller
+from tiercluster.node.workers.poller import Poller
 
 CLIENT = b"client-1"
 NOW = 100.0
@@ -28,7 +29,7 @@ class Node:
         self.counters: Counter[str] = Counter()
         self.poller = Poller()
         self.port = DirectPort(self.poller, self._serve, 10, self.counters)
-        self.number = self.port.clients.listen("127.0.0.1:1", 0)
+        self.number = self.port.tcp.listen("127.0.0.1:1", 0)
 
     def _serve(self, identity: bytes, frames: list[bytes]) -> None:
         if frames == GREETING:
@@ -37,7 +38,7 @@ class Node:
         assert self.port.reply(identity, frames)
 
     def turn(self) -> None:
-        self.port.clients.turn(self.poller.wait(0), NOW)
+        self.port.tcp.turn(self.poller.wait(0), NOW)
 
     def connect(self, process: str) -> Direct:
         return Direct(connect("127.0.0.1:1", self.number), process, CLIENT, NOW)
@@ -47,7 +48,7 @@ class Node:
 def node() -> Iterator[Node]:
     made = Node()
     yield made
-    made.port.clients.close()
+    made.port.tcp.close()
     made.poller.close()
 
 
@@ -93,10 +94,10 @@ def test_a_peer_that_speaks_another_protocol_is_hung_up_on(node: Node) -> None:
 def test_a_silent_connection_gives_its_place_up(node: Node) -> None:
     client = ready(node)
     with socket.create_connection(("127.0.0.1", node.number), 2) as silent:
-        wait_until(lambda: node.turn() is None and len(node.port.clients) == 2, "accepted")
-        node.port.clients.turn({}, NOW + SLOW_S + 1.0)
+        wait_until(lambda: node.turn() is None and len(node.port.tcp) == 2, "accepted")
+        node.port.tcp.turn({}, NOW + SLOW_S + 1.0)
         assert silent.recv(1) == b""
-    assert len(node.port.clients) == 1
+    assert len(node.port.tcp) == 1
     assert client.send([b"still there"])
 
 
@@ -141,6 +142,6 @@ def test_an_answer_sent_before_the_end_of_the_connection_still_counts(node: Node
         return bool(select.select([direct.socket], [], [], 0)[0])
 
     wait_until(is_answered, "the answer")
-    node.port.clients.close()
+    node.port.tcp.close()
     assert direct.frames() == [b"one"]
     wait_until(lambda: direct.frames(waits=False) is None and direct.is_broken, "the end")

@@ -6,10 +6,10 @@ import pytest
 
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.protocol.messages import Mode, Store
+from tiercluster.cluster.protocol.messages import Kind, Mode, Reply, Status, Store, Values
 from tiercluster.cluster.protocol.serialization import ValueCodec
-from tiercluster.node.redis.changes import NOTHING, BoundedRead, Current, TakeOp, remove
-from tiercluster.node.redis.values import wire
+from tiercluster.node.redis.changes import NO_VERSION, BoundedRead, Current, DeleteOnceOp, remove
+from tiercluster.node.redis.values import checked_key
 
 KEY = b"\0k"
 
@@ -25,11 +25,12 @@ def removed(*versions: int) -> tuple[Current | None, list[int]]:
             if isinstance(operation, BoundedRead):
                 version = found.pop(0)
                 if version:
-                    operation.datas, operation._metas[0] = [b"v"], (version, None, 0)
+                    values = Values((1,), b"\1", (version,), (None,), b"\0")
+                    operation.read_reply((0,), Reply(Kind.GET, 1, 1, 1, Status.OK, values, b"v"))
             else:
-                assert isinstance(operation, TakeOp)
-                asked.append(operation.version or NOTHING)
-                operation.found[0] = not found and operation.version != NOTHING
+                assert isinstance(operation, DeleteOnceOp)
+                asked.append(operation.version or NO_VERSION)
+                operation.found[0] = not found and operation.version != NO_VERSION
             operation = next(steps)
     except StopIteration as end:
         return end.value, asked
@@ -37,22 +38,26 @@ def removed(*versions: int) -> tuple[Current | None, list[int]]:
 
 @pytest.mark.parametrize(
     ("versions", "expected"),
-    [((5,), [5]), ((0, 5), [NOTHING, 5]), ((5, 6), [5, 6])],
+    [((5,), [5]), ((0, 5), [NO_VERSION, 5]), ((5, 6), [5, 6])],
     ids=["there at once", "shows up after a miss", "written meanwhile"],
 )
-def test_the_newest_value_is_given_once(versions: tuple[int, ...], expected: list[int]) -> None:
+def test_getdel_returns_the_version_that_it_deleted(
+    versions: tuple[int, ...], expected: list[int]
+) -> None:
     before, asked = removed(*versions)
     assert before is not None
     assert (before.version, asked) == (versions[-1], expected)
 
 
-def test_a_miss_is_believed_after_a_deletion_of_nothing() -> None:
-    assert removed(0, 0) == (None, [NOTHING])
+def test_getdel_confirms_a_miss_with_a_conditional_delete() -> None:
+    assert removed(0, 0) == (None, [NO_VERSION])
 
 
 @pytest.mark.parametrize("command", ["GETDEL k", "GETSET k v", "SET k v GET", "GETEX k EX 9"])
 def test_a_command_that_fails_for_the_type_of_a_value_changes_nothing(command: str) -> None:
     world, (empty_list, flags) = RedisWorld(), ValueCodec("cbor").encode([])
-    world.core.ask(99, Store(Mode.SET, (wire(b"k"),), (1,), bytes((flags,)), (None,)), empty_list)
+    world.core.ask(
+        99, Store(Mode.SET, (checked_key(b"k"),), (1,), bytes((flags,)), (None,)), empty_list
+    )
     assert "WRONGTYPE" in str(world.play(command))
     assert (world.play("TYPE k"), world.play("TTL k")) == ("object", -1)

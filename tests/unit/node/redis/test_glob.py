@@ -42,14 +42,14 @@ def test_patterns_match_as_in_redis(pattern: str, key: str, is_match: bool) -> N
     assert bool(matcher(pattern.encode()).fullmatch(key.encode())) is is_match
 
 
-def test_a_pattern_of_many_stars_takes_no_long_time() -> None:
+def test_a_pattern_of_many_stars_does_not_backtrack() -> None:
     match = matcher(b"a*" * 500 + b"b").fullmatch
     began = time.process_time()
     assert not match(b"a" * 1023 + b"c")
     assert time.process_time() - began < 1
 
 
-def test_what_a_pattern_begins_with_is_known() -> None:
+def test_the_literal_prefix_of_a_pattern_is_found() -> None:
     assert [prefix_of(p) for p in (b"ab*", b"*", b"a[b]", b"a?", rb"a\*", b"ab")] == [
         b"ab",
         b"",

@@ -22,11 +22,11 @@ def in_turns(world: RedisWorld, command: str) -> tuple[object, int, int]:
     """The answer, the number of turns, and the most bytes that were held between two."""
     world.steps_left, turns, held = STEPS, 1, 0
     world.send(command)
-    while world.put_offs:
-        world.steps_left, turns, held = STEPS, turns + 1, max(held, world.lane.held_bytes)
-        world.lane.resume(world.put_offs.pop())
+    while world.deferred:
+        world.steps_left, turns, held = STEPS, turns + 1, max(held, world.queue.held_bytes)
+        world.queue.continue_run(world.deferred.pop())
     (answer,) = world.answers()
-    assert world.lane.held_bytes == 0
+    assert world.queue.held_bytes == 0
     return answer, turns, held
 
 
@@ -54,14 +54,14 @@ def test_a_long_command_takes_several_turns(
 def test_a_batch_is_counted_while_it_is_queued_and_while_it_runs(world: RedisWorld) -> None:
     for command in ("MULTI", *[f"ECHO {'x' * 1000}"] * 100):
         world.play(command)
-    assert world.lane.held_bytes > 100_000
+    assert world.queue.held_bytes > 100_000
     answer, turns, held = in_turns(world, "EXEC")
     assert answer == ["x" * 1000] * 100
     assert turns > 10
     assert held > 190_000
 
 
-def test_short_arguments_fill_a_batch_too(
+def test_short_arguments_count_against_the_size_of_a_batch(
     world: RedisWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table, "MAX_REQUEST_BYTES", 10_000)
@@ -83,7 +83,7 @@ def test_an_answer_that_waits_for_an_earlier_one_is_counted(world: RedisWorld) -
     world.send("GET k1")
     world.send("GET big")
     world.finish(1)
-    assert world.lane.held_bytes > 1000
+    assert world.queue.held_bytes > 1000
 
 
 def test_nothing_is_changed_if_a_late_key_is_invalid(world: RedisWorld) -> None:
@@ -92,11 +92,11 @@ def test_nothing_is_changed_if_a_late_key_is_invalid(world: RedisWorld) -> None:
     assert world.play("GET k0") == "v"
 
 
-def test_options_are_few(world: RedisWorld) -> None:
+def test_the_number_of_options_is_limited(world: RedisWorld) -> None:
     assert "too many" in str(world.play("COMMAND INFO" + " get" * 1000))
 
 
-def test_keys_waits_until_a_crowded_slot_is_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scan_waits_until_a_crowded_slot_is_sorted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiercluster.node.tiers.hot.CROWDED_KEYS", 2)
     monkeypatch.setattr("tiercluster.node.tiers.hot.DEALT_KEYS", 1)
     world = RedisWorld()

@@ -10,7 +10,7 @@ from tiercluster.tiermap import TierMap
 
 
 @pytest.mark.parametrize("command", ["KEYS *", "SCAN 0", "DBSIZE", "FLUSHDB"])
-def test_it_does_not_take_the_cluster_for_empty(command: str) -> None:
+def test_a_node_without_a_map_refuses_commands_on_all_keys(command: str) -> None:
     world = RedisWorld()
-    world.here.router = Router(TierMap())
+    world.server.router = Router(TierMap())
     assert "CLUSTERDOWN" in str(world.play(command))

@@ -8,7 +8,7 @@ from itertools import chain
 import pytest
 
 from tiercluster.node.redis import resp
-from tiercluster.node.redis.resp import NoRequest, Request, RequestReader
+from tiercluster.node.redis.resp import MalformedRequest, Request, RequestReader
 
 VALUES = [
     b"",
@@ -62,35 +62,35 @@ def test_requests_are_the_same_however_they_are_cut(seed: int) -> None:
     ],
 )
 @pytest.mark.parametrize("size", [1, 3, 100])
-def test_what_is_no_flat_array_of_strings_is_refused(data: bytes, size: int) -> None:
+def test_only_a_flat_array_of_strings_is_a_request(data: bytes, size: int) -> None:
     reader = RequestReader()
     pieces = [data[at : at + size] for at in range(0, len(data), size)]
-    with pytest.raises(NoRequest):
+    with pytest.raises(MalformedRequest):
         list(chain.from_iterable(map(reader.feed, pieces)))
 
 
-def test_a_request_is_refused_once_it_says_that_it_is_too_large(
+def test_a_request_is_refused_once_its_header_announces_too_much(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(resp, "MAX_REQUEST_BYTES", 1000)
     reader = RequestReader()
     assert list(reader.feed(b"*2\r\n$900\r\n")) == []
     assert list(reader.feed(b"x" * 900 + b"\r\n")) == []
-    with pytest.raises(NoRequest):
+    with pytest.raises(MalformedRequest):
         list(reader.feed(b"$100\r\n"))
 
 
-def test_a_client_that_has_given_no_password_may_say_little() -> None:
-    reader = RequestReader(trusts=False)
+def test_an_unauthenticated_client_may_send_only_small_requests() -> None:
+    reader = RequestReader(is_authenticated=False)
     assert list(reader.feed(packed([b"AUTH", b"x"]))) == [[b"AUTH", b"x"]]
-    with pytest.raises(NoRequest):
+    with pytest.raises(MalformedRequest):
         list(reader.feed(packed([b"x"] * 11)))
-    reader = RequestReader(trusts=False)
-    with pytest.raises(NoRequest):
+    reader = RequestReader(is_authenticated=False)
+    with pytest.raises(MalformedRequest):
         list(reader.feed(packed([b"x" * 17_000])))
 
 
 @pytest.mark.parametrize("value", VALUES)
-def test_requests_of_many_words_are_the_same_whatever_is_in_them(value: bytes) -> None:
+def test_a_request_of_many_arguments_may_contain_any_bytes(value: bytes) -> None:
     sent = [[b"MGET", *[b"k"] * 20, value], [b"MGET", value, *[b"k"] * 20]] * 2
     assert list(RequestReader().feed(b"".join(map(packed, sent)))) == sent

@@ -33,7 +33,7 @@ def test_a_text_in_json_is_read_without_its_quotes(text: str, is_ascii: bool) ->
     "data",
     [b"", b"\x18", b"\x1c", b"\x62a", b"\x61ab", b"\x7f\xff", b"\xc2", b"\xfb\0", b"\xf5", b"\x80"],
 )
-def test_other_bytes_are_no_text(data: bytes) -> None:
+def test_other_cbor_items_are_not_read_as_text(data: bytes) -> None:
     assert text_or_none(data, Encoding.CBOR) is None
 
 

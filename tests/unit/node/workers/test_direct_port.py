@@ -12,9 +12,9 @@ from contextlib import ExitStack, closing
 import pytest
 
 from tiercluster.cluster.protocol.framing import FrameReader, joined
-from tiercluster.node.workers import tcp
+from tiercluster.node import backpressure
 from tiercluster.node.workers.direct_port import DirectPort
-from tiercluster.node.workers.tcp import Poller
+from tiercluster.node.workers.poller import Poller
 
 MIB = 2**20
 
@@ -27,8 +27,8 @@ class World:
         self._poller = stack.enter_context(closing(Poller()))
         self.counters = Counter[str]()
         self.port = DirectPort(self._poller, self._serve, 9, self.counters)
-        stack.callback(self.port.clients.close)
-        self._address = "127.0.0.1", self.port.clients.listen("127.0.0.1:1", 0)
+        stack.callback(self.port.tcp.close)
+        self._address = "127.0.0.1", self.port.tcp.listen("127.0.0.1:1", 0)
         self.served: list[int] = []
 
     def _serve(self, identity: bytes, frames: list[bytes]) -> None:
@@ -42,7 +42,7 @@ class World:
 
     def turns(self, count: int) -> None:
         for _ in range(count):
-            self.port.clients.turn(self._poller.wait(0.001), time.monotonic())
+            self.port.tcp.turn(self._poller.wait(0.001), time.monotonic())
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def test_requests_wait_until_the_answers_before_them_are_read(world: World) -> N
 def test_connections_take_turns_when_time_is_short(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp, "TURN_S", 0.0)
+    monkeypatch.setattr(backpressure, "PORT_TURN_S", 0.0)
     world.ask(*[1] * 100)
     world.ask(2)
     world.turns(20)
@@ -72,10 +72,10 @@ def test_connections_take_turns_when_time_is_short(
     assert len(world.served) <= 20
 
 
-def test_whoever_holds_most_is_dropped_for_the_others(
+def test_the_connection_that_holds_most_memory_is_dropped(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp, "MAX_HELD_BYTES", 50 * MIB)
+    monkeypatch.setattr(backpressure, "MAX_HELD_BYTES", 50 * MIB)
     world.ask(45 * MIB)
     world.turns(20)
     modest, left = world.ask(20 * MIB), 20 * MIB

@@ -11,11 +11,11 @@ import pytest
 import zmq
 
 from tiercluster.cluster.net.sockets import is_readable
-from tiercluster.node.workers import tcp as module
-from tiercluster.node.workers.tcp import READ, WRITE, Poller
+from tiercluster.node.workers import poller as module
+from tiercluster.node.workers.poller import READ, WRITE, Poller
 
 
-def test_of_a_hundred_sockets_only_the_used_one_is_looked_at() -> None:
+def test_of_a_hundred_sockets_only_the_used_one_is_checked() -> None:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     sender, *sockets = (context.socket(zmq.PAIR) for _ in range(101))
     try:

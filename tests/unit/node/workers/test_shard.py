@@ -6,12 +6,10 @@ import math
 import queue
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from unittest.mock import Mock, patch
 
 import zmq
 
-from tests.unit.node.core_world import ALONE
 from tests.unit.node.shard_world import settings
 from tiercluster.node.messages import ShardReport, ShardStats, StopServing, UseMap
 from tiercluster.node.shard.core import ShardCore
@@ -61,25 +59,6 @@ def test_the_timers_of_the_shell_do_not_depend_on_those_of_the_core() -> None:
             assert ticks.get(timeout=PATIENCE_S)
         worker.orders.tell(StopServing(0.0))
         worker.join(PATIENCE_S)
-
-
-def test_a_command_that_arrives_during_a_long_turn_is_checked_against_the_time_after_it() -> None:
-    """With the time at which the turn began, a lease that has ended since would still hold."""
-    worker = ShardWorker(replace(settings(), redis="127.0.0.1:1"), "t", lambda report: True)
-    assert worker._redis is not None
-    worker._redis.use_map(ALONE)
-    worker._redis.turn({}, time.monotonic() - 60, time.time())
-    worker._redis._clients._until = math.inf
-    speaker, arrived = worker._redis._greet(Mock()), time.monotonic()
-    with patch.object(ShardCore, "step", return_value=[]) as step:
-        speaker.hear(b"GET k\r\n")
-    worker._redis._by_number.clear()
-    worker.start()
-    worker.orders.tell(StopServing(0.0))
-    worker.join(PATIENCE_S)
-    event, now = step.call_args.args
-    assert now >= arrived
-    assert event.request.deadline_ms > 1000 * arrived
 
 
 def test_requests_are_counted_as_read_and_those_of_a_dropped_connection_are_not_served() -> None:

@@ -1,4 +1,4 @@
-"""The context of a command: its connection, and this node."""
+"""What a command runs with: the state of its connection, and that of this server."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tiercluster.tiermap import TierMap
 
 from .resp import Answer
 
-# Yields the operations that a command needs, and returns its answer. `lane` resumes it when an
-# operation is done, or throws the operation's error into it. Long work between operations yields
+# Yields the operations that a command needs, and returns its answer. `CommandQueue` resumes it when
+# an operation is done, or throws the operation's error into it. Long work between operations yields
 # None now and then, so that it can be continued in another turn.
 T = TypeVar("T")
 Steps = Generator[Operation | None, None, T]
@@ -29,7 +29,7 @@ class Command:
 
     name: str
     arity: int
-    run: Callable[[Talk, list[bytes]], Answer | CommandSteps]
+    run: Callable[[ClientState, list[bytes]], Answer | CommandSteps]
     flags: tuple[str, ...] = ()
     first: int = 0
     last: int = 0
@@ -43,7 +43,7 @@ class Command:
 
 
 @dataclass(slots=True)
-class Here:
+class ServerState:
     """This node, as the commands see it. ``wall`` is the wall clock at the current turn, in
     seconds. ``port_offset``: Redis port minus client port, the same on every node."""
 
@@ -52,36 +52,35 @@ class Here:
     port_offset: int = 0
     router: Router = field(default_factory=lambda: Router(TierMap()))
     wall: float = 0.0
-    started: float = 0.0
-    talks: dict[int, Talk] = field(default_factory=dict)
+    started_at: float = 0.0
+    clients: dict[int, ClientState] = field(default_factory=dict)
     commands: int = 0
     hits: int = 0
     misses: int = 0
 
 
 @dataclass(slots=True)
-class Talk:
-    """One connection. ``queued``: the commands since MULTI, None outside a batch. ``knows_map``: it
-    is a cluster client, so it gets MOVED when it asks the wrong node."""
+class ClientState:
+    """One connection. ``queued``: the commands since MULTI, None outside a batch."""
 
-    number: int
-    here: Here
+    id: int
+    server: ServerState
     address: str = ""
-    is_known: bool = True  # has given the password, if there is one
+    is_authenticated: bool = True  # has given the password, if there is one
     protocol: int = 2
     name: bytes = b""
     library: bytes = b""
     library_version: bytes = b""
-    began: float = 0.0
+    connected_at: float = 0.0
     last_command: str = ""
     queued: list[tuple[Command, list[bytes]]] | None = None
     queued_bytes: int = 0
-    is_spoiled: bool = False  # a command since MULTI was refused, so EXEC will fail
-    knows_map: bool = False
+    is_batch_aborted: bool = False  # a command since MULTI was refused, so EXEC will fail
+    is_cluster_client: bool = False  # it has the map, so a wrong node answers MOVED
     is_tracking: bool = False  # it caches values, and wants invalidations
     tracking_mode: tuple[bytes, ...] = ()  # optin or optout, if it chose a mode
     is_closing: bool = False  # hang up after the answers
-    is_gone: bool = False  # the connection is closed
+    is_closed: bool = False
     held_bytes: int = 0  # of what its running commands have gathered
 
     @contextmanager

@@ -1,0 +1,250 @@
+"""The commands of one connection: parsed, started and answered in order.
+
+    input --parse--> blocked --start--> running --its answer, and all before it--> output
+
+A command is a script that yields operations. While one waits for its replicas, the disk or another
+node, later ones may run, unless they share a key with it or have no keys. So pipelined commands
+wait concurrently, and the client still reads its own writes. Nothing is parsed beyond the first
+command that cannot start.
+
+When the port's time in a turn is spent, no command starts, and a script is deferred before its next
+step.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from types import GeneratorType
+from typing import Protocol, cast
+
+from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.node.backpressure import Output
+
+from .resp import (
+    Answer,
+    CommandError,
+    MalformedRequest,
+    Push,
+    Request,
+    RequestReader,
+    pieces_of,
+    size_of,
+)
+from .state import ClientState, Command, CommandSteps
+from .table import find, redis_error, start
+
+# Further commands wait while the running ones have this many keys, or hold this much.
+MAX_RUNNING = 64
+MAX_RUNNING_BYTES = 16 * 2**20
+MAX_STARTED = 128  # further commands wait until the output is taken
+
+
+class Run:
+    """A started command. ``answer`` is None until it is known. ``operation``: the last one that its
+    script has yielded; ``error``: how that failed. ``deferred``: one that is not executed yet."""
+
+    def __init__(self, queue: CommandQueue, script: CommandSteps | None) -> None:
+        self.queue = queue
+        self.script = script
+        self.keys: Sequence[bytes] = ()
+        self.request_bytes = self.held_bytes = 0
+        self.answer: Sequence[bytes] | None = None
+        self.operation: Operation | None = None
+        self.error: TierclusterError | None = None
+        self.deferred: Operation | None = None
+
+
+class Executor(Protocol):
+    """Carries out the operations of commands."""
+
+    def execute(self, operation: Operation, run: Run) -> bool:
+        """True: it is done, and ``run.error`` is set if it failed. False: `continue_run`
+        follows."""
+
+    def has_time(self) -> bool:
+        """Whether more work may begin in this turn."""
+
+    def defer(self, run: Run) -> None:
+        """`continue_run` follows in a later turn."""
+
+
+class CommandQueue:
+    """A `ConnectionProtocol`. ``on_lost`` gets the client's id when the connection has closed."""
+
+    def __init__(
+        self, client: ClientState, executor: Executor, on_lost: Callable[[int], object]
+    ) -> None:
+        self.client = client
+        self._executor = executor
+        self._on_lost = on_lost
+        self._reader = RequestReader()
+        self._unparsed: Iterator[Request] = iter(())  # the rest of the last input
+        self._input_bytes = 0  # of the last input, until all of it is parsed
+        self._blocked: Request | None = None
+        self._running: deque[Run] = deque()
+        self._running_bytes = 0  # their requests, and answers that wait for earlier ones
+        self._started = 0  # since the output was taken
+        self.output = Output()
+        self.is_paused = False
+
+    @property
+    def held_bytes(self) -> int:
+        client = self.client
+        held = self._input_bytes + self._reader.held_bytes + self._running_bytes + client.held_bytes
+        held += client.queued_bytes if client.queued else 0
+        return held + size_of(self._blocked) if self._blocked else held
+
+    @property
+    def wants_input(self) -> bool:
+        return self._blocked is None and not self.client.is_closing
+
+    @property
+    def is_finished(self) -> bool:
+        return self.client.is_closing and not self._running
+
+    @property
+    def is_identified(self) -> bool:
+        return self.client.is_authenticated
+
+    # --- input ------------------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        self._unparsed, self._input_bytes = self._reader.feed(data), len(data)
+        self.resume()
+
+    def eof_received(self) -> None:
+        self.client.is_closing = True
+
+    def connection_lost(self) -> None:
+        client = self.client
+        client.is_closing = client.is_closed = True
+        # A running command may refer to this queue for seconds more.
+        client.queued, self._blocked, self.output = None, None, Output()
+        self._reader, self._unparsed = RequestReader(), iter(())
+        self._on_lost(client.id)
+
+    def resume(self) -> None:
+        self.is_paused = False
+        while not self.client.is_closing and (request := self._blocked or self._parse_next()):
+            command, self._blocked = find(request), request
+            if self._running and not self._may_join(command, request):
+                return
+            if self._started >= MAX_STARTED or self.output.is_full or not self._executor.has_time():
+                self.is_paused = True
+                return
+            self._blocked = None
+            self._start(command, request)
+
+    def _parse_next(self) -> Request | None:
+        """Malformed input is answered after the requests before it, and ends the connection."""
+        self._reader.is_authenticated = self.client.is_authenticated
+        try:
+            request = next(self._unparsed, None)
+        except MalformedRequest as error:
+            self._answer(CommandError(f"ERR {error}"))
+            request, self.client.is_closing = None, True
+        if request is None:
+            self._input_bytes = 0
+        return request
+
+    def _may_join(self, command: Command | None, request: Request) -> bool:
+        """Whether a command may run concurrently with the running ones."""
+        running = self._running
+        if command is None or not command.first or len(running) >= MAX_RUNNING:
+            return False
+        if self._running_bytes > MAX_RUNNING_BYTES or not all(run.keys for run in running):
+            return False
+        if sum([len(run.keys) for run in running]) >= MAX_RUNNING:
+            return False
+        # The order of the answers alone would not do. A client sends SET k and GET k:
+        # 1. The core refuses the SET for now, so the session will repeat it after a backoff.
+        # 2. The GET is served at once, and finds the old value.
+        # 3. The SET is applied. The client gets OK, and then the value from before its write.
+        return {key for run in running for key in run.keys}.isdisjoint(command.keys(request))
+
+    # --- running ----------------------------------------------------------------------------------
+
+    def _start(self, command: Command | None, request: Request) -> None:
+        self._started += 1
+        try:
+            outcome = start(self.client, command, request)
+        except CommandError as error:
+            outcome, self.client.is_batch_aborted = error, True
+        if type(outcome) is not GeneratorType:
+            self._answer(cast(Answer, outcome))
+            return
+        run = Run(self, outcome)
+        self._running.append(run)
+        self._advance(run)
+        self._output_finished()
+        if self._running:  # it waits, or its answer does
+            assert command is not None
+            run.keys, run.request_bytes = command.keys(request), size_of(request)
+            self._count_memory(run)
+
+    def continue_run(self, run: Run) -> None:
+        """Continue a command that was deferred, or whose operation has finished."""
+        self._advance(run)
+        self._count_memory(run)
+        self._output_finished()
+        self.resume()
+
+    def _advance(self, run: Run) -> None:
+        """Run a script until it ends or has to wait."""
+        script, executor = run.script, self._executor
+        assert script is not None
+        operation, run.deferred = run.deferred, None
+        try:
+            while operation is None or executor.execute(operation, run):
+                error, run.error = run.error, None
+                operation = script.throw(error) if error is not None else next(script)
+                run.operation = operation or run.operation
+                if not executor.has_time():
+                    run.deferred = operation
+                    executor.defer(run)
+                    break
+            return
+        except StopIteration as end:
+            answer: Answer = end.value
+        except CommandError as error:
+            answer = error
+        except TierclusterError as error:
+            answer = redis_error(error, run.operation is None or run.operation.is_repeatable)
+        run.answer, run.operation = pieces_of(answer, self.client.protocol), None
+
+    def _count_memory(self, run: Run) -> None:
+        """Count what a command holds while it waits, or while its answer does. The values of a
+        plain store are those of its request."""
+        held = run.request_bytes + sum(map(len, run.answer or ()))
+        if run.operation is not None and not run.operation.is_set:
+            held += run.operation.total_size()
+        self._running_bytes += held - run.held_bytes
+        run.held_bytes = held
+
+    # --- output -----------------------------------------------------------------------------------
+
+    def push(self, push: Push) -> None:
+        """Output a push message, after the answers to the commands started so far."""
+        if self.client.protocol == 3:
+            self._answer(push)
+
+    def _answer(self, answer: Answer) -> None:
+        """Queue an answer that needs no operation."""
+        run = Run(self, None)
+        run.answer = pieces_of(answer, self.client.protocol)
+        self._running.append(run)
+        self._count_memory(run)
+        self._output_finished()
+
+    def _output_finished(self) -> None:
+        """Output the finished answers, up to the first unfinished command."""
+        running = self._running
+        while running and (answer := running[0].answer) is not None:
+            self._running_bytes -= running.popleft().held_bytes
+            self.output.add(answer)
+
+    def take_output(self) -> bytes:
+        self._started = 0
+        return self.output.take()

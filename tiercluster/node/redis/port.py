@@ -1,0 +1,371 @@
+"""The Redis port without its sockets: its connections, and the way of their operations.
+
+    execute --> own shard core --OK--> done
+                    |  refused, not applied; or applied, and the key moved
+                    v
+                session ----> the owner, with all retries, as for our own clients
+
+Everything passes the gate of a shard core, this one's or another's: deadline, lease, ownership,
+replicas. The session is that of our own client, without a thread: the shard's loop polls it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from tiercluster.cluster.client.session.attempt import Attempt
+from tiercluster.cluster.client.session.operations import Operation, Part, fits_one_message
+from tiercluster.cluster.client.session.session import Session
+from tiercluster.cluster.errors import (
+    DeadlineExceeded,
+    ProtocolError,
+    Unavailable,
+)
+from tiercluster.cluster.protocol.messages import (
+    OK,
+    Fields,
+    Get,
+    Invalidated,
+    Kind,
+    NearGrant,
+    NearLease,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+    Watched,
+    WatchGet,
+)
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.node.backpressure import TimeSlice
+from tiercluster.tiermap import TierMap
+
+from .command_queue import CommandQueue, Run
+from .resp import Push
+from .state import ClientState, ServerState
+from .tracking import Tracker
+
+CALL_S = 3.0  # per operation; longer than a node's failover
+# A write is remembered until its deadline. Without replicas none is sent twice, so it can be short.
+LOCAL_S = 1.0
+COUNT_S = 1.0  # between two updates of the node's counters
+IDENTITY = b""  # of this port's requests at the core; that of a connection is never empty
+FIRST_RID = 1 << 40  # above those of the session, which has the same client id
+_ONE: Part = (0,)
+_NO_LEASE = NearGrant(0, 0, 0)
+_NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.SHED, Status.DEADLINE})
+
+Serve = Callable[[bytes, Request, float], None]  # gives this node's core a request at this time
+
+
+class _Connection(NamedTuple):
+    queue: CommandQueue
+    flush: Callable[[], None]
+
+
+class RedisPort:
+    """The shell feeds each connection's input to its `CommandQueue`, and then calls `turn`. The
+    core's answers to IDENTITY go to ``reply_received``."""
+
+    def __init__(
+        self,
+        server: ServerState,
+        serve: Serve,
+        session: Session,
+        clock: Callable[[], float],
+        counters: Counter[str],
+    ) -> None:
+        self.server = server
+        self.time_slice = TimeSlice(clock)
+        self._tracker = Tracker(self._push)
+        self.executor = ClusterExecutor(
+            server, serve, session, self._tracker, clock, self.time_slice
+        )
+        self.reply_received = self.executor.reply_received
+        self._connections: dict[int, _Connection] = {}  # by client id
+        self._last_id = 0
+        self._pushed_to: set[int] = set()  # clients with push messages to flush
+        self._counters = counters
+        self._counted_commands = 0
+        self._count_at = 0.0
+
+    def use_map(self, tier_map: TierMap) -> None:
+        self.server.router = Router(tier_map)
+
+    def connect(self, address: str, flush: Callable[[], None]) -> CommandQueue:
+        """A new connection. ``flush`` is called when `turn` may have added to its output."""
+        server = self.server
+        self._last_id += 1
+        client = ClientState(
+            self._last_id, server, address, not server.password, connected_at=server.wall
+        )
+        queue = CommandQueue(client, self.executor, self._disconnected)
+        server.clients[client.id], self._connections[client.id] = client, _Connection(queue, flush)
+        return queue
+
+    def _disconnected(self, client_id: int) -> None:
+        del self._connections[client_id], self.server.clients[client_id]
+
+    @property
+    def due(self) -> float:
+        """When the next turn is needed, if nothing arrives."""
+        return 0.0 if self._pushed_to else min(self.executor.due, self._tracker.due)
+
+    def turn(self, now: float, is_session_readable: bool) -> bool:
+        """Continue the commands that can, and do what is due. True if the session's sockets may
+        have been used."""
+        if now >= self._count_at:
+            self._count(now)
+        is_busy = is_session_readable or not self.executor.is_idle
+        if is_busy:
+            self.executor.collect(is_session_readable)
+            self._continue_runs()
+        if now >= self._tracker.due:
+            self._tracker.expire(now)
+            self.executor.renew_tracking_lease()
+        while self._pushed_to:
+            self._flush(self._pushed_to.pop())
+        return is_busy
+
+    def _continue_runs(self) -> None:
+        runnable = self.executor.runnable
+        self.time_slice.renew()
+        while runnable and self.time_slice.has_time():
+            run = runnable.popleft()
+            run.queue.continue_run(run)
+            self._flush(run.queue.client.id)
+
+    def _push(self, client_id: int, push: Push) -> None:
+        if connection := self._connections.get(client_id):
+            connection.queue.push(push)
+            self._pushed_to.add(client_id)
+
+    def _flush(self, client_id: int) -> None:
+        if connection := self._connections.get(client_id):
+            connection.flush()
+
+    def _count(self, now: float) -> None:
+        """The node's counter only rises, although CONFIG RESETSTAT resets the server's."""
+        self._count_at, commands = now + COUNT_S, self.server.commands
+        self._counters["redis_commands"] += max(0, commands - self._counted_commands)
+        self._counted_commands = commands
+        self._counters["redis_caches_emptied"] = self._tracker.overflows
+
+
+@dataclass(slots=True)
+class _LocalCall:
+    """An operation at this node's core. ``is_late``: it was not answered at once."""
+
+    rid: int
+    run: Run
+    operation: Operation
+    part: Part
+    began: float
+    reply: Reply | None = None
+    is_late: bool = False
+
+
+class ClusterExecutor:
+    """The `Executor`: runs an operation here if this node owns its keys, else at their owner."""
+
+    def __init__(
+        self,
+        server: ServerState,
+        serve: Serve,
+        session: Session,
+        tracker: Tracker,
+        clock: Callable[[], float],
+        time_slice: TimeSlice,
+    ) -> None:
+        self._server = server
+        self._serve = serve
+        self._session = session
+        self._tracker = tracker
+        self._clock = clock
+        self.has_time = time_slice.has_time
+        self.runnable: deque[Run] = deque()  # commands that wait only for their turn
+        self._last_rid = FIRST_RID
+        self._unanswered: dict[int, _LocalCall] = {}  # by request id, oldest first
+        self._answered: list[_LocalCall] = []  # late, since the last turn
+        self._forwarded: dict[int, Run] = {}  # by the id() of its attempt in the session
+        self._has_unsent = False  # an operation was forwarded since the last pump
+
+    @property
+    def is_idle(self) -> bool:
+        """Nothing is under way."""
+        return not (self._unanswered or self._forwarded or self._answered or self.runnable)
+
+    @property
+    def due(self) -> float:
+        """When the next turn is needed, if nothing arrives."""
+        if self._answered or self._has_unsent or self.runnable:
+            return 0.0
+        wake = self._session.wake_at() if self._forwarded else math.inf
+        for oldest in self._unanswered.values():
+            return min(wake, oldest.began + CALL_S)
+        return wake
+
+    def defer(self, run: Run) -> None:
+        self.runnable.append(run)
+
+    # --- at this node -----------------------------------------------------------------------------
+
+    def execute(self, operation: Operation, run: Run) -> bool:
+        server, keys = self._server, operation.keys
+        part, router = _ONE, server.router
+        if (operation.node or router.sole_owner(keys)) != server.node:
+            return self._forward(operation, run)
+        if len(keys) > 1:
+            if not fits_one_message(operation):
+                return self._forward(operation, run)
+            part = tuple(range(len(keys)))
+        kind, (fields, body) = operation.kind, operation.build_request(part)
+        if run.queue.client.is_tracking and not operation.is_write:
+            fields = self._tracked(run.queue.client.id, operation, fields)
+            kind = Kind.WATCH_GET if type(fields) is WatchGet else kind
+        # The clock is read for each operation. The time at which the turn began would not do:
+        # 1. The turn begins under a valid serving lease, and then the process is paused.
+        # 2. The lease ends. Another node takes over the key, and acknowledges a write.
+        # 3. A GET of that key arrives here. The process goes on, and reads it in the same turn.
+        # 4. By the old time the lease still holds, so the core would answer with the old value.
+        now = self._clock()
+        self._last_rid = rid = self._last_rid + 1
+        call = self._unanswered[rid] = _LocalCall(rid, run, operation, part, now)
+        is_copied = operation.is_write and router.tier_map.may_have_copies
+        self._request(kind, rid, fields, body, now, CALL_S if is_copied else LOCAL_S)
+        call.is_late = call.reply is None
+        return not call.is_late and self._finish(call)
+
+    def _request(
+        self, kind: Kind, rid: int, fields: Fields, body: bytes, now: float, timeout_s: float
+    ) -> None:
+        version, deadline_ms = self._server.router.version, int((now + timeout_s) * 1000)
+        request = Request(
+            kind, rid, version, deadline_ms, self._session.client, False, fields, body
+        )
+        self._serve(IDENTITY, request, now)
+
+    def reply_received(self, reply: Reply) -> bool:
+        """An answer of the core, or its message for CLIENT TRACKING; False if nobody wants it."""
+        call = self._unanswered.pop(reply.rid, None)
+        if call is None:
+            return self._tracking_message(reply)
+        call.reply = reply
+        if call.is_late:
+            self._answered.append(call)
+        return True
+
+    def _finish(self, call: _LocalCall) -> bool:
+        """Like `execute`, once the core has answered."""
+        run, operation, reply = call.run, call.operation, call.reply
+        assert reply is not None
+        status = reply.status
+        if status is OK:
+            return self._succeeded(call, reply)
+        if status in _NOT_APPLIED or (status is Status.UNKNOWN_OUTCOME and operation.is_repeatable):
+            return self._forward(operation, run)
+        if status is Status.MOVED:
+            return self._forward(operation, run, prior=call)
+        text = reply.fields.text if isinstance(reply.fields, Refusal) else status.name
+        run.error = (operation.bad_request if status is Status.BAD_REQUEST else Unavailable)(text)
+        return True
+
+    def _succeeded(self, call: _LocalCall, reply: Reply) -> bool:
+        run, operation = call.run, call.operation
+        if type(reply.fields) is Watched:
+            get, _ = operation.build_request(call.part)
+            assert isinstance(get, Get)
+            reply = self._tracker.read_finished(run.queue.client.id, get, reply, self._clock())
+        operation.answered_by, operation.router = self._server.node, self._server.router
+        try:
+            left_out = operation.read_reply(call.part, reply)
+        except ProtocolError as error:
+            run.error = error
+            return True
+        return not left_out or self._forward(operation, run)
+
+    # --- at other nodes ---------------------------------------------------------------------------
+
+    def _forward(self, operation: Operation, run: Run, prior: _LocalCall | None = None) -> bool:
+        """Like `execute`, through the session. ``prior``: the call that this node may have applied
+        before the key moved."""
+        client, now = run.queue.client, self._clock()
+        if client.is_tracking and not operation.is_write:
+            self._tracker.invalidate(client.id, operation.keys)
+        deadline = (now if prior is None else prior.began) + CALL_S  # within the dedup window
+        attempt = self._session.begin(operation, now, deadline, pumps=False)
+        # The new owner must learn the id under which the write was tried here:
+        # 1. This node applies an INCR, and replicates it.
+        # 2. Before the replica has confirmed it, the map makes that replica the owner: MOVED.
+        # 3. The session sends the INCR there under a new id, where it would count a second time.
+        if prior is not None:
+            node, tier_map = self._server.node, self._server.router.tier_map
+            attempt.follow_up(node, tier_map.member(node), prior.rid, prior.began)
+        if attempt.is_done:
+            self._end(attempt, run)
+            return True
+        self._forwarded[id(attempt)], self._has_unsent = run, True
+        return False
+
+    def _end(self, attempt: Attempt, run: Run) -> None:
+        self._session.end(attempt)
+        run.error = attempt.error
+
+    # --- late answers -----------------------------------------------------------------------------
+
+    def collect(self, is_session_readable: bool) -> None:
+        """Add the commands whose operations have ended to ``runnable``."""
+        answered, self._answered = self._answered, []
+        self.runnable += [call.run for call in answered if self._finish(call)]
+        now = self._clock()
+        self._expire(now)
+        is_due = self._has_unsent or (self._forwarded and now >= self._session.wake_at())
+        if is_session_readable or is_due:
+            self._has_unsent = False
+            self._session.pump_or_fail(now)
+        for attempt in self._session.pop_finished():
+            if run := self._forwarded.pop(id(attempt), None):
+                self._end(attempt, run)
+                self.runnable.append(run)
+
+    def _expire(self, now: float) -> None:
+        """Fail the calls that the core has not answered in time: a replica may be down."""
+        while self._unanswered:
+            call = next(iter(self._unanswered.values()))
+            if now < call.began + CALL_S:
+                return
+            del self._unanswered[call.rid]
+            call.run.error = DeadlineExceeded(f"{self._server.node} has not answered in time")
+            self.runnable.append(call.run)
+
+    # --- CLIENT TRACKING --------------------------------------------------------------------------
+
+    def _tracked(self, client_id: int, operation: Operation, fields: Fields) -> Fields:
+        """Watch the keys of a read, or invalidate them at once if they cannot be watched."""
+        tracker = self._tracker
+        if self._clock() >= tracker.renew_at:
+            self.renew_tracking_lease()
+        if isinstance(fields, Get) and tracker.subscription:
+            tracker.read_started(client_id, fields.keys)
+            return WatchGet(fields.keys, self._session.client)
+        tracker.invalidate(client_id, operation.keys)
+        return fields
+
+    def renew_tracking_lease(self) -> None:
+        lease = NearLease(self._tracker.subscription)
+        self._request(Kind.NEAR_LEASE, 0, lease, b"", self._clock(), LOCAL_S)
+
+    def _tracking_message(self, reply: Reply) -> bool:
+        fields = reply.fields
+        if reply.kind is Kind.NEAR_LEASE:
+            grant = fields if isinstance(fields, NearGrant) else _NO_LEASE
+            self._tracker.lease_renewed(grant, self._clock())
+        elif isinstance(fields, Invalidated):
+            self._tracker.keys_changed(fields)
+        else:
+            return False
+        return True
