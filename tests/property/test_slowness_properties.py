@@ -42,17 +42,17 @@ class Cluster:
     def second(self, told: tuple[Pace, ...]) -> None:
         self.now += 1.0
         for (node, slow), pace in zip(self.nodes.items(), told, strict=False):
-            slow.mine((IDLE, IDLE, (pace, Pace())), f"{node}#1", self.now)
+            slow.measured((IDLE, IDLE, (pace, Pace())), f"{node}#1", self.now)
             said = PeerLatency(node, f"{node}#1", Tier.COLD, (pace, Pace()))
             for other, theirs in self.nodes.items():
                 if other != node:
-                    theirs.peer(said, self.now)
+                    theirs.peer_measured(said, self.now)
         for slow in self.nodes.values():
             slow.tick(self.state.map, self.now)
         # All use the same map, like members that act simultaneously.
         for slow in self.nodes.values():
-            for desire in slow.desires(self.state.map):
-                self.propose(slow, desire.command)
+            for proposal in slow.proposals(self.state.map):
+                self.propose(slow, proposal.command)
 
     def propose(self, slow: SlowTiers, command: Command) -> None:
         self.proposed += 1

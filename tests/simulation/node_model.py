@@ -15,9 +15,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from tiercluster.node.control.peer_health import may_wait
 from tiercluster.node.membership.serving_lease import RELINK_S
-from tiercluster.node.messages import ShardOrder, ShardReport
+from tiercluster.node.messages import ShardOrder, ShardReport, may_wait
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Started, TurnBegan

@@ -14,7 +14,7 @@ from typing import Any
 
 from tiercluster.cluster.client.session import session
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.control import quorum, tier_failover
+from tiercluster.node.control import prober, quorum
 from tiercluster.node.entries import verbs
 from tiercluster.node.entries.packed import PackedEntries
 from tiercluster.node.entries.tiering import SecondChance
@@ -257,7 +257,7 @@ BUGS: dict[str, Bug] = (
             wrapped(machine, "tier_recovered", _keeps_generation), 2, only("generations grow")
         ),
         "no hold-down": Bug(
-            wrapped(tier_failover.Prober, "_hold", _no_hold_down),
+            wrapped(prober.Prober, "_hold", _no_hold_down),
             2,
             only("hold-down"),
             ("disk", "operator"),

@@ -89,10 +89,10 @@ def _drops_what_is_there(original: Any) -> Any:
 
 
 def _never_called_apart(original: Any) -> Any:
-    def desires(self: ReplicaHealth, *args: Any) -> Any:
+    def proposals(self: ReplicaHealth, *args: Any) -> Any:
         return [d for d in original(self, *args) if not isinstance(d.command, CopiesApart)]
 
-    return desires
+    return proposals
 
 
 NO_WAIT = set_to(ReplicationSender, "must_wait", lambda self, origin: False)
@@ -200,7 +200,7 @@ COPY_BUGS: dict[str, Bug] = {
         mute=(COMPLETE,),
     ),
     "nobody is ever called apart": Bug(
-        wrapped(ReplicaHealth, "desires", _never_called_apart),
+        wrapped(ReplicaHealth, "proposals", _never_called_apart),
         5,
         only(WELL),
         ("depose",),

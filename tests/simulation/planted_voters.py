@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Any
 
-from tiercluster.node.control.peer_health import FailureDetector
+from tiercluster.node.control import failure_detector
 from tiercluster.node.control.quorum import NextVoters
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.tiermap import machine
@@ -23,10 +24,10 @@ def _gives_up_all(original: Any) -> Any:
     return lambda self, nodes: original(self, list(self._streams))
 
 
-STAYS_UP = set_to(FailureDetector, "has_map", lambda self, node, version, is_behind, at: None)
+STAYS_UP = set_to(failure_detector, "STUCK_S", math.inf)
 COUNTS_AT_ONCE = all_of(
     set_to(machine, "_are_enough_ready", lambda waiting: True),
-    set_to(NextVoters, "lack", lambda self, tier_map: ""),
+    set_to(NextVoters, "obstacle", lambda self, tier_map: ""),
 )
 ONLY_MOST = set_to(machine, "_is_lost_by_voters", lambda member, tier_map: False)
 REMEMBERS = wrapped(machine, "recover_voters", _all_survive)

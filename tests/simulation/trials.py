@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tiercluster.cluster.protocol.messages import Kind, Propose, Request
-from tiercluster.node.control.peer_health import LOST, STUCK_S
+from tiercluster.node.control.failure_detector import LOST, STUCK_S
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.messages import AdminRequested
 from tiercluster.tiermap import ChangeVoters, Command, Drain, RecoverVoters, Tier, encode_command

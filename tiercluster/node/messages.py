@@ -205,6 +205,16 @@ ShardReport = (
     | ShardStopped
 )
 
+
+def may_wait(report: ShardReport) -> bool:
+    """Whether the report is routine, and need not wake the control worker."""
+    match report:
+        case PeerLatency() | ShardStats() | PingReceived(leaving=False) | ShardTurn(is_news=False):
+            return True
+        case _:
+            return False
+
+
 # --- shell of the shard -> shell of the control worker ------------------------------------------
 
 
@@ -229,7 +239,7 @@ class UseMap:
 class Withhold:
     """Members whose pings get no grant: those that this node has reported (until its withdrawal is
     applied), or all while it is not caught up (``ready`` False). ``patience``: how many times
-    longer than usual a grant holds (`patience`)."""
+    longer than usual a grant holds (`membership.patience`)."""
 
     nodes: frozenset[str]
     ready: bool

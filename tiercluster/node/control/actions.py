@@ -80,7 +80,7 @@ class Log:
     facts: tuple[tuple[str, object], ...] = ()
 
 
-def decided(level: str, event: str, **facts: object) -> Log:
+def log(level: str, event: str, **facts: object) -> Log:
     return Log(level, event, tuple(facts.items()))
 
 

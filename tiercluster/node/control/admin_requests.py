@@ -60,7 +60,7 @@ class AdminRequests:
         self._probes: dict[Tier, list[tuple[int, float]]] = {tier: [] for tier in TIERS}
         self._probe_at: dict[Tier, float] = {}  # when to order it again
 
-    def asked(
+    def begin(
         self, asked: AdminRequested, state: MapState, now: float
     ) -> AdminAnswer | Tier | RecoverVoters | None:
         """The answer, the tier to probe or the command for `recover`; None if the answer follows
@@ -97,18 +97,17 @@ class AdminRequests:
             command = decode_command(frame)
         except ValueError as error:
             return _refused(token, Status.BAD_REQUEST, f"invalid command: {error}")
-        waiting = _Waiting(token, command.id, frame, now + DECIDE_S, now)
-        answer = _decided(waiting, state)
+        answer = _answer_in(state, token, command.id)
         if answer is None and isinstance(command, RecoverVoters):
             return command
         if answer is None:
-            self._commands[token] = waiting
+            self._commands[token] = _Waiting(token, command.id, frame, now + DECIDE_S, now)
         return answer
 
     def applied(self, state: MapState) -> list[AdminAnswer]:
         """The answers to the commands that this state has decided."""
-        answers = [_decided(waiting, state) for waiting in self._commands.values()]
-        return self._answered([a for a in answers if a is not None])
+        answers = [_answer_in(state, w.token, w.command_id) for w in self._commands.values()]
+        return self._remove([a for a in answers if a is not None])
 
     def probed(self, report: Probed) -> list[AdminAnswer]:
         """Answer all requests for a probe of this tier."""
@@ -120,7 +119,7 @@ class AdminRequests:
         """The answers to the requests that cannot wait until the tier's breaker is half-open."""
         tier, at = report.tier, now + report.wait_s
         text = f"its breaker is open: the next probe is allowed in {report.wait_s:.1f} s"
-        answers = self._unprobed(tier, at, _report(tier, False, "not_now", text, 0.0))
+        answers = self._give_up_probes(tier, at, _report(tier, False, "not_now", text, 0.0))
         if self._probes[tier]:
             self._probe_at[tier] = at
         return answers
@@ -147,14 +146,14 @@ class AdminRequests:
             text = f"no quorum: not decided within {DECIDE_S} s; it may still be applied"
             overdue = [w.token for w in self._commands.values() if now >= w.until]
             late = [_refused(token, Status.NO_QUORUM, text) for token in overdue]
-        answers += self._answered(late)
+        answers += self._remove(late)
         return [self._again(w, now) for w in self._commands.values() if now >= w.again_at], answers
 
     def _again(self, waiting: _Waiting, now: float) -> bytes:
         waiting.again_at = now + AGAIN_S
         return waiting.frame
 
-    def _answered(self, answers: list[AdminAnswer]) -> list[AdminAnswer]:
+    def _remove(self, answers: list[AdminAnswer]) -> list[AdminAnswer]:
         for answer in answers:
             del self._commands[answer.token]
         return answers
@@ -163,10 +162,10 @@ class AdminRequests:
         late: list[AdminAnswer] = []
         for tier in TIERS:
             report = _report(tier, False, "timeout", "the probe was not answered", PROBE_S)
-            late += self._unprobed(tier, now, report)
+            late += self._give_up_probes(tier, now, report)
         return late
 
-    def _unprobed(self, tier: Tier, by: float, report: Result) -> list[AdminAnswer]:
+    def _give_up_probes(self, tier: Tier, by: float, report: Result) -> list[AdminAnswer]:
         """Answer with ``report`` the probe requests that can wait no longer than ``by``."""
         waiting = self._probes[tier]
         self._probes[tier] = [(token, until) for token, until in waiting if by < until]
@@ -183,23 +182,24 @@ def recover(
         text = f"{node} has had a quorum within the last {ALONE_S:g} s"
         return _refused(token, Status.REFUSED, text), state
     after = apply(state, command)
-    answer = _decided(_Waiting(token, command.id, b"", 0.0, 0.0), after)
+    answer = _answer_in(after, token, command.id)
     assert answer is not None
     return answer, state if after.map is state.map else after
 
 
-def _decided(waiting: _Waiting, state: MapState) -> AdminAnswer | None:
-    outcome = outcome_of(state, waiting.command_id)
+def _answer_in(state: MapState, token: int, command_id: str) -> AdminAnswer | None:
+    """None if this state has no outcome of the command."""
+    outcome = outcome_of(state, command_id)
     if outcome is None:
         return None
     match outcome.code:
         case OutcomeCode.DONE | OutcomeCode.NOOP | OutcomeCode.STALE:
             decided = Decided(str(outcome.code), outcome.reason, outcome.version)
-            return AdminAnswer(waiting.token, Status.OK, decided)
+            return AdminAnswer(token, Status.OK, decided)
         case OutcomeCode.REFUSED:
-            return _refused(waiting.token, Status.REFUSED, outcome.reason)
+            return _refused(token, Status.REFUSED, outcome.reason)
         case OutcomeCode.UNKNOWN:
-            return _refused(waiting.token, Status.UNKNOWN_REF, outcome.reason)
+            return _refused(token, Status.UNKNOWN_REF, outcome.reason)
 
 
 def _refused(token: int, status: Status, text: str) -> AdminAnswer:

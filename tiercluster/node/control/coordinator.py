@@ -3,6 +3,16 @@
 It holds the last applied map, the shard's reports and the state of the consensus. At every event
 and tick it compares them and returns the actions needed. No action is remembered as done: whatever
 the map does not show is proposed again, so a lost proposal does no harm.
+
+Each question has a part of its own, which returns its `Proposal`s at every tick:
+
+    quorum              is there a leader, and has this node caught up with it?
+    lifecycle           does this process join, stop or exit?
+    failure_detector    which members are silent?
+    replica_health      is this node filled, and which of its replicas must be replaced?
+    rebalance           may keys move to their next owners?
+    tier_failover       which of this node's tiers go out, and which come back (`prober`)?
+    slow_tiers          is one of them much slower than those of its peers?
 """
 
 from __future__ import annotations
@@ -51,15 +61,16 @@ from .actions import (
     StopRequested,
     TellShard,
     UseVoters,
-    decided,
+    log,
 )
 from .admin_requests import AdminRequests, recover
-from .lifecycle import JoinStage, Lifecycle, Membership
+from .failure_detector import FailureDetector
+from .lifecycle import JoinStage, Lifecycle
 from .node_view import NodeView
-from .peer_health import PeerHealth
 from .proposals import Proposal, Proposer, facts_of
 from .quorum import NextVoters, QuorumStatus
-from .replica_health import Rebalancer, ReplicaHealth
+from .rebalance import Rebalancer
+from .replica_health import ReplicaHealth
 from .slow_tiers import SlowTiers
 from .tier_failover import TierFailover
 
@@ -84,22 +95,22 @@ class Coordinator:
         self._jitter = jitter
         self._state = MapState()
         self._consensus = QuorumStatus(token, settings.follows, now, settings.join)
-        self._membership = Membership(settings, token)
         self.counters: Counter[str] = Counter()
-        self._lifecycle = Lifecycle(settings, self._membership, self.counters, now)
+        self._lifecycle = Lifecycle(settings, token, self.counters, now)
         self._tiers = TierFailover(settings.id, settings.recovery)
         self._slow = SlowTiers(settings)
-        self._peers = PeerHealth(settings)
-        self._copies = ReplicaHealth(settings.id)
+        self._detector = FailureDetector(settings.detector, settings.id)
+        self._replicas = ReplicaHealth(settings.id)
         self._rebalance = Rebalancer(settings.id)
         self._next_voters = NextVoters(settings.id)
-        self._proposals = Proposer(new_id)
+        self._proposer = Proposer(new_id)
         self._admin = AdminRequests()
         self._serving = ServingChanged(False, "starting", 0)
         self._is_calm = False
         self._rests_until = 0.0
-        self._told_withhold: Withhold | None = None
-        self._told_status: ConsensusReport | None = None
+        self._sent_withhold: Withhold | None = None
+        self._sent_report: ConsensusReport | None = None
+        self._differed_at = -1  # the last version at which a peer had another map
         self._stats: ShardStats | None = None
         self._actions: list[Action] = []
 
@@ -117,11 +128,11 @@ class Coordinator:
         """The state that the HTTP port shows."""
         return NodeView(
             node=self._settings.id,
-            ready=self._consensus.is_caught_up and self._membership.stage is JoinStage.JOINED,
+            ready=self._consensus.is_caught_up and self._lifecycle.stage is JoinStage.JOINED,
             serving=self._serving.serving,
             serving_reason=self._serving.reason,
             map=self._state.map,
-            leader_status=self._known(),
+            leader_status=self._consensus_report(),
             stats=self._stats,
             counters=(*sorted(self.counters.items()), *self._consensus.counters()),
             events=self._state.events,
@@ -129,32 +140,32 @@ class Coordinator:
             settings=self._settings,
         )
 
-    def _known(self) -> ConsensusReport:
-        known = self._consensus.known(self.counters["digest_mismatches"])
-        note = self._next_voters.lack(self._state.map) or known.note
-        return replace(known, note=note, latched=self._tiers.prober.latched)
+    def _consensus_report(self) -> ConsensusReport:
+        report = self._consensus.report(self.counters["digest_mismatches"])
+        note = self._next_voters.obstacle(self._state.map) or report.note
+        return replace(report, note=note, latched=self._tiers.prober.latched)
 
     # --- events ---------------------------------------------------------------------------------
 
     def handle(self, event: ControlEvent, now: float, wall: float) -> list[Action]:
         """The actions that follow from one event."""
         if isinstance(event, PingReceived):  # frequent, and needs no action at once
-            self._peer_heard(event)
-            return self._take_actions()
+            self._ping_received(event)
+            return self._drain_actions()
         if not isinstance(event, ShardTurn) or event.is_news:
             self._rests_until = 0.0
         if isinstance(event, ShardTurn):
-            self._stalled(self._peers.shard_turned(event), "shard")
-            self._copies.shard_turned(event)
+            self._stalled(self._detector.shard_turned(event), "shard")
+            self._replicas.shard_turned(event)
             self._lifecycle.shard_turned(now)
-            mine = self._membership.incarnation
-            self._rebalance.heard(self._settings.id, mine, event.version, event.whole)
-            return self._take_actions()
+            mine = self._lifecycle.incarnation
+            self._rebalance.note(self._settings.id, mine, event.version, event.whole)
+            return self._drain_actions()
         if isinstance(event, PeerLatency):
-            self._slow.peer(event, now)
-            return self._take_actions()
+            self._slow.peer_measured(event, now)
+            return self._drain_actions()
         if isinstance(event, TierTripped | RecoveryAttempted | DrainDone | ServingChanged):
-            self._actions.append(log_line(event))
+            self._actions.append(_log_line(event))
         match event:
             case Applied(state) if are_strangers(state.map.founded, self._state.map.founded):
                 self._actions += self._lifecycle.superseded("the voters", now)
@@ -176,7 +187,7 @@ class Coordinator:
                 self._tiers.denied(event, now)
                 self._answer(self._admin.denied(event, now))
             case AdminRequested():
-                self._asked(event, now)
+                self._admin_requested(event, now)
             case DrainDone():
                 self._tiers.drained(event)
             case ColdReady():
@@ -184,7 +195,7 @@ class Coordinator:
             case ShardStats():
                 self._stats = event
                 self._tiers.stats(event, now)
-                self._slow.mine(event.paces, self._membership.incarnation, now)
+                self._slow.measured(event.paces, self._lifecycle.incarnation, now)
             case ServingChanged():
                 self._serving = event
             case ShardStopped(reason):
@@ -199,28 +210,24 @@ class Coordinator:
         if state.map.version < self._state.map.version:
             return  # from a Raft worker that is healing: the feed is ahead of it
         before, self._state = self._state.map, state
-        stage = self._membership.stage
-        settled = self._proposals.applied(state, now)
-        for wish in settled:
-            self._tiers.settled(wish.command, wish.outcome)
-            if ejected := self._slow.settled(wish.command, wish.outcome):
+        for one in self._proposer.applied(state, now):
+            self._tiers.settled(one.command, one.outcome)
+            if ejected := self._slow.settled(one.command, one.outcome):
                 self._tiers.ejected(*ejected, now)
-            self._decided(
+            self._log(
                 "info",
                 "decided",
-                subject=wish.subject,
-                outcome=wish.outcome.code,
-                reason=wish.outcome.reason,
-                version=wish.outcome.version,
+                subject=one.subject,
+                outcome=one.outcome.code,
+                reason=one.outcome.reason,
+                version=one.outcome.version,
             )
         self._answer(self._admin.applied(state))
         self._actions.append(TellShard(UseMap(state)))
         if state.map.version == before.version:
             return
         self._use_voters(before, state, is_ours)
-        self._membership.use_map(state.map, now)
-        if self._membership.stage is not stage:
-            self._actions += self._lifecycle.stage_changed(state.map, now)
+        self._actions += self._lifecycle.use_map(state.map, now)
 
     def _use_voters(self, before: TierMap, state: MapState, is_ours: bool) -> None:
         """The map says who votes and where, whatever this node's flags or its disk say."""
@@ -233,27 +240,38 @@ class Coordinator:
         if is_next or is_asked or new.raft_voters != before.raft_voters:
             self._actions.append(UseVoters(state, is_ours))
 
-    def _peer_heard(self, heard: PingReceived) -> None:
-        self._consensus.heard_of(heard.map_version, heard.node)
-        self._rebalance.heard(
-            heard.node, heard.incarnation, heard.map_version, heard.whole, heard.leaving
+    def _ping_received(self, ping: PingReceived) -> None:
+        mine = self._state.map
+        self._consensus.peer_has(ping.map_version, ping.node)
+        self._rebalance.note(
+            ping.node, ping.incarnation, ping.map_version, ping.whole, ping.leaving
         )
-        self._lifecycle.heard(heard)
-        if heard.map_version > self._state.map.version:
+        self._lifecycle.ping_received(ping)
+        # Without a quorum nobody is behind: it could not be voted out, and we may need its grants.
+        is_behind = self._consensus.has_quorum and ping.map_version < mine.version
+        self._detector.ping_received(ping, is_behind)
+        if ping.map_version > mine.version:
             self._rests_until = 0.0
-        if self._peers.heard(heard, self._state.map, self._consensus.has_quorum):
-            self.counters["digest_mismatches"] += 1
-            self._decided(
-                "critical",
-                "maps_differ_at_one_version",
-                peer=heard.node,
-                version=heard.map_version,
-                mine=self._state.map.digest,
-                theirs=heard.digest,
-            )
+        elif ping.map_version == mine.version and ping.digest != mine.digest:
+            self._maps_differ(ping)
 
-    def _asked(self, asked: AdminRequested, now: float) -> None:
-        answer = self._admin.asked(asked, self._state, now)
+    def _maps_differ(self, ping: PingReceived) -> None:
+        """Count and log it, once for each version."""
+        if self._differed_at == ping.map_version:
+            return
+        self._differed_at = ping.map_version
+        self.counters["digest_mismatches"] += 1
+        self._log(
+            "critical",
+            "maps_differ_at_one_version",
+            peer=ping.node,
+            version=ping.map_version,
+            mine=self._state.map.digest,
+            theirs=ping.digest,
+        )
+
+    def _admin_requested(self, asked: AdminRequested, now: float) -> None:
+        answer = self._admin.begin(asked, self._state, now)
         if isinstance(answer, Tier):
             self._actions.append(TellShard(RunProbe(answer)))
         elif isinstance(answer, RecoverVoters):
@@ -266,7 +284,7 @@ class Coordinator:
         answer, state = recover(token, command, self._state, self._settings.id, lost_s)
         self._answer([answer])
         if state is not self._state:
-            self._decided("critical", "voters_recovered", by=command.by, kept=command.survivors)
+            self._log("critical", "voters_recovered", by=command.by, kept=command.survivors)
             self._applied(state, now, is_ours=True)
 
     def _answer(self, answers: list[AdminAnswer]) -> None:
@@ -274,7 +292,7 @@ class Coordinator:
 
     def order_lost(self) -> None:
         """The shard's inbox was full: send again what it must not miss."""
-        self._told_withhold = self._told_status = None
+        self._sent_withhold = self._sent_report = None
         self._actions.append(TellShard(UseMap(self._state)))
         if self._lifecycle.stop_order is not None:
             self._actions.append(TellShard(self._lifecycle.stop_order))
@@ -286,46 +304,50 @@ class Coordinator:
         self._watch_peers(now)
         self._actions += self._consensus.follow(self._state, now)
         self._hand_over(now)
-        self._tell_shard()
-        if now < self._rests_until and self._peers.is_at_ease:
-            return self._take_actions()
+        self._update_shard()
+        if now < self._rests_until and self._detector.is_idle:
+            return self._drain_actions()
         self._consensus.compare_voters(self._state.map, now)
         jitter = self._jitter()
         map_, takes_part = self._state.map, self._lifecycle.takes_part
         self._find_slow(now)
         me = map_.member(self._settings.id) if takes_part else None
         self._tiers.use_member(me, now, jitter)
-        probes, desires = self._tiers.tick(now, jitter)
+        probes, proposals = self._tiers.tick(now, jitter)
         if takes_part:
-            desires += [d for d in self._slow.desires(map_) if not self._tiers.is_known(d.subject)]
+            proposals += [
+                d for d in self._slow.proposals(map_) if not self._tiers.is_avoided(d.subject)
+            ]
         probes += self._admin.probes_due(now)
         self._actions += [TellShard(RunProbe(tier)) for tier in dict.fromkeys(probes)]
-        is_caught_up, incarnation = self._consensus.is_caught_up, self._membership.incarnation
+        is_caught_up, incarnation = self._consensus.is_caught_up, self._lifecycle.incarnation
         if takes_part and is_caught_up:
-            desires += self._peers.desires(incarnation)
+            proposals += self._detector.proposals
             have_all = self._rebalance.serving_have_all(map_)
             if not self._consensus.has_quorum:
-                self._copies.without_quorum(now)
-            desires += self._copies.desires(map_, incarnation, now, self._peers.patience, have_all)
-            desires += self._rebalance.desires(map_)
-            desires += self._rebalance.going_desires(map_, self.is_stopping)
-            desires += self._next_voters.desires(map_, self._consensus.is_voting)
-        desires += self._consensus.desires(self._settings.id, map_)
+                self._replicas.without_quorum(now)
+            proposals += self._replicas.proposals(
+                map_, incarnation, now, self._detector.patience, have_all
+            )
+            proposals += self._rebalance.proposals(map_)
+            proposals += self._rebalance.hand_over_proposals(map_, self.is_stopping)
+            proposals += self._next_voters.proposals(map_, self._consensus.is_voting)
+        proposals += self._consensus.proposals(self._settings.id, map_)
         self._lifecycle.is_given_up |= bool(self._consensus.overruled_in)
-        own_desires, actions = self._lifecycle.desires(self._state, is_caught_up, now, wall)
-        desires += own_desires
+        own_proposals, actions = self._lifecycle.proposals(self._state, is_caught_up, now, wall)
+        proposals += own_proposals
         self._actions += actions
-        self._note_calm(bool(desires) or self.is_stopping, now)
-        self._propose(desires, now, wall)
+        self._note_calm(bool(proposals) or self.is_stopping, now)
+        self._propose(proposals, now, wall)
         self._end_attempts(now)
         self._tick_admin(now)
         self._ask_barrier(now)
         self._actions += self._lifecycle.become_ready(is_caught_up, self._serving.serving, now)
         self._actions += self._lifecycle.finish(now)
-        return self._take_actions()
+        return self._drain_actions()
 
     def _note_calm(self, is_busy: bool, now: float) -> None:
-        self._is_calm = self._lifecycle.is_ready and self._peers.is_at_ease and not is_busy
+        self._is_calm = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
         me = self._state.map.member(self._settings.id)
         is_placed = not self._state.map.old_ring and not (me is not None and me.is_going)
         is_resting = is_placed and self._is_calm and self._tiers.is_well and self._admin.is_idle
@@ -335,20 +357,20 @@ class Coordinator:
         """Seconds until the next tick is due if no event arrives."""
         if not self._is_calm:
             return TICK_S
-        return min(max(0.0, self._peers.next_silence() - now), CALM_S)
+        return min(max(0.0, self._detector.next_silence() - now), CALM_S)
 
-    def _take_actions(self) -> list[Action]:
+    def _drain_actions(self) -> list[Action]:
         actions, self._actions = self._actions, []
         return actions
 
     def _watch_peers(self, now: float) -> None:
-        stalled_s = self._peers.tick(now, self._state.map, self._proposals.unsettled_reports)
+        stalled_s = self._detector.tick(now, self._state.map, self._proposer.reports_in_flight)
         self._stalled(stalled_s, "control")
 
     def _stalled(self, stalled_s: float, worker: str) -> None:
         if stalled_s:
             self.counters["stalls"] += 1
-            self._decided("warning", "stalled", worker=worker, seconds=round(stalled_s, 3))
+            self._log("warning", "stalled", worker=worker, seconds=round(stalled_s, 3))
 
     def _hand_over(self, now: float) -> None:
         if self.is_stopping:
@@ -359,45 +381,44 @@ class Coordinator:
                 self._state.map, others_lack, others_stay, lost_s, now
             )
 
-    def _tell_shard(self) -> None:
+    def _update_shard(self) -> None:
         """Call this before proposing: a member must get no more grants once it is reported."""
-        is_ready = self._consensus.is_caught_up and self._membership.stage is JoinStage.JOINED
+        is_ready = self._consensus.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
         is_ready &= not self._consensus.overruled_in
-        withhold = Withhold(self._peers.withheld, is_ready, self._peers.patience)
-        if withhold != self._told_withhold:
-            self._told_withhold = withhold
+        withhold = Withhold(self._detector.withheld, is_ready, self._detector.patience)
+        if withhold != self._sent_withhold:
+            self._sent_withhold = withhold
             self._actions.append(TellShard(withhold))
-        leader_status = self._known()
-        if leader_status != self._told_status:
-            self._told_status = leader_status
+        leader_status = self._consensus_report()
+        if leader_status != self._sent_report:
+            self._sent_report = leader_status
             self._actions.append(TellShard(leader_status))
 
     def _find_slow(self, now: float) -> None:
-        for found in self._slow.tick(self._state.map, now):
-            facts = dict(found.slow.evidence)
-            self._decided(
+        for slow, refusal in self._slow.tick(self._state.map, now):
+            self._log(
                 "warning",
                 "tier_slow",
-                tier=found.slow.tier,
-                goes=not found.refusal,
-                stays_because=found.refusal,
-                evidence=facts,
+                tier=slow.tier,
+                goes=not refusal,
+                stays_because=refusal,
+                evidence=dict(slow.evidence),
             )
         self.counters["slow_tiers"] = self._slow.found
         self.counters["slow_tiers_kept"] = self._slow.refused
 
-    def _propose(self, desires: list[Proposal], now: float, wall: float) -> None:
-        for command, is_new in self._proposals.want(desires, now, wall):
+    def _propose(self, proposals: list[Proposal], now: float, wall: float) -> None:
+        for command, is_new in self._proposer.due(proposals, now, wall):
             self._actions.append(ProposeFrame(encode_command(command)))
             if is_new:
                 name = type(command).__name__
-                self._decided("info", "proposed", command=name, **facts_of(command))
+                self._log("info", "proposed", command=name, **facts_of(command))
 
     def _end_attempts(self, now: float) -> None:
         for ended in self._tiers.ended(self._state.map, now):
             ok = ended.verdict.ok
             self.counters["failovers_done" if ok else "failovers_not_done"] += 1
-            self._decided(
+            self._log(
                 "info" if ok else "error",
                 "recovery_attempted",
                 ref=str(ended.ref),
@@ -417,45 +438,35 @@ class Coordinator:
         if token := self._consensus.barrier_wanted(now):
             self._actions.append(AskBarrier(token))
 
-    def _decided(self, level: str, event: str, **facts: object) -> None:
-        self._actions.append(decided(level, event, **facts))
+    def _log(self, level: str, event: str, **facts: object) -> None:
+        self._actions.append(log(level, event, **facts))
 
 
-# --- Log lines ------------------------------------------------------------------------------------
-# Log lines for the shard's reports.
-
-
-def log_line(report: TierTripped | RecoveryAttempted | DrainDone | ServingChanged) -> Log:
+def _log_line(report: TierTripped | RecoveryAttempted | DrainDone | ServingChanged) -> Log:
     match report:
-        case TierTripped():
-            level, event = "warning", "tier_tripped"
-            facts: dict[str, object] = {
-                "tier": report.tier,
-                "kind": report.kind,
-                "generation": report.generation,
-                "evidence": dict(report.evidence),
-            }
-        case RecoveryAttempted():
-            level, event = "info" if report.ok else "error", "recovery_attempted"
-            facts = {
-                "tier": report.tier,
-                "strategy": report.strategy,
-                "kind": report.kind,
-                "ok": report.ok,
-                "evidence": dict(report.evidence),
-            }
-        case DrainDone():
-            level, event = "warning" if report.left_behind else "info", "drain_done"
-            facts = {
-                "tiers": ", ".join(report.tiers),
-                "moved": report.moved,
-                "left_behind": report.left_behind,
-            }
-        case ServingChanged():
-            level, event = "info", "serving_changed"
-            facts = {
-                "serving": report.serving,
-                "reason": report.reason,
-                "map_version": report.map_version,
-            }
-    return Log(level, event, tuple(facts.items()))
+        case TierTripped(tier, generation, kind, evidence):
+            return log(
+                "warning",
+                "tier_tripped",
+                tier=tier,
+                kind=kind,
+                generation=generation,
+                evidence=dict(evidence),
+            )
+        case RecoveryAttempted(tier, strategy, failure, ok, evidence):
+            return log(
+                "info" if ok else "error",
+                "recovery_attempted",
+                tier=tier,
+                strategy=strategy,
+                kind=failure,
+                ok=ok,
+                evidence=dict(evidence),
+            )
+        case DrainDone(tiers, moved, left):
+            level = "warning" if left else "info"
+            return log(level, "drain_done", tiers=", ".join(tiers), moved=moved, left_behind=left)
+        case ServingChanged(serving, reason, version):
+            return log(
+                "info", "serving_changed", serving=serving, reason=reason, map_version=version
+            )

@@ -1,8 +1,15 @@
-"""The lifecycle of a node's process: joining, readiness, stopping and exit. Pure.
+"""The life of a node's process: joining, rejoining, readiness, stopping and exit. Pure.
 
-starting --barrier applied--> caught up --joined--> ready to grant --serving--> ready
-any --Stop--> its keys are handed over, or no progress for HAND_OVER_S --> shard stops
-    --> NodeStopped applied, or STOPPED_S over --> Finish
+The process has a unique token, and each join makes it a new incarnation ``token#n``:
+
+    OUTSIDE --caught up with the map, NodeJoined applied--> JOINED --the shard serves--> ready
+    JOINED --DOWN in the map, or replaced by another incarnation--> OUTSIDE, n + 1
+    any --LEFT: an operator removed it--> REMOVED --restored--> OUTSIDE, n + 1
+
+A clean stop has three steps:
+
+    asked to stop --its keys are handed over, or no progress for HAND_OVER_S--> the shard stops
+        --NodeStopped applied, or STOPPED_S over--> Finish
 
 A member whose disk is drained makes no progress until an operator restores it, and this node may
 have the only copies meanwhile. That time does not count: both steps are planned work.
@@ -30,16 +37,20 @@ from tiercluster.tiermap import (
     TierRef,
 )
 
-from .actions import Action, BecomeReady, Finish, TellShard, decided
+from .actions import Action, BecomeReady, Finish, TellShard, log
 from .proposals import Proposal
 
+REJOIN_PAUSE_S = 1.0  # between two joins of one process
+FREE_LOSSES = 2  # recent losses of a node that do not delay its return
+LATELY_S = 300.0
 COLD_PATIENCE_S = 3.0  # wait for the cold store after catching up; then it starts empty
 READY_PATIENCE_S = 2.0  # for the shard to serve after joining
 HAND_OVER_S = 60.0  # in which no other member completes a slot; then a stop gives up on them
-TELL_EACH_S = 10.0  # between two log lines about a hand-over
+LOG_EACH_S = 10.0  # between two log lines about a hand-over
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
 SILENT_SHARD_S = 30.0  # a stopping shard keeps its own deadlines, unless it hangs for this long
 STOPPED_S = 1.0  # for NodeStopped to be committed
+SUBJECT = "membership"  # of its proposals
 REMOVED = (
     "{node} was {why} from this cluster for good: `tiercluster node restore {node}` lets it join "
     "again, or start it under another --id"
@@ -58,15 +69,24 @@ SUPERSEDED = (
 )
 
 
+class JoinStage(StrEnum):
+    OUTSIDE = "outside"
+    JOINED = "joined"
+    REMOVED = "removed"
+
+
 class Lifecycle:
-    """``counters`` gets the shard's failures. ``is_given_up``: by a recovery of the voters, since
-    this process last joined."""
+    """``token`` is unique to this process. ``counters`` gets the shard's failures. ``cold``: the
+    store's report from startup. ``is_given_up``: by a recovery of the voters, since this process
+    last joined."""
 
     def __init__(
-        self, settings: NodeSettings, membership: Membership, counters: Counter[str], now: float
+        self, settings: NodeSettings, token: str, counters: Counter[str], now: float
     ) -> None:
         self._settings = settings
-        self._membership = membership
+        self._token, self._joins = token, 1
+        self.stage = JoinStage.OUTSIDE
+        self._rejoin_at = 0.0
         self._counters = counters
         self.cold: ColdReady | None = None
         self._started_at = self._behind_at = now
@@ -74,7 +94,7 @@ class Lifecycle:
         self.is_ready = self._is_held_down = self.is_given_up = False
         self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
         self._lacking: dict[str, tuple[int, int]] = {}  # by member: a map, and its fewest slots
-        self._tell_at = 0.0
+        self._log_at = 0.0
         self.stop_order: StopServing | None = None
         self._stop_by: float | None = None
         self._leave_by: float | None = None
@@ -83,70 +103,115 @@ class Lifecycle:
         self._stays = settings.has_vote  # keeps running after it was removed
 
     @property
+    def incarnation(self) -> str:
+        """The current incarnation, or the one to join with next."""
+        return f"{self._token}#{self._joins}"
+
+    @property
     def is_stopping(self) -> bool:
         return self._hand_over_by is not None or self._stop_by is not None
 
     @property
     def takes_part(self) -> bool:
-        return self._membership.stage is JoinStage.JOINED and self._stop_by is None
+        return self.stage is JoinStage.JOINED and self._stop_by is None
 
     # --- joining --------------------------------------------------------------------------------
 
-    def desires(
+    def use_map(self, tier_map: TierMap, now: float) -> list[Action]:
+        """Take the stage of this process from a new map."""
+        before, me = self.stage, tier_map.member(self._settings.id)
+        is_ours = me is not None and me.incarnation == self.incarnation
+        if me is not None and me.state is NodeState.LEFT:
+            self.stage = JoinStage.REMOVED
+        elif me is not None and is_ours and me.state is NodeState.UP:
+            self.stage = JoinStage.JOINED
+        elif is_ours or before is not JoinStage.OUTSIDE:
+            self.stage = JoinStage.OUTSIDE
+            self._joins += 1
+        return [] if self.stage is before else self._stage_changed(tier_map, now)
+
+    def _stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
+        stage = self.stage
+        self._joined_at = now if stage is JoinStage.JOINED else None
+        if stage is JoinStage.JOINED:
+            self.is_given_up, self._rejoin_at = False, now + REJOIN_PAUSE_S
+        level = "info" if stage is JoinStage.JOINED else "warning"
+        me = tier_map.member(self._settings.id)
+        why = me.reason if me else ""
+        self._stays, self._refusal = me is not None and me.votes, ""
+        return [
+            log(
+                level,
+                f"membership_{stage}",
+                incarnation=self.incarnation,
+                map_version=tier_map.version,
+                reason=why,
+            )
+        ]
+
+    def proposals(
         self, state: MapState, is_caught_up: bool, now: float, wall: float
     ) -> tuple[list[Proposal], list[Action]]:
         """The command to join or to leave with, if one is due."""
-        desire, actions = None, list[Action]()
+        proposal, actions = None, list[Action]()
         if not is_caught_up:
             self._behind_at = now
-        elif self._membership.stage is JoinStage.REMOVED and not self._refusal:
+        elif self.stage is JoinStage.REMOVED and not self._refusal:
             actions += self._removed(state.map, now)
-        elif self.is_given_up and self._membership.stage is JoinStage.OUTSIDE:
+        elif self.is_given_up and self.stage is JoinStage.OUTSIDE:
             actions += self._end_if_replaced(state.map, now)
         if self._leave_by is not None:
-            desire = self._membership.leave_desire()
+            proposal = self._leave_proposal()
         elif is_caught_up and self._may_join(now):
-            wait_s = self._hold_down_s(state, wall)
+            longest_s = self._settings.detector.rejoin_max_s
+            wait_s = hold_down_s(self._settings.id, state.events, wall, longest_s)
             was_held_down, self._is_held_down = self._is_held_down, wait_s > 0.0
             if not self._is_held_down:
-                desire = self._membership.join_desire(state.map, self.cold, now)
+                proposal = self._join_proposal(state.map) if now >= self._rejoin_at else None
             elif not was_held_down:
                 actions.append(
-                    decided(
+                    log(
                         "warning",
                         "waits_to_join",
                         seconds=round(wait_s, 1),
                         because="it failed several times recently",
                     )
                 )
-        return [desire] if desire is not None else [], actions
+        return [proposal] if proposal is not None else [], actions
 
     def _may_join(self, now: float) -> bool:
-        is_outside = self._membership.stage is JoinStage.OUTSIDE and not self.is_stopping
+        is_outside = self.stage is JoinStage.OUTSIDE and not self.is_stopping
         knows_cold = self.cold is not None or now - self._behind_at > COLD_PATIENCE_S
         return is_outside and knows_cold
 
-    def _hold_down_s(self, state: MapState, wall: float) -> float:
-        longest_s = self._settings.detector.rejoin_max_s
-        return hold_down_s(self._settings.id, state.events, wall, longest_s)
+    def _join_proposal(self, tier_map: TierMap) -> Proposal:
+        me, settings = tier_map.member(self._settings.id), self._settings
+        expected = me.incarnation if me is not None else ""
+        command = NodeJoined(
+            id="",
+            by=settings.id,
+            node=settings.id,
+            cluster=settings.cluster,
+            address=settings.address,
+            raft="" if settings.follows and not tier_map.raft_voters else settings.raft_address,
+            weight=settings.weight,
+            expected=expected,
+            incarnation=self.incarnation,
+            keep_cold=self._keeps_cold(me),
+            max_unavailable=settings.max_unavailable,
+            replicas=settings.replicas,
+            voters=() if tier_map.raft_voters else settings.voters,
+        )
+        return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
 
-    def stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
-        stage = self._membership.stage
-        self._joined_at = now if stage is JoinStage.JOINED else None
-        self.is_given_up &= stage is not JoinStage.JOINED
-        level = "info" if stage is JoinStage.JOINED else "warning"
-        me = tier_map.member(self._settings.id)
-        why = me.reason if me else ""
-        self._stays, self._refusal = me is not None and me.votes, ""
-        return [
-            decided(
-                level,
-                f"membership_{stage}",
-                incarnation=self._membership.incarnation,
-                map_version=tier_map.version,
-                reason=why,
-            )
-        ]
+    def _keeps_cold(self, me: Member | None) -> bool:
+        """Only the first join of a process keeps cold entries, and only if the last incarnation
+        closed the store cleanly."""
+        cold = self.cold
+        if self._joins != 1 or me is None or cold is None or not cold.keepable:
+            return False
+        written = (cold.incarnation.partition("#")[0], cold.generation)
+        return written == (me.process, me.tier(Tier.COLD).generation)
 
     def _removed(self, tier_map: TierMap, now: float) -> list[Action]:
         """A voter keeps running, because Raft counts it. So does the last node on etcd, as no other
@@ -156,7 +221,7 @@ class Lifecycle:
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
         self._refusal = REMOVED.format(node=self._settings.id, why=why or "removed")
-        removed = decided("error", "removed", remedy=self._refusal)
+        removed = log("error", "removed", remedy=self._refusal)
         return [removed, *([] if self._stays else self.stop(now))]
 
     def superseded(self, voters: str, now: float) -> list[Action]:
@@ -174,7 +239,7 @@ class Lifecycle:
         if self._superseded:
             return []
         self._superseded = remedy
-        return [decided("critical", "superseded", remedy=self._superseded), *self.stop(now)]
+        return [log("critical", "superseded", remedy=self._superseded), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
         if self.is_ready or self._joined_at is None or not is_caught_up:
@@ -183,27 +248,27 @@ class Lifecycle:
             return []
         self.is_ready = True
         after_s = round(now - self._started_at, 3)
-        return [BecomeReady(), decided("info", "ready", serving=is_serving, after_s=after_s)]
+        return [BecomeReady(), log("info", "ready", serving=is_serving, after_s=after_s)]
 
     # --- stopping -------------------------------------------------------------------------------
 
     def stop(self, now: float) -> list[Action]:
         if self.is_stopping:
             return []
-        self._hand_over_by, self._tell_at = now + HAND_OVER_S, now + TELL_EACH_S
-        return [TellShard(HandOver()), decided("info", "asked_to_stop")]
+        self._hand_over_by, self._log_at = now + HAND_OVER_S, now + LOG_EACH_S
+        return [TellShard(HandOver()), log("info", "asked_to_stop")]
 
-    def heard(self, heard: PingReceived) -> None:
+    def ping_received(self, ping: PingReceived) -> None:
         """A hand-over makes progress when a member lacks fewer slots than ever under its map. Slots
         that it gains and loses again, for lack of room, do not keep this node waiting."""
         if self._hand_over_by is None:
             return
-        version, fewest = self._lacking.get(heard.node, (-1, 0))
-        if heard.map_version > version:
-            self._lacking[heard.node] = heard.map_version, heard.lacking
-        elif heard.map_version == version and heard.lacking < fewest:
-            self._lacking[heard.node] = version, heard.lacking
-            self._hand_over_by = max(self._hand_over_by, heard.at + HAND_OVER_S)
+        version, fewest = self._lacking.get(ping.node, (-1, 0))
+        if ping.map_version > version:
+            self._lacking[ping.node] = ping.map_version, ping.lacking
+        elif ping.map_version == version and ping.lacking < fewest:
+            self._lacking[ping.node] = version, ping.lacking
+            self._hand_over_by = max(self._hand_over_by, ping.at + HAND_OVER_S)
 
     def hand_over(
         self,
@@ -218,23 +283,23 @@ class Lifecycle:
             return []
         actions: list[Action] = []
         can_commit = quorum_lost_s <= ELECTION_S
-        if others_lack and self._membership.stage is JoinStage.JOINED:
+        if others_lack and self.stage is JoinStage.JOINED:
             slots = {node: fewest for node, (_, fewest) in self._lacking.items() if fewest}
             if disks := self._drained_disks(tier_map, slots):
                 self._hand_over_by = now + HAND_OVER_S
             if can_commit and now < self._hand_over_by:
-                if now < self._tell_at:
+                if now < self._log_at:
                     return []
-                self._tell_at = now + TELL_EACH_S
+                self._log_at = now + LOG_EACH_S
                 if disks:
                     remedy = NO_DISK.format(disk=disks[0])
-                    return [decided("warning", "waits_for_copies", slots=slots, remedy=remedy)]
-                return [decided("info", "waits_for_copies", slots=slots)]
-            actions.append(decided("warning", "others_lack_copies", slots=slots, quorum=can_commit))
+                    return [log("warning", "waits_for_copies", slots=slots, remedy=remedy)]
+                return [log("info", "waits_for_copies", slots=slots)]
+            actions.append(log("warning", "others_lack_copies", slots=slots, quorum=can_commit))
         grace_s = self._settings.stop_grace_s
         self._stop_by = now + SILENT_SHARD_S
         self.stop_order = StopServing(grace_s, is_last=not (others_stay and can_commit))
-        return [*actions, TellShard(self.stop_order), decided("info", "stopping", grace_s=grace_s)]
+        return [*actions, TellShard(self.stop_order), log("info", "stopping", grace_s=grace_s)]
 
     def _drained_disks(self, tier_map: TierMap, lacking: Container[str]) -> list[TierRef]:
         """Those of the members that lack copies, if this node has a disk in use."""
@@ -254,12 +319,20 @@ class Lifecycle:
     def shard_stopped(self, reason: str, now: float) -> list[Action]:
         actions: list[Action] = []
         if self._stop_by is None or reason != "stopped":
-            actions.append(decided("critical", "shard_ended", reason=reason))
+            actions.append(log("critical", "shard_ended", reason=reason))
             self._stop_by = now
             self._counters["shard_failures"] += 1
         if self._leave_by is None:
             self._leave_by = now + STOPPED_S
         return actions
+
+    def _leave_proposal(self) -> Proposal | None:
+        """NodeStopped, if this process is still a member. Call it once the shard has stopped."""
+        if self.stage is not JoinStage.JOINED:
+            return None
+        node, mine = self._settings.id, self.incarnation
+        command = NodeStopped(id="", by=node, node=node, incarnation=mine)
+        return Proposal(SUBJECT, ("leave", mine), command)
 
     def finish(self, now: float) -> list[Action]:
         """End the process, once the cluster knows that it has left."""
@@ -270,34 +343,14 @@ class Lifecycle:
             return (
                 self.shard_stopped("it hangs, and may have saved nothing", now) if is_late else []
             )
-        has_left = self._membership.stage is not JoinStage.JOINED
+        has_left = self.stage is not JoinStage.JOINED
         if not has_left and now < self._leave_by:
             return []
         self._is_finished = True
         ok = not self._counters["shard_failures"]
-        is_refused = self._membership.stage is JoinStage.REMOVED and not self._stays
+        is_refused = self.stage is JoinStage.REMOVED and not self._stays
         finish = Finish(ok, self._refusal if is_refused else self._superseded)
-        return [decided("info", "stopped", told_the_cluster=has_left), finish]
-
-
-# --- Membership -----------------------------------------------------------------------------------
-# Whether this process takes part: joining, rejoining after it was voted out, leaving. Pure.
-#
-# OUTSIDE --caught up: NodeJoined(token#n) applied--> JOINED
-# JOINED --DOWN in the map, or replaced by another incarnation--> OUTSIDE, n + 1
-# any --LEFT: an operator removed it--> REMOVED --taken back--> OUTSIDE, n + 1
-# JOINED --stopping, the shard has stopped: NodeStopped applied--> GONE
-
-REJOIN_PAUSE_S = 1.0  # between two joins of one process
-FREE_LOSSES = 2  # recent losses of a node that do not delay its return
-LATELY_S = 300.0
-SUBJECT = "membership"
-
-
-class JoinStage(StrEnum):
-    OUTSIDE = "outside"
-    JOINED = "joined"
-    REMOVED = "removed"
+        return [log("info", "stopped", told_the_cluster=has_left), finish]
 
 
 def hold_down_s(node: str, events: Iterable[Event], wall: float, longest_s: float) -> float:
@@ -315,86 +368,3 @@ def _is_loss(event: Event) -> bool:
     was_up = event.from_state == NodeState.UP
     is_planned = event.reason == STOPPED or event.to_state == NodeState.LEFT
     return was_up and not is_planned
-
-
-class Membership:
-    """``token`` is unique to this process."""
-
-    def __init__(self, settings: NodeSettings, token: str) -> None:
-        self._settings = settings
-        self._token = token
-        self._count = 1
-        self._not_before = 0.0
-        self._stage = JoinStage.OUTSIDE
-
-    @property
-    def incarnation(self) -> str:
-        """The current incarnation, or the one to join with next."""
-        return f"{self._token}#{self._count}"
-
-    @property
-    def stage(self) -> JoinStage:
-        return self._stage
-
-    def use_map(self, tier_map: TierMap, now: float) -> JoinStage:
-        """The stage of this process according to the map."""
-        me = tier_map.member(self._settings.id)
-        if me is not None and me.state is NodeState.LEFT:
-            self._stage = JoinStage.REMOVED
-        elif me is not None and me.incarnation == self.incarnation:
-            self._stage = self._as_shown(me, now)
-        elif self._stage is not JoinStage.OUTSIDE:
-            self._lose(now)
-        return self._stage
-
-    def _as_shown(self, me: Member, now: float) -> JoinStage:
-        if me.state is NodeState.UP:
-            if self._stage is not JoinStage.JOINED:
-                self._not_before = now + REJOIN_PAUSE_S
-            return JoinStage.JOINED
-        self._lose(now)
-        return JoinStage.OUTSIDE
-
-    def _lose(self, now: float) -> None:
-        self._count += 1
-        self._stage = JoinStage.OUTSIDE
-
-    def join_desire(self, tier_map: TierMap, cold: ColdReady | None, now: float) -> Proposal | None:
-        """NodeJoined, if this process should be in the map and is not. ``cold``: the store's report
-        from startup."""
-        if self._stage is not JoinStage.OUTSIDE or now < self._not_before:
-            return None
-        me, settings = tier_map.member(self._settings.id), self._settings
-        expected = me.incarnation if me is not None else ""
-        command = NodeJoined(
-            id="",
-            by=settings.id,
-            node=settings.id,
-            cluster=settings.cluster,
-            address=settings.address,
-            raft="" if settings.follows and not tier_map.raft_voters else settings.raft_address,
-            weight=settings.weight,
-            expected=expected,
-            incarnation=self.incarnation,
-            keep_cold=self._keeps_cold(me, cold),
-            max_unavailable=settings.max_unavailable,
-            replicas=settings.replicas,
-            voters=() if tier_map.raft_voters else settings.voters,
-        )
-        return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
-
-    def _keeps_cold(self, me: Member | None, cold: ColdReady | None) -> bool:
-        """Only the first join of a process keeps cold entries, and only if the last incarnation
-        closed the store cleanly."""
-        if self._count != 1 or me is None or cold is None or not cold.keepable:
-            return False
-        written = (cold.incarnation.partition("#")[0], cold.generation)
-        return written == (me.process, me.tier(Tier.COLD).generation)
-
-    def leave_desire(self) -> Proposal | None:
-        """NodeStopped, if this process is still a member. Call it once the shard has stopped."""
-        if self._stage is not JoinStage.JOINED:
-            return None
-        node, mine = self._settings.id, self.incarnation
-        command = NodeStopped(id="", by=node, node=node, incarnation=mine)
-        return Proposal(SUBJECT, ("leave", mine), command)

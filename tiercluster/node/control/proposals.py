@@ -1,12 +1,12 @@
 """The commands this node wants committed, proposed until their outcome is known. Pure.
 
-    WANTED --proposed--> IN FLIGHT --its outcome is applied--> SETTLED --pause, still wanted--> WANTED
+    WANTED --proposed--> IN FLIGHT --outcome applied--> SETTLED --a pause, still wanted--> WANTED
     IN FLIGHT --no longer wanted, or superseded--> dropped (its conditions make it harmless)
 
 Each subject has at most one command in flight. It is proposed again under the same id, so a late
 duplicate changes nothing. A report that a member is unreachable is never dropped: the member gets
 no grants until the report's outcome is known.
-"""  # noqa: E501 (the picture)
+"""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PAUSE_S: dict[OutcomeCode, float] = {  # until the same command is proposed unde
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """A command wanted for ``subject``; a different ``key`` makes it a different desire.
+    """A command wanted for ``subject``; a different ``key`` makes it a different proposal.
     ``command`` has no id or time yet."""
 
     subject: str
@@ -62,7 +62,7 @@ class Proposer:
         self._last_seen = ""
 
     @property
-    def unsettled_reports(self) -> frozenset[str]:
+    def reports_in_flight(self) -> frozenset[str]:
         """Members about whom a report is in flight."""
         commands = (p.command for p in self._in_flight.values())
         return frozenset(c.node for c in commands if isinstance(c, ReportUnreachable))
@@ -81,30 +81,34 @@ class Proposer:
             self._last_seen = state.outcomes[-1].command_id
         return settled
 
-    def want(
-        self, desires: Iterable[Proposal], now: float, wall: float
+    def due(
+        self, proposals: Iterable[Proposal], now: float, wall: float
     ) -> list[tuple[Command, bool]]:
         """The commands to propose now, each at most once in AGAIN_S, and whether each is new.
-        ``desires``: everything wanted now."""
-        wanted = {desire.subject: desire for desire in desires}
+        ``proposals``: everything wanted now."""
+        wanted = {proposal.subject: proposal for proposal in proposals}
         self._drop_unwanted(wanted)
         self._pauses = {s: p for s, p in self._pauses.items() if now < p[1]}
-        for subject, desire in wanted.items():
-            if subject not in self._in_flight and not self._is_paused(desire):
-                command = replace(desire.command, id=self._new_id(), time=wall)
-                self._in_flight[subject] = _InFlight(desire.key, command, now, True)
+        for subject, proposal in wanted.items():
+            if subject not in self._in_flight and not self._is_paused(proposal):
+                command = replace(proposal.command, id=self._new_id(), time=wall)
+                self._in_flight[subject] = _InFlight(proposal.key, command, now, True)
         return [self._proposed(p, now) for p in self._in_flight.values() if now >= p.again_at]
 
     def _drop_unwanted(self, wanted: dict[str, Proposal]) -> None:
         for subject, flight in list(self._in_flight.items()):
-            desire = wanted.get(subject)
-            is_wanted = desire is not None and desire.key == flight.key
+            proposal = wanted.get(subject)
+            is_wanted = proposal is not None and proposal.key == flight.key
+            # Dropping a command does not take it back: Raft may still commit it. For a report:
+            # 1. We report A, and the proposal is held up on its way to the leader.
+            # 2. A pings again. We drop the report, and grant A a lease.
+            # 3. The report is committed after all, and A is voted out while that lease runs.
             if not is_wanted and not isinstance(flight.command, ReportUnreachable):
                 del self._in_flight[subject]
 
-    def _is_paused(self, desire: Proposal) -> bool:
-        pause = self._pauses.get(desire.subject)
-        return pause is not None and pause[0] == desire.key
+    def _is_paused(self, proposal: Proposal) -> bool:
+        pause = self._pauses.get(proposal.subject)
+        return pause is not None and pause[0] == proposal.key
 
     def _proposed(self, flight: _InFlight, now: float) -> tuple[Command, bool]:
         is_new, flight.is_new, flight.again_at = flight.is_new, False, now + AGAIN_S

@@ -1,4 +1,11 @@
-"""This node's view of the consensus: the leader, the quorum, and whether we caught up. Pure."""
+"""This node's part in the consensus: the leader, the quorum, and where its maps come from. Pure.
+
+    its own Raft worker --sick, left behind or overruled--> the feed of another member
+             ^---------------it takes part again-----------------+
+
+A node without a vote always uses the feed. After a start, a node has *caught up* once a barrier has
+gone through the log: before that its map may be arbitrarily old.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +24,7 @@ from tiercluster.tiermap.raft import (
 )
 from tiercluster.tiermap.types import MAX_COUNT
 
-from .actions import Action, ControlEvent, FollowFeed, LeaveFeed, decided
+from .actions import Action, ControlEvent, FollowFeed, LeaveFeed, log
 from .proposals import Proposal
 
 BARRIER_AGAIN_S = 5.0
@@ -42,7 +49,7 @@ class QuorumStatus:
         self.sick = ""
         self.counted: Counted | None = None  # a follower has nothing to count
         self.is_caught_up = False
-        self._newest_heard, self.heard_from = 0, ""
+        self._newest_heard, self._newest_from = 0, ""
         self._behind_since: float | None = None
         self.is_left_behind = self._is_alone = False
         self._is_stalled = False  # the Raft worker
@@ -56,34 +63,30 @@ class QuorumStatus:
         """The actions that follow from an event of the consensus."""
         match event:
             case LeaderStatus():
-                self.stands(event, now)
+                self._leader_reported(event, now)
             case Counted():
                 self.counted = event
             case Stalled(is_stalled):
-                self.stalled(is_stalled, now)
-                return [decided("warning", "raft_stalled" if is_stalled else "raft_resumed")]
+                self._stalled(is_stalled, now)
+                return [log("warning", "raft_stalled" if is_stalled else "raft_resumed")]
             case BarrierDone(token, ok):
                 if self.barrier_done(token, ok, now):
+                    after_s = round(now - self._started_at, 3)
                     return [
-                        decided(
-                            "info",
-                            "caught_up",
-                            map_version=state.map.version,
-                            after_s=round(now - self._started_at, 3),
-                        )
+                        log("info", "caught_up", map_version=state.map.version, after_s=after_s)
                     ]
             case Overruled(address, version) if version > state.map.version:
                 return self._overruled(address, version, state, now)
             case RivalMet(since, version):
                 is_news, self._rival = self._rival is None or self._rival.since != since, event
-                return [decided("critical", "rival_recovery_met", its_version=version)] * is_news
+                return [log("critical", "rival_recovery_met", its_version=version)] * is_news
             case Sick(reason) if reason != self.sick:
                 self.sick = reason
                 feed = FollowFeed(state, "" if state.map.members else self._seed)
-                return [decided("error", "out_of_voting", reason=reason), feed]
+                return [log("error", "out_of_voting", reason=reason), feed]
             case Healed():
-                self.healed(now)
-                return [decided("warning", "voting_again"), LeaveFeed()]
+                self._healed(now)
+                return [log("warning", "voting_again"), LeaveFeed()]
         return []
 
     def _overruled(self, address: str, version: int, state: MapState, now: float) -> list[Action]:
@@ -91,10 +94,10 @@ class QuorumStatus:
         if now - self._obeyed_at < ALONE_S:
             return []
         self.overruled_in, self._obeyed_at, self._barrier_due = version, now, now
-        told = decided("warning", "voters_were_recovered", map_version=version, at=address)
-        return [told, FollowFeed(state, address, anew=True)]
+        line = log("warning", "voters_were_recovered", map_version=version, at=address)
+        return [line, FollowFeed(state, address, anew=True)]
 
-    def desires(self, node: str, tier_map: TierMap) -> list[Proposal]:
+    def proposals(self, node: str, tier_map: TierMap) -> list[Proposal]:
         """Overrule, until the map has leapt past the rival that this node has met."""
         if self._rival is None or self._rival.since != tier_map.recovered_in:
             return []
@@ -102,7 +105,7 @@ class QuorumStatus:
         return [Proposal("rival", since, Overrule(id="", by=node, since=since, known=known))]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
-        """Note for `known` if the Raft worker counts other voters than the map, and that lasts."""
+        """Note for `report` if the Raft worker counts other voters than the map, and that lasts."""
         counted, voters = self.counted or Counted(), tuple(dict(tier_map.raft_voters))
         fits = (counted.group, counted.voters) == (tier_map.voters_since, voters)
         if fits or not (self.is_voter and voters and counted.voters):
@@ -112,7 +115,7 @@ class QuorumStatus:
         elif now - self._differs_since > MEND_S:
             self._other_voters = f"{', '.join(counted.voters)} (since version {counted.group})"
 
-    def stands(self, leader_status: LeaderStatus, now: float) -> None:
+    def _leader_reported(self, leader_status: LeaderStatus, now: float) -> None:
         """A status from the Raft worker has a term, one from the feed has none. The feed may still
         report after the Raft worker takes part again; that is ignored."""
         if leader_status.term:
@@ -137,12 +140,12 @@ class QuorumStatus:
         self._join = "" if has_vote else self._join or "the voters"
         self.sick, self.is_left_behind, self._behind_since = "", False, None
 
-    def healed(self, now: float) -> None:
+    def _healed(self, now: float) -> None:
         """The Raft worker takes part again. Use its last status, as it only reports changes."""
         self.sick = ""
         self._use(self._own, now)
 
-    def stalled(self, is_stalled: bool, now: float) -> None:
+    def _stalled(self, is_stalled: bool, now: float) -> None:
         """The Raft worker's last status does not count while its loop is stalled."""
         self._is_stalled = is_stalled
         if not self.sick:
@@ -150,10 +153,10 @@ class QuorumStatus:
 
     # --- left behind: the others decide, but the Raft worker does not hear of it ----------------
 
-    def heard_of(self, version: int, node: str) -> None:
-        """A member's ping shows this version. ``heard_from`` is the member with the newest one."""
+    def peer_has(self, version: int, node: str) -> None:
+        """A member's ping shows this version."""
         if version >= self._newest_heard:
-            self._newest_heard, self.heard_from = version, node
+            self._newest_heard, self._newest_from = version, node
 
     def follow(self, state: MapState, now: float) -> list[Action]:
         """Follow a member for as long as the Raft worker is left behind."""
@@ -163,33 +166,33 @@ class QuorumStatus:
                 return []
             self.overruled_in, self._obeyed_at = 0, -math.inf
             return [] if self.sick or self.is_left_behind else [LeaveFeed()]
-        if not self.is_news(version, now) or self.sick:
+        if not self._update_left_behind(version, now) or self.sick:
             return []
         if not self.is_left_behind:
             return [
-                decided("warning", "hears_the_leader_again", map_version=version),
+                log("warning", "hears_the_leader_again", map_version=version),
                 LeaveFeed(),
             ]
-        through = state.map.member(self.heard_from)
+        through = state.map.member(self._newest_from)
         first = through.address if through is not None else self._seed
-        return [decided("warning", "left_behind", map_version=version), FollowFeed(state, first)]
+        return [log("warning", "left_behind", map_version=version), FollowFeed(state, first)]
 
-    def is_news(self, version: int, now: float) -> bool:
-        """Whether `is_left_behind` has changed. It becomes true when a member has a newer map than
+    def _update_left_behind(self, version: int, now: float) -> bool:
+        """True if `is_left_behind` changes. It becomes true when a member has a newer map than
         ours (``version``) and our Raft worker has had no quorum for LEFT_BEHIND_S: it hangs, or its
         link to the leader is cut. It also becomes true after ALONE_S without a quorum, as the
         voters may have changed."""
         if self._join or self.sick or (self._own.quorum and not self._is_stalled):
             self._behind_since = None
-            return self._turn(False, now)
+            return self._set_left_behind(False, now)
         can_ask = version > 0 or bool(self._seed)
         self._is_alone = can_ask and self.quorum_lost_s(now) > ALONE_S
         if self._behind_since is None and (version < self._newest_heard or self._is_alone):
             self._behind_since = now
         since = now if self._behind_since is None else self._behind_since
-        return not self.is_left_behind and self._turn(now - since > LEFT_BEHIND_S, now)
+        return not self.is_left_behind and self._set_left_behind(now - since > LEFT_BEHIND_S, now)
 
-    def _turn(self, is_left_behind: bool, now: float) -> bool:
+    def _set_left_behind(self, is_left_behind: bool, now: float) -> bool:
         if is_left_behind == self.is_left_behind:
             return False
         self.is_left_behind = is_left_behind
@@ -234,19 +237,16 @@ class QuorumStatus:
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         """The consensus counters for the metrics."""
-        counted = self.counted
+        if (counted := self.counted) is None:
+            return ()
         return (
-            ()
-            if counted is None
-            else (
-                ("raft_denied", counted.denied),
-                ("raft_refused", counted.refused),
-                ("raft_digest_mismatches", counted.digest_mismatches),
-                ("raft_failed_frames", counted.failed_frames),
-            )
+            ("raft_denied", counted.denied),
+            ("raft_refused", counted.refused),
+            ("raft_digest_mismatches", counted.digest_mismatches),
+            ("raft_failed_frames", counted.failed_frames),
         )
 
-    def known(self, map_mismatches: int) -> ConsensusReport:
+    def report(self, map_mismatches: int) -> ConsensusReport:
         """For `status`. ``map_mismatches``: how often another member's map differed."""
         note = self.sick or (f"follows through {self._join}" if self._join else "")
         if not note and self.is_left_behind and not self._is_alone:
@@ -266,28 +266,25 @@ class QuorumStatus:
         )
 
 
-# --- Next voters ----------------------------------------------------------------------------------
-# This node's part in a change of the voters that waits: it says whether it can vote. Pure.
-#
-# A voter can if it has learned of the change from its own Raft worker, with a quorum: its disk has
-# just taken that entry. It says so only after the learner, if there is one, so that this proof is
-# fresh. A learner can once its links (`node/workers/raft_learner.py`) would give it a majority.
-
-
 class NextVoters:
-    """``reached``: the last word of this node's learner."""
+    """This node's part in a pending change of the voters: it says whether it can vote.
+
+    A voter can if it has learned of the change from its own Raft worker, with a quorum: its disk
+    has just taken that entry. It says so only after the learner, if there is one, so that this
+    proof is fresh. A learner can once its links would give it a majority; ``reached`` is the last
+    report of those."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self.reached = Reached(0)
 
-    def desires(self, tier_map: TierMap, is_voting: bool) -> list[Proposal]:
-        """VoterReady, if the map does not show what is so."""
+    def proposals(self, tier_map: TierMap, is_voting: bool) -> list[Proposal]:
+        """VoterReady, if the map does not show whether this node can vote."""
         change, me = tier_map.voter_change, tier_map.member(self._node)
         if not change.since or me is None or me not in tier_map.next_voters:
             return []
         if change.learner == me.id:
-            is_ready = not self.lack(tier_map)
+            is_ready = not self.obstacle(tier_map)
         else:
             learner = tier_map.member(change.learner)
             is_ready = is_voting and (learner is None or tier_map.is_ready_to_vote(learner))
@@ -303,7 +300,7 @@ class NextVoters:
         )
         return [Proposal("vote", command, command)]
 
-    def lack(self, tier_map: TierMap) -> str:
+    def obstacle(self, tier_map: TierMap) -> str:
         """Why this node cannot get the vote that it is to get; empty otherwise."""
         change = tier_map.voter_change
         if change.learner != self._node:

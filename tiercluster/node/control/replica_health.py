@@ -13,16 +13,15 @@ from tiercluster.node.messages import ShardTurn
 from tiercluster.tiermap import (
     CopiesApart,
     CopiesTogether,
-    HandedOver,
     Member,
     NodeFilled,
     NodeState,
-    Rebalanced,
     TierMap,
     evidence,
 )
 
 from .proposals import Proposal
+from .rebalance import is_newcomer
 
 FILL_PATIENCE_S = 900.0  # then a member serves, and asks its replicas for what it lacks
 SPARED_S = 3.0  # a silent replica, while it may have entries that this node lacks
@@ -58,7 +57,7 @@ class ReplicaHealth:
         """All may have stalled together. Their silence counts from when the quorum is back."""
         self._silent_since = dict.fromkeys(self._silent_since, now)
 
-    def desires(
+    def proposals(
         self,
         tier_map: TierMap,
         incarnation: str,
@@ -77,7 +76,7 @@ class ReplicaHealth:
             return []  # the shard's last report is from before this phase
         self._note_apart(tier_map, now)
         found = []
-        is_filled = me.filling and not is_new(tier_map, me)
+        is_filled = me.filling and not is_newcomer(tier_map, me)
         gives_up = self._is_full or now > self._phase_at + FILL_PATIENCE_S
         if is_filled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
             facts = evidence(whole=int(self._is_whole))
@@ -186,107 +185,19 @@ class ReplicaDamper:
         self._wanted_at: dict[tuple[str, Hashable], float] = {}
 
     def due(
-        self, desires: list[Proposal], tier_map: TierMap, patience: float, now: float
+        self, proposals: list[Proposal], tier_map: TierMap, patience: float, now: float
     ) -> list[Proposal]:
         """The wanted replica changes that may be proposed now."""
         if tier_map.version != self._version:
             self._version, self._version_at = tier_map.version, now
-        wishes = [(desire.subject, desire.key) for desire in desires]
+        wishes = [(proposal.subject, proposal.key) for proposal in proposals]
         self._wanted_at = {wish: self._wanted_at.get(wish, now) for wish in wishes}
         if len(tier_map.present) - 1 <= MANY:
-            return desires
-        return [desire for desire in desires if now >= self._due_at(desire, REST_S * patience)]
+            return proposals
+        return [
+            proposal for proposal in proposals if now >= self._due_at(proposal, REST_S * patience)
+        ]
 
-    def _due_at(self, desire: Proposal, rest_s: float) -> float:
-        wanted_at = self._wanted_at[desire.subject, desire.key]
+    def _due_at(self, proposal: Proposal, rest_s: float) -> float:
+        wanted_at = self._wanted_at[proposal.subject, proposal.key]
         return min(max(wanted_at, self._version_at) + rest_s, wanted_at + LONGEST_RESTS * rest_s)
-
-
-# --- Rebalance ------------------------------------------------------------------------------------
-# When keys may move to their next owners, which need copies first. Pure.
-#
-#     old_ring in the map --all serving and new members report complete copies--> Rebalanced
-#     a node that stops, or is drained --all other serving members report the same--> HandedOver
-#
-# Members report this with their pings. The first serving member proposes `Rebalanced`.
-
-
-def is_new(tier_map: TierMap, member: Member) -> bool:
-    """Whether the member is still waiting for its first keys."""
-    return member.fills and all(node != member.id for node, _ in tier_map.ring)
-
-
-class Rebalancer:
-    """``node`` is this node's id."""
-
-    def __init__(self, node: str) -> None:
-        self._node = node
-        self._whole: dict[str, tuple[str, int]] = {}  # incarnation, version when complete
-        self._leaving: dict[str, str] = {}  # incarnations
-
-    def heard(
-        self, node: str, incarnation: str, version: int, is_whole: bool, is_leaving: bool = False
-    ) -> None:
-        """``is_whole``: the member has all copies that the map of ``version`` assigns to it. The
-        copies of a leaving member do not count."""
-        self._whole[node] = incarnation, version if is_whole and not is_leaving else 0
-        if is_leaving:
-            self._leaving[node] = incarnation
-
-    def desires(self, tier_map: TierMap) -> list[Proposal]:
-        """`Rebalanced`, if it is due and this node has to propose it. Not while a member is
-        reported: right after the move, a new owner has the only valid copy of some keys."""
-        serving = tier_map.serving
-        if not tier_map.old_ring or not serving or serving[0].id != self._node:
-            return []
-        names, version = {m.id for m in serving}, tier_map.version
-        has_all = all(
-            self._has_all(m, version) and names.isdisjoint(m.apart) and not m.unreachable_by
-            for m in tier_map.members
-            if m.serves or is_new(tier_map, m)
-        )
-        if not has_all:
-            return []
-        command = Rebalanced(id="", by=self._node, known=version)
-        return [Proposal("rebalance", version, command)]
-
-    def serving_have_all(self, tier_map: TierMap) -> bool:
-        return all(self._has_all(member, tier_map.version) for member in tier_map.serving)
-
-    def _has_all(self, member: Member, version: int) -> bool:
-        """Whether it has reported all copies that this map version assigns to it."""
-        return self._whole.get(member.id) == (member.incarnation, version)
-
-    def has_to_hand_over(self, tier_map: TierMap) -> bool:
-        """Whether this node has keys to hand over, or soon will, and another member that stays can
-        take them, if necessary once it has recovered."""
-        me = tier_map.member(self._node)
-        has_keys = me is not None and me.has_tier and tier_map.copies > 1
-        return has_keys and self.others_stay(tier_map)
-
-    def others_stay(self, tier_map: TierMap) -> bool:
-        up = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
-        return any(self._leaving.get(m.id) != m.incarnation for m in up)
-
-    def going_desires(self, tier_map: TierMap, is_stopping: bool) -> list[Proposal]:
-        """`HandedOver`, if this node is stopping or drained and others have its keys."""
-        me = tier_map.member(self._node)
-        if me is None or not (is_stopping or me.is_going) or not self.has_to_hand_over(tier_map):
-            return []
-        if me.serves and not self._is_kept_beside(me, tier_map):
-            return []
-        command = HandedOver(
-            id="",
-            by=self._node,
-            node=self._node,
-            incarnation=me.incarnation,
-            known=tier_map.version,
-            stops=is_stopping,
-        )
-        return [Proposal("hand over", tier_map.version, command)]
-
-    def _is_kept_beside(self, me: Member, tier_map: TierMap) -> bool:
-        """Whether other members serve and have all copies that this map version assigns to them."""
-        others = [m for m in tier_map.serving if m is not me]
-        are_whole = all(self._has_all(m, tier_map.version) and me.id not in m.apart for m in others)
-        return bool(others) and are_whole

@@ -1,4 +1,12 @@
-"""Communication with the other members: pings, lease grants, latency reports, broadcasts."""
+"""The pings that members exchange, and everything that travels with them. Pure.
+
+    A --Ping(its map, its clock)--> B       B's failure detector hears A
+    A <--Pong(its map, a grant)---- B       A's serving lease grows, and A has contact with B
+
+Both messages confirm a map, which lets a new owner's slots settle (`slots`). `Heartbeats` sends and
+answers them. `Pulse` says when the next heartbeat is, `Renewals` who is pinged at it, and `Grants`
+how long a lease this node grants. Times are monotonic seconds.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +40,11 @@ from tiercluster.tiermap.types import LEAP
 from .patience import LONGEST, MANY
 from .serving_lease import ServingLease
 from .slots import SlotOwnership
+
+MOST_LONG_MS = 600_000  # that another member is believed; far above any lease
+QUIET_S = 5.0
+ROUNDED_S = 0.001  # leases travel as whole milliseconds
+LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet pace
 
 
 class Heartbeats:
@@ -109,9 +122,9 @@ class Heartbeats:
         if self._view.map.recovered_in:
             for member in self._view.map.members:
                 if member.state is not NodeState.UP:
-                    self._tell_recovered(member.id)
+                    self._announce_recovery(member.id)
 
-    def _tell_recovered(self, node: str) -> None:
+    def _announce_recovery(self, node: str) -> None:
         """Voters that were given up may come back with their log, and elect a leader in it. They
         may never ask us, so we tell them."""
         if self._view.me is not None and self._view.me.votes:
@@ -141,29 +154,31 @@ class Heartbeats:
         )
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
-            self._renewals.asked(node, now)
+            self._renewals.pinged(node, now)
 
     def ping_not_sent(self, node: str) -> None:
         """The link did not take a ping: try again with the next heartbeat."""
-        self._renewals.asked(node, -math.inf)
+        self._renewals.pinged(node, -math.inf)
 
     def send_latencies(self, stats: ShardStats) -> None:
         """Send our tiers' latencies to the other members, for comparison with theirs."""
         me = self._ownership.incarnation
-        for paced in told(self._settings.id, me, stats, self._settings.slowness.samples):
+        for paced in latency_messages(
+            self._settings.id, me, stats, self._settings.slowness.samples
+        ):
             self.broadcast(Kind.PEER_PACE, paced)
 
     # --- incoming -------------------------------------------------------------------------------
 
     def answer_ping(self, ping: Ping, now: float) -> Pong:
         member = self._view.map.member(ping.node)
-        known = member is not None and member.incarnation == ping.incarnation
-        is_up = member is not None and known and member.state is NodeState.UP
+        is_known = member is not None and member.incarnation == ping.incarnation
+        is_up = member is not None and is_known and member.state is NodeState.UP
         is_granted = is_up and self.may_grant and ping.node not in self.withheld
         lease_s = self._grants.lease_s(self._view.others_up) if is_granted else 0.0
-        self._grants.heard(ping.long_ms, now)
+        self._grants.announced(ping.long_ms, now)
         long_ms = self._long_ms(now)
-        if known:
+        if is_known:
             report = PingReceived(
                 ping.node,
                 ping.incarnation,
@@ -197,11 +212,11 @@ class Heartbeats:
             # After a recovery our id may have another address, so nobody would tell us.
             self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, self.history(), b"", 0))
         elif self._view.map.recovered_in and pong.digest != self._view.map.digest:
-            self._tell_recovered(node)
+            self._announce_recovery(node)
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
         self._grants.answered(node, sent_at)
-        self._grants.heard(pong.long_ms, now)
+        self._grants.announced(pong.long_ms, now)
         self._long_ms(now)
         # No member grants a longer lease than this.
         lease_s = min(pong.lease_ms / 1000, LONGEST * self._settings.detector.lease_s)
@@ -213,93 +228,75 @@ class Heartbeats:
             self._sender.resume_to(node, pong.incarnation, now)
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
-    def compare_history(self, told: Recovered) -> None:
+    def compare_history(self, other: Recovered) -> None:
         """Tell control if our history has to give way to that one, or to overrule it."""
-        mine, theirs = (
-            self._view.map.history,
-            History(told.recovered_in, told.recovery, told.version),
-        )
-        if are_strangers(told.founded, self._view.map.founded):
+        if are_strangers(other.founded, self._view.map.founded):
             return
+        mine = self._view.map.history
+        theirs = History(other.recovered_in, other.recovery, other.version)
         if mine.must_overrule(theirs):
             self._outbox.append(ToControl(RivalMet(mine.recovered_in, theirs.version)))
         elif mine.gives_way_to(theirs):
             with suppress(ValueError):
-                split(told.address)
-                self._outbox.append(ToControl(Overruled(told.address, theirs.recovered_in)))
+                split(other.address)
+                self._outbox.append(ToControl(Overruled(other.address, theirs.recovered_in)))
 
     def latency_received(self, paced: Paced) -> tuple[Status, Result]:
         """Forward a peer's latency report to control, unless it is invalid."""
         try:
-            self._outbox.append(ToControl(heard(paced)))
+            self._outbox.append(ToControl(latency_report(paced)))
         except ValueError as error:
             return Status.BAD_REQUEST, Refusal(str(error))
         return Status.OK, Ack()
 
 
-# --- Grants ---------------------------------------------------------------------------------------
-# The length of the serving leases that this node grants: longer on a busy host. Pure.
-#
-#     usual --patience rises, and every member that is UP knows--> long --it falls--> usual
-#
-# A new owner that cannot tell when the old owner's lease ended waits until it must have ended
-# (`slots`). So this node grants longer leases only once all other members know that such leases
-# may exist.
-
-MOST_LONG_MS = 600_000  # that another member is believed; far above any lease
-
-
 class Grants:
-    """``patience``: how much longer than usual this node waits for others, as a factor.
+    """The length of the serving leases that this node grants: longer on a busy host.
+
+        usual --patience rises, and every member that is UP knows--> long --it falls--> usual
+
+    ``patience``: how much longer than usual this node waits for others, as a factor.
     ``long_until``: when every longer lease, of any member, has ended, in monotonic seconds."""
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._usual_s = settings.lease_s
-        self._told_since = 0.0  # when it began to announce longer leases; 0: not announcing
-        self._know: set[str] = set()
+        self._announcing_since = 0.0  # that leases may be longer; 0: not announcing
+        self._informed: set[str] = set()
         self.patience = 1.0
         self.long_until = 0.0
 
     def long_ms(self, now: float) -> int:
         """For how long longer leases may exist; sent with each ping and each answer to one."""
         if self.patience > 1.0:
-            self._told_since = self._told_since or now
+            self._announcing_since = self._announcing_since or now
             self.long_until = max(self.long_until, now + LONGEST * self._usual_s)
         elif now > self.long_until:
-            self._told_since = 0.0
-            self._know.clear()
+            self._announcing_since = 0.0
+            self._informed.clear()
         return max(0, int((self.long_until - now) * 1000) + 1) if self.long_until > now else 0
 
-    def heard(self, long_ms: int, now: float) -> None:
+    def announced(self, long_ms: int, now: float) -> None:
         """Record the `long_ms` that another member has sent."""
         self.long_until = max(self.long_until, now + min(long_ms, MOST_LONG_MS) / 1000)
 
     def answered(self, node: str, sent_at: float) -> None:
         """Note that the node has received our ping of that time."""
-        if self._told_since and sent_at >= self._told_since:
-            self._know.add(node)
+        if self._announcing_since and sent_at >= self._announcing_since:
+            self._informed.add(node)
 
     def use_members(self, others: Collection[str], joined: Collection[str]) -> None:
         """``others``: the other members that are UP; ``joined``: those with a new incarnation."""
-        self._know.intersection_update(others)
-        self._know.difference_update(joined)
+        self._informed.intersection_update(others)
+        self._informed.difference_update(joined)
 
     def lease_s(self, others: Collection[str]) -> float:
         """The length of a lease granted now."""
-        do_all_know = self.patience > 1.0 and self._know.issuperset(others)
-        return self._usual_s * (self.patience if do_all_know else 1.0)
-
-
-# --- Pulse ----------------------------------------------------------------------------------------
-# When this node pings the others: with every heartbeat, or half as often while that is enough.
-#
-#     HURRIED --neither for QUIET_S--> QUIET --a data request, or a heartbeat came late--> HURRIED
-#
-# A pure core. Times are monotonic seconds.
-
-QUIET_S = 5.0
-ROUNDED_S = 0.001  # leases travel as whole milliseconds
-LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet pace
+        # If we granted a long lease before every other member knew that there are such:
+        # 1. We grant A eight times the usual lease.
+        # 2. A is removed by force. B takes over, and cannot tell when A's lease ends.
+        # 3. B waits out the usual length (`SlotOwnership`), and then serves beside A.
+        are_all_informed = self.patience > 1.0 and self._informed.issuperset(others)
+        return self._usual_s * (self.patience if are_all_informed else 1.0)
 
 
 def _rarest(settings: DetectorSettings) -> int:
@@ -308,7 +305,11 @@ def _rarest(settings: DetectorSettings) -> int:
 
 
 class Pulse:
-    """``due``: the next heartbeat; ``hurried_at``: the last data request or late heartbeat."""
+    """When this node's heartbeats are: half as often while nobody asks it for data.
+
+        HURRIED --neither for QUIET_S--> QUIET --a data request, or a late heartbeat--> HURRIED
+
+    ``due``: the next heartbeat; ``hurried_at``: the last data request or late heartbeat."""
 
     def __init__(self, settings: DetectorSettings, now: float) -> None:
         self._usual_s = settings.heartbeat_s
@@ -340,16 +341,16 @@ class Renewals:
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
-        self._asked_at: dict[str, float] = {}
+        self._pinged_at: dict[str, float] = {}
         self._factors: dict[str, int] = {}  # each member's last grant, in multiples of lease_s
 
     def keep(self, nodes: set[str]) -> None:
         """Forget all other members."""
-        self._asked_at = {node: at for node, at in self._asked_at.items() if node in nodes}
+        self._pinged_at = {node: at for node, at in self._pinged_at.items() if node in nodes}
         self._factors = {node: factor for node, factor in self._factors.items() if node in nodes}
 
-    def asked(self, node: str, now: float) -> None:
-        self._asked_at[node] = now
+    def pinged(self, node: str, now: float) -> None:
+        self._pinged_at[node] = now
 
     def granted(self, node: str, lease_s: float) -> None:
         self._factors[node] = int((lease_s + ROUNDED_S) / self._settings.lease_s)
@@ -368,14 +369,12 @@ class Renewals:
         heartbeats = max(least, min(factor, most))
         if not factor or heartbeats == 1:
             return -math.inf
-        return self._asked_at.get(node, -math.inf) + (heartbeats + 0.5) * self._settings.heartbeat_s
+        return (
+            self._pinged_at.get(node, -math.inf) + (heartbeats + 0.5) * self._settings.heartbeat_s
+        )
 
 
-# --- Pace talk ------------------------------------------------------------------------------------
-# Converts tier latencies to and from the messages that members exchange.
-
-
-def told(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[Paced]:
+def latency_messages(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[Paced]:
     """One message for each tier with at least ``samples`` operations: an idle cluster is quiet."""
     return [
         Paced(
@@ -392,7 +391,7 @@ def told(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[P
     ]
 
 
-def heard(said: Paced) -> PeerLatency:
+def latency_report(paced: Paced) -> PeerLatency:
     """Decode a peer's message; ValueError if its tier is invalid."""
-    read, write = Pace(said.read_us / 1e6, said.reads), Pace(said.write_us / 1e6, said.writes)
-    return PeerLatency(said.node, said.incarnation, Tier(said.tier), (read, write))
+    read, write = Pace(paced.read_us / 1e6, paced.reads), Pace(paced.write_us / 1e6, paced.writes)
+    return PeerLatency(paced.node, paced.incarnation, Tier(paced.tier), (read, write))

@@ -6,8 +6,8 @@ recent silence that ended. Lifeguard (Dadgar, Phillips and Currey 2018) does thi
 late itself, accrual detectors (Hayashibara and others 2004) for late peers; this node cannot tell
 the two apart.
 
-A serving lease grows with this patience (`grants`), so on a busy host no member stops serving
-because of a late answer.
+A serving lease grows with this patience (`heartbeats.Grants`), so on a busy host no member stops
+serving because of a late answer.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ class Patience:
         self._longest_s = self._at = 0.0
         self._stalled_until = float("-inf")
 
-    def ended(self, silence_s: float, now: float) -> None:
+    def silence_ended(self, silence_s: float, now: float) -> None:
         """A member was heard again after ``silence_s``."""
-        lately_s = self._lately(now)
+        lately_s = self._longest_lately_s(now)
         silence_s = min(silence_s, 2 * max(lately_s, self._least_s))
         self._longest_s, self._at = max(silence_s, lately_s), now
 
@@ -42,11 +42,11 @@ class Patience:
         """A worker of this node stalled for this long. Overlapping stalls count once."""
         if now - stalled_s / 2 > self._stalled_until:
             self._stalled_until = now
-            self.ended(stalled_s, now)
+            self.silence_ended(stalled_s, now)
 
-    def _lately(self, now: float) -> float:
+    def _longest_lately_s(self, now: float) -> float:
         return float(self._longest_s * 0.5 ** ((now - self._at) / HALVED_S))
 
     def factor(self, now: float) -> float:
-        needed = WORSE * self._lately(now) / self._usual_s
+        needed = WORSE * self._longest_lately_s(now) / self._usual_s
         return next((step for step in STEPS if step >= needed), LONGEST)

@@ -3,7 +3,7 @@
     HELD --no grants for lease_s--> WAITING --silence for quorum_grace_s--> MINORITY
       ^-------------grants--------------+  ^-------------an answer-------------+
 
-A pure core, the first of the three rules in decision 0004. Times are monotonic seconds.
+A pure core, the first of the three rules in docs/protocol.md. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -88,8 +88,13 @@ class ServingLease:
         self._recompute()
 
     def joined(self, node: str, version: int) -> None:
-        """The member began a new incarnation in the map of ``version``; call this before `use_map`.
-        It has forgotten its earlier grants, and may report this node before they expire."""
+        """The member began a new incarnation in the map of ``version``; call this before
+        `use_map`."""
+        # Its earlier grants are void:
+        # 1. On a busy host B grants us a lease of three seconds, and restarts.
+        # 2. The new process knows nothing of that grant. It does not hear us for half a second,
+        #    and reports us.
+        # 3. We are voted out, and our successor serves while we still count on the old grant.
         self._joined_at[node] = version
         self._granted.pop(node, None)
         if node in self._early and self._early[node][0] < version:
@@ -111,6 +116,10 @@ class ServingLease:
         self._newest_seen = max(self._newest_seen, version)
         if not lease_s or not trusted or version < self._joined_at.get(node, 0):
             return
+        # How many grants are enough depends on the members, so a grant waits for its map:
+        # 1. Our map has three members, in which B's grant is enough.
+        # 2. B's map has five. There the other three can vote us out without B.
+        # 3. If we counted B's grant under our map, we would serve beside our successor.
         if version > self._version:
             self._early[node] = (version, sent_at + lease_s)
             return
@@ -129,6 +138,11 @@ class ServingLease:
         others = len(self._others)
         needs_all = self._is_on_etcd and not self._has_quorum
         needed = max(1, others) if needs_all else grants_needed(others)
+        # The members in our map are not enough, because that map may be old:
+        # 1. Of three voters only this one has joined, so there is nobody to ask for a grant.
+        # 2. The other two join, and we do not get that map.
+        # 3. They do not hear us, vote us out, and take over while our lease never ends.
+        # Two of the three had to commit that, so we also need a grant from one of them.
         voters = voters_needed(len(self._voters), self.is_voter or self._is_on_etcd)
         return min(
             _newest(times, self._others, needed),
@@ -145,6 +159,10 @@ class ServingLease:
     def stalled(self, now: float) -> None:
         """This process was paused: ignore the peers' silence until they have had time to
         reconnect."""
+        # 1. This process is frozen. The others vote it out, and close their connections to it.
+        # 2. It wakes up with no lease, and no pong for a long time: that looks like a minority.
+        # 3. With on_quorum_loss = "serve" it would answer the waiting requests from old data.
+        # So the grace begins anew, and only when the connections can have been reopened.
         self._waiting_since = now + RELINK_S
 
     def state(self, now: float) -> LeaseState:

@@ -3,8 +3,8 @@
     not mine --the map names me--> settling --every UP member has applied it--> served
         ^-----------------the map names another (at once)-------------------------+
 
-A pure core. It is the second rule in decision 0004 that keeps a key's owner unique at any time.
-`replica_state` decides which older entries a new owner may serve.
+A pure core. It is the second rule in docs/protocol.md that keeps a key's owner unique at any time.
+`replication.replica_state` decides which older entries a new owner may serve.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ class SlotState(IntEnum):
 
 class SlotOwnership:
     """The slots of one process of one node. Each join or rejoin of the process ``token`` is an
-    incarnation ``token#n``, and a new one starts with no slots. ``fence_s`` is how long a lease may
-    outlive its last grant: a member removed by force while UP gets that long to stop by itself."""
+    incarnation ``token#n``, and a new one starts with no slots. ``lease_wait_s`` is how long a
+    lease may outlive its last grant: a member removed by force while UP gets that long to stop."""
 
-    def __init__(self, node: str, token: str, fence_s: float) -> None:
+    def __init__(self, node: str, token: str, lease_wait_s: float) -> None:
         self._node = node
         self._token = token
-        self._fence_s = fence_s
+        self._lease_wait_s = lease_wait_s
         self.incarnation = ""
         self._map = TierMap()
         self._confirmed: dict[str, tuple[str, int]] = {}
@@ -38,7 +38,7 @@ class SlotOwnership:
         self._required = 0  # the ring version that every other UP member must have applied
         self._not_before = 0.0
         self.leases_until = 0.0  # until then, leases may be longer than usual
-        self._fencing = False
+        self._awaits_lease = False
         self._up_since = 0  # the version at which the newest of the UP members came
         self.slots = bytearray(SLOTS)  # SlotState
         self.gained = [0] * SLOTS  # the ring version at which each slot became mine
@@ -66,7 +66,7 @@ class SlotOwnership:
         old, self._map = self._map, new
         self._catch_up_with_peers()
         if self._may_be_leased(old, new):
-            self._fencing = True
+            self._awaits_lease = True
         self._up_since = max((m.since_version for m in new.members), default=0)
         me = new.member(self._node)
         if new.ring_version == old.ring_version and old.version:
@@ -101,12 +101,7 @@ class SlotOwnership:
 
     def _may_be_leased(self, old: TierMap, new: TierMap) -> bool:
         """Whether a member that is now out may still hold a lease after all others have confirmed.
-        - It was removed while UP.
-        - It went out together with a member that may have granted to it.
-        - It had not applied a map that includes all members that voted it out.
-        - Another process joined under its id elsewhere.
-        Such a lease also needs grants from lagging members, which stop granting when they
-        confirm."""
+        Usually it cannot: those that voted it out had waited for their grants to end."""
         if _somebody_moved(old, new):
             return True
         was = old.member(self._node)
@@ -119,8 +114,14 @@ class SlotOwnership:
             return False
         if any(m.id in up and m.since_version > old.version for m in new.members):
             return True  # a member that came at the same time may have voted
+        # One may have granted to the other until both were voted out:
+        # 1. Of three members, C has reported A. That is no majority, and B still grants to A.
+        # 2. A and C report B, and B is DOWN. Now C's report of A is a majority, in the same map.
+        # 3. C owns everything, while A serves on B's last grant.
         if len(gone) > 1:
-            return True  # one may have granted to the other until both were voted out
+            return True
+        # Nobody waited for the grants of a member that was removed by force. And one that did not
+        # know all who voted it out may have a lease from too few of them.
         return _somebody_was_removed(old, new) or not all(map(self._knew_all, gone))
 
     def _knew_all(self, member: Member) -> bool:
@@ -138,8 +139,10 @@ class SlotOwnership:
                 gained[slot] = ring_version
                 self._required = self.newest_gain = ring_version
         if self._required:
-            # Slots still settling wait for this ring, too. Maps may arrive several at once, and a
-            # peer may have served these slots under one that this node skipped.
+            # Slots that are still settling wait for this ring, too:
+            # 1. Map 5 gives us a slot of A. Map 6 gives it back to A, and map 7 to us again.
+            # 2. We get 5 and then, by a snapshot, 7. A has applied 6, and serves the slot.
+            # 3. A confirms 6. That would do for map 5, and we would serve beside A.
             self._required = ring_version
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
@@ -161,15 +164,21 @@ class SlotOwnership:
                 self._confirmed[node] = (incarnation, version)
 
     def tick(self, now: float) -> None:
-        """Finish settling once the fence has expired."""
+        """Finish settling once the last owner's lease must have ended."""
         self._settle(now)
 
     def _settle(self, now: float) -> None:
+        # Nodes apply a map at different times:
+        # 1. A map moves a slot from A to us. We apply it at once, and A a moment later.
+        # 2. A client with the new map writes a key here, and is answered.
+        # 3. A client with the old map reads that key at A, which has a lease and the old value.
+        # A stops when it applies the map, so we wait until it says so. We ask all members,
+        # because we may not know who served the slot last.
         if not self._required or not all(map(self._has_confirmed, self._others())):
             return
-        if self._fencing:
-            self._fencing = False
-            self._not_before = max(now + self._fence_s, self.leases_until)
+        if self._awaits_lease:
+            self._awaits_lease = False
+            self._not_before = max(now + self._lease_wait_s, self.leases_until)
         if now < self._not_before:
             return
         self._required = 0

@@ -31,9 +31,8 @@ from tiercluster.node.control.actions import (
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.control.node_view import NodeView
-from tiercluster.node.control.peer_health import may_wait
 from tiercluster.node.inbox import Inbox
-from tiercluster.node.messages import CutOff, ShardOrder, ShardReport, UseKeys, UseMap
+from tiercluster.node.messages import CutOff, ShardOrder, ShardReport, UseKeys, UseMap, may_wait
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.raft import ConsensusEvent, Stalled
 

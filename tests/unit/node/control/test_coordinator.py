@@ -9,7 +9,7 @@ import pytest
 from tests.unit.node.control.coordinator_world import SETTINGS, World, join, vote_out
 from tiercluster.node.control.actions import AskBarrier, BecomeReady, ProposeFrame, TellShard
 from tiercluster.node.control.coordinator import CALM_S, TICK_S, Coordinator
-from tiercluster.node.control.peer_health import LEAD_S
+from tiercluster.node.control.failure_detector import LEAD_S
 from tiercluster.node.messages import (
     ColdReady,
     ConsensusReport,

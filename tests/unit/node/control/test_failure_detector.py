@@ -7,19 +7,15 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.control.peer_health import (
-    ETCD_BLIND_S,
-    LEAD_S,
-    Back,
-    FailureDetector,
-    Leaving,
-    Silent,
-)
+from tiercluster.node.control.failure_detector import ETCD_BLIND_S, LEAD_S, FailureDetector
+from tiercluster.node.messages import PingReceived, ShardTurn
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import (
+    Command,
     MapState,
     Member,
     NodeState,
+    NodeStopped,
     OutcomeCode,
     ReportReachable,
     ReportUnreachable,
@@ -39,6 +35,12 @@ def a_map(*members: Member) -> TierMap:
 N2 = Member("n2", "b:1", incarnation="n2#1")
 N3 = Member("n3", "c:1", incarnation="n3#1")
 REPORTED = replace(N2, unreachable_by=("n1",))
+BACK = ReportReachable(id="", by="n1", node="n2", incarnation="n2#1")
+LEAVING = NodeStopped(id="", by="n2", node="n2", incarnation="n2#1")
+
+
+def ping(node: str, incarnation: str, at: float, leaving: bool) -> PingReceived:
+    return PingReceived(node, incarnation, at, 0, "", leaving)
 
 
 class Run:
@@ -48,18 +50,18 @@ class Run:
         self.now = 100.0
         self.tick()
 
-    def tick(self, unsettled: frozenset[str] = NOBODY) -> tuple[Silent | Leaving | Back, ...]:
+    def tick(self, unsettled: frozenset[str] = NOBODY) -> tuple[Command, ...]:
         """A tick, then a turn of the shard, which obeys."""
-        self.watch = self.detector.tick(self.now, self.map, unsettled)
-        self.detector.shard_turned(self.now, self.watch.withheld)
-        return self.watch.findings
+        self.stalled_s = self.detector.tick(self.now, self.map, unsettled)
+        self.detector.shard_turned(ShardTurn(self.now, self.detector.withheld))
+        return tuple(proposal.command for proposal in self.detector.proposals)
 
-    def run(self, seconds: float, *heard: str) -> tuple[Silent | Leaving | Back, ...]:
+    def run(self, seconds: float, *heard: str) -> tuple[Command, ...]:
         """Ticks of 50 ms, hearing ``heard`` at each; returns the findings of the last."""
         for _ in range(round(seconds / 0.05)):
             self.now += 0.05
             for node in heard:
-                self.detector.heard(node, f"{node}#1", self.now, False)
+                self.detector.ping_received(ping(node, f"{node}#1", self.now, False))
             findings = self.tick()
         return findings
 
@@ -68,9 +70,9 @@ def test_a_silent_member_is_reported_after_the_timeout_and_the_heard_one_is_not(
     run = Run(a_map(N2, N3))
     assert run.run(0.45, "n3") == ()
     (found,) = run.run(0.15, "n3")
-    assert isinstance(found, Silent)
+    assert isinstance(found, ReportUnreachable)
     assert (found.node, found.incarnation) == ("n2", "n2#1")
-    assert found.silent_s > RULES.down_after_s
+    assert float(dict(found.evidence)["silent_s"]) > RULES.down_after_s
 
 
 def newcomer_on_etcd() -> Run:
@@ -95,11 +97,11 @@ def test_on_etcd_a_member_that_has_pinged_us_gets_no_extra_time() -> None:
 
 def test_grants_stop_before_the_report() -> None:
     run = Run(a_map(N2))
-    run.now += RULES.down_after_s - LEAD_S / 2
-    run.detector.heard("n9", "n9#1", run.now, False)
-    run.detector._ticked_at = run.now - 0.05
+    run.run(RULES.down_after_s - 2 * LEAD_S)
+    run.now += 1.5 * LEAD_S
+    run.detector.ping_received(ping("n9", "n9#1", run.now, False))
     assert run.tick() == ()
-    assert run.watch.withheld == {"n2"}
+    assert run.detector.withheld == {"n2"}
 
 
 def test_a_report_is_made_until_the_map_shows_it_and_never_again() -> None:
@@ -107,16 +109,16 @@ def test_a_report_is_made_until_the_map_shows_it_and_never_again() -> None:
     assert run.run(0.6, "n3")
     run.map = a_map(REPORTED, N3)
     assert run.run(0.6, "n3") == ()
-    assert run.watch.withheld == {"n2"}
+    assert run.detector.withheld == {"n2"}
 
 
 def test_a_member_heard_again_is_withdrawn_and_granted_only_when_that_is_applied() -> None:
     run = Run(a_map(REPORTED, N3))
-    assert run.run(0.1, "n2", "n3") == (Back("n2", "n2#1"),)
-    assert run.watch.withheld == {"n2"}
+    assert run.run(0.1, "n2", "n3") == (BACK,)
+    assert run.detector.withheld == {"n2"}
     run.map = a_map(N2, N3)
     assert run.run(0.1, "n2", "n3") == ()
-    assert run.watch.withheld == set()
+    assert run.detector.withheld == set()
 
 
 def test_a_stall_of_our_own_withdraws_no_report() -> None:
@@ -125,27 +127,27 @@ def test_a_stall_of_our_own_withdraws_no_report() -> None:
     run.map = a_map(REPORTED, N3)
     run.now += 2 * RULES.stall_s
     assert run.tick() == ()
-    assert run.run(0.1, "n2", "n3") == (Back("n2", "n2#1"),)
+    assert run.run(0.1, "n2", "n3") == (BACK,)
 
 
 def test_while_a_report_is_under_way_there_is_no_grant_whatever_is_heard() -> None:
     run = Run(a_map(N2))
-    run.detector.heard("n2", "n2#1", run.now, False)
+    run.detector.ping_received(ping("n2", "n2#1", run.now, False))
     assert run.tick(frozenset({"n2"})) == ()
-    assert run.watch.withheld == {"n2"}
+    assert run.detector.withheld == {"n2"}
 
 
 def test_a_node_that_says_goodbye_has_stopped() -> None:
     run = Run(a_map(N2))
-    run.detector.heard("n2", "n2#1", run.now, True)
-    assert run.tick() == (Leaving("n2", "n2#1"),)
-    run.detector.heard("n2", "n2#1", run.now, False)
-    assert run.tick() == (Leaving("n2", "n2#1"),), "an old ping took its goodbye back"
+    run.detector.ping_received(ping("n2", "n2#1", run.now, True))
+    assert run.tick() == (LEAVING,)
+    run.detector.ping_received(ping("n2", "n2#1", run.now, False))
+    assert run.tick() == (LEAVING,), "an old ping took its goodbye back"
 
 
 def test_a_new_incarnation_begins_with_a_fresh_timer_and_no_goodbye() -> None:
     run = Run(a_map(N2))
-    run.detector.heard("n2", "n2#1", run.now, True)
+    run.detector.ping_received(ping("n2", "n2#1", run.now, True))
     run.map = a_map(replace(N2, incarnation="n2#2"))
     assert run.run(0.4) == ()
     assert run.run(0.2) != ()
@@ -161,7 +163,7 @@ def test_a_node_that_stalled_itself_restarts_its_timers() -> None:
     run.run(0.3, "n2", "n3")
     run.now += 30
     assert run.tick() == ()
-    assert run.watch.stalled_s >= 30
+    assert run.stalled_s >= 30
     assert run.run(0.4) == ()
     assert len(run.run(0.2)) == 2
 
@@ -178,7 +180,7 @@ def test_a_node_that_joins_late_does_not_report_whom_it_could_not_hear() -> None
 def test_a_member_that_is_not_up_is_ignored() -> None:
     run = Run(a_map(replace(N2, state=NodeState.DOWN), replace(N3, state=NodeState.LEFT)))
     assert run.run(1) == ()
-    assert run.watch.withheld == set()
+    assert run.detector.withheld == set()
 
 
 class Reporter:
@@ -187,8 +189,8 @@ class Reporter:
     def __init__(self) -> None:
         self.detector = FailureDetector(RULES, "n1")
         self.state = MapState(a_map(N2))
-        self.sent: list[tuple[float, ReportUnreachable | ReportReachable]] = []
-        self.pending: ReportUnreachable | ReportReachable | None = None
+        self.sent: list[tuple[float, Command]] = []
+        self.pending: Command | None = None
         self.count = 0
         self.withheld: frozenset[str] = frozenset()
 
@@ -201,13 +203,13 @@ class Reporter:
             self.pending = None
         is_report = isinstance(self.pending, ReportUnreachable)
         unsettled = frozenset({"n2"}) if is_report else NOBODY
-        watch = self.detector.tick(now, self.state.map, unsettled)
-        self.withheld = watch.withheld
-        for finding in watch.findings:
+        self.detector.tick(now, self.state.map, unsettled)
+        self.withheld = self.detector.withheld
+        self.detector.shard_turned(ShardTurn(now, self.withheld))
+        for proposal in self.detector.proposals:
             if self.pending is None:
-                kind = ReportUnreachable if isinstance(finding, Silent) else ReportReachable
                 self.count += 1
-                self.pending = kind(id=f"c{self.count}", by="n1", node="n2", incarnation="n2#1")
+                self.pending = replace(proposal.command, id=f"c{self.count}")
                 self.sent += [(now + delay, self.pending), (now + 2 * delay, self.pending)]
 
 
@@ -235,7 +237,7 @@ def test_when_a_member_becomes_down_its_lease_has_run_out(
         sent_at = now + offset
         now += step
         if pings:
-            n1.detector.heard("n2", "n2#1", now, False)
+            n1.detector.ping_received(ping("n2", "n2#1", now, False))
             if "n2" not in n1.withheld and lag <= step:
                 lease_until = max(lease_until, sent_at + RULES.lease_s)
         n1.tick(now, delay)
@@ -252,7 +254,7 @@ def test_a_late_tick_withholds_first_and_reports_only_at_the_next() -> None:
     run.run(0.4)
     run.now += 0.25  # late, but no stall
     assert run.tick() == ()
-    assert run.watch.withheld == {"n2"}
+    assert run.detector.withheld == {"n2"}
     assert len(run.run(0.05)) == 1
 
 
@@ -261,9 +263,9 @@ def test_a_shard_that_has_not_obeyed_yet_holds_the_report_back() -> None:
     run.run(0.4)
     for _ in range(20):
         run.now += 0.05
-        watch = run.detector.tick(run.now, run.map, NOBODY)
-        assert watch.findings == ()
-    assert watch.withheld == {"n2"}
+        run.detector.tick(run.now, run.map, NOBODY)
+        assert not run.detector.proposals
+    assert run.detector.withheld == {"n2"}
 
 
 def test_a_shard_that_was_stopped_heard_nobody_and_says_nothing_about_them() -> None:
@@ -272,13 +274,16 @@ def test_a_shard_that_was_stopped_heard_nobody_and_says_nothing_about_them() -> 
     for _ in range(10):  # the shard is stuck, the control worker is not
         run.now += 0.05
         run.detector.tick(run.now, run.map, NOBODY)
-    assert run.detector.shard_turned(run.now, frozenset({"n2"})) > RULES.stall_s
+    assert run.detector.shard_turned(ShardTurn(run.now, frozenset({"n2"}))) > RULES.stall_s
     assert run.run(0.4) == ()
     assert len(run.run(0.2)) == 1
 
 
 def test_a_control_worker_that_is_late_again_and_again_grows_patient() -> None:
     detector = FailureDetector(RULES, "n1")
-    seen = [detector.tick(100.0 + second, a_map(N2), NOBODY).patience for second in range(5)]
+    seen = []
+    for second in range(5):
+        detector.tick(100.0 + second, a_map(N2), NOBODY)
+        seen.append(detector.patience)
     assert seen[:2] == [1.0, 1.0]
     assert seen[-1] * RULES.down_after_s > 2.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from tiercluster.node.control.lifecycle import Lifecycle, Membership
+from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import ON_ETCD, MapState, Member, NodeState, TierMap
 
@@ -16,18 +16,14 @@ class Process:
     """Started while a member that lags tells it the map."""
 
     def __init__(self) -> None:
-        self._membership = Membership(SETTINGS, "t")
-        self._lifecycle = Lifecycle(SETTINGS, self._membership, Counter(), 0.0)
+        self._lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0)
 
     def is_stopped_by(
         self, version: int, state: NodeState, *others: Member, is_caught_up: bool
     ) -> bool:
         tier_map = TierMap("c", version, version, (*others, Member("n4", "d:4", state=state)))
-        before = self._membership.stage
-        self._membership.use_map(tier_map, 1.0)
-        if self._membership.stage is not before:
-            self._lifecycle.stage_changed(tier_map, 1.0)
-        self._lifecycle.desires(MapState(tier_map), is_caught_up, 1.0, 1.0)
+        self._lifecycle.use_map(tier_map, 1.0)
+        self._lifecycle.proposals(MapState(tier_map), is_caught_up, 1.0, 1.0)
         return self._lifecycle.is_stopping
 
 

@@ -13,7 +13,7 @@ def patience_after(*silences: float) -> Patience:
     patience, now = Patience(SETTINGS), 100.0
     for silence in silences:
         now += silence
-        patience.ended(silence, now)
+        patience.silence_ended(silence, now)
     return patience
 
 
@@ -65,7 +65,7 @@ def test_a_node_that_has_just_come_does_not_know() -> None:
 
 def test_what_another_tells_of_long_leases_ends_when_they_do() -> None:
     grants = Grants(SETTINGS)
-    grants.heard(2000, 10.0)
+    grants.announced(2000, 10.0)
     assert grants.long_until == 12.0
     assert 0 < grants.long_ms(11.9) <= 101
     assert grants.long_ms(12.1) == 0

@@ -7,15 +7,15 @@ from dataclasses import replace
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.control.tier_failover import (
+from tiercluster.node.control.prober import (
     PROBE_TIMEOUT_S,
-    AskProbe,
     Phase,
+    ProbeNow,
     Prober,
-    WantFailed,
-    WantRecovered,
-    WantRecovering,
-    Wish,
+    ProposeFailed,
+    ProposeRecovered,
+    ProposeRecovering,
+    Step,
 )
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.tiermap import AdminState, Health, Tier, TierRecord
@@ -25,7 +25,7 @@ TICK = 0.05
 
 
 class World:
-    """A cold tier, its disk, and a map that grants every wish at once."""
+    """A cold tier, its disk, and a map that grants every step at once."""
 
     def __init__(self, rules: RecoverySettings = RULES) -> None:
         self.prober = Prober(rules)
@@ -48,23 +48,23 @@ class World:
 
     def tick(self) -> None:
         self.prober.use_record(self.record, self.is_tripped, self.now, 0.5)
-        for wish in self.prober.tick(self.now, 0.5):
-            self.grant(wish)
+        for step in self.prober.tick(self.now, 0.5):
+            self.grant(step)
 
-    def grant(self, wish: Wish) -> None:
-        match wish:
-            case AskProbe(tier):
+    def grant(self, step: Step) -> None:
+        match step:
+            case ProbeNow(tier):
                 self.probes.append(self.now)
                 if self.answers:
                     failure = "" if self.disk_works else "EIO"
                     self.prober.probed(tier, failure, self.now, 0.5)
-            case WantRecovering():
+            case ProposeRecovering():
                 self.change(health=Health.RECOVERING, evidence=(("probe", "ok"),))
-            case WantRecovered():
+            case ProposeRecovered():
                 self.recovered.append(self.now)
                 self.is_tripped = False
                 self.change(health=Health.UP, suspect=False)
-            case WantFailed():
+            case ProposeFailed():
                 self.fail()
 
     def run(self, seconds: float) -> None:

@@ -24,7 +24,7 @@ def test_a_raft_worker_that_is_out_is_no_witness_of_a_quorum() -> None:
     status = QuorumStatus("t", "", 0.0, "")
     for event in (LEADS, Sick("its disk is full")):
         status.handle(event, MapState(), 1.0)
-    known = status.known(0)
+    known = status.report(0)
     assert (known.voting, known.is_first_hand, known.failed_frames) == (False, False, 0)
 
 
@@ -36,4 +36,4 @@ def test_a_voter_whose_raft_worker_is_out_before_any_map_follows_its_seed() -> N
 def test_decisions_that_the_raft_worker_could_not_apply_are_told() -> None:
     status = QuorumStatus("t", "", 0.0, "")
     status.handle(Counted(failed_frames=2), MapState(), 1.0)
-    assert status.known(0).failed_frames == 2
+    assert status.report(0).failed_frames == 2

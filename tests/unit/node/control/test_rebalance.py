@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.node.control.coordinator_world import World
 from tiercluster.node.control.actions import StopRequested
-from tiercluster.node.control.replica_health import Rebalancer
+from tiercluster.node.control.rebalance import Rebalancer
 from tiercluster.node.messages import PingReceived
 from tiercluster.tiermap import HandedOver, MapState, Member, TierMap
 from tiercluster.tiermap.raft import Applied
@@ -20,9 +20,9 @@ def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], mov
     members = Member("n1", "a:1"), Member("n2", "b:1"), new
     watch = Rebalancer("n1")
     for member in members:
-        watch.heard(member.id, member.incarnation, 9, is_whole=True)
+        watch.note(member.id, member.incarnation, 9, is_whole=True)
     tier_map = TierMap("c", 9, 9, members, old_ring=(("n1", 1.0), ("n2", 1.0)))
-    assert bool(watch.desires(tier_map)) is moves
+    assert bool(watch.proposals(tier_map)) is moves
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ import pytest
 
 from tests.unit.node.control.coordinator_world import SETTINGS, World, join
 from tiercluster.cluster.protocol.messages import Paced
-from tiercluster.node.control.slow_tiers import FRESH_S, Slow, Slowness, SlowTiers
+from tiercluster.node.control.slow_tiers import FRESH_S, Slow, SlowTiers
 from tiercluster.node.latency import IDLE, LatencyMeter, Pace
-from tiercluster.node.membership.heartbeats import heard, told
+from tiercluster.node.membership.heartbeats import latency_messages, latency_report
 from tiercluster.node.messages import PeerLatency, Probed, RunProbe, ShardStats, TierStats
 from tiercluster.node.settings import SlownessSettings
 from tiercluster.tiermap import (
@@ -84,17 +84,17 @@ class Judge:
 
     def __init__(self, *peers: str, rules: SlownessSettings = RULES) -> None:
         self.map: TierMap = cluster("n1", *peers).map
-        self.core = Slowness("n1", rules)
+        self.core = SlowTiers(replace(SETTINGS, slowness=rules))
         self.now = 0.0
 
     def second(self, mine: Pace, *peers: Pace, at: int = 0) -> list[Slow]:
         """One second in which reads (``at`` 0) or writes (1) went at these paces."""
         self.now += 1.0
-        self.core.mine((IDLE, IDLE, self._pair(mine, at)), "n1-t#1", self.now)
+        self.core.measured((IDLE, IDLE, self._pair(mine, at)), "n1-t#1", self.now)
         for number, pace in enumerate(peers, 2):
             node = f"n{number}"
             said = PeerLatency(node, f"{node}-t#1", Tier.COLD, self._pair(pace, at))
-            self.core.peer(said, self.now)
+            self.core.peer_measured(said, self.now)
         return self.core.judge(self.map, self.now)
 
     def _pair(self, pace: Pace, at: int) -> tuple[Pace, Pace]:
@@ -153,7 +153,7 @@ def test_figures_that_are_old_or_of_an_earlier_incarnation_say_nothing() -> None
     assert not judge.core.judge(judge.map, judge.now)
     judge.seconds(9, SICK, FAST, FAST)
     for node in ("n2", "n3"):
-        judge.core.peer(PeerLatency(node, "before", Tier.COLD, (FAST, FAST)), judge.now)
+        judge.core.peer_measured(PeerLatency(node, "before", Tier.COLD, (FAST, FAST)), judge.now)
     assert not judge.core.judge(judge.map, judge.now)
 
 
@@ -177,7 +177,7 @@ def test_a_member_that_left_is_forgotten() -> None:
     judge.second(SICK, FAST, FAST)
     judge.map = cluster("n1", "n2").map
     judge.second(SICK, FAST)
-    assert "n3" not in repr(judge.core._told.keys())
+    assert "n3" not in repr(judge.core._measurements.keys())
 
 
 def test_what_is_told_of_a_pace_is_heard_as_it_was() -> None:
@@ -185,11 +185,11 @@ def test_what_is_told_of_a_pace_is_heard_as_it_was() -> None:
     stats = ShardStats(
         (TierStats(0, 0, 1, 0, 0),) * 3, (), ("closed",) * 3, (IDLE, IDLE, (read, write))
     )
-    (said,) = told("n2", "i", stats, 20)
-    assert heard(said) == PeerLatency("n2", "i", Tier.COLD, (read, write))
-    assert told("n2", "i", stats, 41) == []
+    (said,) = latency_messages("n2", "i", stats, 20)
+    assert latency_report(said) == PeerLatency("n2", "i", Tier.COLD, (read, write))
+    assert latency_messages("n2", "i", stats, 41) == []
     with pytest.raises(ValueError, match="tepid"):
-        heard(Paced("n2", "i", "tepid", 0, 0, 0, 0))
+        latency_report(Paced("n2", "i", "tepid", 0, 0, 0, 0))
 
 
 # --- in the state machine -----------------------------------------------------------------------

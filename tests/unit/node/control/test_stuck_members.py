@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.node.control.peer_health import STUCK_S
+from tiercluster.node.control.failure_detector import STUCK_S
 from tiercluster.node.messages import PingReceived
 from tiercluster.tiermap import Drain, ReportReachable, ReportUnreachable, Tier
 

@@ -72,5 +72,5 @@ def test_a_push_that_finds_no_room(world: CoreWorld) -> None:
 def test_no_member_can_announce_leases_without_end() -> None:
     """The number is passed on, and one more than the largest would spoil every later ping."""
     grants = Grants(DetectorSettings())
-    grants.heard(2**63 - 1, 1.0)
+    grants.announced(2**63 - 1, 1.0)
     assert grants.long_ms(1.0) < 3_600_000

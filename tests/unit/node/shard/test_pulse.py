@@ -81,7 +81,7 @@ def test_pings_in_24_heartbeats(others: int, leases: float, patience: float, pin
     renewals, nodes, count = Renewals(RULES), [f"n{i}" for i in range(others)], 0
     for beat in range(24):
         for node in renewals.due(nodes, patience, (beat + 1) * USUAL_S):
-            renewals.asked(node, beat * USUAL_S)
+            renewals.pinged(node, beat * USUAL_S)
             renewals.granted(node, int(leases * RULES.lease_s * 1000) / 1000)
             count += 1
     assert count == pings * others
@@ -90,7 +90,7 @@ def test_pings_in_24_heartbeats(others: int, leases: float, patience: float, pin
 def test_a_member_that_has_restarted_is_pinged_at_once() -> None:
     renewals = Renewals(RULES)
     for node in "ab":
-        renewals.asked(node, 0.0)
+        renewals.pinged(node, 0.0)
         renewals.granted(node, 8 * RULES.lease_s)
     renewals.keep({"a"})
     assert renewals.due(["a", "b"], 8.0, 2 * USUAL_S) == ["b"]
@@ -101,10 +101,10 @@ def test_rare_pings_do_not_keep_the_patience_that_made_them_rare(heartbeat_s: fl
     rules = DetectorSettings(heartbeat_s=heartbeat_s)
     renewals, patience, pinged_at = Renewals(rules), Patience(rules), 0.0
     for _ in range(8):
-        patience.ended(3.0, 0.0)
+        patience.silence_ended(3.0, 0.0)
     for now in (beat * heartbeat_s for beat in range(int(90 / heartbeat_s))):
         if renewals.due(["a"], patience.factor(now), now + heartbeat_s):
-            patience.ended(now - pinged_at, now)
-            renewals.asked("a", pinged_at := now)
+            patience.silence_ended(now - pinged_at, now)
+            renewals.pinged("a", pinged_at := now)
             renewals.granted("a", patience.factor(now) * rules.lease_s)
     assert patience.factor(90.0) == 1.0

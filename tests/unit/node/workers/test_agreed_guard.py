@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 import pytest
 
-from tiercluster.node.control.lifecycle import Membership
+from tiercluster.node.control.lifecycle import Lifecycle
+from tiercluster.node.messages import ColdReady
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.raft_groups import machine
 from tiercluster.tiermap import (
@@ -41,10 +43,10 @@ class Replicated:
             self.states[node] = m.apply(self.states[node], frame)
 
     def join(self, node: str) -> None:
-        membership = Membership(self.settings[node], f"token-{node}")
-        desire = membership.join_desire(self.states[node].map, None, 0.0)
-        assert desire is not None
-        self.commit(replace(desire.command, id=f"join-{node}"))
+        lifecycle = Lifecycle(self.settings[node], f"token-{node}", Counter(), 0.0)
+        lifecycle.cold = ColdReady(False, "", 0, None)
+        (proposal,), _ = lifecycle.proposals(self.states[node], True, 0.0, 0.0)
+        self.commit(replace(proposal.command, id=f"join-{node}"))
 
     def digests(self) -> set[str]:
         return {m.digest(self.states[node]) for node, m in self.machines.items()}

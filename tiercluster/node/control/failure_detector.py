@@ -1,0 +1,220 @@
+"""Finds the members whose pings have stopped, withholds their grants, and reports them. Pure.
+
+    HEARD --silent for almost the timeout--> WITHHELD --for the whole timeout--> REPORTED
+    HEARD --its ping says that it leaves--> STOPPED
+    WITHHELD --a ping--> HEARD
+    REPORTED --a ping, our report's outcome is known, our withdrawal is applied--> HEARD
+
+The timeout is ``down_after_s``, and longer on a busy host (`membership.patience`). The order keeps
+serving leases safe: first we stop granting, then the last grant ends, then we report. Grants resume
+only when the map shows no report of ours, and none is in flight.
+
+A member whose map stays behind ours serves nothing: no grant under a newer map counts for it. After
+STUCK_S its pings no longer count here, so it is reported like a silent one.
+
+Whether *our* pings and writes reach a member is another question, which `membership.contact`
+answers (decision 0034).
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from tiercluster.node.membership.patience import Patience
+from tiercluster.node.messages import PingReceived, ShardTurn
+from tiercluster.node.settings import DetectorSettings
+from tiercluster.tiermap import (
+    Member,
+    NodeState,
+    NodeStopped,
+    ReportReachable,
+    ReportUnreachable,
+    TierMap,
+    evidence,
+)
+
+from .proposals import Proposal
+
+LOST = 4.0  # times the silence that a report requires
+LEAD_S = 0.05  # how long grants are withheld before the report
+STUCK_S = 5.0  # enough for a follower to give up two members and hear a third
+ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
+
+_Command = ReportUnreachable | ReportReachable | NodeStopped
+
+
+@dataclass(slots=True)
+class _Peer:
+    incarnation: str
+    heard_at: float
+    leased_until: float = 0.0  # by our grants
+    alone_until: float = 0.0  # it may not know of this node, and then needs no grants
+    is_leaving: bool = False
+    is_silent: bool = False  # found silent, and not heard from since
+    version: int = 0  # of its map
+    behind_since: float = math.inf  # at that version
+
+
+class FailureDetector:
+    """Each `tick` sets ``withheld``, the members that get no grant; ``proposals``, the reports and
+    withdrawals that the map lacks; and ``patience``, the factor for all timeouts. ``node`` is this
+    node's id. Times are monotonic seconds."""
+
+    def __init__(self, settings: DetectorSettings, node: str) -> None:
+        self._settings = settings
+        self._node = node
+        self._incarnation = ""  # of this node, while it is UP
+        self._peers: dict[str, _Peer] = {}
+        self._patience = Patience(settings)
+        self._ticked_at: float | None = None
+        self._shard_turned_at: float | None = None
+        self._withheld_by_shard: frozenset[str] = frozenset()
+        self.withheld: frozenset[str] = frozenset()
+        self.proposals: list[Proposal] = []
+        self.patience = 1.0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no member is silent, and the map needs no report or withdrawal."""
+        return not (self.withheld or self.proposals)
+
+    @property
+    def _timeout_s(self) -> float:
+        return self._settings.down_after_s * self.patience
+
+    def next_silence(self) -> float:
+        """When the first member loses its grants if no ping arrives from now on."""
+        heard_at = min((peer.heard_at for peer in self._peers.values()), default=math.inf)
+        return heard_at + self._timeout_s - LEAD_S
+
+    # --- the shard's reports --------------------------------------------------------------------
+
+    def ping_received(self, ping: PingReceived, is_behind: bool = False) -> None:
+        """``is_behind``: its map is older than ours. Ignored if no map shows this incarnation."""
+        peer, at = self._peers.get(ping.node), ping.at
+        if peer is None or peer.incarnation != ping.incarnation:
+            return
+        peer.is_leaving |= ping.leaving
+        if not is_behind or ping.map_version != peer.version:
+            peer.version, peer.behind_since = ping.map_version, math.inf
+        if is_behind:
+            peer.behind_since = min(peer.behind_since, at)
+        if at - peer.behind_since > STUCK_S * self._patience.factor(at):
+            if ping.leased_until > at:  # a pong without a grant must not put off the report
+                peer.leased_until = max(peer.leased_until, ping.leased_until)
+            return
+        self._patience.silence_ended(at - peer.heard_at, at)
+        peer.heard_at = max(peer.heard_at, at)
+        peer.leased_until = max(peer.leased_until, ping.leased_until)
+        peer.is_silent, peer.alone_until = False, 0.0
+
+    def shard_turned(self, turn: ShardTurn) -> float:
+        """Returns how long the shard was stalled, or 0. Pings arrive through its loop."""
+        before, self._shard_turned_at = self._shard_turned_at, turn.at
+        self._withheld_by_shard = turn.withheld
+        return self._notice_stall(before, turn.at)
+
+    def _notice_stall(self, before: float | None, now: float) -> float:
+        """How long a loop that last ran at ``before`` was stalled, else 0. After a stall the
+        others' silence proves nothing, so their timers restart."""
+        late_s = now - before if before is not None else 0.0
+        if late_s <= self._settings.stall_s:
+            return 0.0
+        self._patience.stalled(late_s, now)
+        for peer in self._peers.values():
+            peer.heard_at, peer.behind_since = max(peer.heard_at, now), math.inf
+        return late_s
+
+    # --- decisions ------------------------------------------------------------------------------
+
+    def tick(self, now: float, tier_map: TierMap, in_flight: frozenset[str]) -> float:
+        """``in_flight``: the members about whom a report of ours has no outcome yet. Returns how
+        long the control worker was stalled, or 0."""
+        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
+        self._use_members(others, tier_map, now)
+        stalled_s = self._notice_stall(self._ticked_at, now)
+        self._ticked_at = now
+        self.patience = self._patience.factor(now)
+        self.withheld = frozenset(m.id for m in others if self._is_withheld(m, now, in_flight))
+        commands = (self._command(m, now) for m in others if m.id not in in_flight)
+        self.proposals = [self._proposal(command) for command in commands if command is not None]
+        return stalled_s
+
+    def _use_members(self, others: list[Member], tier_map: TierMap, now: float) -> None:
+        """Start a fresh timer for a member that has just come UP, or for all if this node has:
+        before that, nobody pings us."""
+        me = tier_map.member(self._node)
+        incarnation = me.incarnation if me is not None and me.state is NodeState.UP else ""
+        if incarnation != self._incarnation:
+            self._incarnation, self._peers = incarnation, {}
+        peers = {}
+        for member in others:
+            peer = self._peers.get(member.id)
+            if peer is None or peer.incarnation != member.incarnation:
+                peer = _Peer(member.incarnation, now)
+                # With etcd a node can join without the knowledge of the only member:
+                # 1. A is alone in the map, so its lease needs no grants.
+                # 2. B joins through etcd. A is late with that map, and does not ping B.
+                # 3. B reports A, which is a majority of the others, and takes over while A serves.
+                # So B waits until A has either pinged it or noticed that it has lost etcd.
+                if me and member.since_version < me.since_version and tier_map.is_on_etcd:
+                    peer.alone_until = now + ETCD_BLIND_S
+            peers[member.id] = peer
+        self._peers = peers
+
+    def _is_overdue(self, member: Member, now: float) -> bool:
+        peer = self._peers[member.id]
+        # Silence alone is not enough: our patience may have fallen since we granted a long lease.
+        serves_until = max(peer.leased_until, peer.alone_until)
+        is_silent = now - peer.heard_at > self._timeout_s and now > serves_until + LEAD_S
+        return is_silent or (peer.is_leaving and not member.handed_over)
+
+    def _is_withheld(self, member: Member, now: float, in_flight: frozenset[str]) -> bool:
+        # A ping does not end the withholding while a report of ours is in flight or in the map:
+        # 1. We report A. The proposal is delayed, or it is committed and is no majority yet.
+        # 2. A's pings reach us again, and we grant it a lease.
+        # 3. Our report and those of others make a majority. A is DOWN, and its successor serves.
+        # 4. A has not got that map, and serves the same slots on our grant.
+        return (
+            self._is_overdue(member, now)
+            or now - self._peers[member.id].heard_at > self._timeout_s - LEAD_S
+            or member.id in in_flight
+            or self._node in member.unreachable_by
+        )
+
+    def _command(self, member: Member, now: float) -> _Command | None:
+        """What the map should be told about this member, if anything."""
+        peer, node, incarnation = self._peers[member.id], member.id, member.incarnation
+        is_overdue, is_reported = self._is_overdue(member, now), self._node in member.unreachable_by
+        if is_overdue and peer.is_leaving:  # proposed by every node that has heard it
+            return NodeStopped(id="", by=node, node=node, incarnation=incarnation)
+        silent_s = now - peer.heard_at
+        is_lost = silent_s > LOST * self._timeout_s
+        is_new = not is_reported or (is_lost and self._node not in member.lost_by)
+        # Grants are given by the shard, which is another thread. If we did not wait for its word:
+        # 1. We send it Withhold for A, and propose the report.
+        # 2. The shard is behind with its inbox. It reads a ping of A first, and grants a lease.
+        # 3. The report is committed, and A is DOWN with most of that lease still to run.
+        # The shard reports each grant before the turn that confirms Withhold, so by now
+        # `leased_until` covers them all.
+        if is_overdue and is_new and node in self._withheld_by_shard:
+            peer.is_silent = True
+            return ReportUnreachable(
+                id="",
+                by=self._node,
+                node=node,
+                incarnation=incarnation,
+                by_incarnation=self._incarnation,
+                lost=is_lost,
+                evidence=evidence(silent_s=round(silent_s, 3)),
+            )
+        # Neither our own stall nor a longer timeout shows that the member is alive: only a ping.
+        if is_reported and not is_overdue and not peer.is_silent:
+            return ReportReachable(id="", by=self._node, node=node, incarnation=incarnation)
+        return None
+
+    def _proposal(self, command: _Command) -> Proposal:
+        is_lost = isinstance(command, ReportUnreachable) and command.lost
+        key = type(command).__name__, command.incarnation, self._incarnation, is_lost
+        return Proposal(f"peer:{command.node}", key, command)

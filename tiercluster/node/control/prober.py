@@ -1,0 +1,255 @@
+"""When to probe a tier that is out, and when it may return. Pure.
+
+    IN_USE --out, by the map or by the breaker--> HOLDING --hold-down over--> PROBING
+    PROBING --probe failed--> HOLDING (a relapse if one had succeeded before)
+    PROBING --its breaker trips--> HOLDING
+    PROBING --not now, its breaker is open--> PROBING, the next probe when it is half-open
+    PROBING --N successes in a row over a stable time--> TierRecovered is committed: IN_USE
+    IN_USE --out again--> HOLDING, the hold-down doubled (a relapse)
+    any --too many relapses in the window--> LATCHED --an operator's restore--> PROBING at once
+
+An operator's restore is a TierRecovering without evidence; our own always has some. A tier whose
+DOWN the guard refused is never LATCHED: no operator could restore it. The hold-down shrinks only
+while reads succeed in the tier, never by time alone. A drained tier is not probed; one that is
+still draining is, as it may have the only copies.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from tiercluster.node.settings import RecoverySettings
+from tiercluster.tiermap import TIERS, AdminState, Health, Tier, TierRecord
+
+PROBE_TIMEOUT_S = 3.0  # a probe without an answer has failed
+CALM_S = 10.0  # reads must succeed for at least this long before the hold-down halves
+
+
+class Phase(StrEnum):
+    IN_USE = "in_use"
+    HOLDING = "holding"
+    PROBING = "probing"
+    LATCHED = "latched"
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeNow:
+    """Probe the tier now, through its real path."""
+
+    tier: Tier
+
+
+@dataclass(frozen=True, slots=True)
+class ProposeRecovering:
+    """The first probe succeeded: propose TierRecovering."""
+
+    tier: Tier
+
+
+@dataclass(frozen=True, slots=True)
+class ProposeRecovered:
+    """The tier has been stable for long enough: propose TierRecovered."""
+
+    tier: Tier
+    successes: int
+    stable_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class ProposeFailed:
+    """A probe failed although the map says RECOVERING: propose TierFailed."""
+
+    tier: Tier
+    reason: str
+
+
+Step = ProbeNow | ProposeRecovering | ProposeRecovered | ProposeFailed
+
+
+@dataclass(slots=True)
+class _Probing:
+    """The state of one tier. Each ``level`` doubles the hold-down; ``due`` is the earliest time for
+    the next probe."""
+
+    tier: Tier
+    phase: Phase = Phase.IN_USE
+    level: int = 0
+    has_recovered: bool = False
+    due: float = 0.0
+    asked_at: float | None = None
+    streak: int = 0
+    first_success_at: float = 0.0
+    failure: str = ""
+    relapses: deque[float] = field(default_factory=deque)
+    calm_since: float = 0.0
+    hits: int = 0
+    health: Health = Health.UP
+    since_version: int = -1
+
+
+class Prober:
+    """``tick`` returns the actions due now, and repeats each proposal until the map shows it."""
+
+    def __init__(self, settings: RecoverySettings) -> None:
+        self._settings = settings
+        self._probings = {tier: _Probing(tier) for tier in TIERS}
+
+    def phase(self, tier: Tier) -> Phase:
+        return self._probings[tier].phase
+
+    @property
+    def latched(self) -> tuple[Tier, ...]:
+        """The tiers that only an operator can bring back."""
+        return tuple(t for t, probing in self._probings.items() if probing.phase is Phase.LATCHED)
+
+    def hold_down_s(self, tier: Tier) -> float:
+        """The current hold-down, without jitter."""
+        level = self._probings[tier].level
+        return min(self._settings.hold_down_s * 2.0**level, self._settings.hold_down_max_s)
+
+    # --- events ---------------------------------------------------------------------------------
+
+    def use_record(self, record: TierRecord, is_tripped: bool, now: float, jitter: float) -> None:
+        """``record``: our tier in the map. ``is_tripped``: whether the shard avoids it. ``jitter``:
+        a random number from 0 to 1."""
+        probing = self._probings[record.tier]
+        was, is_new = probing.health, record.since_version != probing.since_version
+        probing.health, probing.since_version = record.health, record.since_version
+        if record.admin is AdminState.OUT:
+            probing.phase = Phase.IN_USE
+            self._forget_probes(probing)
+        elif record.health is Health.UP and not record.suspect and not is_tripped:
+            self._come_back(probing, now)
+        elif is_new and record.health is Health.RECOVERING and not record.evidence:
+            self._start_over(probing, now)
+        elif probing.phase is Phase.IN_USE:
+            self._go_out(probing, now, jitter)
+        elif is_new and probing.streak and record.health is Health.DOWN and was is not Health.UP:
+            # It came back and failed again between two maps: earlier probes no longer count.
+            self._fail(probing, "", now, jitter)
+        elif probing.phase is Phase.LATCHED and record.suspect:
+            self._hold(probing, now, jitter)
+
+    def tripped(self, tier: Tier, now: float) -> None:
+        """Requests failed in the tier. If it is being probed already, as a suspect one is while it
+        serves, the probes so far prove nothing and the hold-down begins again."""
+        probing = self._probings[tier]
+        if probing.phase in (Phase.HOLDING, Phase.PROBING):
+            probing.phase, probing.asked_at, probing.streak = Phase.HOLDING, None, 0
+            probing.due = max(probing.due, now + self.hold_down_s(tier))
+
+    def probed(self, tier: Tier, failure: str, now: float, jitter: float) -> None:
+        """The result of a probe; ``failure`` is empty if it succeeded."""
+        probing = self._probings[tier]
+        if probing.asked_at is None or probing.phase is not Phase.PROBING:
+            return
+        probing.asked_at = None
+        if failure:
+            self._fail(probing, failure, now, jitter)
+            return
+        probing.first_success_at = probing.first_success_at if probing.streak else now
+        probing.streak += 1
+        probing.failure = ""
+        probing.due = now + self._settings.probe_interval_s
+
+    def denied(self, tier: Tier, wait_s: float, now: float) -> None:
+        """The probe did not run: the tier's breaker is open for another ``wait_s``. Some other
+        probe must have failed, so successes are counted from zero again."""
+        probing = self._probings[tier]
+        if probing.asked_at is None or probing.phase is not Phase.PROBING:
+            return
+        probing.asked_at = None
+        probing.streak = 0
+        probing.due = now + wait_s
+
+    def traffic(self, tier: Tier, hits: int, now: float) -> None:
+        """``hits``: the number of reads that the tier has answered since the start."""
+        probing = self._probings[tier]
+        grew, probing.hits = hits > probing.hits, hits
+        if probing.phase is not Phase.IN_USE or not probing.has_recovered or not grew:
+            return
+        if now - probing.calm_since >= max(CALM_S, self.hold_down_s(tier)):
+            probing.calm_since = now
+            probing.has_recovered = probing.level > 0
+            probing.level = max(0, probing.level - 1)
+
+    def tick(self, now: float, jitter: float) -> tuple[Step, ...]:
+        """The actions due now, in the order of the tiers."""
+        steps: list[Step] = []
+        for probing in self._probings.values():
+            if probing.asked_at is not None and now - probing.asked_at > PROBE_TIMEOUT_S:
+                self.probed(probing.tier, "the probe was not answered", now, jitter)
+            steps += self._steps(probing, now)
+        return tuple(steps)
+
+    # --- decisions ------------------------------------------------------------------------------
+
+    def _steps(self, probing: _Probing, now: float) -> list[Step]:
+        steps: list[Step] = []
+        if probing.phase is Phase.HOLDING and now >= probing.due:
+            probing.phase = Phase.PROBING
+        if probing.health is Health.RECOVERING and probing.failure:
+            steps.append(ProposeFailed(probing.tier, probing.failure))
+        if probing.phase is not Phase.PROBING:
+            return steps
+        stable_s = now - probing.first_success_at
+        if probing.streak >= self._settings.successes and stable_s >= self._settings.stable_s:
+            steps.append(ProposeRecovered(probing.tier, probing.streak, stable_s))
+        elif probing.streak and probing.health is Health.DOWN:
+            steps.append(ProposeRecovering(probing.tier))
+        if probing.asked_at is None and now >= probing.due:
+            probing.asked_at = now
+            steps.append(ProbeNow(probing.tier))
+        return steps
+
+    def _come_back(self, probing: _Probing, now: float) -> None:
+        if probing.phase is Phase.IN_USE:
+            return
+        probing.phase = Phase.IN_USE
+        probing.has_recovered = True
+        probing.calm_since = now
+        self._forget_probes(probing)
+
+    def _start_over(self, probing: _Probing, now: float) -> None:
+        """An operator restored the tier: clear its hold-down, latch and history."""
+        probing.phase = Phase.PROBING
+        probing.level = 0
+        probing.has_recovered = False
+        probing.relapses.clear()
+        probing.due = now
+        self._forget_probes(probing)
+
+    def _go_out(self, probing: _Probing, now: float, jitter: float) -> None:
+        self._forget_probes(probing)
+        if probing.has_recovered:
+            self._relapse(probing, now)
+        if probing.phase is not Phase.LATCHED:
+            self._hold(probing, now, jitter)
+
+    def _fail(self, probing: _Probing, failure: str, now: float, jitter: float) -> None:
+        if probing.streak:
+            self._relapse(probing, now)
+        self._forget_probes(probing)
+        probing.failure = failure
+        if probing.phase is not Phase.LATCHED:
+            self._hold(probing, now, jitter)
+
+    def _relapse(self, probing: _Probing, now: float) -> None:
+        probing.level += self.hold_down_s(probing.tier) < self._settings.hold_down_max_s
+        probing.relapses.append(now)
+        while probing.relapses[0] <= now - self._settings.latch_window_s:
+            probing.relapses.popleft()
+        if len(probing.relapses) > self._settings.latch_relapses:
+            probing.relapses.popleft()
+            probing.phase = Phase.LATCHED
+
+    def _hold(self, probing: _Probing, now: float, jitter: float) -> None:
+        probing.phase = Phase.HOLDING
+        probing.due = now + self.hold_down_s(probing.tier) * (1 + self._settings.jitter * jitter)
+
+    def _forget_probes(self, probing: _Probing) -> None:
+        probing.asked_at = None
+        probing.streak = 0
+        probing.failure = ""

@@ -1,0 +1,99 @@
+"""When keys may move to their next owners, which need copies first. Pure.
+
+    old_ring in the map --all serving and new members are whole--> Rebalanced
+    this node stops, or is drained --all other serving members are whole--> HandedOver
+
+A member is *whole* under a map if it has all entries that this map assigns to it. Members say so
+with their pings. The first serving member proposes `Rebalanced`.
+"""
+
+from __future__ import annotations
+
+from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierMap
+
+from .proposals import Proposal
+
+
+def is_newcomer(tier_map: TierMap, member: Member) -> bool:
+    """Whether the member is still waiting for its first keys."""
+    return member.fills and all(node != member.id for node, _ in tier_map.ring)
+
+
+class Rebalancer:
+    """``node`` is this node's id."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._whole: dict[str, tuple[str, int]] = {}  # incarnation, version when complete
+        self._leaving: dict[str, str] = {}  # incarnations
+
+    def note(
+        self, node: str, incarnation: str, version: int, is_whole: bool, is_leaving: bool = False
+    ) -> None:
+        """``is_whole``: the member has all copies that the map of ``version`` assigns to it. The
+        copies of a leaving member do not count."""
+        self._whole[node] = incarnation, version if is_whole and not is_leaving else 0
+        if is_leaving:
+            self._leaving[node] = incarnation
+
+    def proposals(self, tier_map: TierMap) -> list[Proposal]:
+        """`Rebalanced`, if it is due and this node has to propose it. Not while a member is
+        reported: right after the move, a new owner has the only valid copy of some keys."""
+        serving = tier_map.serving
+        if not tier_map.old_ring or not serving or serving[0].id != self._node:
+            return []
+        names, version = {m.id for m in serving}, tier_map.version
+        has_all = all(
+            self._has_all(m, version) and names.isdisjoint(m.apart) and not m.unreachable_by
+            for m in tier_map.members
+            if m.serves or is_newcomer(tier_map, m)
+        )
+        if not has_all:
+            return []
+        command = Rebalanced(id="", by=self._node, known=version)
+        return [Proposal("rebalance", version, command)]
+
+    def serving_have_all(self, tier_map: TierMap) -> bool:
+        return all(self._has_all(member, tier_map.version) for member in tier_map.serving)
+
+    def _has_all(self, member: Member, version: int) -> bool:
+        """Whether it has reported all copies that this map version assigns to it."""
+        return self._whole.get(member.id) == (member.incarnation, version)
+
+    def has_to_hand_over(self, tier_map: TierMap) -> bool:
+        """Whether this node has keys to hand over, or soon will, and another member that stays can
+        take them, if necessary once it has recovered."""
+        me = tier_map.member(self._node)
+        has_keys = me is not None and me.has_tier and tier_map.copies > 1
+        return has_keys and self.others_stay(tier_map)
+
+    def others_stay(self, tier_map: TierMap) -> bool:
+        up = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
+        return any(self._leaving.get(m.id) != m.incarnation for m in up)
+
+    def hand_over_proposals(self, tier_map: TierMap, is_stopping: bool) -> list[Proposal]:
+        """`HandedOver`, if this node is stopping or drained and others have its keys."""
+        me = tier_map.member(self._node)
+        if me is None or not (is_stopping or me.is_going) or not self.has_to_hand_over(tier_map):
+            return []
+        # If this node gave up its keys first, and let the others catch up afterwards:
+        # 1. A replica of ours is still being refilled, so we have the only copy of some keys.
+        # 2. We hand over. The replica owns those keys now, and we keep nothing.
+        # 3. Its refill has no source any more, and planned work has lost acknowledged values.
+        if me.serves and not self._others_have_all(me, tier_map):
+            return []
+        command = HandedOver(
+            id="",
+            by=self._node,
+            node=self._node,
+            incarnation=me.incarnation,
+            known=tier_map.version,
+            stops=is_stopping,
+        )
+        return [Proposal("hand over", tier_map.version, command)]
+
+    def _others_have_all(self, me: Member, tier_map: TierMap) -> bool:
+        """Whether other members serve and have all copies that this map version assigns to them."""
+        others = [m for m in tier_map.serving if m is not me]
+        are_whole = all(self._has_all(m, tier_map.version) and me.id not in m.apart for m in others)
+        return bool(others) and are_whole
