@@ -20,7 +20,7 @@ from tiercluster import __version__
 from tiercluster.cluster.client import async_client, client
 from tiercluster.cluster.client.calls.scripts import PLACES
 from tiercluster.cluster.client.calls.steps import Step
-from tiercluster.cluster.client.session.operations import GetOp, LookOp, Operation
+from tiercluster.cluster.client.session.operations import GetOp, MapOp, Operation
 from tiercluster.cluster.protocol.messages import Place
 from tiercluster.cluster.protocol.routing import Router, slots_of
 
@@ -101,7 +101,7 @@ def _answer_of(operation: Operation) -> dict[str, str | bool]:
 
 def _has_substitute(router: Router, operation: Operation) -> bool:
     """Whether any key is owned by a node other than its preferred one."""
-    if operation.node or isinstance(operation, LookOp):
+    if operation.node or isinstance(operation, MapOp):
         return False  # addressed to a member, not routed by key
     if len(router.tier_map.serving) == len(router.members):
         return False

@@ -82,7 +82,7 @@ def test_all_keys_are_rotated_and_no_call_fails(
     opened: Callable[[Client], Client],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Members._look_at_keys, "__defaults__", (LOOK_S,))
+    monkeypatch.setattr(Members._reload_keys, "__defaults__", (LOOK_S,))
     web = {"keys": str(keys / "clients" / "web"), "timeout": PATIENCE_S}
     pids = [p.pid for p in cluster.processes.values()]
     idle = opened(cluster.client(**web))

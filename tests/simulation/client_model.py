@@ -14,6 +14,7 @@ from typing import cast
 from tiercluster.cluster.client.session.attempt import Attempt
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.client.session.session import Session
+from tiercluster.cluster.net.link import ConnectDirect, connect_direct
 from tiercluster.cluster.net.sockets import Context
 
 from .checkers import Call, Checkers
@@ -56,9 +57,8 @@ class SimClient:
         self._is_pumping = False
         self.errors = 0
         context = FakeContext(network, self, self.wake)
-        self.session = Session(cast(Context, context), seeds, None)
-        if is_direct:
-            self.session._directs._connect = partial(FakeStream, context)  # type: ignore[assignment]
+        connect = cast(ConnectDirect, partial(FakeStream, context)) if is_direct else connect_direct
+        self.session = Session(cast(Context, context), seeds, None, connect=connect)
         self.session.client = f"{name:<8}".encode()[:8]
         self.wake()
 

@@ -48,7 +48,7 @@ class NearReader:
         feed.client = b"near    "
         feed._audit_at = INF  # it draws from the real random source
         context: Any = FakeContext(network, client, self._wake)
-        self._members = Members(context, seeds, None, feed.client, None, None, None)
+        self._members = Members(context, seeds, None, feed.client)
         self._turn_at = INF
         self._is_on = True
         self._wake()

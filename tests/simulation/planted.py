@@ -129,9 +129,9 @@ def _any_incarnation(original: Any) -> Any:
 def _forgetful(original: Any) -> Any:
     """A client that repeats a request under a new id."""
 
-    def send(self: Any, attempt: Any, ask: Any, now: float) -> Any:
-        ask.rid = 0
-        return original(self, attempt, ask, now)
+    def send(self: Any, attempt: Any, subcall: Any, now: float) -> Any:
+        subcall.rid = 0
+        return original(self, attempt, subcall, now)
 
     return send
 

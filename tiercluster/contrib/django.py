@@ -16,7 +16,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from tiercluster import AsyncClient, Client
 from tiercluster.cluster.client.async_client import AsyncLock, twin_of
 from tiercluster.cluster.client.client import Lock
-from tiercluster.cluster.net.threads import fork_lock
+from tiercluster.cluster.client.threads import fork_lock
 
 from .keys import KeyGlob, fit
 from .scripts import add, get_or_add, move, run, run_async

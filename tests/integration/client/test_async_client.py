@@ -107,7 +107,7 @@ def test_a_call_that_is_cancelled_in_any_turn_raises_that_and_leaves_nothing(
             with pytest.raises(asyncio.CancelledError):
                 await task
             assert not connection._waiting
-            assert not connection.session._attempts
+            assert connection.session.is_idle
 
     run(single, test)
 

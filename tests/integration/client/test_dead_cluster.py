@@ -11,7 +11,8 @@ import pytest
 
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.client.session import members, pool
+from tiercluster.cluster.client.session import members
+from tiercluster.cluster.client.session.session import Session
 
 CALLS = 50
 LONG_S = 3600.0  # long enough to hang a test whose call waits for it
@@ -19,7 +20,7 @@ LONG_S = 3600.0  # long enough to hang a test whose call waits for it
 
 @pytest.fixture(autouse=True)
 def no_second_look(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(members, "LOOK_EVERY_S", LONG_S)
+    monkeypatch.setattr(members, "PROBE_EVERY_S", LONG_S)
 
 
 @pytest.fixture(params=["refuses", "is silent"])
@@ -36,8 +37,8 @@ def nobody(request: pytest.FixtureRequest) -> Iterator[str]:
 def waits(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Of blocking calls."""
     seen: list[object] = []
-    wait = pool.wait
-    monkeypatch.setattr(pool, "wait", lambda *args: (seen.append(args), wait(*args))[1])
+    wait = Session.wait
+    monkeypatch.setattr(Session, "wait", lambda *args: (seen.append(args), wait(*args))[1])
     return seen
 
 

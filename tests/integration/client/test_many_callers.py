@@ -14,9 +14,10 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.client.session import event_loop, members, pool
+from tiercluster.cluster.client.session import event_loop, members
+from tiercluster.cluster.client.session import session as session_module
 from tiercluster.cluster.client.session.members import _is_silent
-from tiercluster.cluster.client.session.pool import MAX_SESSIONS
+from tiercluster.cluster.client.session.session import MAX_SESSIONS
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
 from .interrupting import descriptors
@@ -94,14 +95,14 @@ def test_a_node_that_refused_a_call_is_still_asked_for_the_map(
             with pytest.raises(errors.NoQuorum):
                 client.delete("k")
             (session,) = client._connection.sessions()
-            assert not any(_is_silent(link, math.inf) for link in session.links())
+            assert not any(_is_silent(link, math.inf) for link in session.members)
 
 
 def test_the_shared_session_keeps_deadlines_and_ends_when_idle(
     single: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pool, "MAX_SESSIONS", 0)
-    monkeypatch.setattr(pool, "IDLE_S", 0.0)
+    monkeypatch.setattr(session_module, "MAX_SESSIONS", 0)
+    monkeypatch.setattr(session_module, "IDLE_S", 0.0)
     single["n1"].script(Kind.GET, lambda _: None)
     with Client(single.address, timeout=0.2) as client:
         for _ in range(2):
@@ -126,6 +127,6 @@ def test_a_cancelled_call_leaves_the_shared_session(
             with pytest.raises(asyncio.CancelledError):
                 await task
             (session,) = client._connection.sessions()
-            wait_until(lambda: not session._attempts, "it is given up")
+            wait_until(lambda: session.is_idle, "it is given up")
 
     asyncio.run(main())

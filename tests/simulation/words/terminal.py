@@ -28,6 +28,7 @@ from tiercluster.cluster.client import admin as admin_module
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.protocol.messages import Decided
+from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import Command
 
@@ -82,7 +83,7 @@ class Terminal:
         self.on_pause()
         try:
             with self._in_virtual_time():
-                yield _SimAdmin(client, self)
+                yield _SimAdmin(self)
         finally:
             client.pause()
             for connection in [c for c in world.network.connections if c.host is client]:
@@ -95,8 +96,6 @@ class Terminal:
         now = lambda: self._loop.now  # noqa: E731
         clock = SimpleNamespace(monotonic=now, time=now, sleep=self._sleep)
         changes: list[tuple[Any, str, object]] = [
-            (admin_module, "call", self._call),
-            (admin_module, "watch", self._watch),
             (admin_module, "time", clock),
             (connections, "ThreadPoolExecutor", _one_after_the_other),
             (proposals, "envelope", self._envelope),
@@ -112,7 +111,7 @@ class Terminal:
     def _envelope(self) -> dict[str, str | float]:
         return {"id": f"cli-{next(self._ids)}", "by": "operator", "time": self._loop.now}
 
-    def _call(self, pool: object, operation: Operation, timeout_s: float) -> None:
+    def call(self, operation: Operation, timeout_s: float) -> None:
         assert self._client is not None
         call, ended = Call(HOST, type(operation).__name__, b"-admin"), list[Call]()
         self.on_call()
@@ -122,8 +121,11 @@ class Terminal:
         if call.error is not None:
             raise call.error
 
-    def _watch(self, session: Any, version: int, until: float) -> None:
-        self._go_on(lambda: session.feed.version > version or self._loop.now >= until)
+    def wait_for_map(self, version: int, until: float) -> Router | None:
+        assert self._client is not None
+        feed = self._client.session.feed
+        self._go_on(lambda: feed.version > version or self._loop.now >= until)
+        return feed.router
 
     def _sleep(self, seconds: float) -> None:
         until = self._loop.now + seconds
@@ -140,9 +142,9 @@ class Terminal:
 
 
 class _SimAdmin(Admin):
-    def __init__(self, client: SimClient, terminal: Terminal) -> None:
+    def __init__(self, terminal: Terminal) -> None:
         self._timeout, self._terminal = connections.CALL_S, terminal
-        pool: Any = SimpleNamespace(open=lambda: client.session, give=lambda session: None)
+        pool: Any = terminal  # it has the two calls of a pool that `Admin` makes
         self._pool = pool
 
     def propose(self, command: Command) -> Decided:

@@ -9,8 +9,8 @@ from typing import Any
 
 from tiercluster.cluster.client.calls.members import report_of
 from tiercluster.cluster.client.session.event_watcher import events_of
-from tiercluster.cluster.client.session.operations import LookOp, NodeOp
-from tiercluster.cluster.client.session.pool import Pool, call, watch
+from tiercluster.cluster.client.session.operations import MapOp, NodeOp
+from tiercluster.cluster.client.session.session import Pool
 from tiercluster.cluster.errors import DeadlineExceeded, Refused, Unavailable, UnknownRef
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol.messages import (
@@ -73,8 +73,8 @@ class Admin:
 
     def _look(self) -> tuple[TierMap, str]:
         """The map, and the member that sent it."""
-        look = LookOp()
-        call(self._pool, look, self._timeout)
+        look = MapOp()
+        self._pool.call(look, self._timeout)
         assert look.router is not None
         return look.router.tier_map, look.answered_by
 
@@ -145,13 +145,8 @@ class Admin:
         tier_map = self._look()[0]
         if tier_map.version > version:
             return tier_map
-        session = self._pool.open()
-        try:
-            watch(session, version, until)
-            router = session.feed.router
-            return router.tier_map if router else tier_map
-        finally:
-            self._pool.give(session)
+        router = self._pool.wait_for_map(version, until)
+        return router.tier_map if router else tier_map
 
     def _known(self, node: str) -> None:
         member = self.hello().member(node)
@@ -160,7 +155,7 @@ class Admin:
 
     def _ask(self, node: str, kind: Kind, fields: Fields, timeout: float | None = None) -> Result:
         operation = NodeOp(kind, node, fields)
-        call(self._pool, operation, timeout or self._timeout)
+        self._pool.call(operation, timeout or self._timeout)
         assert operation.result is not None
         return operation.result
 

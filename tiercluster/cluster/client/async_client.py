@@ -30,7 +30,7 @@ from tiercluster.cluster.client.calls.steps import Make, Pause, Script, run_asyn
 from tiercluster.cluster.client.near_cache.copies import ABSENT
 from tiercluster.cluster.client.session.event_loop import Loops
 from tiercluster.cluster.client.session.event_watcher import AGAIN_S, events_of
-from tiercluster.cluster.client.session.operations import LookOp, NodeOp, Operation
+from tiercluster.cluster.client.session.operations import MapOp, NodeOp, Operation
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.keys import Key
@@ -370,7 +370,7 @@ class AsyncClient(AsyncValueCalls):
                 await asyncio.sleep(AGAIN_S)
 
     async def _events(self, since: int) -> list[Event]:
-        look, timeout = LookOp(), self._options.timeout
+        look, timeout = MapOp(), self._options.timeout
         await self._connection.current().call(look, timeout)
         ask = NodeOp(Kind.EVENTS, look.answered_by, EventsQuery(since))
         await self._connection.current().call(ask, timeout)

@@ -20,10 +20,10 @@ from tiercluster.cluster.client.calls.steps import Pause, Script, Step, run
 from tiercluster.cluster.client.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.client.near_cache.near_cache import Near
 from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.client.session.pool import Pool, call
+from tiercluster.cluster.client.session.session import Pool
+from tiercluster.cluster.client.threads import OnDemand
 from tiercluster.cluster.errors import TierclusterError, Unavailable
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.net.threads import OnDemand
 from tiercluster.cluster.protocol.routing import Router
 
 from .options import Options
@@ -129,7 +129,7 @@ class LockKeeper:
 def _carry_out(pool: Pool, step: Step) -> None:
     assert isinstance(step, Operation)
     try:
-        call(pool, step, ROUND_S)
+        pool.call(step, ROUND_S)
     except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
         _log.info("renewing or releasing locks: %s", error)
         raise Unavailable(str(error)) from error
@@ -186,7 +186,7 @@ class Retrying(Unconfirmed):
         assert isinstance(step, Operation)
         if not self._is_due():
             raise Unavailable("no more retries are due")
-        call(pool, step, min(self._timeout, self._ends_at - time.monotonic()))
+        pool.call(step, min(self._timeout, self._ends_at - time.monotonic()))
 
     def leave(self) -> None:
         """Remember nothing more, and give up after LAST_S."""

@@ -22,8 +22,7 @@ from tiercluster.cluster.client.near_cache.copies import ABSENT
 from tiercluster.cluster.client.near_cache.near_cache import Near, NearFigures
 from tiercluster.cluster.client.session.event_watcher import EventWatcher
 from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.client.session.pool import Pool, call
-from tiercluster.cluster.client.session.session import Counts, Session
+from tiercluster.cluster.client.session.session import Counts, Pool, Session
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.keys import Key
@@ -213,15 +212,15 @@ class ValueCalls(Handle[Pool]):
         if not isinstance(step, Operation):
             return time.sleep(step.seconds) if isinstance(step, Pause) else step.function()
         if self._near is None and not self._debts:
-            return call(self._connection, step, self._options.timeout)
+            return self._connection.call(step, self._options.timeout)
         with nullcontext() if self._near is None else self._near.around(step):
             if not self._debts:
-                return call(self._connection, step, self._options.timeout)
+                return self._connection.call(step, self._options.timeout)
             return run(self._api.unconfirmed.guarded(step, self._options.timeout), self._send)
 
     def _send(self, step: Operation | Pause | Make) -> Any:
         if isinstance(step, Operation):
-            return call(self._connection, step, self._options.timeout)
+            return self._connection.call(step, self._options.timeout)
         return self._carry_out(step)
 
 
@@ -393,7 +392,7 @@ def make_stats(
         stale_maps=counts.stale_maps,
         late_answers=counts.late_answers,
         bad_answers=counts.bad_answers,
-        connections=sum(sum(1 for _ in s.links()) for s in sessions),
+        connections=sum(sum(1 for _ in s.members) for s in sessions),
         map_version=max((s.feed.version for s in sessions), default=0),
         near_hits=near_cache.hits,
         near_misses=near_cache.misses,

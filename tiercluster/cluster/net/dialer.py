@@ -15,11 +15,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-import zmq
-
 from tiercluster.names import NAMES
 
-from .sockets import Socket, send_frames
+from .sockets import Socket, try_send
 
 
 class Way(NamedTuple):
@@ -32,7 +30,7 @@ class Way(NamedTuple):
 
 Open = Callable[[Way], Socket]
 
-LEAVING_S = 1.0  # messages on the old connection may still arrive
+REPLACED_S = 1.0  # messages on the old connection may still arrive
 REDIAL_S = 1.0  # minimum time between reconnects while the wrong node answers
 
 
@@ -58,22 +56,22 @@ class Dialer:
         self._opened, self._closing = opened, closing
         self._way: Way | None = None
         self._socket: Socket | None = None  # in use
-        self._trying: dict[Way, Socket] = {}
-        self._leaving: Socket | None = None
-        self._leaves_at = self._reconnect_at = 0.0
+        self._candidates: dict[Way, Socket] = {}
+        self._replaced: Socket | None = None
+        self._replaced_closes_at = self._reconnect_at = 0.0
         self._search()
 
     @property
     def sockets(self) -> tuple[Socket, ...]:
         """The sockets that `send` may use."""
-        trying = self._trying.values()
-        return (*trying,) if self._socket is None else (*trying, self._socket)
+        candidates = self._candidates.values()
+        return (*candidates,) if self._socket is None else (*candidates, self._socket)
 
     def renew(self, open_: Open, keys: Sequence[bytes | None]) -> None:
         """Connect with these keys from now on. The socket in use stays until a new one has
         connected."""
         self._open, self._keys, self._way = open_, tuple(keys), None
-        self._give_up_trying()
+        self._close_candidates()
         self._search()
 
     def use_addresses(self, addresses: Sequence[str]) -> None:
@@ -90,20 +88,20 @@ class Dialer:
 
     def send(self, frames: Sequence[bytes]) -> bool:
         """Send a message. False if no connection accepts it now; it is then dropped."""
-        if self._leaving is not None and time.monotonic() >= self._leaves_at:
-            self._let_leave()
-        for way, socket in self._trying.items():
-            if _sent(socket, frames):
+        if self._replaced is not None and time.monotonic() >= self._replaced_closes_at:
+            self._close_replaced()
+        for way, socket in self._candidates.items():
+            if try_send(socket, frames):
                 self._use(way)
                 return True
-        if self._socket is not None and _sent(self._socket, frames):
+        if self._socket is not None and try_send(self._socket, frames):
             return True
         self._search()
         return False
 
     def close(self) -> None:
-        self._give_up_trying()
-        self._let_leave()
+        self._close_candidates()
+        self._close_replaced()
         if self._socket is not None:
             self._close(self._socket)
 
@@ -111,36 +109,28 @@ class Dialer:
         """Try every currently known `Way` except the one in use."""
         endpoints = [one for address in self._addresses for one in NAMES.endpoints(address)]
         ways = [Way(key, endpoint) for endpoint in endpoints for key in self._keys]
-        for way in [way for way in self._trying if way not in ways]:
-            self._close(self._trying.pop(way))
+        for way in [way for way in self._candidates if way not in ways]:
+            self._close(self._candidates.pop(way))
         for way in ways:
-            if way != self._way and way not in self._trying:
-                self._trying[way] = socket = self._open(way)
+            if way != self._way and way not in self._candidates:
+                self._candidates[way] = socket = self._open(way)
                 self._opened(socket)
 
     def _use(self, way: Way) -> None:
-        self._let_leave()
-        self._leaving, self._leaves_at = self._socket, time.monotonic() + LEAVING_S
-        self._way, self._socket = way, self._trying.pop(way)
-        self._give_up_trying()
+        self._close_replaced()
+        self._replaced, self._replaced_closes_at = self._socket, time.monotonic() + REPLACED_S
+        self._way, self._socket = way, self._candidates.pop(way)
+        self._close_candidates()
 
-    def _give_up_trying(self) -> None:
-        while self._trying:
-            self._close(self._trying.popitem()[1])
+    def _close_candidates(self) -> None:
+        while self._candidates:
+            self._close(self._candidates.popitem()[1])
 
-    def _let_leave(self) -> None:
-        leaving, self._leaving = self._leaving, None
-        if leaving is not None:
-            self._close(leaving)
+    def _close_replaced(self) -> None:
+        replaced, self._replaced = self._replaced, None
+        if replaced is not None:
+            self._close(replaced)
 
     def _close(self, socket: Socket) -> None:
         self._closing(socket)
         socket.close(0)
-
-
-def _sent(socket: Socket, frames: Sequence[bytes]) -> bool:
-    try:
-        send_frames(socket, frames)
-    except zmq.Again:
-        return False
-    return True

@@ -1,4 +1,5 @@
-"""One connection to one member: a DEALER socket, its monitor, and the member's clock.
+"""The link to one member: a DEALER socket, its monitor, the member's clock, and a direct TCP
+connection if the member offers one.
 
     DOWN --connected--> UP --answered the greeting--> READY
       ^------------------+-------lost-------------------+
@@ -9,36 +10,93 @@ ZeroMQ queues what it cannot send and delivers it late. So nothing is sent unles
 
 from __future__ import annotations
 
+import _socket  # gevent replaces `socket.socket` by one that never waits in the kernel
 import contextlib
 import errno
 import math
 import os
 import select
+import socket
+import struct
 import time
-from collections.abc import Iterable, Iterator
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from types import BuiltinFunctionType
 
 import zmq
 
 from tiercluster.cluster.errors import TierclusterError, Unauthorized
-from tiercluster.cluster.protocol.codec import decode_reply
-from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Reply
+from tiercluster.cluster.protocol.codec import decode_reply, encode_request
+from tiercluster.cluster.protocol.framing import FrameReader, joined
+from tiercluster.cluster.protocol.messages import (
+    MAX_BODY_BYTES,
+    Hello,
+    Kind,
+    Reply,
+    Request,
+    Welcome,
+    WireError,
+)
 from tiercluster.names import NAMES
+from tiercluster.tiermap import process_of
 
 from .curve_keys import CurveKeys
-from .direct import Direct
 from .sockets import (
     NOBLOCK,
     Context,
     Socket,
-    event_and_value,
+    attach_monitor,
     is_readable,
+    monitor_events,
     receive_frames,
-    send_frames,
+    try_send,
 )
 
-TURN_S = 0.5  # how long one IP address of a host name is tried, if it does not answer
+SWITCH_S = 0.5  # how long one IP address of a host name is tried, if it does not answer
 RETRY_S = 1.0
+EVENTS_LOST_S = 0.5  # the longest wait for links, whatever their session says
+_DAY_S = 86_400.0
+
+# The ZeroMQ socket.
+SEND_QUEUE = 100  # messages
+HEARTBEAT_MS = 100
+HEARTBEAT_TIMEOUT_MS = 300
+SILENT_MS = 5000  # a node may close the connection after this much silence from us
+HANDSHAKE_MS = 300
+CONNECT_TIMEOUT_MS = 1000
+RECONNECT_MS = 20
+MAX_RECONNECT_MS = 600_000  # if nobody reads the monitor; otherwise we retry every RETRY_S
+QUICK_WAIT_MS = 5  # how long the fast path waits on one socket before the session polls all
+
+# The events of its monitor.
+# These two are caused by a wrong server key, but also by a member that dies during the handshake.
+OTHER_KEY = {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL}
+DOUBTFUL = {zmq.EVENT_HANDSHAKE_FAILED_AUTH, *OTHER_KEY}
+SLOW = 0  # a handshake that took longer than HANDSHAKE_MS; not an event of ZeroMQ
+WATCHED = (
+    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_DISCONNECTED
+    | zmq.EVENT_CLOSED
+    | zmq.EVENT_CONNECT_RETRIED
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+)
+_CLOSED = {errno.EPIPE, errno.ECONNRESET}  # by the other side
+
+# The direct connection.
+READ_BYTES = 127 * 1024  # glibc maps and unmaps a buffer of 128 KiB, which takes 25 us
+MAX_SEND_BYTES = 256 * 1024  # a larger message could block the sender
+GREETING_S = 3.0  # for the member to be reached and to answer
+DIRECT_AGAIN_S = 10.0  # between two attempts to connect
+
+_WAIT = struct.pack("@ll", 0, QUICK_WAIT_MS * 1000)  # struct timeval
+_QUIET = int(getattr(socket, "MSG_NOSIGNAL", 0))
+_AT_ONCE = int(socket.MSG_DONTWAIT)  # a plain int: combining enums is slower than a send
+_LATER = {errno.EAGAIN, errno.ENOTCONN}
+
+ConnectDirect = Callable[[str, int], _socket.socket]
 
 
 class Link:
@@ -46,18 +104,18 @@ class Link:
     after a success; ``refusal``: why the member cannot be used, judging by its answers."""
 
     __slots__ = (
-        "_has_said_why",
-        "_is_doubted",
+        "_direct_at",
+        "_has_reason",
         "_keys",
-        "_looked_at",
+        "_keys_in_doubt",
+        "_monitor_read_at",
         "_retry_at",
-        "_shown",
-        "_tried",
-        "_turns_at",
+        "_server_key",
+        "_switch_at",
+        "_wrong_keys",
         "address",
         "cluster",
         "direct",
-        "direct_at",
         "endpoint",
         "epoch",
         "failed_at",
@@ -78,13 +136,13 @@ class Link:
     def __init__(self, context: Context, address: str, keys: CurveKeys | None) -> None:
         self.address = address
         self._keys = keys
-        self._shown = 0  # index of the server key that we expect
-        self._is_doubted = False
-        self._tried = 0  # wrong server keys since the last success
+        self._server_key = 0  # index of the server key that we expect
+        self._keys_in_doubt = False
+        self._wrong_keys = 0  # wrong server keys since the last success
         self.endpoint = ""  # the IP address and port in use; empty while unresolved
-        self._turns_at = 0.0  # when another IP address may be tried
-        self._has_said_why = False  # the monitor gave a reason for the last failure
-        self._looked_at = math.inf  # when the monitor was read last
+        self._switch_at = 0.0  # when another IP address may be tried
+        self._has_reason = False  # the monitor gave a reason for the last failure
+        self._monitor_read_at = math.inf  # when the monitor was read last
         self._retry_at = 0.0  # when we reconnect ourselves; 0: nothing has failed
         self.node = ""
         self.cluster: tuple[str, str] | None = None
@@ -98,27 +156,18 @@ class Link:
         self.offset_ms: float | None = None  # the member's clock minus ours, None: unknown
         self.silent_since = 0.0  # time of the first unanswered request, 0: none
         self.offer = "", 0  # the member's process, and its port for a direct connection; 0: none
-        self.direct: Direct | None = None  # see `direct_links`
-        self.direct_at = 0.0  # when one may be opened
+        self.direct: Direct | None = None
+        self._direct_at = 0.0  # when one may be opened
         self.has_sent = False  # over ZeroMQ, since `is_readable` was last checked
         self.socket: Socket = context.socket(zmq.DEALER)
         self.monitor: Socket = context.socket(zmq.PAIR)
         try:
-            self._prepare()
+            _tune(self.socket)
+            attach_monitor(self.socket, self.monitor, WATCHED)
             self._connect()
         except BaseException:
             self.close()
             raise
-
-    def _prepare(self) -> None:
-        tune(self.socket)
-        # Random, because ZeroMQ's thread may still hold the name of a closed socket.
-        name = f"inproc://link-{os.urandom(8).hex()}"
-        self.socket.monitor(name, WATCHED)
-        # No limit: a full monitor would block ZeroMQ's I/O thread, which serves all sockets.
-        self.monitor.setsockopt(zmq.RCVHWM, 0)
-        self.monitor.setsockopt(zmq.LINGER, 0)
-        self.monitor.connect(name)
 
     def _connect(self) -> None:
         """Connect, to the previous endpoint if the name still resolves to it."""
@@ -126,7 +175,7 @@ class Link:
         if known and self.endpoint not in known:
             self.endpoint = known[0]
         if self.endpoint:
-            self._show_keys()
+            self._set_keys()
             self.socket.setsockopt(zmq.IPV6, self.endpoint.startswith("["))
             self.socket.connect(f"tcp://{self.endpoint}")
 
@@ -137,8 +186,8 @@ class Link:
 
     @property
     def is_searching(self) -> bool:
-        """Whether the name is being looked up and has never resolved before."""
-        return not self.endpoint and NAMES.is_asking(self.address)
+        """Whether the name is being watched up and has never resolved before."""
+        return not self.endpoint and NAMES.is_resolving(self.address)
 
     @property
     def is_ready(self) -> bool:
@@ -147,7 +196,7 @@ class Link:
     @property
     def objection(self) -> str:
         """Why a reachable peer rejects us; empty if no peer is known to be listening."""
-        if self.is_up or not self._is_doubted:
+        if self.is_up or not self._keys_in_doubt:
             return ""
         return "requires keys" if self._keys is None else "rejects these keys"
 
@@ -155,7 +204,7 @@ class Link:
 
     def use_keys(self, keys: CurveKeys) -> None:
         """Reconnect with these keys. Pending requests are lost with the old connection."""
-        self._keys, self._shown, self._tried = keys, 0, 0
+        self._keys, self._server_key, self._wrong_keys = keys, 0, 0
         self.refusal, self.failed_at = None, 0.0
         self._reconnect()
 
@@ -164,25 +213,25 @@ class Link:
         all were tried twice, because a failure may belong to the connection just closed."""
         if self._keys is None or not self._keys.others:
             return False
-        self._shown += 1
-        self._tried += 1
+        self._server_key += 1
+        self._wrong_keys += 1
         self._reconnect()
-        return self._tried <= 2 * len(self._keys.others)
+        return self._wrong_keys <= 2 * len(self._keys.others)
 
     def _try_other_address(self, now: float) -> bool:
         """Switch to another IP address, if the name has several, or has moved. False if that was
-        tried less than TURN_S ago."""
+        tried less than SWITCH_S ago."""
         known = NAMES.endpoints(self.address)
         if self.endpoint in known:
-            if len(known) < 2 or now < self._turns_at:
+            if len(known) < 2 or now < self._switch_at:
                 return False
             self._disconnect()
             self.endpoint = known[(known.index(self.endpoint) + 1) % len(known)]
-        self._turns_at = now + TURN_S
+        self._switch_at = now + SWITCH_S
         self._reconnect()
         return True
 
-    def leave(self, now: float) -> None:
+    def reconnect_later(self, now: float) -> None:
         """The wrong node answers here: resolve the name again and reconnect after RETRY_S."""
         self._disconnect()
         self.failed_at, self._retry_at = now, now + RETRY_S
@@ -191,45 +240,45 @@ class Link:
         self._disconnect()
         self._connect()
 
-    def _show_keys(self) -> None:
+    def _set_keys(self) -> None:
         keys = self._keys
         if keys is None:
             return
         servers = (keys.server, *keys.others)
         self.socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
         self.socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
-        self.socket.setsockopt(zmq.CURVE_SERVERKEY, servers[self._shown % len(servers)])
+        self.socket.setsockopt(zmq.CURVE_SERVERKEY, servers[self._server_key % len(servers)])
 
     # --- what happens to the connection ---------------------------------------------------------
 
     def read_monitor(self, now: float) -> bool:
         """Process the events of the connection; True if there were any."""
-        seen = list(events(self.monitor))
+        seen = list(_events(self.monitor))
         for event in seen:
             self._note(event, now)
-        is_doubted = not self.is_up and not DOUBTFUL.isdisjoint(seen)
-        self.is_key_refused = is_doubted and self._keys is not None
+        keys_in_doubt = not self.is_up and not DOUBTFUL.isdisjoint(seen)
+        self.is_key_refused = keys_in_doubt and self._keys is not None
         # Once for all these events: the older failures belong to the same key.
         if not self.is_up and not OTHER_KEY.isdisjoint(seen) and self._try_other_key():
             self.failed_at = 0.0
         if not self.endpoint:
-            self._find(now)
+            self._connect_if_resolved(now)
         elif self.failed_at == now and self.refusal is None and self._try_other_address(now):
             self.failed_at = 0.0
         self._retry(now)
         return bool(seen)
 
-    def _find(self, now: float) -> None:
+    def _connect_if_resolved(self, now: float) -> None:
         """Connect once the name resolves; record a failure if it does not."""
         self._connect()
-        if not self.endpoint and not NAMES.is_asking(self.address):
+        if not self.endpoint and not NAMES.is_resolving(self.address):
             self.failed_at = now
 
     def _retry(self, now: float) -> None:
         """Reconnect every RETRY_S while the connection is down. ZeroMQ itself retries less and less
         often, because its monitor queues the events of every attempt until they are read, perhaps
         days later. Failures that old are ignored."""
-        is_old, self._looked_at = now - self._looked_at > RETRY_S, now
+        is_old, self._monitor_read_at = now - self._monitor_read_at > RETRY_S, now
         if self.is_up or not self.failed_at:
             return
         if is_old:
@@ -242,16 +291,16 @@ class Link:
     def _note(self, event: int, now: float) -> None:
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self.is_up, self.failed_at, self.greeted_at = True, 0.0, 0.0
-            self.refusal, self._tried, self._retry_at, self.direct_at = None, 0, 0.0, 0.0
+            self.refusal, self._wrong_keys, self._retry_at, self._direct_at = None, 0, 0.0, 0.0
             self.epoch += 1
         elif event == zmq.EVENT_CONNECT_RETRIED:
             # Follows every failure. If no reason preceded it, nothing is listening there.
-            if not self._has_said_why:
-                self.failed_at, self._is_doubted = now, False
-            self._has_said_why = False
+            if not self._has_reason:
+                self.failed_at, self._keys_in_doubt = now, False
+            self._has_reason = False
             return
         elif event == zmq.EVENT_CLOSED:  # we may have given up this attempt ourselves
-            self._has_said_why = False
+            self._has_reason = False
             return
         elif event == zmq.EVENT_DISCONNECTED:
             self._lost()
@@ -263,31 +312,49 @@ class Link:
             self.failed_at = now
             self._lost()
         if event != zmq.EVENT_DISCONNECTED:  # always preceded by the event with its cause
-            self._is_doubted = event in DOUBTFUL
-        self._has_said_why = event != zmq.EVENT_HANDSHAKE_SUCCEEDED
+            self._keys_in_doubt = event in DOUBTFUL
+        self._has_reason = event != zmq.EVENT_HANDSHAKE_SUCCEEDED
 
     def _lost(self) -> None:
         self.is_up, self.offset_ms, self.greeted_at = False, None, 0.0
         self.cluster, self.offer = None, ("", 0)
         self.silent_since = 0.0
 
-    def send(self, frames: list[bytes]) -> bool:
-        """Send over ZeroMQ. False if there is no connection, or its queue is full."""
-        self.has_sent = True
-        if self.is_closed:
+    # --- the direct connection --------------------------------------------------------------------
+
+    def open_direct(self, connect: ConnectDirect, client: bytes, now: float) -> bool:
+        """Begin to open one, if the member offers it and it is time to try; True if so."""
+        process, port = self.offer
+        if not port or now < self._direct_at:
             return False
+        self._direct_at = now + DIRECT_AGAIN_S
         try:
-            send_frames(self.socket, frames)
-        except zmq.Again:
+            self.direct = Direct(connect(self.endpoint, port), process, client, now)
+        except OSError:  # out of file descriptors
             return False
+        self.direct.greet(now)
         return True
 
+    def close_direct(self) -> None:
+        """Pending requests are resent, as after any lost connection."""
+        direct, self.direct = self.direct, None
+        if direct is not None:
+            self.epoch += 1
+            direct.socket.close()
+
     @property
-    def needs_care(self) -> bool:
+    def is_direct_pending(self) -> bool:
         """Whether the direct connection is being opened, or is broken."""
         return self.direct is not None and not self.direct.is_ready
 
-    def ask(self, frames: list[bytes]) -> Direct | Link | None:
+    # --- messages ---------------------------------------------------------------------------------
+
+    def send(self, frames: list[bytes]) -> bool:
+        """Send over ZeroMQ. False if there is no connection, or its queue is full."""
+        self.has_sent = True
+        return not self.is_closed and try_send(self.socket, frames)
+
+    def send_request(self, frames: list[bytes]) -> Direct | Link | None:
         """Send a request, directly if possible. Returns the connection whose `frames` will deliver
         the answer; None if it could not be sent."""
         direct = self.direct
@@ -306,31 +373,31 @@ class Link:
             return None
 
     def receive(self, now: float, *, only_directly: bool = False) -> Reply | None:
-        """The next answer, or None; WireError if it is invalid. Updates the clock offset: the
-        newest answer gives the best estimate."""
+        """The next reply, or None; WireError if it is invalid."""
         if self.is_closed:
             return None
         direct = self.direct
         frames = direct.frames(waits=False) if direct is not None and direct.is_ready else None
         if frames is None and not only_directly:
             frames = self.frames(waits=False)
-        if frames is None:
-            return None
-        reply = decode_reply(frames)
-        self.heard(reply.clock_ms, now)
-        return reply
+        return None if frames is None else self.decode(frames, now)
 
-    def heard(self, clock_ms: int, now: float) -> None:
-        """Note that an answer came, with the member's clock."""
+    def decode(self, frames: list[bytes], now: float) -> Reply:
+        """Decode a message that has arrived; WireError if it is invalid. Updates the clock offset:
+        the newest reply gives the best estimate."""
+        reply = decode_reply(frames)
         self.silent_since = 0.0
         self.refusal = None
         if self.is_up:
-            self.offset_ms = clock_ms - now * 1000
+            self.offset_ms = reply.clock_ms - now * 1000
+        return reply
 
     def stamp(self, deadline: float) -> int:
         """Our deadline on the member's clock, early by the travel time of its last answer."""
         assert self.offset_ms is not None
         return max(int(self.offset_ms + deadline * 1000), 1)
+
+    # --- for those who wait -----------------------------------------------------------------------
 
     def pollables(self) -> list[Socket | int]:
         """What to register with a `zmq.Poller`, in the form in which it reports them."""
@@ -358,21 +425,7 @@ class Link:
         self.socket.close(0)
 
 
-# --- Dealer ---------------------------------------------------------------------------------------
-# How the ZeroMQ socket of a connection is set up.
-
-SEND_QUEUE = 100  # messages
-HEARTBEAT_MS = 100
-HEARTBEAT_TIMEOUT_MS = 300
-SILENT_MS = 5000  # a node may close the connection after this much silence from us
-HANDSHAKE_MS = 300
-CONNECT_TIMEOUT_MS = 1000
-RECONNECT_MS = 20
-MAX_RECONNECT_MS = 600_000  # if nobody reads the monitor; otherwise we retry every RETRY_S
-QUICK_WAIT_MS = 5  # how long the fast path waits on one socket before the session polls all
-
-
-def tune(socket: Socket) -> None:
+def _tune(dealer: Socket) -> None:
     for option, value in (
         (zmq.LINGER, 0),
         (zmq.IMMEDIATE, 1),
@@ -391,59 +444,146 @@ def tune(socket: Socket) -> None:
         (zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_MS),
         (zmq.TCP_KEEPALIVE, 1),
     ):
-        socket.setsockopt(option, value)
+        dealer.setsockopt(option, value)
 
 
-# --- Monitor --------------------------------------------------------------------------------------
-# Events from a connection's ZeroMQ monitor.
-
-# Caused by a wrong server key, but also by a member that dies during the handshake.
-OTHER_KEY = {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL}
-DOUBTFUL = {zmq.EVENT_HANDSHAKE_FAILED_AUTH, *OTHER_KEY}
-SLOW = 0  # a handshake that took longer than HANDSHAKE_MS; not an event of ZeroMQ
-WATCHED = (
-    zmq.EVENT_HANDSHAKE_SUCCEEDED
-    | zmq.EVENT_DISCONNECTED
-    | zmq.EVENT_CLOSED
-    | zmq.EVENT_CONNECT_RETRIED
-    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
-)
-_CLOSED = {errno.EPIPE, errno.ECONNRESET}  # by the other side
-
-
-def events(monitor: Socket) -> Iterator[int]:
+def _events(monitor: Socket) -> Iterator[int]:
     """The pending events. A handshake that takes too long is SLOW, not a rejected key: the host may
     be busy."""
-    while is_readable(monitor):
-        event, value = event_and_value(monitor.recv_multipart(zmq.NOBLOCK))
+    for event, value in monitor_events(monitor):
         is_slow = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value not in _CLOSED
         yield SLOW if is_slow else event
 
 
-# --- Waiting --------------------------------------------------------------------------------------
-# Waits for ZeroMQ sockets with the standard library's `select`.
-#
-# gevent patches `select` so that other greenlets run during the wait; ZeroMQ's own poll would block
-# them all. eventlet does the same, but removes `select.poll`.
+class Direct:
+    """Plain TCP to a member, alongside the ZeroMQ connection, for the same messages.
 
-Descriptor = int
-EVENTS_LOST_S = 0.5  # the longest wait, whatever the session says
-_DAY_S = 86_400.0
+        greeting --the expected process answers--> ready --error or EOF--> broken
+
+    No other thread is involved in a direct call, which halves its cost. The ZeroMQ connection is
+    still required: it detects a silent peer, carries pushed messages, and takes any request that
+    fails here (with the same id, so that it is applied once).
+
+    ``process``: the process expected at the other end; ``client``: our id."""
+
+    __slots__ = (
+        "__weakref__",
+        "_arrived",
+        "_greeting",
+        "_process",
+        "_reader",
+        "began",
+        "is_broken",
+        "is_ready",
+        "socket",
+    )
+
+    def __init__(self, connecting: _socket.socket, process: str, client: bytes, now: float) -> None:
+        self.socket = connecting
+        weakref.finalize(self, connecting.close).atexit = False
+        self.began = now
+        self.is_ready = self.is_broken = False
+        self._process = process
+        self._reader = FrameReader()
+        self._arrived: deque[list[bytes]] = deque()
+        hello = Request(Kind.HELLO, 0, 0, 0, client, False, Hello())
+        self._greeting = encode_request(hello)
+
+    def greet(self, now: float) -> None:
+        """Advance the handshake."""
+        if self._greeting:
+            if self.send(self._greeting):
+                self._greeting = []
+        elif frames := self.frames(waits=False):
+            self.is_ready = self._is_expected_process(frames)
+            self.is_broken = not self.is_ready
+        if not self.is_ready and now > self.began + GREETING_S:
+            self.is_broken = True
+
+    def _is_expected_process(self, frames: list[bytes]) -> bool:
+        """Whether the reply comes from the process that offered this port, not some other one."""
+        try:
+            fields = decode_reply(frames).fields
+        except WireError:
+            return False
+        return isinstance(fields, Welcome) and process_of(fields.incarnation) == self._process
+
+    def send(self, frames: list[bytes]) -> bool:
+        """False if the message must be sent over ZeroMQ instead."""
+        data = joined(frames)
+        if len(data) > MAX_SEND_BYTES:
+            return False
+        try:
+            sent = self.socket.send(data, _AT_ONCE | _QUIET)
+        except OSError as error:
+            if error.errno not in _LATER:
+                self._break()
+            return False
+        return sent == len(data) or self._send_rest(memoryview(data)[sent:])
+
+    def _send_rest(self, rest: memoryview) -> bool:
+        """Block until the rest is sent: a partial message cannot be withdrawn."""
+        try:
+            while rest:
+                rest = rest[self.socket.send(rest, _QUIET) :]
+        except OSError:
+            self._break()
+        return not self.is_broken
+
+    def _break(self) -> None:
+        self.is_ready, self.is_broken = False, True
+
+    def frames(self, waits: bool = True) -> list[bytes] | None:
+        """The next message; None if there is none, or none comes within QUICK_WAIT_MS."""
+        arrived, flags = self._arrived, 0 if waits else _AT_ONCE
+        while not arrived:
+            try:
+                data = self.socket.recv(READ_BYTES, flags)
+                if not data:
+                    raise ConnectionResetError
+                messages = self._reader.feed(data)
+            except BlockingIOError:
+                return None
+            except (OSError, WireError):
+                self._break()
+                return None
+            if len(messages) == 1:
+                return messages[0]
+            arrived.extend(messages)
+        return arrived.popleft()
 
 
-def is_shared() -> bool:
+def connect_direct(endpoint: str, port: int) -> _socket.socket:
+    """Start connecting to another port of ``endpoint``'s host. OSError if out of descriptors."""
+    host = endpoint.rpartition(":")[0].strip("[]")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    made = _socket.socket(family, socket.SOCK_STREAM)
+    made.setblocking(False)
+    made.connect_ex((host, port))
+    made.setblocking(True)  # blocks unless MSG_DONTWAIT is given, for at most QUICK_WAIT_MS
+    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+        made.setsockopt(socket.SOL_SOCKET, option, _WAIT)
+    return made
+
+
+# --- waiting for links ----------------------------------------------------------------------------
+# With the standard library's `select`: gevent patches it so that other greenlets run during the
+# wait, and ZeroMQ's own poll would block them all. eventlet does the same, but removes
+# `select.poll`.
+
+
+def has_greenlets() -> bool:
     """Whether `select` is patched, so that other greenlets of this thread run during a wait."""
     return not isinstance(getattr(select, "poll", None), BuiltinFunctionType)
 
 
-def wait_for(links: Iterable[Link], seconds: float, *others: Descriptor) -> None:
+def wait_for(links: Iterable[Link], seconds: float, *others: int) -> None:
     """Wait until a link or one of ``others`` has something to read, or the time is up. May return
     early."""
-    looked, pid = list(links), os.getpid()
-    descriptors = [fd for link in looked for fd in link.descriptors()]
-    if not any(link.is_readable for link in looked):
+    watched, pid = list(links), os.getpid()
+    descriptors = [fd for link in watched for fd in link.descriptors()]
+    if not any(link.is_readable for link in watched):
         _wait([*descriptors, *others], max(seconds, 0.0) + 0.001)
     # Unlike a thread, a greenlet lives on in the child of a fork. It must not return to its
     # parent's sockets: it would take their answers, and ZeroMQ would spin in it for ever.
@@ -451,7 +591,7 @@ def wait_for(links: Iterable[Link], seconds: float, *others: Descriptor) -> None
         time.sleep(_DAY_S)
 
 
-def _wait(descriptors: list[Descriptor], seconds: float) -> None:
+def _wait(descriptors: list[int], seconds: float) -> None:
     if not hasattr(select, "poll"):
         select.select(descriptors, (), (), seconds)
         return

@@ -1,14 +1,13 @@
-"""A listening socket whose key can be changed.
+"""The server's side of a ZeroMQ socket: its port and key, and a limit on its connections.
 
-A bound socket uses a new key only from its next bind on. So the port is released and bound again:
-connections are lost, and made again within milliseconds.
+ZeroMQ accepts connections until the process has no descriptors left, and cannot close a single one.
+So they are counted through the socket's monitor, and closed by the system.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import socket as os_socket
 import time
 from collections.abc import Iterator
@@ -18,49 +17,53 @@ import zmq
 
 from tiercluster.addresses import join, resolve, versions
 
-from .sockets import event_and_value
+from .sockets import Socket, attach_monitor, monitor_events
 
 AGAIN_S = 0.002
-PATIENCE_S = 0.1  # ZeroMQ releases the port a little later, in its own thread
+REBIND_S = 0.1  # ZeroMQ releases the port a little later, in its own thread
+_WATCHED = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
 
 
 class Listener:
-    """Binds a server socket and changes its CURVE key. Not thread-safe."""
+    """Binds a server socket and changes its CURVE key. Not thread-safe.
 
-    def __init__(self, socket: zmq.Socket[bytes], address: str) -> None:
+    A bound socket uses a new key only from its next bind on. So the port is released and bound
+    again: connections are lost, and made again within milliseconds."""
+
+    def __init__(self, socket: Socket, address: str) -> None:
         self._socket, self._address = socket, address
-        self._place = ""  # the resolved address, once known
+        self._resolved = ""  # the resolved address, once known
         self._endpoint: str | None = None  # while it is bound
-        self._is_missed = False
+        self._must_rebind = False
 
     def bind(self) -> None:
         """Bind the port; zmq.ZMQError if it is not available."""
-        self._place = self._place or _place_of(self._address)
-        self._socket.ipv6 = self._place.startswith("[")
-        self._socket.bind(f"tcp://{self._place}")
+        self._resolved = self._resolved or _resolved(self._address)
+        self._socket.ipv6 = self._resolved.startswith("[")
+        self._socket.bind(f"tcp://{self._resolved}")
         self._endpoint = self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
-        self._is_missed = False
+        self._must_rebind = False
 
     def show(self, public: bytes, secret: bytes) -> None:
         """Use this key pair from now on. Clients must reconnect with the new public key."""
         self._socket.curve_publickey, self._socket.curve_secretkey = public, secret
         if self._endpoint is not None:
             self._socket.unbind(self._endpoint)
-            self._endpoint, self._is_missed = None, True
-        until = time.monotonic() + PATIENCE_S
+            self._endpoint, self._must_rebind = None, True
+        until = time.monotonic() + REBIND_S
         self.mend()
-        while self._is_missed and time.monotonic() < until:
+        while self._must_rebind and time.monotonic() < until:
             time.sleep(AGAIN_S)
             self.mend()
 
     def mend(self) -> None:
         """Bind the port if `show` could not; call this now and then."""
-        if self._is_missed:
+        if self._must_rebind:
             with contextlib.suppress(zmq.ZMQError):
                 self.bind()
 
 
-def _place_of(address: str) -> str:
+def _resolved(address: str) -> str:
     """The address to bind. Names are resolved here, as ZeroMQ would always take the IPv4
     address."""
     if len(versions(address)) == 1:
@@ -70,14 +73,6 @@ def _place_of(address: str) -> str:
     except OSError as error:
         raise zmq.ZMQError(errno.ENODEV, str(error)) from error
     return join(where[0], where[1])
-
-
-# --- Connections ----------------------------------------------------------------------------------
-# Limits a listening socket's connections through its monitor, and closes individual ones.
-#
-# ZeroMQ offers neither: it accepts connections until the process has no descriptors left.
-
-_WATCHED = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
 
 
 class Places:
@@ -115,17 +110,13 @@ class Connections:
     """The connections of one socket; for its owning thread only. ``hung_up`` counts the connections
     closed by this object; ``without_room`` has the descriptors of those over the limit."""
 
-    def __init__(self, socket: zmq.Socket[bytes], places: Places) -> None:
+    def __init__(self, socket: Socket, places: Places) -> None:
         """Call this before the socket is bound."""
         self._places = places
         self.hung_up = 0
         self.without_room: frozenset[int] = frozenset()
-        name = f"inproc://connections-{os.urandom(8).hex()}"
-        socket.monitor(name, _WATCHED)
-        self.monitor: zmq.Socket[bytes] = socket.context.socket(zmq.PAIR)
-        self.monitor.linger = 0
-        self.monitor.rcvhwm = 0  # a full monitor would block the thread that serves all sockets
-        self.monitor.connect(name)
+        self.monitor: Socket = socket.context.socket(zmq.PAIR)
+        attach_monitor(socket, self.monitor, _WATCHED)
 
     def __len__(self) -> int:
         return len(self._places)
@@ -135,11 +126,7 @@ class Connections:
 
     def read_monitor(self) -> None:
         """Record opened and closed connections, and close the excess ones."""
-        while True:
-            try:
-                event, fd = event_and_value(self.monitor.recv_multipart(zmq.NOBLOCK))
-            except zmq.Again:
-                break
+        for event, fd in monitor_events(self.monitor):
             if event != zmq.EVENT_ACCEPTED:
                 self._places.gone(fd)
                 continue

@@ -1,81 +1,30 @@
-"""Creates ZeroMQ contexts and closes their sockets."""
+"""What all ZeroMQ sockets need: their contexts, the frames of messages, and monitors."""
 
 from __future__ import annotations
 
 import os
 import struct
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
 import zmq
 
 from tiercluster.cluster.errors import Unavailable
 
-# --- Frames ---------------------------------------------------------------------------------------
-# The frames of messages on ZeroMQ sockets.
-
 Socket = zmq.Socket[bytes]
+Context = zmq.Context[Socket]
+
+SPARE_DESCRIPTORS = 16  # twice what the threads of a context take
+
 # As plain integers: combining pyzmq's enums costs as much as sending a frame.
 NOBLOCK = int(zmq.NOBLOCK)
 _MORE = int(zmq.SNDMORE) | NOBLOCK
 _RCVMORE = int(zmq.RCVMORE)
 _EVENTS, _POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
+_EVENT = struct.Struct("=Hi")
 
-
-def send_frames(socket: Socket, frames: Sequence[bytes]) -> None:
-    """Like send_multipart with NOBLOCK, but faster; zmq.Again if nothing was sent."""
-    for frame in frames[:-1]:
-        socket.send(frame, _MORE)
-    socket.send(frames[-1], NOBLOCK)
-
-
-def is_readable(socket: Socket) -> bool:
-    """Whether a message is waiting; costs a third of handling zmq.Again."""
-    return bool(int(socket.get(_EVENTS)) & _POLLIN)
-
-
-def receive_frames(socket: Socket, flags: int = 0) -> list[bytes]:
-    """Like recv_multipart, but faster; zmq.Again if nothing came."""
-    frames = [socket.recv(flags)]
-    while socket.get(_RCVMORE):
-        frames.append(socket.recv(flags))
-    return frames
-
-
-def receive_parts(socket: Socket) -> list[zmq.Frame]:
-    """The frames of a waiting message, with the metadata of their connection; zmq.Again if there is
-    none."""
-    parts = [socket.recv(NOBLOCK, copy=False)]
-    while parts[-1].more:
-        parts.append(socket.recv(NOBLOCK, copy=False))
-    return parts
-
-
-def user_of(frame: zmq.Frame) -> bytes:
-    """The public key that ZAP verified for the connection this frame came from."""
-    try:
-        return str(frame.get("User-Id")).encode()
-    except zmq.ZMQError:
-        return b""
-
-
-# --- Sockets --------------------------------------------------------------------------------------
-
-SPARE_DESCRIPTORS = 16  # twice what the threads of a context take
-
-Context = zmq.Context[Socket]
-
-
-def end_with(owner: object, context: Context) -> None:
-    """Destroy the context and its sockets when ``owner`` is collected, whether or not it was
-    closed. Does nothing in the child of a fork."""
-    weakref.finalize(owner, _end, os.getpid(), context).atexit = False
-
-
-def _end(pid: int, context: Context) -> None:
-    if os.getpid() == pid and not context.closed:
-        context.destroy(0)
+# --- contexts -------------------------------------------------------------------------------------
 
 
 def new_context(*, has_many: bool = False) -> Context:
@@ -119,13 +68,83 @@ def close_all(context: Context) -> None:
         socket.close(0)
 
 
-# --- Monitor --------------------------------------------------------------------------------------
-# Parses socket monitor events. `zmq.utils.monitor` does the same, but imports asyncio.
+def end_with(owner: object, context: Context) -> None:
+    """Destroy the context and its sockets when ``owner`` is collected, whether or not it was
+    closed. Does nothing in the child of a fork."""
+    weakref.finalize(owner, _end, os.getpid(), context).atexit = False
 
-_EVENT = struct.Struct("=Hi")
+
+def _end(pid: int, context: Context) -> None:
+    if os.getpid() == pid and not context.closed:
+        context.destroy(0)
 
 
-def event_and_value(frames: Sequence[bytes]) -> tuple[int, int]:
-    """The value is a descriptor, an errno or a code, depending on the event."""
-    event, value = _EVENT.unpack(frames[0])
-    return event, value
+# --- frames ---------------------------------------------------------------------------------------
+
+
+def send_frames(socket: Socket, frames: Sequence[bytes]) -> None:
+    """Like send_multipart with NOBLOCK, but faster; zmq.Again if nothing was sent."""
+    for frame in frames[:-1]:
+        socket.send(frame, _MORE)
+    socket.send(frames[-1], NOBLOCK)
+
+
+def try_send(socket: Socket, frames: Sequence[bytes]) -> bool:
+    """False if there is no connection, or its queue is full."""
+    try:
+        send_frames(socket, frames)
+    except zmq.Again:
+        return False
+    return True
+
+
+def is_readable(socket: Socket) -> bool:
+    """Whether a message is waiting; costs a third of handling zmq.Again."""
+    return bool(int(socket.get(_EVENTS)) & _POLLIN)
+
+
+def receive_frames(socket: Socket, flags: int = 0) -> list[bytes]:
+    """Like recv_multipart, but faster; zmq.Again if nothing came."""
+    frames = [socket.recv(flags)]
+    while socket.get(_RCVMORE):
+        frames.append(socket.recv(flags))
+    return frames
+
+
+def receive_parts(socket: Socket) -> list[zmq.Frame]:
+    """The frames of a waiting message, with the metadata of their connection; zmq.Again if there is
+    none."""
+    parts = [socket.recv(NOBLOCK, copy=False)]
+    while parts[-1].more:
+        parts.append(socket.recv(NOBLOCK, copy=False))
+    return parts
+
+
+def user_of(frame: zmq.Frame) -> bytes:
+    """The public key that ZAP verified for the connection this frame came from."""
+    try:
+        return str(frame.get("User-Id")).encode()
+    except zmq.ZMQError:
+        return b""
+
+
+# --- monitors -------------------------------------------------------------------------------------
+
+
+def attach_monitor(socket: Socket, monitor: Socket, events: int) -> None:
+    """Let ``monitor``, a new PAIR socket, receive these events of ``socket``."""
+    # Random, because ZeroMQ's thread may still hold the name of a closed socket.
+    name = f"inproc://monitor-{os.urandom(8).hex()}"
+    socket.monitor(name, events)
+    # No limit: a full monitor would block ZeroMQ's I/O thread, which serves all sockets.
+    monitor.setsockopt(zmq.RCVHWM, 0)
+    monitor.setsockopt(zmq.LINGER, 0)
+    monitor.connect(name)
+
+
+def monitor_events(monitor: Socket) -> Iterator[tuple[int, int]]:
+    """The pending events, each with its value: a descriptor, an errno or a code.
+    `zmq.utils.monitor` parses them too, but imports asyncio."""
+    while is_readable(monitor):
+        event, value = _EVENT.unpack(monitor.recv_multipart(NOBLOCK)[0])
+        yield event, value

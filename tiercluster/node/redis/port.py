@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from tiercluster.cluster.client.session.attempt import Attempt
-from tiercluster.cluster.client.session.operations import Operation, Part, fits_one_message
+from tiercluster.cluster.client.session.operations import Operation, Part
 from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.errors import (
     DeadlineExceeded,
@@ -220,7 +220,7 @@ class ClusterExecutor:
         if (operation.node or router.sole_owner(keys)) != server.node:
             return self._forward(operation, run)
         if len(keys) > 1:
-            if not fits_one_message(operation):
+            if not operation.fits_one_message():
                 return self._forward(operation, run)
             part = tuple(range(len(keys)))
         kind, (fields, body) = operation.kind, operation.build_request(part)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tiercluster.cluster.client.background import Background
-from tiercluster.cluster.client.session.pool import Pool
+from tiercluster.cluster.client.session.session import Pool
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.tiermap import TierMap
 

@@ -95,9 +95,9 @@ def test_after_a_renewal_the_new_key_is_the_one_that_is_seen(world: World) -> No
     world.ours = zmq.curve_keypair()
     dialer.renew(world.dealer, (first,))
     until = time.monotonic() + PATIENCE_S
-    while dialer._trying and time.monotonic() < until:
+    while len(dialer.sockets) > 1 and time.monotonic() < until:
         assert world.arrives(dialer, b"two")
-    assert not dialer._trying
+    assert len(dialer.sockets) == 1
     assert world.open - opened
 
 

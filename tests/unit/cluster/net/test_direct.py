@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.harness.cluster import wait_until
-from tiercluster.cluster.net.direct import GREETING_S, MAX_SEND_BYTES, Direct, connect
+from tiercluster.cluster.net.link import GREETING_S, MAX_SEND_BYTES, Direct, connect_direct
 from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import Hello, Kind, Reply, Request, Status, Welcome
 from tiercluster.node.backpressure import SLOW_S
@@ -41,7 +41,7 @@ class Node:
         self.port.tcp.turn(self.poller.wait(0), NOW)
 
     def connect(self, process: str) -> Direct:
-        return Direct(connect("127.0.0.1:1", self.number), process, CLIENT, NOW)
+        return Direct(connect_direct("127.0.0.1:1", self.number), process, CLIENT, NOW)
 
 
 @pytest.fixture

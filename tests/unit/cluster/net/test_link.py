@@ -93,7 +93,7 @@ def test_a_name_that_leads_elsewhere_is_followed(
 ) -> None:
     leads_to = list[str]()
     monkeypatch.setattr(link_module.NAMES, "endpoints", lambda _: tuple(leads_to))
-    monkeypatch.setattr(link_module.NAMES, "is_asking", lambda _: not leads_to)
+    monkeypatch.setattr(link_module.NAMES, "is_resolving", lambda _: not leads_to)
     with new_context() as context, context.socket(zmq.ROUTER) as member:
         member.bind(f"tcp://{address}")
         made = Link(context, "n1.cache:7701", None)

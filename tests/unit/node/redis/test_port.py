@@ -139,7 +139,7 @@ def test_a_refused_write_is_forwarded_as_a_new_one(world: World, status: Status)
     world.status = status
     assert not world.execute(incr())[0]
     (attempt,) = world.session.begun
-    assert attempt.asks[0].prior == 0
+    assert attempt.subcalls[0].prior == 0
 
 
 def test_the_next_owner_learns_which_write_may_have_reached_it(world: World) -> None:
@@ -147,8 +147,8 @@ def test_the_next_owner_learns_which_write_may_have_reached_it(world: World) -> 
     world.status = Status.MOVED
     assert not world.execute(incr())[0]
     (attempt,) = world.session.begun
-    assert attempt.asks[0].prior == world.requests[0].rid
-    assert attempt.asks[0].node is None
+    assert attempt.subcalls[0].prior == world.requests[0].rid
+    assert attempt.subcalls[0].node is None
 
 
 def test_after_an_unknown_outcome_only_a_repeatable_write_is_forwarded(world: World) -> None:

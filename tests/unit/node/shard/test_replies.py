@@ -46,5 +46,5 @@ def test_a_client_that_subscribed_before_the_first_map_can_read_it() -> None:
     view.advance(MapState(TierMap("c", 1)), 0.0)
     replies.push(0.0)
     (sent,) = outbox
-    feed.take(sent.reply.fields, 1)
+    feed.apply(sent.reply.fields, 1)
     assert decode_map(sent.reply.fields.data) == view.map

@@ -20,8 +20,8 @@ from secrets import randbits
 from time import monotonic
 
 from tiercluster.cluster.client.session.operations import LockOp
+from tiercluster.cluster.client.threads import process
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.net.threads import process
 from tiercluster.cluster.protocol.messages import CLAIM, LOCK_LEASE_S, Mode
 
 from .steps import Script

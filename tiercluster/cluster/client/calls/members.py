@@ -15,7 +15,7 @@ from tiercluster.cluster.client.results import Placement, TierStatus
 from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     DeletePrefixOp,
-    LookOp,
+    MapOp,
     NodeOp,
     ScanOp,
 )
@@ -224,7 +224,7 @@ def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[i
 
 def look(api: Api, until: float = FOREVER) -> Script[Router]:
     """The newest map, from any member."""
-    operation = LookOp()
+    operation = MapOp()
     operation.until = until
     yield operation
     assert operation.router is not None

@@ -6,8 +6,8 @@ import logging
 import time
 from collections import Counter
 
+from tiercluster.cluster.client.threads import fork_lock
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.net.threads import fork_lock
 
 from .unconfirmed import Unconfirmed
 

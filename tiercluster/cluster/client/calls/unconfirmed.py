@@ -22,20 +22,20 @@ from tiercluster.cluster.client.near_cache.near_cache import Near
 from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     GetOp,
-    LookOp,
+    MapOp,
     NodeOp,
     Operation,
     PeekOp,
     StoreOp,
     TouchOp,
 )
+from tiercluster.cluster.client.threads import fork_lock
 from tiercluster.cluster.errors import (
     NEVER_A_MISS,
     DeadlineExceeded,
     NotRemembered,
     TierclusterError,
 )
-from tiercluster.cluster.net.threads import fork_lock
 from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Hello, Kind
 
 from .steps import Pause, Script, by
@@ -172,7 +172,7 @@ class Unconfirmed:
     def retried(self, timeout: float) -> Script[None]:
         """Try all deletes once, with ``timeout`` seconds for each message or sweep. An owner that
         fails does not keep the others from theirs."""
-        look = LookOp()
+        look = MapOp()
         yield look
         assert look.router is not None
         keys = [name for name in list(self.debts) if isinstance(name, bytes)]

@@ -24,7 +24,6 @@ from tiercluster.cluster.errors import ProtocolError, TierclusterError, Unavaila
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import Context, new_context
-from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     Invalidated,
@@ -35,7 +34,6 @@ from tiercluster.cluster.protocol.messages import (
     Peeked,
     Refusal,
     Reply,
-    Request,
     Status,
     WireError,
 )
@@ -137,7 +135,7 @@ class NearFeed:
         while (context := self._new_context()) is None:
             if self._is_stopped:
                 return
-        members = Members(context, self._seeds, self._keys, self.client, None, None, None)
+        members = Members(context, self._seeds, self._keys, self.client)
         try:
             self._loop(members)
         except Exception:  # noqa: BLE001 - the calls continue without it
@@ -181,7 +179,7 @@ class NearFeed:
         if not members.links:
             members.open_more()
         for link in members:
-            members.look_after(link, now)
+            members.maintain(link, now)
             self._read(members, link, now)
         members.follow(now, lambda: False)
         self._follow_map(members)
@@ -241,14 +239,10 @@ class NearFeed:
             self._ask(members, node, seat, now)
 
     def _ask(self, members: Members, node: str, seat: _Seat, now: float) -> None:
-        link = members.by_node[node]
-        members.last_rid += 1
-        rid = members.last_rid
-        asked = NearLease(self._cache.subscription(node))
-        request = Request(Kind.NEAR_LEASE, rid, members.feed.version, 0, self.client, False, asked)
+        lease = NearLease(self._cache.subscription(node))
         seat.next_at = now + RENEW_S
         seat.asked.clear()
-        if link.send(encode_request(request)):
+        if rid := members.send(members.by_node[node], Kind.NEAR_LEASE, lease):
             seat.asked[rid] = now
 
     # --- audits ---------------------------------------------------------------------------------
@@ -268,13 +262,8 @@ class NearFeed:
             link = members.by_node.get(node)
             if link is None or members.reach(node) is None:
                 continue
-            members.last_rid += 1
-            peek = Peek(tuple([key for key, _ in some]))
-            request = Request(
-                Kind.PEEK, members.last_rid, members.feed.version, 0, self.client, False, peek
-            )
-            if link.send(encode_request(request)):
-                self._audits[members.last_rid] = node, some
+            if rid := members.send(link, Kind.PEEK, Peek(tuple([key for key, _ in some]))):
+                self._audits[rid] = node, some
 
     def _take_audit(self, rid: int, peeked: Peeked, now: float) -> None:
         node, asked = self._audits.pop(rid, ("", []))
@@ -310,10 +299,10 @@ class NearFeed:
             self._take_audit(reply.rid, fields, now)
         elif isinstance(fields, Refusal) and reply.kind is not Kind.PEEK:
             self._take_refusal(node, seat, reply, now)
-        elif members.was_ours(reply.rid) or reply.kind is Kind.MAP_PUSH:
-            members.take_map(link, reply)
+        elif members.pop_own(reply.rid) or reply.kind is Kind.MAP_PUSH:
+            members.apply_map(link, reply)
         if reply.map_version > members.feed.version:
-            members.want_map(link)
+            members.ask_for_map(link)
 
     def _take_grant(
         self, node: str, seat: _Seat | None, rid: int, grant: NearGrant, now: float

@@ -23,8 +23,8 @@ from tiercluster.cluster.client.session.operations import (
     ScanOp,
     WatchOp,
 )
+from tiercluster.cluster.client.threads import process
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.net.threads import process
 from tiercluster.cluster.protocol.keys import Key
 
 from .copies import ABSENT, FOREVER, Decoder, NearCache, Read

@@ -1,6 +1,6 @@
 """One call, from its first request to its last answer, as a pure state machine.
 
-Each part of the operation (the keys of one owner) goes through
+Each part of the operation (the keys of one owner) is a `Subcall`, and goes through
 
     waiting --send--> asked --OK--> done
        ^                |
@@ -12,18 +12,19 @@ Each part of the operation (the keys of one owner) goes through
        +----------------+-- silence, or the connection was lost: the same request again (same id,
                             marked as a retry), to the same node, which applies it once
 
-Retries have a budget (`retry_budget`). Once it is spent, a call that needs a retry fails at once,
+Retries have a budget (`RetryBudget`). Once it is spent, a call that needs a retry fails at once,
 and a call whose answer may still come waits for it.
 
-The shell calls `step` whenever something may have changed, and sends what it returns. `answered`
-takes the replies. Nothing here touches a socket or a clock; times are monotonic seconds.
+The shell calls `step` whenever something may have changed, and sends what it returns. It
+reports back through `note_sent` and `note_reply`. Nothing here touches a socket or a clock; times
+are monotonic seconds.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
 from tiercluster.cluster.errors import (
     DeadlineExceeded,
@@ -39,32 +40,36 @@ from tiercluster.cluster.protocol.messages import PRIOR_S, Refusal, Reply, Statu
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.tiermap import Member, NodeState, Tier
 
-from .operations import LookOp, Operation, Part, fits_one_message, split
+from .operations import MapOp, Operation, Part
 
 MAX_SHED = 3  # SHED answers to one part of a call, after which the call fails
+MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one part of a SET, after which it fails
 MAX_ASKED = 64  # parts of a call that one node has not answered; the others wait
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
 MAX_SILENCE_S = 1.0
 
-_REFUSALS = frozenset(
-    {Status.STALE_MAP, Status.RETRY, Status.SHED}
-)  # not applied by the node asked last
+RETRY_SHARE = 0.1  # of all calls
+RESERVE = 10.0  # retries at the start, so that a client with few calls may retry, too
+RESERVE_PER_S = 0.5  # refills the reserve, however few calls there are
+MAX_SAVED = 100.0  # the most retries saved up: those of a thousand calls
+POLL_S = 0.02
+
+_NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.SHED})  # by the node asked last
 
 Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
 
 
 class Attempt:
-    """``asks``: the parts that are not done; ``error``: why the call failed, once it has."""
+    """``subcalls``: the parts that are not done; ``error``: why the call failed, once it has."""
 
     __slots__ = (
+        "_budget",
         "_calls",
         "_jitter",
-        "_retries",
         "_silence",
         "_unplanned",
-        "asks",
         "began",
         "deadline",
         "error",
@@ -72,6 +77,7 @@ class Attempt:
         "rerouted",
         "retries",
         "rids",
+        "subcalls",
     )
 
     def __init__(
@@ -81,113 +87,107 @@ class Attempt:
         deadline: float,
         jitter: Callable[[], float],
         parts: Iterable[Part] | None = None,
-        retries: Retries | None = None,
+        budget: RetryBudget | None = None,
         calls: int = 0,
     ) -> None:
-        """``jitter`` draws from 0 to 1; ``parts``: the keys to ask for, None: all; ``retries``: the
-        budget of the session, None: one for this call alone; ``calls``: how many the session has
-        made so far."""
+        """``jitter`` draws from 0 to 1; ``parts``: the keys to ask for, None: all; ``budget``: that
+        of the session, None: one for this call alone; ``calls``: how many the session has made so
+        far."""
         self.operation = operation
         self.began = began
         self.deadline = deadline
         self.rids: list[int] = []  # of all requests sent
         if parts is None:
             parts = [tuple(range(len(operation.keys)))] if operation.keys else []
-        self.asks = list(map(Asking, parts))
+        self.subcalls = list(map(Subcall, parts))
         self.error: TierclusterError | None = None
         self.retries = 0
         self.rerouted = 0
         self._jitter = jitter
-        self._retries = retries or Retries()
+        self._budget = budget or RetryBudget()
         self._calls = calls
         # An open connection loses nothing, so there is no hurry to ask a slow node twice.
         self._silence = min(max((deadline - began) / 3, SILENCE_S), MAX_SILENCE_S)
-        self._unplanned = bool(self.asks)
+        self._unplanned = bool(self.subcalls)
 
     @property
     def is_done(self) -> bool:
-        return not self.asks or self.error is not None
+        return not self.subcalls or self.error is not None
 
     def fail(self, error: TierclusterError) -> None:
         if self.error is None:
             self.error = error
 
-    def resume(
-        self,
-        part: Part,
-        node: str,
-        member: Member | None,
-        rid: int,
-        link_epoch: int,
-        stamp: int,
-        now: float,
-    ) -> Asking:
-        """Add a part that has already been sent, outside this machine."""
-        ask = Asking(part)
-        self.asks.append(ask)
-        ask.note_incarnation(member)
-        ask.sent(node, rid, link_epoch, self.began)
-        ask.stamp = stamp
-        ask.repeat_at = now + self._silence
-        self.rids.append(rid)
-        return ask
+    def succeed(self) -> None:
+        """The shell has completed the operation by other means."""
+        self.subcalls.clear()
+
+    # --- what was sent before the attempt began ---------------------------------------------------
+
+    def resume(self, part: Part, member: Member | None, sent: Sent, now: float) -> Subcall:
+        """Add a part that is waiting for its reply. ``member``: its node's record in the map."""
+        subcall = Subcall(part)
+        self.subcalls.append(subcall)
+        subcall.note_incarnation(member)
+        subcall.note_sent(sent, self.began, now + self._silence)
+        self.rids.append(sent.rid)
+        return subcall
 
     def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
         """Before the first step: the whole operation was already sent to ``node``, as request
         ``rid``, and may have been applied there before its key moved. ``member``: that node's
         record in the map."""
         if len(self.operation.keys) == 1 or self.operation.is_set:
-            self.asks[0].follow_up(node, member, rid, sent_at)
+            self.subcalls[0].follow_up(node, member, rid, sent_at)
 
-    # --- what to send ---------------------------------------------------------------------------
+    # --- what to send -----------------------------------------------------------------------------
 
-    def step(self, now: float, router: Router | None, reach: Reach) -> list[Asking]:
+    def step(self, now: float, router: Router | None, reach: Reach) -> list[Subcall]:
         """The parts to send now. Those with ``rid`` 0 need a new id, the others are retries."""
         if self.is_done:
             return []
         if now >= self.deadline:
-            self.fail(self._too_late(router))
+            self.fail(self._timeout_error(router))
             return []
-        if router is None or isinstance(self.operation, LookOp):
+        if router is None or isinstance(self.operation, MapOp):
             return []
-        for ask in self.asks:
-            if ask.node is not None and self._is_lost(ask, router):
-                self._reroute(ask, now, router)
+        for subcall in self.subcalls:
+            if subcall.node is not None and self._is_lost(subcall, router):
+                self._reroute(subcall, now, router)
         if router.tier_map.ring_version > self.operation.ring_version:
             self._check_serves(router)
         if self.error is not None:
             return []
         if self._unplanned:
             self._plan(router)
-        asks = self.asks if len(self.asks) <= MAX_ASKED else self._within_window(router)
-        return [ask for ask in asks if self._is_due(ask, now, router, reach)]
+        allowed = self.subcalls if len(self.subcalls) <= MAX_ASKED else self._within_window(router)
+        return [subcall for subcall in allowed if self._is_due(subcall, now, router, reach)]
 
-    def sent(self, ask: Asking, node: str, rid: int, link_epoch: int, now: float) -> None:
-        """Record that the shell has sent this part."""
-        ask.sent(node, rid, link_epoch, now)
-        self.rids.append(rid)
-        ask.repeat_at = now + self._silence * 2 ** min(ask.tries - 1, 5)
-        if ask.tries > 1:
+    def note_sent(self, subcall: Subcall, sent: Sent, now: float) -> None:
+        """The shell has sent this part."""
+        subcall.note_sent(sent, now, now + self._silence * 2 ** min(subcall.tries, 5))
+        self.rids.append(sent.rid)
+        if subcall.tries > 1:
             self.retries += 1
 
-    def target(self, ask: Asking, router: Router) -> str | None:
+    def target(self, subcall: Subcall, router: Router) -> str | None:
         """The node to ask."""
-        if ask.node is not None:
-            return ask.node
-        return self.operation.node or router.owner_of(self.operation.keys[ask.part[0]])
+        if subcall.node is not None:
+            return subcall.node
+        return self.operation.node or router.owner_of(self.operation.keys[subcall.part[0]])
 
     def wake_at(self) -> float:
         """When to step again if nothing happens."""
-        times = [a.repeat_at if a.node is not None else a.not_before for a in self.asks]
+        times = [s.repeat_at if s.node is not None else s.not_before for s in self.subcalls]
         return min([self.deadline, *[t for t in times if t > 0]])
 
-    def _is_lost(self, ask: Asking, router: Router) -> bool:
+    def _is_lost(self, subcall: Subcall, router: Router) -> bool:
         """True if the map says that the node asked will not answer."""
-        if ask.is_gone(router.tier_map.member(ask.node or "")):
+        if subcall.is_gone(router.tier_map.member(subcall.node or "")):
             return True
         if self.operation.is_write or self.operation.node is not None:
             return False  # may have been applied: wait until the node answers or dies
-        return router.owner_of(self.operation.keys[ask.part[0]]) != ask.node
+        return router.owner_of(self.operation.keys[subcall.part[0]]) != subcall.node
 
     def _check_serves(self, router: Router) -> None:
         """Its slots are with others now, so the caller must ask these."""
@@ -195,133 +195,131 @@ class Attempt:
         if member is None or not member.serves:
             self.fail(Unavailable(f"{self.operation.node} serves no keys any more"))
 
-    def _reroute(self, ask: Asking, now: float, router: Router) -> None:
+    def _reroute(self, subcall: Subcall, now: float, router: Router) -> None:
         self.rerouted += 1
         if self.operation.node is not None:
             self.fail(Unavailable(f"{self.operation.node} went down"))
-        ask.doubt_node()
-        if ask.may_be_copied(self.operation, router):
-            self._name_prior(ask)
-        self._forget(ask, now, "its node went down")
+        subcall.doubt_node()
+        if subcall.may_be_copied(self.operation, router):
+            self._name_prior(subcall)
+        self._replan(subcall, "its node went down", now)
 
-    def _name_prior(self, ask: Asking) -> None:
-        if not ask.name_prior(self.operation):
-            self.fail(
-                DeadlineExceeded(
-                    "it is not known whether this was applied: two nodes that were asked went down"
-                )
-            )
+    def _name_prior(self, subcall: Subcall) -> None:
+        if not subcall.name_prior(self.operation):
+            self._fail_as_unknown("two nodes that were asked went down")
 
-    def _forget(self, ask: Asking, now: float, why: str, delay: float = 0.0) -> None:
+    def _replan(self, subcall: Subcall, why: str, not_before: float) -> None:
         """Plan this part again, as a new request."""
-        ask.node, ask.rid, ask.stamp = None, 0, 0
-        ask.not_before = now + delay
-        ask.said = why
+        subcall.reset(why, not_before)
         self._unplanned = True
 
     def _plan(self, router: Router) -> None:
-        self._unplanned = False
-        if self.operation.node is None:
-            self.asks = split_by_owner(self.asks, self.operation, router)
+        """Split the waiting parts by owner, each small enough for one message."""
+        self._unplanned, operation = False, self.operation
+        if operation.node is not None:
+            return
+        waiting = [subcall for subcall in self.subcalls if subcall.node is None]
+        self.subcalls = [subcall for subcall in self.subcalls if subcall.node is not None]
+        for subcall in waiting:
+            for indices in router.by_owner(operation.keys, subcall.part).values():
+                self.subcalls += map(subcall.piece, operation.split(tuple(indices)))
 
-    def _within_window(self, router: Router) -> list[Asking]:
+    def _within_window(self, router: Router) -> list[Subcall]:
         """The parts that were sent, and those for which their node has room."""
-        asks = [ask for ask in self.asks if ask.node is not None]
-        asked = Counter[str | None](ask.node for ask in asks)
-        for ask in self.asks:
-            if ask.node is None and asked[node := self.target(ask, router)] < MAX_ASKED:
+        allowed = [subcall for subcall in self.subcalls if subcall.node is not None]
+        asked = Counter[str | None](subcall.node for subcall in allowed)
+        for subcall in self.subcalls:
+            if subcall.node is None and asked[node := self.target(subcall, router)] < MAX_ASKED:
                 asked[node] += 1
-                asks.append(ask)
-        return asks
+                allowed.append(subcall)
+        return allowed
 
-    def _is_due(self, ask: Asking, now: float, router: Router, reach: Reach) -> bool:
-        if ask.node is None and now < ask.not_before:
+    def _is_due(self, subcall: Subcall, now: float, router: Router, reach: Reach) -> bool:
+        if subcall.node is None and now < subcall.not_before:
             return False
-        node = self.target(ask, router)
+        node = self.target(subcall, router)
         if node is None:
-            self._plan_later(ask, now)
+            what = "no such member" if self.operation.node else "no member serves"
+            self._replan(subcall, f"{what} in the newest map", now + MAX_BACKOFF_S)
             return False
         link_epoch = reach(node)
         if link_epoch is None:
             return False
-        if ask.node is None:
-            return self._may_poll(ask, node, now) and self._may_ask(
-                ask, node, router.tier_map.member(node), now
-            )
-        return self._may_repeat(ask, link_epoch, now)
-
-    def _may_poll(self, ask: Asking, node: str, now: float) -> bool:
-        if ask.polls and not self._retries.may_poll(node, now):
-            ask.not_before = self._retries.poll_at(node)
+        if subcall.node is not None:
+            return self._may_repeat(subcall, link_epoch, now)
+        if subcall.polls and not self._budget.may_poll(node, now):
+            subcall.postpone(self._budget.poll_at(node))
             return False
-        return True
+        return self._may_send_anew(subcall, node, router.tier_map.member(node), now)
 
-    def _may_repeat(self, ask: Asking, link_epoch: int, now: float) -> bool:
+    def _may_repeat(self, subcall: Subcall, link_epoch: int, now: float) -> bool:
         """The first retry on a new connection is free, because the original request was lost."""
-        if link_epoch != ask.link_epoch and not ask.repeats:
+        if link_epoch != subcall.link_epoch and not subcall.repeats:
             return True
-        if now < (ask.repeat_at if link_epoch == ask.link_epoch else ask.not_before):
+        if now < (subcall.repeat_at if link_epoch == subcall.link_epoch else subcall.not_before):
             return False
-        if self._retries.spend(self._calls, now):
+        if self._budget.spend(self._calls, now):
             return True
-        ask.repeat_at = ask.not_before = now + self._silence
+        subcall.postpone(now + self._silence)
         return False
 
-    def _may_ask(self, ask: Asking, node: str, member: Member | None, now: float) -> bool:
-        is_late = now - self.began > PRIOR_S
-        if ask.prior and is_late and not self.operation.is_repeatable:
-            self._unknown(ask, now, "its node went down too long ago to check with a replica")
-            return False
-        if not self.operation.is_repeatable and ask.is_in_doubt(node, member):
-            self._unknown(ask, 0.0, f"{node} restarted with its data")
-            return False
-        ask.note_incarnation(member)
+    def _may_send_anew(
+        self, subcall: Subcall, node: str, member: Member | None, now: float
+    ) -> bool:
+        if not self.operation.is_repeatable:
+            if subcall.prior and now - self.began > PRIOR_S:
+                self._fail_as_unknown("its node went down too long ago to check with a replica")
+                return False
+            # A restart forgets the ids of requests, but not their effects:
+            # 1. The node applies our INCR, and its reply is lost.
+            # 2. It stops cleanly, with the counter on its disk, and joins again.
+            # 3. It owns the key again, and would count a new request a second time.
+            if subcall.is_in_doubt(node, member):
+                self._fail_as_unknown(f"{node} restarted with its data")
+                return False
+        subcall.note_incarnation(member)
         return True
 
-    def _plan_later(self, ask: Asking, now: float) -> None:
-        what = "no such member" if self.operation.node else "no member serves"
-        self._forget(ask, now, f"{what} in the newest map", MAX_BACKOFF_S)
+    # --- what came back ---------------------------------------------------------------------------
 
-    # --- what came back -------------------------------------------------------------------------
-
-    def answered(self, ask: Asking, reply: Reply, now: float) -> None:
-        """Take a reply to this part. For STALE_MAP the shell has already taken the new map."""
-        if ask not in self.asks:
+    def note_reply(self, subcall: Subcall, reply: Reply, now: float) -> None:
+        """Handle a reply to this part. For STALE_MAP the shell has already applied the new map."""
+        if subcall not in self.subcalls:
             return
-        status = reply.status
+        status, node = reply.status, subcall.node
         text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
-        if ask.repeats and status is not Status.OK:
-            # This answer may come from another process than the first one asked.
-            ask.doubt_node()
-            is_copied = ask.may_be_copied(self.operation, self.operation.router)
-            if ask.hopped and status in _REFUSALS and is_copied:
-                # The first process may be gone while its copies remain.
-                self._name_prior(ask)
+        subcall.note_status(status)
+        if subcall.repeats and status is not Status.OK:
+            # The refusal of a repeated request does not prove that it was never applied:
+            # 1. The owner applies our INCR, replicates it, and dies before it replies.
+            # 2. A new process listens at its address. We repeat the request there.
+            # 3. That process serves no keys yet, and refuses.
+            # 4. We send a new request to the next owner, which has the copy from step 1.
+            # It would count again, unless the new request names the first as its prior.
+            subcall.doubt_node()
+            is_copied = subcall.may_be_copied(self.operation, self.operation.router)
+            if subcall.hopped and status in _NOT_APPLIED and is_copied:
+                self._name_prior(subcall)
         match status:
             case Status.OK:
-                self._take(ask, reply)
+                self._complete(subcall, reply)
             case Status.STALE_MAP:
-                delay = BACKOFF_S if ask.tries < 2 else self._backoff(ask)
-                self._forget(ask, now, "the map was stale", 0.0 if ask.tries < 2 else delay)
+                delay = 0.0 if subcall.tries < 2 else self._backoff(subcall)
+                self._replan(subcall, "the map was stale", now + delay)
             case Status.RETRY:
-                self._forget(ask, now, text or "not ready", self._backoff(ask))
-                ask.polls = True
+                self._replan(subcall, text or "not ready", now + self._backoff(subcall))
             case Status.SHED:
-                self._shed(ask, now, text)
-            case Status.DEADLINE if ask.repeats and self.operation.is_write:
-                # The node forgets a write at its deadline: the first request may have been in time.
-                self._unknown(ask, now, "the retry reached the node after its deadline")
-            case Status.DEADLINE if ask.tries < 2:  # its clock is known now
-                self._forget(ask, now, ask.why_late(), BACKOFF_S)
+                self._shed(subcall, now, text)
             case Status.DEADLINE:
-                self._again(ask, now, ask.why_late(), BACKOFF_S)
+                self._late(subcall, now)
             case Status.UNKNOWN_OUTCOME:
-                # A SET tries once more, with the improved estimate of the node's clock.
-                self._unknown(ask, now, text, is_final=text == ask.said)
-            case Status.MOVED:
-                self._moved(ask, now, text)
+                self._unknown(subcall, now, text, subcall.unknown_at.count(node) >= MAX_UNKNOWN)
+            case Status.MOVED:  # before the key's new owner had confirmed this write
+                subcall.doubt_node()
+                self._name_prior(subcall)
+                self._replan(subcall, text, now + self._backoff(subcall))
             case Status.BAD_REQUEST:
-                self.fail(self.operation.bad_request(f"{ask.node} refused the request: {text}"))
+                self.fail(self.operation.bad_request(f"{node} refused the request: {text}"))
             case Status.REFUSED:
                 self.fail(Refused(text))
             case Status.NO_QUORUM:
@@ -331,151 +329,195 @@ class Attempt:
             case Status.UNKNOWN_REF:
                 self.fail(UnknownRef(text))
             case Status.FORBIDDEN:
-                self.fail(Unauthorized(text or f"{ask.node} does not allow this"))
+                self.fail(Unauthorized(text or f"{node} does not allow this"))
             case _:
                 assert_never(status)
 
-    def _take(self, ask: Asking, reply: Reply) -> None:
+    def _complete(self, subcall: Subcall, reply: Reply) -> None:
         left: Part = ()
         try:
-            left = self.operation.read_reply(ask.part, reply)
+            left = self.operation.read_reply(subcall.part, reply)
         except ProtocolError as error:
             self.fail(error)
-        self.asks.remove(ask)
-        if ask.polls and ask.node is not None:
-            self._retries.is_ready(ask.node)
+        self.subcalls.remove(subcall)
+        if subcall.polls and subcall.node is not None:
+            self._budget.note_ready(subcall.node)
         if left:
-            self.asks.append(Asking(left))
+            self.subcalls.append(Subcall(left))
             self._unplanned = True
 
-    def _shed(self, ask: Asking, now: float, text: str) -> None:
-        ask.shed += 1
-        why = f"{ask.node} is shedding load: {text}" if text else f"{ask.node} is shedding load"
-        if ask.shed >= MAX_SHED:
+    def _shed(self, subcall: Subcall, now: float, text: str) -> None:
+        why = f"{subcall.node} is shedding load" + (f": {text}" if text else "")
+        if subcall.shed >= MAX_SHED:
             self.fail(Unavailable(why))
-        self._again(ask, now, why, self._backoff(ask))
+        self._retry(subcall, now, why, self._backoff(subcall))
 
-    def _again(self, ask: Asking, now: float, why: str, delay: float) -> None:
-        """Plan a retry; fail if the budget is spent."""
-        if self.error is None and not self._retries.spend(self._calls, now):
-            self.fail(Unavailable(f"{why}; no retry left (the budget is a tenth of all calls)"))
-        self._forget(ask, now, why, delay)
+    def _late(self, subcall: Subcall, now: float) -> None:
+        why = f"{subcall.node} got the request after its deadline (overloaded node or slow network)"
+        if subcall.repeats and self.operation.is_write:
+            # The node forgets a write at its deadline: the first request may have been in time.
+            self._unknown(subcall, now, "the retry reached the node after its deadline", True)
+        elif subcall.tries < 2:  # its clock is known now
+            self._replan(subcall, why, now + BACKOFF_S)
+        else:
+            self._retry(subcall, now, why, BACKOFF_S)
 
-    def _moved(self, ask: Asking, now: float, text: str) -> None:
-        """The key moved before its new owner had confirmed this write."""
-        ask.doubt_node()
-        self._name_prior(ask)
-        self._forget(ask, now, text, self._backoff(ask))
-
-    def _unknown(self, ask: Asking, now: float, text: str, is_final: bool = True) -> None:
+    def _unknown(self, subcall: Subcall, now: float, why: str, is_last_try: bool) -> None:
+        """The node cannot tell whether the request was applied. A SET may try again, because the
+        reply has improved our estimate of the node's clock, by which the node decides."""
         if self.operation.is_set:
-            self._name_prior(ask)
-        if not self.operation.is_repeatable or (self.operation.is_set and is_final):
-            self.fail(DeadlineExceeded(f"it is not known whether this was applied: {text}"))
-        self._again(ask, now, text, self._backoff(ask))
+            self._name_prior(subcall)
+        if not self.operation.is_repeatable or (self.operation.is_set and is_last_try):
+            self._fail_as_unknown(why)
+        self._retry(subcall, now, why, self._backoff(subcall))
 
-    def _backoff(self, ask: Asking) -> float:
-        limit: float = min(BACKOFF_S * 2 ** min(ask.tries, 5), MAX_BACKOFF_S)
+    def _retry(self, subcall: Subcall, now: float, why: str, delay: float) -> None:
+        """Plan a retry; fail if the budget is spent."""
+        if self.error is None and not self._budget.spend(self._calls, now):
+            self.fail(Unavailable(f"{why}; no retry left (the budget is a tenth of all calls)"))
+        self._replan(subcall, why, now + delay)
+
+    def _backoff(self, subcall: Subcall) -> float:
+        limit: float = min(BACKOFF_S * 2 ** min(subcall.tries, 5), MAX_BACKOFF_S)
         return limit * (0.5 + 0.5 * self._jitter())
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- errors -----------------------------------------------------------------------------------
 
-    def _too_late(self, router: Router | None) -> TierclusterError:
+    def _fail_as_unknown(self, why: str) -> None:
+        self.fail(DeadlineExceeded(f"it is not known whether this was applied: {why}"))
+
+    def _timeout_error(self, router: Router | None) -> TierclusterError:
         if router is None:
             return DeadlineExceeded("no member has answered in time")
-        asked = [ask.node for ask in self.asks if ask.node is not None]
+        asked = {subcall.node for subcall in self.subcalls if subcall.node is not None}
         if asked:
-            return DeadlineExceeded(f"no answer in time from {', '.join(sorted(set(asked)))}")
-        why = next((ask.said for ask in self.asks if ask.said), "")
+            return DeadlineExceeded(f"no answer in time from {', '.join(sorted(asked))}")
+        why = next((subcall.reason for subcall in self.subcalls if subcall.reason), "")
         if why:
             return Unavailable(f"timed out after {self.deadline - self.began:.3g} s: {why}")
-        node = self.target(self.asks[0], router)
+        node = self.target(self.subcalls[0], router)
         return DeadlineExceeded(f"no connection in time to {node}")
 
 
-# --- Asking ---------------------------------------------------------------------------------------
-# The state of the request for one part of a call. `attempt` drives it.
+class Sent(NamedTuple):
+    """A request as it was sent. ``link_epoch``: that of the connection; ``stamp``: its deadline, in
+    ms on the node's clock."""
+
+    node: str
+    rid: int
+    link_epoch: int
+    stamp: int
 
 
-class Asking:
-    """One part of the operation, and the state of its request."""
+class Subcall:
+    """One part of the operation, and the state of its request. Only its own methods change it."""
 
     __slots__ = (
+        "_cold",
+        "_doubt",
+        "_incarnation",
+        "_was_up",
         "began",
-        "cold",
-        "doubt",
         "hopped",
-        "incarnation",
         "link_epoch",
         "node",
         "not_before",
         "part",
         "polls",
         "prior",
+        "reason",
         "repeat_at",
         "repeats",
         "rid",
-        "said",
         "shed",
         "stamp",
         "tries",
-        "was_up",
+        "unknown_at",
     )
 
     def __init__(self, part: Part) -> None:
         self.part = part
-        self.node: str | None = None  # the node asked; None: waiting
-        self.incarnation = ""
-        self.was_up = True  # according to the map, when the node was asked
-        self.cold = 0  # generation of the node's cold tier when it was asked
-        # Node, incarnation and cold generation that may have applied an earlier request of this
-        # part.
-        self.doubt: tuple[str, str, int] | None = None
-        # Id of an earlier request that a node may have applied before it went down or lost the key.
-        self.prior = 0
-        self.began = 0.0  # send time of the first request that may have been applied
-        self.link_epoch = 0
-        self.hopped = False  # the request ``rid`` was sent on more than one connection
-        self.rid = 0
-        self.stamp = 0  # the deadline as first sent, ms on the node's clock
-        self.tries = 0
-        self.repeats = 0  # how often the request ``rid`` was sent again
+        # The request under way: see `Sent`.
+        self.node: str | None = None  # None: there is none, the part is waiting
+        self.rid = self.link_epoch = self.stamp = 0
+        self.repeats = 0  # how often it was sent again
+        self.hopped = False  # it was sent on more than one connection
         self.repeat_at = 0.0
-        self.not_before = 0.0
+        # Its node, as the map showed it then.
+        self._incarnation = ""
+        self._was_up = True
+        self._cold = 0  # the generation of its cold tier
+        # Earlier requests that may have been applied.
+        self._doubt: tuple[str, str, int] | None = None  # by this node, incarnation and cold tier
+        self.prior = 0  # the id of one, for the next owner to look up
+        self.began = 0.0  # when the first of them was sent
+        # All requests so far.
+        self.tries = 0
         self.shed = 0
-        self.polls = False  # it waits for a node that was not ready
-        self.said = ""  # why the last try was not applied
+        self.unknown_at: tuple[str | None, ...] = ()  # the node of each UNKNOWN_OUTCOME
+        self.polls = False  # a node was not ready
+        self.reason = ""  # why the last one was not applied
+        self.not_before = 0.0
 
-    def sent(self, node: str, rid: int, link_epoch: int, now: float) -> None:
-        """Record that it was sent; with the same ``rid`` as before, it was repeated."""
-        if rid != self.rid and not self.prior:
-            self.began = now
-        self.repeats = self.repeats + 1 if rid == self.rid else 0
-        self.hopped = rid == self.rid and (self.hopped or link_epoch != self.link_epoch)
-        self.node, self.rid, self.link_epoch = node, rid, link_epoch
+    def piece(self, part: Part) -> Subcall:
+        """Some of the keys of a waiting subcall, with what is known of its earlier requests."""
+        piece = Subcall(part)
+        piece._doubt, piece.prior, piece.began = self._doubt, self.prior, self.began
+        piece.tries, piece.shed, piece.unknown_at = self.tries, self.shed, self.unknown_at
+        piece.polls, piece.reason, piece.not_before = self.polls, self.reason, self.not_before
+        return piece
+
+    def note_incarnation(self, member: Member | None) -> None:
+        """``member``: the record of the node that is about to be asked."""
+        self._incarnation = member.incarnation if member else ""
+        self._was_up = member is None or member.state is NodeState.UP
+        self._cold = member.tier(Tier.COLD).generation if member else 0
+
+    def note_sent(self, sent: Sent, at: float, repeat_at: float) -> None:
+        """With the same id as before, the request was repeated."""
+        is_repeated = sent.rid == self.rid
+        if not is_repeated and not self.prior:
+            self.began = at
+        self.repeats = self.repeats + 1 if is_repeated else 0
+        self.hopped = is_repeated and (self.hopped or sent.link_epoch != self.link_epoch)
+        self.node, self.rid, self.link_epoch, self.stamp = sent
         self.tries += 1
+        self.repeat_at = repeat_at
 
-    def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
-        self.note_incarnation(member)
-        self.doubt, self.prior, self.began = (node, self.incarnation, self.cold), rid, sent_at
+    def note_status(self, status: Status) -> None:
+        if status is Status.SHED:
+            self.shed += 1
+        elif status is Status.RETRY:
+            self.polls = True
+        elif status is Status.UNKNOWN_OUTCOME:
+            self.unknown_at += (self.node,)
+
+    def postpone(self, until: float) -> None:
+        self.repeat_at = self.not_before = until
+
+    def reset(self, reason: str, not_before: float) -> None:
+        """Give the request up; the next one gets a new id."""
+        self.node, self.rid, self.stamp = None, 0, 0
+        self.reason, self.not_before = reason, not_before
 
     def is_gone(self, member: Member | None) -> bool:
         """Whether the process that was asked has ended; ``member``: its node's record in the map. A
         node that was not UP when asked (by an operator restoring it, say) can still answer."""
-        if not self.was_up:
+        if not self._was_up:
             return False
         if member is None or member.state is not NodeState.UP:
             return True
-        return member.incarnation != self.incarnation
+        return member.incarnation != self._incarnation
 
-    def note_incarnation(self, member: Member | None) -> None:
-        self.incarnation = member.incarnation if member else ""
-        self.was_up = member is None or member.state is NodeState.UP
-        self.cold = member.tier(Tier.COLD).generation if member else 0
+    # --- requests that may have been applied ------------------------------------------------------
 
     def doubt_node(self) -> None:
         """Record that the node may have applied the request, regardless of later answers."""
-        self.doubt = (self.node or "", self.incarnation, self.cold)
+        self._doubt = (self.node or "", self._incarnation, self._cold)
+
+    def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
+        self.note_incarnation(member)
+        self._doubt, self.prior, self.began = (node, self._incarnation, self._cold), rid, sent_at
 
     def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
         """Whether another node may know of the request. In a cluster that has shrunk below three,
@@ -499,59 +541,22 @@ class Asking:
     def is_in_doubt(self, node: str, member: Member | None) -> bool:
         """Whether the node may hold the effect of an earlier request for this part without
         remembering the request: it restarted, and its cold tier was kept."""
-        if self.doubt is None or member is None:
+        if self._doubt is None or member is None:
             return False
-        doubted, incarnation, cold = self.doubt
+        doubted, incarnation, cold = self._doubt
         has_rejoined = doubted == node and incarnation != member.incarnation
         return has_rejoined and cold == member.tier(Tier.COLD).generation
 
-    def why_late(self) -> str:
-        return f"{self.node} got the request after its deadline (overloaded node or slow network)"
 
+class RetryBudget:
+    """The budget for the retries of one session, and one poller at a time for a node that is not
+    ready. ``denied`` counts the retries refused for lack of budget.
 
-def split_by_owner(asks: list[Asking], operation: Operation, router: Router) -> list[Asking]:
-    """Split the waiting parts by owner, each small enough for one message."""
-    kept = [ask for ask in asks if ask.node is not None]
-    for ask in asks:
-        if ask.node is None:
-            kept.extend(_pieces(ask, operation, router))
-    return kept
-
-
-def _pieces(ask: Asking, operation: Operation, router: Router) -> list[Asking]:
-    fits = fits_one_message(operation)
-    pieces: list[Asking] = []
-    for indices in router.by_owner(operation.keys, ask.part).values():
-        whole = tuple(indices)
-        for part in (whole,) if fits else split(operation, whole):
-            piece = Asking(part)
-            piece.tries, piece.shed, piece.began = ask.tries, ask.shed, ask.began
-            piece.not_before, piece.said = ask.not_before, ask.said
-            piece.doubt, piece.prior, piece.polls = ask.doubt, ask.prior, ask.polls
-            pieces.append(piece)
-    return pieces
-
-
-# --- Retry budget ---------------------------------------------------------------------------------
-# The budget for retries, and one poller at a time for a node that is not ready.
-#
-# A retry repeats the same work after silence, a lost connection, or an answer that the node is
-# overloaded. Retries are at most RETRY_SHARE of all calls, beyond a small reserve, so a failing
-# cluster is not hit with a multiple of its load. Corrections of the route (a newer map, a node that
-# went down) are not retries. Nor is waiting for a node that is not ready yet: one call per node
-# asks again every POLL_S, and the others wait for its answer.
-#
-# Pure; times are monotonic seconds. Belongs to one session, and so to one thread.
-
-RETRY_SHARE = 0.1  # of all calls
-RESERVE = 10.0  # retries at the start, so that a client with few calls may retry, too
-RESERVE_PER_S = 0.5  # refills the reserve, however few calls there are
-MAX_SAVED = 100.0  # the most retries saved up: those of a thousand calls
-POLL_S = 0.02
-
-
-class Retries:
-    """``denied`` counts the retries refused for lack of budget."""
+    A retry repeats the same work after silence, a lost connection, or an answer that the node is
+    overloaded. Retries are at most RETRY_SHARE of all calls, beyond a small reserve, so a failing
+    cluster is not hit with a multiple of its load. Corrections of the route (a newer map, a node
+    that went down) are not retries. Nor is waiting for a node that is not ready yet: one call per
+    node asks again every POLL_S, and the others wait for its answer."""
 
     def __init__(self) -> None:
         self._saved = RESERVE
@@ -588,6 +593,6 @@ class Retries:
         """When the next call may ask it."""
         return self._poll_at.get(node, 0.0)
 
-    def is_ready(self, node: str) -> None:
+    def note_ready(self, node: str) -> None:
         """A call that had to wait was answered: the others may go at once."""
         self._poll_at.pop(node, None)

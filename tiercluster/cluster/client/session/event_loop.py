@@ -1,7 +1,7 @@
 """The connection of an AsyncClient: one session per event loop, pumped by the loop's callbacks.
 
 All calls of one turn of the loop are sent by one pump at its end, reads of single keys as one
-request for each owner (`merged_reads`). The descriptors of ZeroMQ sockets are edge-triggered, and
+request for each owner (`MergedRead`). The descriptors of ZeroMQ sockets are edge-triggered, and
 any use of a socket may consume an edge. So after each pump the sockets are checked once more for
 new messages.
 """
@@ -18,20 +18,21 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Protocol, TypeVar, cast
 
+from tiercluster.cluster.client.threads import fork_lock
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import end_with, new_context
-from tiercluster.cluster.net.threads import fork_lock
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Fields, Get, Kind, Reply, Values
 from tiercluster.cluster.protocol.routing import Router
 
 from .attempt import Attempt
 from .operations import GetOp, Operation, Part, check, cut
-from .pool import MAX_SESSIONS, Pool, SharedCall, SharedSession
-from .session import Counts, Session
+from .session import MAX_SESSIONS, Counts, Pool, Session, SharedCall, SharedSession
 
 LEAST_S = 0.002  # with less time left, a merged read is not retried alone
+MAX_MERGED = 100  # reads in one request
+DEADLINES_S = 0.01  # reads whose deadlines differ by more are not merged
 _TOO_LATE = DeadlineExceeded("the value was not in memory, and no time was left to fetch it")
 
 
@@ -69,7 +70,7 @@ class LoopSession:
         self._is_pump_due = False
         self._is_all_due = False  # check the ZeroMQ sockets too, not only direct connections
         self._timer: asyncio.TimerHandle | None = None
-        self._is_left = False  # it ends with its last call
+        self._closes_when_idle = False
 
     async def call(self, operation: Operation, timeout: float) -> None:
         """Run the operation within ``timeout`` seconds; raises its error, if any."""
@@ -82,15 +83,15 @@ class LoopSession:
         try:
             error = await call.done
         except asyncio.CancelledError:
-            self._leave(call)
+            self._abandon(call)
             raise
         finally:
-            if self._is_left:
+            if self._closes_when_idle:
                 self.close_when_idle()
         if error is not None:
             raise error
 
-    def _leave(self, call: _Call) -> None:
+    def _abandon(self, call: _Call) -> None:
         """Abandon a cancelled call, unless it has ended in the same turn. Reads that were merged
         with it continue."""
         attempt = call.attempt
@@ -107,7 +108,7 @@ class LoopSession:
 
     def close_when_idle(self) -> None:
         """Close the sockets as soon as no call waits."""
-        self._is_left = True
+        self._closes_when_idle = True
         calls = chain(self._fresh, chain.from_iterable(self._waiting.values()))
         if not self.session.is_closed and all(call.done.done() for call in calls):
             self.close()
@@ -155,7 +156,7 @@ class LoopSession:
         self._begin_all(now)
         session.pump_or_fail(now, only_directly=only_directly)
         self._resolve()
-        used = [link for link in session.links() if link.has_sent or not only_directly]
+        used = [link for link in session.members if link.has_sent or not only_directly]
         if any(link.is_readable for link in used):
             self._pump_all_soon()
         self._set_timer()
@@ -169,9 +170,9 @@ class LoopSession:
             if self._timer.when() <= at:
                 return
             self._timer.cancel()
-        self._timer = self.loop.call_at(at, self._ring)
+        self._timer = self.loop.call_at(at, self._on_timer)
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         self._pump_all_soon()
 
@@ -231,7 +232,7 @@ class LoopSession:
         return self._waiting.pop(attempt)
 
 
-class Guest:
+class SharedLoopSession:
     """Makes the calls of a loop that has no session of its own."""
 
     def __init__(self, shared: SharedSession) -> None:
@@ -272,14 +273,14 @@ class Loops:
         self._sessions: dict[asyncio.AbstractEventLoop, LoopSession] = {}
         self._inherited: list[LoopSession] = []
 
-    def current(self) -> LoopSession | Guest:
+    def current(self) -> LoopSession | SharedLoopSession:
         """What makes the calls of the running loop. Unavailable once closed."""
         if self.is_closed:
             raise Unavailable("the client is closed")
         current, loop = self._current, asyncio.get_running_loop()
         if current is None or current.loop is not loop or current.pid != os.getpid():
-            current = self._current = self._of(loop, MAX_SESSIONS)
-        return current or Guest(self._overflow.shared())
+            current = self._current = self._session_of(loop, MAX_SESSIONS)
+        return current or SharedLoopSession(self._overflow.shared())
 
     @property
     def router(self) -> Router | None:
@@ -292,33 +293,33 @@ class Loops:
         """The session of the running loop, whatever the limit. Unavailable once closed."""
         if self.is_closed:
             raise Unavailable("the client is closed")
-        own = self._of(asyncio.get_running_loop(), math.inf)
+        own = self._session_of(asyncio.get_running_loop(), math.inf)
         assert own is not None
         return own
 
-    def _of(self, loop: asyncio.AbstractEventLoop, most: float) -> LoopSession | None:
-        self._leave_ended()
+    def _session_of(self, loop: asyncio.AbstractEventLoop, most: float) -> LoopSession | None:
+        self._close_ended()
         with fork_lock():
             if loop not in self._sessions and len(self._sessions) < most:
                 self._sessions[loop] = LoopSession(self.seeds, self.keys, self._overflow.router)
             return self._sessions.get(loop)
 
-    def _leave_ended(self) -> None:
+    def _close_ended(self) -> None:
         self._overflow.router = self.router
         # A loop that only is not running has not ended: its thread may be starting it again.
-        for other in self._taken(lambda of: of.pid != os.getpid() or of.loop.is_closed()):
-            self._leave(other)
+        for other in self._pop(lambda one: one.pid != os.getpid() or one.loop.is_closed()):
+            self._close(other)
 
-    def _taken(self, is_over: Callable[[LoopSession], bool]) -> list[LoopSession]:
+    def _pop(self, is_over: Callable[[LoopSession], bool]) -> list[LoopSession]:
         """Remove the matching sessions and return them; each goes to one thread only."""
         with fork_lock():
-            taken = [of_loop for of_loop in list(self._sessions.values()) if is_over(of_loop)]
-            for of_loop in taken:
-                del self._sessions[of_loop.loop]
+            taken = [session for session in list(self._sessions.values()) if is_over(session)]
+            for session in taken:
+                del self._sessions[session.loop]
         return taken
 
     def sessions(self) -> list[Session]:
-        own = [of_loop.session for of_loop in list(self._sessions.values())]
+        own = [one.session for one in list(self._sessions.values())]
         return [*own, *self._overflow.sessions()]
 
     @property
@@ -330,32 +331,32 @@ class Loops:
         """Close the session of the running loop once its calls have ended, and those of closed
         loops. A later call opens another."""
         self._current, loop = None, asyncio.get_running_loop()
-        self._leave_ended()
-        for of_loop in self._taken(lambda of_loop: of_loop.loop is loop):
-            self._retire(of_loop)
-            of_loop.close_when_idle()
+        self._close_ended()
+        for session in self._pop(lambda session: session.loop is loop):
+            self._retire(session)
+            session.close_when_idle()
 
     def close(self) -> None:
         self.is_closed = True
-        for of_loop in self._taken(lambda of_loop: True):
-            self._leave(of_loop)
+        for session in self._pop(lambda session: True):
+            self._close(session)
         self._current = None
         self._overflow.close()
 
-    def _leave(self, of_loop: LoopSession) -> None:
-        if of_loop.pid != os.getpid():
-            self._inherited.append(of_loop)  # the parent's: must not be used or collected
+    def _close(self, session: LoopSession) -> None:
+        if session.pid != os.getpid():
+            self._inherited.append(session)  # the parent's: must not be used or collected
             return
-        self._retire(of_loop)
-        if of_loop.loop.is_running() and of_loop.loop is not _running_loop():
+        self._retire(session)
+        if session.loop.is_running() and session.loop is not _running_loop():
             with contextlib.suppress(RuntimeError):  # the loop has ended: see `end_with`
-                of_loop.loop.call_soon_threadsafe(of_loop.close)
+                session.loop.call_soon_threadsafe(session.close)
         else:
-            of_loop.close()
+            session.close()
 
-    def _retire(self, of_loop: LoopSession) -> None:
+    def _retire(self, session: LoopSession) -> None:
         with fork_lock():
-            self._retired = self._retired + of_loop.session.counts
+            self._retired = self._retired + session.session.counts
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:
@@ -363,16 +364,6 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
-
-
-# --- Merged reads ---------------------------------------------------------------------------------
-# Merges concurrent single-key reads into one request per owner.
-#
-# The node answers a merged read immediately, from memory. Keys that it leaves out (on disk, or only
-# at a replica) are requested separately, so no read waits for another read's slow tier.
-
-MOST = 100  # reads in one request
-DEADLINES_S = 0.01  # reads whose deadlines differ by more are not merged
 
 
 class PendingCall(Protocol):
@@ -383,7 +374,11 @@ C = TypeVar("C", bound=PendingCall)
 
 
 class MergedRead(Operation):
-    """``answered``: whether each read has been answered."""
+    """Concurrent reads of single keys, as one request to their owner. ``answered``: whether each
+    read has been answered.
+
+    The node answers at once, from memory. Keys that it leaves out (on disk, or only at a replica)
+    are requested separately, so no read waits for another read's slow tier."""
 
     kind = Kind.GET
 
@@ -435,4 +430,4 @@ def groups(calls: Iterable[C], router: Router) -> list[list[C]]:
 
 def _may_join(operation: Operation, group: Sequence[PendingCall]) -> bool:
     first = group[0].operation
-    return len(group) < MOST and abs(operation.until - first.until) < DEADLINES_S
+    return len(group) < MAX_MERGED and abs(operation.until - first.until) < DEADLINES_S

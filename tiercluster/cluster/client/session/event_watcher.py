@@ -11,9 +11,8 @@ from tiercluster.cluster.errors import ProtocolError, TierclusterError
 from tiercluster.cluster.protocol.messages import EventList, EventsQuery, Kind, Result
 from tiercluster.tiermap import Event, decode_event
 
-from .operations import LookOp, NodeOp
-from .pool import Pool, call_on, watch
-from .session import QuickSession
+from .operations import MapOp, NodeOp, Operation
+from .session import Pool, Session
 
 WATCH_S = 0.25  # between checks whether to stop
 AGAIN_S = 1.0  # pause after a failure
@@ -66,13 +65,13 @@ class EventWatcher:
         try:
             self._follow(session)
         finally:
-            self._pool.give(session)
+            self._pool.release(session)
 
-    def _follow(self, session: QuickSession) -> None:
+    def _follow(self, session: Session) -> None:
         seen, again = -1, True
         while not self._is_stopped:
             try:
-                is_newer = watch(session, seen, time.monotonic() + WATCH_S)
+                is_newer = session.wait_for_map(seen, time.monotonic() + WATCH_S)
                 # Fetch once more after the last change: the member asked may have been behind.
                 if is_newer or again:
                     self._tell(self._fetch(session))
@@ -86,14 +85,18 @@ class EventWatcher:
         while not self._is_stopped and time.monotonic() < until:
             time.sleep(WATCH_S)
 
-    def _fetch(self, session: QuickSession) -> list[Event]:
-        look = LookOp()
-        call_on(session, look, self._timeout)
+    def _fetch(self, session: Session) -> list[Event]:
+        look = MapOp()
+        self._call(session, look)
         if self._since is None:
             self._since = session.feed.version
         ask = NodeOp(Kind.EVENTS, look.answered_by, EventsQuery(self._since))
-        call_on(session, ask, self._timeout)
+        self._call(session, ask)
         return events_of(ask.result, self._since)
+
+    def _call(self, session: Session, operation: Operation) -> None:
+        if (error := session.run(operation, self._timeout)) is not None:
+            raise error
 
     def _tell(self, events: list[Event]) -> None:
         for event in events:

@@ -1,8 +1,13 @@
-"""A session's connections to the members, and its subscription to the tier map."""
+"""What a session knows of the members: its links to them, the newest tier map, and their outages.
+
+`Members` opens links, greets each member, and keeps a subscription to the map at one that answers.
+Times are monotonic seconds.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 
 import zmq
 
@@ -13,7 +18,7 @@ from tiercluster.cluster.errors import (
     Unavailable,
 )
 from tiercluster.cluster.net.curve_keys import CurveKeys, renewed
-from tiercluster.cluster.net.link import Link
+from tiercluster.cluster.net.link import ConnectDirect, Link, connect_direct
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (
@@ -38,7 +43,7 @@ from tiercluster.tiermap import (
 )
 
 from .attempt import SILENCE_S, Attempt
-from .operations import LookOp
+from .operations import MapOp
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
 HURRIED_RENEW_S = 0.1  # while an answer is overdue
@@ -51,9 +56,14 @@ OLD_KEYS_S = 0.3  # after new keys were read, a failure may still be that of the
 NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
 MAX_SPARE_LINKS = 8  # opened at once in search of a member that is alive
 
+PROBE_EVERY_S = 1.0
+PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
+ANYBODY = ""  # instead of a node: the whole cluster
+PATIENCE_S = 5.0  # for one node: the others may need this long to take over its keys
+
 
 class Members:
-    """``feed`` holds the newest map; ``happened`` is set when a connection or the map changes;
+    """``feed`` holds the newest map; ``has_changed`` is set when a connection or the map changes;
     ``last_rid`` is the id of the last request of the session."""
 
     def __init__(
@@ -62,19 +72,22 @@ class Members:
         seeds: tuple[str, ...],
         keys: CurveKeys | None,
         client: bytes,
-        router: Router | None,
-        opened: Callable[[Link], None] | None,
-        closing: Callable[[Link], None] | None,
+        router: Router | None = None,
+        opened: Callable[[Link], None] | None = None,
+        closing: Callable[[Link], None] | None = None,
+        connect: ConnectDirect = connect_direct,
     ) -> None:
+        """See `Session`."""
         self._context = context
         self._seeds = seeds
         self._keys = keys and renewed(keys)  # the client may be older than the last rotation
         self._keys_at = 0.0  # when they were read last
         self._trusted_at = 0.0  # calls that began earlier do not give up before their deadline
         self._client = client
-        self._opened, self._closing = opened, closing
+        self._opened, self._closing = opened or _ignore, closing or _ignore
+        self._connect_direct = connect
         self.feed = MapFeed(router)
-        self.happened = True
+        self.has_changed = True
         self.last_rid = 0
         self.links: dict[str, Link] = {}  # by address
         self.by_node: dict[str, Link] = {}
@@ -88,25 +101,38 @@ class Members:
     def __iter__(self) -> Iterator[Link]:
         return iter(tuple(self.links.values()))
 
-    # --- what links say -------------------------------------------------------------------------
+    # --- the state of links ---------------------------------------------------------------------
 
-    def look_after(self, link: Link, now: float) -> None:
+    def maintain(self, link: Link, now: float) -> None:
         """Process the link's monitor events. Greet the member if it is new, or had no map at the
         last greeting: it may turn out to belong to another cluster."""
         if link.read_monitor(now):
-            self.happened = True
+            self.has_changed = True
             if link.is_key_refused:
-                self._look_at_keys(now, KEYS_HURRIED_S)
+                self._reload_keys(now, KEYS_HURRIED_S)
                 self._greet_others(now)
             if not link.is_ready:  # our own requests there will not be answered
                 self._own = {rid: k for rid, k in self._own.items() if k is not link}
         is_known = link.offset_ms is not None and link.cluster != NO_CLUSTER
         if self._subscribed is None and not link.is_up and link.is_searching:
-            self.renew_at = min(self.renew_at, now + SEARCH_S)
+            self.renew_by(now + SEARCH_S)
         if link.is_up and not is_known and now >= link.greeted_at + GREETING_S:
             self._greet(link, now)
 
-    def _look_at_keys(self, now: float, period_s: float = KEYS_S) -> None:
+    def maintain_direct(self, link: Link, now: float) -> None:
+        """Open a direct connection where the member offers one, and close one that is broken."""
+        direct = link.direct
+        if direct is None:
+            if link.open_direct(self._connect_direct, self._client, now):
+                self._opened(link)
+        elif direct.is_broken or not link.is_up:
+            self._closing(link)
+            link.close_direct()
+            self._opened(link)
+        elif not direct.is_ready:
+            direct.greet(now)
+
+    def _reload_keys(self, now: float, period_s: float = KEYS_S) -> None:
         """Reconnect all links with the new keys if the keys were rotated. Pending requests are sent
         again on the new connections."""
         if self._keys is None or now < self._keys_at + period_s:
@@ -119,7 +145,7 @@ class Members:
 
     def use_keys(self, keys: CurveKeys) -> None:
         self._keys = keys
-        self.happened = True
+        self.has_changed = True
         for link in self:
             link.use_keys(keys)
 
@@ -130,24 +156,24 @@ class Members:
             if link.is_up and link not in self._own.values():
                 self._greet(link, now)
 
-    def was_ours(self, rid: int) -> bool:
-        """Whether this was a request of the session itself; it is no longer pending."""
+    def pop_own(self, rid: int) -> bool:
+        """Whether this was a greeting or a subscription; it is no longer pending."""
         return self._own.pop(rid, None) is not None
 
-    def take_map(self, link: Link, reply: Reply) -> None:
-        """Take the map of a reply, if it carries one; ProtocolError if the map cannot be read."""
+    def apply_map(self, link: Link, reply: Reply) -> None:
+        """Apply the map of a reply, if it carries one; ProtocolError if the map cannot be read."""
         before = self.feed.router
         if isinstance(reply.fields, Welcome):
-            self._welcomed(link, reply.fields)
-        elif isinstance(reply.fields, MapUpdate) and not self.feed.take(
-            reply.fields, reply.map_version
-        ):
-            self.want_map(link)
+            self._apply_welcome(link, reply.fields)
+        elif isinstance(reply.fields, MapUpdate):
+            is_applied = self.feed.apply(reply.fields, reply.map_version)
+            if not is_applied:
+                self.ask_for_map(link)
         if self.feed.router is not before:
-            self.happened = True
+            self.has_changed = True
 
-    def _welcomed(self, link: Link, welcome: Welcome) -> None:
-        """Take a member's map. Another cluster's map is accepted only if none of our members is
+    def _apply_welcome(self, link: Link, welcome: Welcome) -> None:
+        """Apply a member's map. Another cluster's map is accepted only if none of our members is
         left, which means that the whole cluster, not just this member, was recreated."""
         try:
             tier_map = decode_map(welcome.map)
@@ -155,7 +181,7 @@ class Members:
             raise ProtocolError(f"cannot decode the tier map: {error}") from None
         link.node, link.cluster = welcome.node, tier_map.identity
         link.offer = process_of(welcome.incarnation), welcome.direct_port
-        self.happened = True
+        self.has_changed = True
         ours = self.feed.cluster
         is_foreign = ours is not None and bool(tier_map.cluster) and tier_map.identity != ours
         if is_foreign:
@@ -169,7 +195,7 @@ class Members:
         self.feed.use(tier_map, another_cluster=is_foreign)
         there = {m.id for m in self._up() if m.address == link.address}
         if there and welcome.node not in there:
-            link.leave(link.greeted_at)
+            link.reconnect_later(link.greeted_at)
 
     def _is_gone(self, address: str) -> bool:
         """Whether our member at this address is gone: nobody answers there, or another cluster
@@ -179,25 +205,28 @@ class Members:
 
     # --- the map --------------------------------------------------------------------------------
 
-    def _tell(self, link: Link, kind: Kind, asked: Fields) -> bool:
-        """Send a request of the session itself."""
+    def send(self, link: Link, kind: Kind, fields: Fields) -> int:
+        """Send a request without a deadline, over ZeroMQ. Returns its id; 0 if it was not sent."""
         self.last_rid += 1
-        request = Request(kind, self.last_rid, self.feed.version, 0, self._client, False, asked)
-        if not link.send(encode_request(request)):
-            return False
-        self._own[self.last_rid] = link
-        return True
+        request = Request(kind, self.last_rid, self.feed.version, 0, self._client, False, fields)
+        return request.rid if link.send(encode_request(request)) else 0
+
+    def _send_own(self, link: Link, kind: Kind, fields: Fields) -> bool:
+        """Send a request whose reply is for `apply_map`."""
+        if rid := self.send(link, kind, fields):
+            self._own[rid] = link
+        return bool(rid)
 
     def _greet(self, link: Link, now: float) -> None:
-        if self._tell(link, Kind.HELLO, Hello()):
+        if self._send_own(link, Kind.HELLO, Hello()):
             link.greeted_at = now
 
-    def want_map(self, link: Link) -> None:
+    def ask_for_map(self, link: Link) -> None:
         """Ask this member for its newer map, unless a request of ours to it is pending."""
         if link not in self._own.values():
-            self._tell(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
+            self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
 
-    def look_elsewhere(self, refusing: Link, now: float) -> None:
+    def ask_others_for_map(self, refusing: Link, now: float) -> None:
         """Ask the other members for the map, in turn. One that refuses calls may be cut off from
         the majority, as may the one that we follow: then neither hears who has its keys now."""
         if now < self._elsewhere_at:
@@ -206,12 +235,12 @@ class Members:
         others = [member.id for member in self._up() if member.id != refusing.node]
         link = self._connect(others[self._elsewhere_turn % len(others)]) if others else None
         if link is not None and link.is_ready:  # else its welcome brings the map
-            self.want_map(link)
+            self.ask_for_map(link)
 
-    def follow(self, now: float, is_looking: Callable[[], bool]) -> None:
+    def follow(self, now: float, is_awaited: Callable[[], bool]) -> None:
         """Keep a subscription at a member that answers; renew it sooner if a call waits for the
         map."""
-        self._look_at_keys(now)
+        self._reload_keys(now)
         self.route()
         link = self._subscribed
         if link is None or not link.is_ready or _is_silent(link, now):
@@ -222,10 +251,14 @@ class Members:
             self._subscribed = None
             self.renew_at = now + GREETING_S
             self.open_more()
-        elif self._tell(link, Kind.SUBSCRIBE, Subscribe(self.feed.version)):
+        elif self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version)):
             link.silent_since = link.silent_since or now
             self._subscribed = link
-            self.renew_at = now + (GREETING_S if is_looking() else RENEW_S)
+            self.renew_at = now + (GREETING_S if is_awaited() else RENEW_S)
+
+    def renew_by(self, at: float) -> None:
+        """Renew the subscription, and so fetch the newest map, no later than this."""
+        self.renew_at = min(self.renew_at, at)
 
     def _live_link(self, now: float) -> Link | None:
         links = [k for k in self.links.values() if k.is_ready and not _is_silent(k, now)]
@@ -255,13 +288,11 @@ class Members:
         except zmq.ZMQError as error:
             raise Unavailable(f"cannot connect to {address}: {error}") from None
         self.links[address] = link
-        if self._opened is not None:
-            self._opened(link)
+        self._opened(link)
         return link
 
     def _close(self, link: Link) -> None:
-        if self._closing is not None:
-            self._closing(link)
+        self._closing(link)
         link.close()
         self.links.pop(link.address, None)
         self.by_node = {node: k for node, k in self.by_node.items() if k is not link}
@@ -313,79 +344,84 @@ class Members:
     def refusal(self, attempt: Attempt) -> TierclusterError | None:
         """The refusal from a member that the call needs, or the reason why there is no map yet."""
         if self.feed.router is None:
-            return self._no_map()
-        refusals = (link.refusal for link in self._wanted(attempt).values() if link is not None)
-        return next((refusal for refusal in refusals if refusal is not None), None)
+            return _first_refusal(self) or self._no_map_error()
+        return _first_refusal(filter(None, self._needed(attempt).values()))
 
     def absent(self, attempt: Attempt) -> list[str]:
         """The members that the call needs, if none of them is connected; ANYBODY if no member
         is."""
         if not any(link.is_up for link in self.links.values()):
             return [ANYBODY]
-        wanted = self._wanted(attempt)
-        if isinstance(attempt.operation, LookOp) or any(
-            k is None or k.is_up for k in wanted.values()
-        ):
-            return []
-        return sorted(wanted)
+        needed = self._needed(attempt)
+        may_answer = any(link is None or link.is_up for link in needed.values())
+        return [] if may_answer or isinstance(attempt.operation, MapOp) else sorted(needed)
 
-    def _wanted(self, attempt: Attempt) -> dict[str, Link | None]:
+    def _needed(self, attempt: Attempt) -> dict[str, Link | None]:
         router = self.feed.router
         if router is None:
             return {}
-        nodes = {attempt.target(asking, router) or "" for asking in attempt.asks}
+        nodes = {attempt.target(subcall, router) or "" for subcall in attempt.subcalls}
         return {node: self.by_node.get(node) for node in nodes}
 
-    def no_way_to(self, absent: list[str]) -> TierclusterError:
-        """The error of a call that does not wait for these members."""
-        if absent == [ANYBODY]:
-            return nobody(list(self.links.values()))
-        return Unavailable(f"no connection to {', '.join(absent)}, which the map says is up")
-
-    def _no_map(self) -> TierclusterError:
-        said = next((link.refusal for link in self if link.refusal is not None), None)
-        return said or no_map(list(self))
-
-    def nobody(self, since: float) -> TierclusterError | None:
-        """The error if every known address has failed or refused since then; None otherwise."""
-        if since < self._trusted_at or not all(_is_hopeless(k, since) for k in self.links.values()):
-            return None
+    def all_failed_since(self, since: float) -> bool:
+        """Whether every known address has failed or refused since then. If only those that were
+        tried have, more are tried."""
+        if since < self._trusted_at or not all(_has_failed(k, since) for k in self.links.values()):
+            return False
         if all(address in self.links for address in self._addresses()):
-            return nobody(list(self.links.values()))
+            return True
         self.open_more()
-        return None
+        return False
+
+    def unreachable_error(self, absent: list[str]) -> TierclusterError:
+        """The error of a call that does not wait for these members."""
+        if absent != [ANYBODY]:
+            return Unavailable(f"no connection to {', '.join(absent)}, which the map says is up")
+        where = ", ".join(self.links)
+        why = next((f": it answers, but {link.objection}" for link in self if link.objection), "")
+        return _first_refusal(self) or Unavailable(f"no member reachable at {where}{why}")
+
+    def _no_map_error(self) -> TierclusterError:
+        answering = [link.address for link in self if link.is_ready]
+        if answering:
+            return DeadlineExceeded(
+                f"{', '.join(answering)} answers, but the cluster has not formed yet: "
+                "too few voters are up, or etcd is unreachable"
+            )
+        return DeadlineExceeded(f"no answer in time from {', '.join(self.links)}")
+
+
+def _ignore(link: Link) -> None:
+    pass
+
+
+def _first_refusal(links: Iterable[Link]) -> TierclusterError | None:
+    return next((link.refusal for link in links if link.refusal is not None), None)
 
 
 def _is_silent(link: Link, now: float) -> bool:
     return bool(link.silent_since) and now - link.silent_since > SILENCE_S
 
 
-def _is_hopeless(link: Link, since: float) -> bool:
+def _has_failed(link: Link, since: float) -> bool:
     return not link.is_ready and (link.failed_at >= since or link.refusal is not None)
-
-
-# --- Map feed -------------------------------------------------------------------------------------
-# The newest tier map that a session knows, and the rules for replacing it.
 
 
 class MapFeed:
     """Holds a Router. Accepts snapshots and deltas if they are newer and of the same cluster."""
 
-    __slots__ = ("router",)
+    __slots__ = ("router", "version")
 
     def __init__(self, router: Router | None = None) -> None:
         self.router = router
-
-    @property
-    def version(self) -> int:
-        return self.router.version if self.router else 0
+        self.version = router.version if router else 0
 
     @property
     def cluster(self) -> tuple[str, str] | None:
         """The identity of the cluster; None before a map is known."""
         return self.router.tier_map.identity if self.router else None
 
-    def take(self, update: MapUpdate, version: int) -> bool:
+    def apply(self, update: MapUpdate, version: int) -> bool:
         """Apply an update. True if the map is now at ``version`` or newer; False: ask for a
         snapshot. ProtocolError for an invalid map."""
         if self.router is not None and version <= self.router.version:
@@ -416,87 +452,49 @@ class MapFeed:
                 return False
             if tier_map.version <= known.version:
                 return True
-        self.router = Router(tier_map)
+        self.router, self.version = Router(tier_map), tier_map.version
         return True
 
 
-# --- Outages --------------------------------------------------------------------------------------
-# Outages of members, as seen by all calls of one client. Pure; times are monotonic seconds.
-#
-#     answers --a call waited for it in vain--> suspected --still so after PATIENCE_S--> away
-#        ^                                                                                |
-#        +------------------- it answers a call, or it has reconnected -------------------+
-#
-# A call that needs a member that is away fails at once. Reconnecting continues meanwhile, and every
-# LOOK_EVERY_S one call waits for the member, up to LOOK_S. So clients that call rarely also notice
-# its return.
-
-LOOK_EVERY_S = 1.0
-LOOK_S = 0.6  # a little longer than the pause between two attempts to connect
-ANYBODY = ""  # instead of a node: the whole cluster
-PATIENCE_S = 5.0  # for one node: the others may need this long to take over its keys
-
-
+@dataclass(slots=True)
 class _Outage:
-    __slots__ = ("began", "look_at", "looker")
-
-    def __init__(self, now: float) -> None:
-        self.began = now
-        self.look_at = now + LOOK_EVERY_S
-        self.looker = 0
+    began: float
+    probe_at: float = 0.0
+    prober: int = 0  # the call that is waiting for the member
 
 
 class Outages:
-    """Shared by the threads of a client without a lock: each step is atomic."""
+    """Outages of members, as seen by all calls of one client. Its threads share it without a lock:
+    each step is atomic. ``current`` is empty while all is well.
+
+        answers --a call waited for it in vain--> suspected --still so after PATIENCE_S--> away
+           ^                                                                                |
+           +------------------- it answers a call, or it has reconnected -------------------+
+
+    A call that needs a member that is away fails at once. Reconnecting continues meanwhile, and
+    every PROBE_EVERY_S one call waits for the member, up to PROBE_S. So clients that call rarely
+    also notice its return."""
 
     def __init__(self) -> None:
-        self._found: dict[str, _Outage] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._found)
+        self.current: dict[str, _Outage] = {}
 
     def note(self, who: str, now: float) -> None:
         """Record that a call has waited for ``who`` in vain."""
-        outage = self._found.setdefault(who, _Outage(now))
-        outage.look_at, outage.looker = now + LOOK_EVERY_S, 0
+        outage = self.current.setdefault(who, _Outage(now))
+        outage.probe_at, outage.prober = now + PROBE_EVERY_S, 0
 
-    def over(self, who: str) -> None:
-        self._found.pop(who, None)
+    def end(self, who: str) -> None:
+        self.current.pop(who, None)
 
-    def is_over_for(self, who: str, call: int, began: float, now: float) -> bool:
+    def should_fail_fast(self, who: str, call: int, began: float, now: float) -> bool:
         """Whether a call that needs ``who`` should fail now; ``call``: a number unique to it."""
-        outage = self._found.get(who)
+        outage = self.current.get(who)
         patience_s = 0.0 if who == ANYBODY else PATIENCE_S
         if outage is None or began < outage.began + patience_s:
             return False
-        if outage.looker == call:
-            return now >= began + LOOK_S
-        if now < outage.look_at:
+        if outage.prober == call:
+            return now >= began + PROBE_S
+        if now < outage.probe_at:
             return True
-        outage.looker, outage.look_at = call, now + LOOK_S + LOOK_EVERY_S
+        outage.prober, outage.probe_at = call, now + PROBE_S + PROBE_EVERY_S
         return False
-
-
-# --- Unreachable ----------------------------------------------------------------------------------
-# The errors raised when no member answers.
-
-
-def no_map(links: list[Link]) -> TierclusterError:
-    answering = [link.address for link in links if link.is_ready]
-    if answering:
-        return DeadlineExceeded(
-            f"{', '.join(answering)} answers, but the cluster has not formed yet: "
-            "too few voters are up, or etcd is unreachable"
-        )
-    return DeadlineExceeded(f"no answer in time from {', '.join(link.address for link in links)}")
-
-
-def nobody(links: list[Link]) -> TierclusterError:
-    said = next((link.refusal for link in links if link.refusal is not None), None)
-    if said is not None:
-        return said
-    where = ", ".join(link.address for link in links)
-    objection = next(
-        (f": it answers, but {link.objection}" for link in links if link.objection), ""
-    )
-    return Unavailable(f"no member reachable at {where}{objection}")

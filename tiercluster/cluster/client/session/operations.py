@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from tiercluster.cluster.errors import ProtocolError, SerializationError, TierclusterError
 from tiercluster.cluster.protocol.codec import values_of
@@ -42,9 +42,11 @@ from tiercluster.cluster.protocol.messages import (
     WatchGet,
 )
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.serialization import ValueCodec
 
 T = TypeVar("T")
 Part = tuple[int, ...]  # indices of keys
+_CAS = Mode.CAS
 
 
 class Operation:
@@ -61,7 +63,7 @@ class Operation:
     ring_version = float("inf")  # set if ``node`` is asked as an owner, in a map of this ring
     until = float("inf")
     keys: Sequence[bytes] = ()
-    answered_by: str = ""  # the node whose answer is being taken
+    answered_by: str = ""  # the node whose answer is being read
     router: Router | None = None  # in use when the last answer came
     calls: int = 1  # the number of user calls that it serves
 
@@ -74,7 +76,7 @@ class Operation:
         raise NotImplementedError
 
     def read_reply(self, part: Part, reply: Reply) -> Part:
-        """Take the answer and return the keys that must be asked for again. ProtocolError if it
+        """Read the answer and return the keys that must be asked for again. ProtocolError if it
         does not answer this part."""
         raise NotImplementedError
 
@@ -86,65 +88,36 @@ class Operation:
         """The sum of `size` over all keys."""
         return 0
 
+    def fits_one_message(self) -> bool:
+        """Whether all keys, and so any part of them, fit in one message."""
+        return len(self.keys) <= MAX_REQUEST_KEYS and self.total_size() <= MAX_VALUE_BYTES
+
+    def split(self, part: Part) -> Iterator[Part]:
+        """Split a part into pieces that each fit in one message."""
+        if self.total_size() <= MAX_VALUE_BYTES:  # only the number of keys matters
+            for at in range(0, len(part), MAX_REQUEST_KEYS):
+                yield part[at : at + MAX_REQUEST_KEYS]
+            return
+        start = body = 0
+        for at, size in enumerate(map(self.size, part)):
+            if at - start >= MAX_REQUEST_KEYS or (body + size > MAX_VALUE_BYTES and at > start):
+                yield part[start:at]
+                start, body = at, 0
+            body += size
+        yield part[start:]
+
     def hits_and_misses(self) -> tuple[int, int]:
         """How many of the keys were found and how many not, if values were read."""
         return 0, 0
 
 
-def picked(items: Sequence[T], part: Part) -> tuple[T, ...]:
-    """The items of a part. Parts are in order, so one of full length is all of them."""
-    return tuple(items if len(part) == len(items) else map(items.__getitem__, part))
-
-
-def fits_one_message(operation: Operation) -> bool:
-    """Whether all keys, and so any part of them, fit in one message."""
-    return len(operation.keys) <= MAX_REQUEST_KEYS and operation.total_size() <= MAX_VALUE_BYTES
-
-
-def split(operation: Operation, part: Part) -> Iterator[Part]:
-    """Split a part into pieces that each fit in one message."""
-    if operation.total_size() <= MAX_VALUE_BYTES:  # only the number of keys matters
-        yield from (
-            part[at : at + MAX_REQUEST_KEYS] for at in range(0, len(part), MAX_REQUEST_KEYS)
-        )
-        return
-    start = body = 0
-    for at, size in enumerate(map(operation.size, part)):
-        if at - start >= MAX_REQUEST_KEYS or (body + size > MAX_VALUE_BYTES and at > start):
-            yield part[start:at]
-            start, body = at, 0
-        body += size
-    yield part[start:]
-
-
-class LookOp(Operation):
+class MapOp(Operation):
     """Asks any member for the newest tier map; ``router`` is the answer. Only requests with an id
     above ``asked_after`` count: the answer to an earlier one may be older than the call."""
 
     kind = Kind.SUBSCRIBE
     keys = (b"",)
     asked_after = 0
-
-
-_CAS = Mode.CAS
-
-
-def check(good: bool, what: str) -> None:
-    """Raise ProtocolError unless ``good``."""
-    if not good:
-        raise ProtocolError(f"the reply does not match the request: {what}")
-
-
-def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
-    """Split a body into its values; None where a size is MISS or LEFT_OUT. ProtocolError if the
-    sizes do not add up to the body."""
-    least = min(sizes, default=0)
-    total = sum(sizes) if least >= 0 else sum([size for size in sizes if size > 0])
-    check(least >= LEFT_OUT and total == len(body), "sizes")
-    if least >= 0:
-        return [*values_of(body, sizes)]
-    found = iter(values_of(body, [size for size in sizes if size >= 0]))
-    return [next(found) if size >= 0 else None for size in sizes]
 
 
 class Fetched(NamedTuple):
@@ -177,6 +150,11 @@ class GetOp(Operation):
         meta, node = self._metas.get(index, (0, None, 0)), self._nodes.get(index, "")
         return Fetched(data, self.flags[index], *meta, node)
 
+    def value(self, codec: ValueCodec, default: Any) -> Any:
+        """The decoded value that a read of one key has found, or ``default``."""
+        data = self.datas[0]
+        return default if data is None else codec.decode(data, self.flags[0], self.keys[0])
+
     def hide(self, index: int) -> None:
         """Make a miss of what was found."""
         self.datas[index], self.flags[index] = None, 0
@@ -198,9 +176,9 @@ class GetOp(Operation):
             if fields.sizes == (MISS,) and not reply.body:
                 return ()
         n = len(part)
-        told = n if self.meta else 0
+        metas = n if self.meta else 0
         lengths = [*map(len, (fields.sizes, fields.flags, fields.versions, fields.ttls))]
-        check(lengths == [n, n, told, told] and len(fields.places) == told, "sizes of values")
+        check(lengths == [n, n, metas, metas] and len(fields.places) == metas, "sizes of values")
         datas, is_whole = cut(reply.body, fields.sizes), LEFT_OUT not in fields.sizes
         if not is_whole:
             check(max(fields.sizes) > LEFT_OUT, "nothing")
@@ -210,8 +188,8 @@ class GetOp(Operation):
             for i, data, flag in zip(part, datas, fields.flags, strict=True):
                 self.datas[i], self.flags[i] = data, flag
         if self.meta:
-            metas = zip(fields.versions, fields.ttls, fields.places, strict=True)
-            self._metas.update(zip(part, metas, strict=True))
+            columns = zip(fields.versions, fields.ttls, fields.places, strict=True)
+            self._metas.update(zip(part, columns, strict=True))
             self._nodes.update(dict.fromkeys(part, self.answered_by))
         if is_whole:
             return ()
@@ -248,7 +226,7 @@ class WatchOp(GetOp):
     def read_reply(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
         assert isinstance(fields, Watched)
-        told = zip(part, fields.versions, fields.ttls, strict=False)
+        columns = zip(part, fields.versions, fields.ttls, strict=False)
         check(len(fields.versions) == len(fields.ttls) == len(part), "meta")
         left = super().read_reply(part, replace(reply, fields=Values(fields.sizes, fields.flags)))
         node, datas = self.answered_by, self.datas
@@ -256,7 +234,7 @@ class WatchOp(GetOp):
         if subscription:
             self.kept += [
                 Kept(index, node, subscription, seq, version, ttl)
-                for index, version, ttl in told
+                for index, version, ttl in columns
                 if datas[index] is not None
             ]
         return left
@@ -446,9 +424,9 @@ class PeekOp(Operation):
     def read_reply(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
         assert isinstance(fields, Peeked)
-        told = fields.versions, fields.ttls, fields.flags
-        check({*map(len, told)} == {len(part)}, "versions, TTLs and flags")
-        for i, version, ttl, flags in zip(part, *told, strict=True):
+        columns = fields.versions, fields.ttls, fields.flags
+        check({*map(len, columns)} == {len(part)}, "versions, TTLs and flags")
+        for i, version, ttl, flags in zip(part, *columns, strict=True):
             self.versions[i], self.ttls[i], self.flags[i] = version, ttl, flags
         return ()
 
@@ -498,3 +476,26 @@ class DeletePrefixOp(NodeOp):
     def count(self) -> Count:
         assert isinstance(self.result, Count)
         return self.result
+
+
+def picked(items: Sequence[T], part: Part) -> tuple[T, ...]:
+    """The items of a part. Parts are in order, so one of full length is all of them."""
+    return tuple(items if len(part) == len(items) else map(items.__getitem__, part))
+
+
+def check(good: bool, what: str) -> None:
+    """Raise ProtocolError unless ``good``."""
+    if not good:
+        raise ProtocolError(f"the reply does not match the request: {what}")
+
+
+def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
+    """Split a body into its values; None where a size is MISS or LEFT_OUT. ProtocolError if the
+    sizes do not add up to the body."""
+    least = min(sizes, default=0)
+    total = sum(sizes) if least >= 0 else sum([size for size in sizes if size > 0])
+    check(least >= LEFT_OUT and total == len(body), "sizes")
+    if least >= 0:
+        return [*values_of(body, sizes)]
+    found = iter(values_of(body, [size for size in sizes if size >= 0]))
+    return [next(found) if size >= 0 else None for size in sizes]

@@ -17,7 +17,7 @@ from tiercluster.cluster.client.calls.scripts import Api
 from tiercluster.cluster.client.calls.steps import Script, run
 from tiercluster.cluster.client.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.client.options import make_options
-from tiercluster.cluster.client.session.operations import DeleteOp, DeletePrefixOp, LookOp, ScanOp
+from tiercluster.cluster.client.session.operations import DeleteOp, DeletePrefixOp, MapOp, ScanOp
 from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
 from tiercluster.cluster.protocol.keys import Space
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
@@ -55,7 +55,7 @@ class Members:
             error = self.carry_out(step)
 
     def carry_out(self, step: object) -> TierclusterError | None:
-        if isinstance(step, LookOp):
+        if isinstance(step, MapOp):
             step.router = Router(self.looks.pop(0) if self.looks[1:] else self.looks[0])
             return None
         assert isinstance(step, DeletePrefixOp)
@@ -130,7 +130,7 @@ class Owners:
         self.keys = {slot_of(key) << POSITION_BITS | at: key for at, key in enumerate(wires)}
 
     def carry_out(self, step: object) -> None:
-        assert isinstance(step, LookOp | ScanOp | DeleteOp)
+        assert isinstance(step, MapOp | ScanOp | DeleteOp)
         if isinstance(step, ScanOp):
             self.router, self._left = (
                 self._after if self._left <= 0 else self.router,

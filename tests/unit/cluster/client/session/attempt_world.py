@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.cluster.client.session.attempt import Asking, Attempt
+from tiercluster.cluster.client.session.attempt import Attempt, Sent, Subcall
 from tiercluster.cluster.client.session.operations import IncrOp
 from tiercluster.cluster.errors import DeadlineExceeded
 from tiercluster.cluster.protocol.messages import Incr, Reply, Status
@@ -36,27 +36,27 @@ class World:
         self.epochs: dict[str, int] = {"n1": 1, "n2": 1, "n3": 1}
         self.now = 0.0
         self.last_rid = 0
-        self.sent: list[tuple[str, int, bool, Asking]] = []
+        self.sent: list[tuple[str, int, bool, Subcall]] = []
 
-    def step(self, now: float | None = None) -> list[tuple[str, int, bool, Asking]]:
+    def step(self, now: float | None = None) -> list[tuple[str, int, bool, Subcall]]:
         self.now = self.now if now is None else now
         sent = []
-        for ask in self.attempt.step(self.now, self.router, self.epochs.get):
-            node = self.attempt.target(ask, self.router)
+        for subcall in self.attempt.step(self.now, self.router, self.epochs.get):
+            node = self.attempt.target(subcall, self.router)
             assert node is not None
-            is_retry = ask.rid != 0
+            is_retry = subcall.rid != 0
             if not is_retry:
                 self.last_rid += 1
-            rid = ask.rid or self.last_rid
-            self.attempt.sent(ask, node, rid, self.epochs[node], self.now)
-            sent.append((node, rid, is_retry, ask))
+            rid = subcall.rid or self.last_rid
+            self.attempt.note_sent(subcall, Sent(node, rid, self.epochs[node], 0), self.now)
+            sent.append((node, rid, is_retry, subcall))
         self.sent += sent
         return sent
 
-    def answer(self, ask: Asking, status: Status, fields: Any, body: bytes = b"") -> None:
-        self.attempt.operation.answered_by = ask.node or ""
-        reply = Reply(self.attempt.operation.kind, ask.rid, 10, 0, status, fields, body)
-        self.attempt.answered(ask, reply, self.now)
+    def answer(self, subcall: Subcall, status: Status, fields: Any, body: bytes = b"") -> None:
+        self.attempt.operation.answered_by = subcall.node or ""
+        reply = Reply(self.attempt.operation.kind, subcall.rid, 10, 0, status, fields, body)
+        self.attempt.note_reply(subcall, reply, self.now)
 
 
 def world_of(operation: Any, deadline: float = 1.0) -> World:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.protocol.codec import decode_reply, decode_request
 from tiercluster.cluster.protocol.messages import Reply, Request
 
@@ -22,7 +23,7 @@ class FakeConnection:
         self.takes = True
         self.answers: Callable[[Request], list[list[bytes]]] = lambda request: []
         self.sent: list[Request] = []
-        self.offer, self.direct = ("", 0), None
+        self.direct = None
         self._arrived: deque[list[bytes]] = deque()
 
     def stamp(self, deadline: float) -> int:
@@ -36,7 +37,7 @@ class FakeConnection:
             self._arrived.extend(self.answers(request))
         return self.takes
 
-    def ask(self, frames: list[bytes]) -> FakeConnection | None:
+    def send_request(self, frames: list[bytes]) -> FakeConnection | None:
         return self if self.send(frames) else None
 
     def frames(self) -> list[bytes] | None:
@@ -53,8 +54,14 @@ class FakeConnection:
             return None
         return decode_reply(self._arrived.popleft())
 
-    def heard(self, clock_ms: int, now: float) -> None:
+    def decode(self, frames: list[bytes], now: float) -> Reply:
         self.silent_since = 0.0
+        return decode_reply(frames)
+
+    def open_direct(self, *_: object) -> bool:
+        return False
+
+    close_direct = Link.close_direct
 
     def read_monitor(self, now: float) -> bool:
         return False

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.cluster.client.session.attempt import Asking
-from tiercluster.cluster.client.session.operations import DeleteOp, GetOp, NodeOp, StoreOp, split
+from tiercluster.cluster.client.session.attempt import Subcall
+from tiercluster.cluster.client.session.operations import DeleteOp, GetOp, NodeOp, StoreOp
 from tiercluster.cluster.errors import DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
@@ -36,9 +36,9 @@ def test_each_owner_is_asked_once_for_all_of_its_keys() -> None:
     world = world_of(GetOp(KEYS))
     sent = world.step()
     assert sorted(node for node, *_ in sent) == ["n1", "n2", "n3"]
-    for node, _, is_retry, ask in sent:
+    for node, _, is_retry, subcall in sent:
         assert not is_retry
-        assert {owner_of(KEYS[i]) for i in ask.part} == {node}
+        assert {owner_of(KEYS[i]) for i in subcall.part} == {node}
     assert world.step() == []
     assert not world.attempt.is_done
 
@@ -46,10 +46,10 @@ def test_each_owner_is_asked_once_for_all_of_its_keys() -> None:
 def test_answers_in_any_order_make_one_result() -> None:
     operation = GetOp(KEYS)
     world = world_of(operation)
-    for _, _, _, ask in reversed(world.step()):
-        sizes = tuple(len(KEYS[i]) for i in ask.part)
-        body = b"".join(KEYS[i] for i in ask.part)
-        world.answer(ask, Status.OK, Values(sizes, b"\1" * len(sizes)), body)
+    for _, _, _, subcall in reversed(world.step()):
+        sizes = tuple(len(KEYS[i]) for i in subcall.part)
+        body = b"".join(KEYS[i] for i in subcall.part)
+        world.answer(subcall, Status.OK, Values(sizes, b"\1" * len(sizes)), body)
     assert world.attempt.is_done
     assert world.attempt.error is None
     assert operation.datas == list(KEYS)
@@ -60,12 +60,12 @@ def test_what_did_not_fit_into_an_answer_is_asked_again() -> None:
     world = world_of(operation)
     rounds = 0
     while not world.attempt.is_done:
-        for _, rid, is_retry, ask in world.step():
-            assert (rid, is_retry) == (ask.rid, False)
-            first, *others = ask.part
+        for _, rid, is_retry, subcall in world.step():
+            assert (rid, is_retry) == (subcall.rid, False)
+            first, *others = subcall.part
             sizes = (len(KEYS[first]), *[LEFT_OUT] * len(others))
             values = Values(sizes, b"\1" + bytes(len(others)))
-            world.answer(ask, Status.OK, values, KEYS[first])
+            world.answer(subcall, Status.OK, values, KEYS[first])
         rounds += 1
     assert operation.datas == list(KEYS)
     assert bytes(operation.flags) == b"\1" * len(KEYS)
@@ -74,8 +74,8 @@ def test_what_did_not_fit_into_an_answer_is_asked_again() -> None:
 
 def test_an_answer_that_leaves_everything_out_is_a_protocol_error() -> None:
     world = world_of(GetOp(KEYS[:1]))
-    ((_, _, _, ask),) = world.step()
-    world.answer(ask, Status.OK, Values((LEFT_OUT,), b"\0"))
+    ((_, _, _, subcall),) = world.step()
+    world.answer(subcall, Status.OK, Values((LEFT_OUT,), b"\0"))
     assert isinstance(world.attempt.error, ProtocolError)
 
 
@@ -102,8 +102,8 @@ def test_a_new_connection_is_met_with_the_same_request() -> None:
 @pytest.mark.parametrize("status", [Status.RETRY, Status.SHED, Status.DEADLINE])
 def test_what_was_not_applied_is_asked_again_after_a_moment(status: Status) -> None:
     world = world_of(incr())
-    ((_, rid, _, ask),) = world.step()
-    world.answer(ask, status, Refusal("busy"))
+    ((_, rid, _, subcall),) = world.step()
+    world.answer(subcall, status, Refusal("busy"))
     assert world.step() == []
     ((_, new_rid, is_retry, _),) = world.step(0.1)
     assert new_rid != rid
@@ -113,28 +113,28 @@ def test_what_was_not_applied_is_asked_again_after_a_moment(status: Status) -> N
 def test_a_stale_map_is_planned_again_at_once() -> None:
     world = world_of(DeleteOp(KEYS))
     sent = world.step()
-    node, _, _, ask = sent[0]
+    node, _, _, subcall = sent[0]
     world.router = Router(map_of(node, version=11))
-    world.answer(ask, Status.STALE_MAP, MapUpdate(0, b""))
+    world.answer(subcall, Status.STALE_MAP, MapUpdate(0, b""))
     again = world.step()
     assert {n for n, *_ in again} == {n for n, *_ in sent} - {node}
-    assert sorted(i for _, _, _, a in again for i in a.part) == sorted(ask.part)
+    assert sorted(i for _, _, _, a in again for i in a.part) == sorted(subcall.part)
 
 
 def test_a_late_answer_to_a_request_that_was_given_up_changes_nothing() -> None:
     operation = incr()
     world = world_of(operation)
-    ((node, _, _, ask),) = world.step()
-    old = replace_asking(ask)
+    ((node, _, _, subcall),) = world.step()
+    old = copy_of(subcall)
     world.router = Router(map_of(node, version=11))
     world.step(0.1)
     world.answer(old, Status.OK, Counted(True, True, 99, 1))
     assert operation.counter is None
 
 
-def replace_asking(ask: Asking) -> Asking:
-    copy = Asking(ask.part)
-    copy.node, copy.rid = ask.node, ask.rid
+def copy_of(subcall: Subcall) -> Subcall:
+    copy = Subcall(subcall.part)
+    copy.node, copy.rid = subcall.node, subcall.rid
     return copy
 
 
@@ -146,9 +146,9 @@ def test_the_deadline_ends_it_and_says_what_is_known(
     said: Status | None, error: type[Exception]
 ) -> None:
     world = world_of(incr())
-    ((_, _, _, ask),) = world.step()
+    ((_, _, _, subcall),) = world.step()
     if said is not None:
-        world.answer(ask, said, Refusal("settling"))
+        world.answer(subcall, said, Refusal("settling"))
     world.now = 1.0
     assert world.step() == []
     assert isinstance(world.attempt.error, error)
@@ -165,8 +165,8 @@ def test_without_a_member_that_serves_it_is_unavailable() -> None:
 
 def test_an_answer_of_another_length_is_a_protocol_error() -> None:
     world = world_of(DeleteOp(KEYS[:1]))
-    ((_, _, _, ask),) = world.step()
-    world.answer(ask, Status.OK, Flags((True, False)))
+    ((_, _, _, subcall),) = world.step()
+    world.answer(subcall, Status.OK, Flags((True, False)))
     assert isinstance(world.attempt.error, ProtocolError)
 
 
@@ -194,14 +194,14 @@ def test_no_write_is_applied_twice_by_a_node_that_remembers_ids(events: Any) -> 
     version = 10
     down: set[str] = set()
     open_ids: dict[tuple[int, str], int] = {}  # (key, node): id that may have been applied
-    outstanding: list[Asking] = []
+    outstanding: list[Subcall] = []
     for what, number, passed in events:
-        for node, rid, is_retry, ask in world.step(world.now + passed):
-            for index in ask.part:
+        for node, rid, is_retry, subcall in world.step(world.now + passed):
+            for index in subcall.part:
                 known = open_ids.get((index, node))
                 assert known is None or (known == rid and is_retry)
                 open_ids[index, node] = rid
-            outstanding.append(ask)
+            outstanding.append(subcall)
         if what in ("down", "up"):
             node = f"n{number % 3 + 1}"
             down ^= {node}
@@ -214,19 +214,19 @@ def test_no_write_is_applied_twice_by_a_node_that_remembers_ids(events: Any) -> 
             if what == "found":
                 world.epochs[node] = version * 1000 + len(world.sent)
         elif outstanding and not world.attempt.is_done:
-            ask = outstanding.pop(number % len(outstanding))
-            if ask not in world.attempt.asks or ask.node is None:
+            subcall = outstanding.pop(number % len(outstanding))
+            if subcall not in world.attempt.subcalls or subcall.node is None:
                 continue
-            node = ask.node
+            node = subcall.node
             if what == "ok":
-                world.answer(ask, Status.OK, Stored((1,) * len(ask.part)))
+                world.answer(subcall, Status.OK, Stored((1,) * len(subcall.part)))
                 continue
             status = {"retry": Status.RETRY, "shed": Status.SHED, "stale": Status.STALE_MAP}.get(
                 what, Status.UNKNOWN_OUTCOME
             )
             fields = MapUpdate(0, b"") if what == "stale" else Refusal("no")
-            world.answer(ask, status, fields)
-            for index in ask.part:
+            world.answer(subcall, status, fields)
+            for index in subcall.part:
                 open_ids.pop((index, node), None)
     world.step(max(world.now, 1.0))
     assert world.attempt.is_done
@@ -244,14 +244,14 @@ def test_pieces_are_small_enough_and_lose_nothing(sizes: list[int]) -> None:
 
     operation = Sized(tuple(b"\0k%d" % i for i in range(len(sizes))))
     part = tuple(range(len(sizes)))
-    pieces = list(split(operation, part))
+    pieces = list(operation.split(part))
     assert tuple(i for piece in pieces for i in piece) == part
     assert all(sum(sizes[i] for i in piece) <= MAX_VALUE_BYTES for piece in pieces)
 
 
 def test_no_piece_has_more_keys_than_a_message() -> None:
     operation = GetOp([b"\0k"] * (2 * MAX_REQUEST_KEYS + 1))
-    pieces = list(split(operation, tuple(range(2 * MAX_REQUEST_KEYS + 1))))
+    pieces = list(operation.split(tuple(range(2 * MAX_REQUEST_KEYS + 1))))
     assert [len(piece) for piece in pieces] == [MAX_REQUEST_KEYS, MAX_REQUEST_KEYS, 1]
 
 
@@ -261,8 +261,8 @@ def test_only_so_many_pieces_wait_for_one_node(monkeypatch: pytest.MonkeyPatch) 
     world = world_of(DeleteOp(KEYS))
     assert Counter(node for node, *_ in world.step()) == {"n1": 2, "n2": 2, "n3": 2}
     assert world.step() == []
-    for node, _, _, ask in world.sent:  # which grows
-        world.answer(ask, Status.OK, Flags((True,)))
+    for node, _, _, subcall in world.sent:  # which grows
+        world.answer(subcall, Status.OK, Flags((True,)))
         assert [to for to, *_ in world.step()] in ([node], [])
     assert world.attempt.is_done
     assert len(world.sent) == len(KEYS)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.cluster.client.session.attempt import Asking, Attempt
+from tiercluster.cluster.client.session.attempt import Attempt, Subcall
 from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     DeletePrefixOp,
@@ -45,9 +45,9 @@ def world_of(operation: Any, deadline: float = 60.0) -> World:
     return World(Attempt(operation, 0.0, deadline, lambda: 1.0), copied())
 
 
-def asked(world: World, now: float | None = None) -> Asking:
-    ((_, _, _, ask),) = world.step(now)
-    return ask
+def asked(world: World, now: float | None = None) -> Subcall:
+    ((_, _, _, subcall),) = world.step(now)
+    return subcall
 
 
 def go_down(world: World, *nodes: str, version: int = 11) -> None:
@@ -80,7 +80,7 @@ def test_a_read_and_a_delete_of_many_keys_have_no_name() -> None:
         world = world_of(operation)
         nodes = {node for node, *_ in world.step()}
         go_down(world, *nodes - {"n3"}, version=11)
-        assert {ask.prior for *_, ask in world.step(0.5)} <= {0}
+        assert {subcall.prior for *_, subcall in world.step(0.5)} <= {0}
 
 
 @pytest.mark.parametrize("status", [Status.RETRY, Status.SHED, Status.STALE_MAP])
@@ -110,7 +110,7 @@ def test_each_piece_of_a_batch_of_sets_names_the_request_that_had_its_keys() -> 
     world = world_of(store(count=10))
     rid, part = next((a.rid, a.part) for node, *_, a in world.step() if node == "n1")
     go_down(world, "n1")
-    named = {index: ask.prior for *_, ask in world.step(0.5) for index in ask.part}
+    named = {index: subcall.prior for *_, subcall in world.step(0.5) for index in subcall.part}
     assert len(part) > 1
     assert named == dict.fromkeys(part, rid)
 

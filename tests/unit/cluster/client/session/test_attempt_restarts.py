@@ -63,10 +63,10 @@ def test_what_a_clean_restart_may_have_kept_is_not_counted_twice(is_seen_down: b
 
 def test_a_restart_is_noticed_though_the_new_process_refused_the_retry_first() -> None:
     world = world_of(incr())
-    ((node, _, _, ask),) = world.step()
+    ((node, _, _, subcall),) = world.step()
     world.epochs[node] = 2
     assert len(world.step(0.1)) == 1
-    world.answer(ask, Status.RETRY, Refusal("starting"))
+    world.answer(subcall, Status.RETRY, Refusal("starting"))
     ((_, _, is_retry, again),) = world.step(0.2)
     assert not is_retry
     world.answer(again, Status.STALE_MAP, MapUpdate(0, b""))
@@ -79,11 +79,11 @@ def refused_after_a_repeat(by_another_connection: bool) -> World:
     world = world_of(incr())
     world.router = Router(replace(map_of(), replicas=2))
     world.attempt.operation.router = world.router
-    [(node, _, _, ask)] = world.step()
+    [(node, _, _, subcall)] = world.step()
     world.epochs[node] += by_another_connection
     [(_, _, is_retry, _)] = world.step(0.0 if by_another_connection else 0.4)
     assert is_retry
-    world.answer(ask, Status.RETRY, Refusal("not serving"))
+    world.answer(subcall, Status.RETRY, Refusal("not serving"))
     return world
 
 
@@ -104,21 +104,21 @@ def test_a_retry_that_came_too_late_does_not_say_that_nothing_was_applied() -> N
     """The node forgets the id of a write at the deadline it was sent with, which is early by the
     way of an answer. A retry past it is refused; the INCR before it may have been applied."""
     world = world_of(incr())
-    ((node, _, _, ask),) = world.step()
+    ((node, _, _, subcall),) = world.step()
     world.epochs[node] = 2
     ((_, _, is_retry, _),) = world.step(0.5)
     assert is_retry
-    world.answer(ask, Status.DEADLINE, Refusal("late"))
+    world.answer(subcall, Status.DEADLINE, Refusal("late"))
     assert world.step(0.6) == []
     assert_unknown(world)
 
 
 def test_a_store_whose_retry_came_too_late_is_not_stored_again() -> None:
     world = world_of(StoreOp(Mode.SET, KEYS[:1], [b"v"], b"\1", None))
-    ((node, _, _, ask),) = world.step()
+    ((node, _, _, subcall),) = world.step()
     world.epochs[node] = 2
     world.step(0.5)
-    world.answer(ask, Status.DEADLINE, Refusal("late"))
+    world.answer(subcall, Status.DEADLINE, Refusal("late"))
     assert world.step(0.6) == []
     assert_unknown(world)
 

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from tiercluster.cluster.client.session.operations import GetOp, Operation, StoreOp
-from tiercluster.cluster.client.session.session import QuickSession
+from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.errors import ProtocolError
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import (
@@ -65,8 +65,8 @@ class World:
     def __init__(self) -> None:
         self.log: list[str] = []
         self.router = Router(map_of())
-        self.session = QuickSession(cast(Any, None), (), None, self.router)
-        members = self.session._members
+        self.session = Session(cast(Any, None), (), None, self.router)
+        members = self.session.members
         self.links = {node: FakeConnection(node, f"{node}:1") for node in NODES}
         for node, link in self.links.items():
             link.log, link.answers = self.log, answer
@@ -78,8 +78,8 @@ class World:
         for link in self.links.values():
             link.sent.clear()
 
-    def quick(self, operation: Operation, now: float = 10.01) -> Any:
-        return self.session.quick(operation, now, now + 1.0, lambda: now)
+    def fast(self, operation: Operation, now: float = 10.01) -> Any:
+        return self.session.try_fast_path(operation, now, now + 1.0, lambda: now)
 
     def finish(self, attempt: Any, now: float) -> None:
         """Pump until the call is done."""
@@ -103,7 +103,7 @@ def get_all() -> GetOp:
 
 def test_all_owners_are_asked_before_an_answer_is_awaited() -> None:
     world, operation = World(), get_all()
-    assert world.quick(operation) is None
+    assert world.fast(operation) is None
     assert sorted(world.log[:3]) == ["ask n1", "ask n2", "ask n3"]
     assert sorted(world.log[3:]) == ["hear n1", "hear n2", "hear n3"]
     assert operation.datas == KEYS
@@ -118,7 +118,7 @@ def test_keys_of_one_owner_are_one_message() -> None:
     world = World()
     mine = [key for key in KEYS if world.router.owner_of(key) == "n2"]
     operation = StoreOp(Mode.SET, mine, [b"v"] * len(mine), b"\1" * len(mine), None)
-    assert world.quick(operation) is None
+    assert world.fast(operation) is None
     assert world.log == ["ask n2", "hear n2"]
     assert set(operation.versions) == {9}
 
@@ -128,7 +128,7 @@ def test_an_answer_that_does_not_come_at_once_is_waited_for(node: str) -> None:
     world, operation = World(), get_all()
     link = world.links[node]
     link.answers = lambda request: []
-    attempt = world.quick(operation)
+    attempt = world.fast(operation)
     assert not attempt.is_done
     (late,) = link.sent
     link.arrive(encode_reply(ok(late)))
@@ -140,7 +140,7 @@ def test_an_answer_that_does_not_come_at_once_is_waited_for(node: str) -> None:
 def test_time_that_the_path_took_is_part_of_the_call() -> None:
     world = World()
     world.links["n1"].takes = False
-    attempt = world.session.quick(get_all(), 10.01, 11.01, lambda: 10.91)
+    attempt = world.session.try_fast_path(get_all(), 10.01, 11.01, lambda: 10.91)
     assert attempt is not None
     assert attempt.began == 10.01
     world.session.end(attempt)
@@ -157,7 +157,7 @@ def test_a_refusal_is_planned_again_and_the_other_parts_are_kept(node: str) -> N
         return [encode_reply(Reply(request.kind, request.rid, 5, 0, Status.RETRY, refusal))]
 
     link.answers = refuse_once
-    attempt = world.quick(operation)
+    attempt = world.fast(operation)
     world.finish(attempt, 10.02)
     assert attempt.error is None
     assert operation.datas == KEYS
@@ -169,7 +169,7 @@ def test_a_late_answer_to_an_earlier_call_is_passed_over() -> None:
     world, operation = World(), get_all()
     stray = Request(Kind.GET, 10_000, 5, 0, b"12345678", False, Get((b"\0other",)))
     world.links["n1"].arrive(encode_reply(ok(stray)))
-    attempt = world.quick(operation)
+    attempt = world.fast(operation)
     world.finish(attempt, 10.02)
     assert operation.datas == KEYS
     assert world.session.counts.late_answers == 1
@@ -179,7 +179,7 @@ def test_a_late_answer_to_an_earlier_call_is_passed_over() -> None:
 def test_a_connection_that_takes_nothing_is_tried_again(node: str) -> None:
     world, operation = World(), get_all()
     world.links[node].takes = False
-    attempt = world.quick(operation)
+    attempt = world.fast(operation)
     assert not attempt.is_done
     world.links[node].takes = True
     world.finish(attempt, 10.02)
@@ -191,7 +191,7 @@ def test_without_a_connection_to_an_owner_nobody_is_asked_by_the_straight_path()
     world = World()
     world.links["n3"].offset_ms = None
     world.links["n3"].is_ready = False
-    attempt = world.quick(get_all())
+    attempt = world.fast(get_all())
     assert attempt is not None
     world.session.end(attempt)
 
@@ -208,7 +208,7 @@ def test_what_a_node_left_out_is_asked_again() -> None:
         return [encode_reply(Reply(request.kind, request.rid, 5, 0, Status.OK, said, first))]
 
     link.answers = leave_out
-    attempt = world.quick(operation)
+    attempt = world.fast(operation)
     world.finish(attempt, 10.02)
     assert operation.datas == KEYS
     assert [node for node, _ in world.sent()].count("n2") == 2
@@ -222,7 +222,7 @@ def test_an_answer_that_does_not_fit_its_question_is_a_protocol_error() -> None:
         encode_reply(Reply(r.kind, r.rid, 5, 0, Status.OK, short, b"x"))
     ]
     with pytest.raises(ProtocolError, match="does not match"):
-        world.quick(get_all())
+        world.fast(get_all())
     assert (world.session.counts.calls, world.session.counts.bad_answers) == (1, 1)
 
 
@@ -234,12 +234,12 @@ def test_an_answer_of_another_kind_is_a_protocol_error_on_any_path() -> None:
     world = World()
     link = world.links["n2"]
     link.answers = stored
-    attempt = world.quick(get_all())
+    attempt = world.fast(get_all())
     assert isinstance(attempt.error, ProtocolError)
     world.session.end(attempt)
 
     link.answers = lambda request: []
-    attempt = world.quick(get_all(), 10.02)
+    attempt = world.fast(get_all(), 10.02)
     late = link.sent[-1]
     link.arrive(*stored(late))
     world.finish(attempt, 10.03)
@@ -249,23 +249,23 @@ def test_an_answer_of_another_kind_is_a_protocol_error_on_any_path() -> None:
 def test_bytes_that_are_no_answer_fail_the_call_and_not_the_session() -> None:
     world = World()
     world.links["n2"].answers = lambda request: [[b"junk", b""]]
-    attempt = world.quick(get_all())
+    attempt = world.fast(get_all())
     assert isinstance(attempt.error, ProtocolError)
     world.session.end(attempt)
     world.links["n2"].answers = answer
     world.session.pump(10.05)
     operation = get_all()
-    assert world.quick(operation, 10.06) is None
+    assert world.fast(operation, 10.06) is None
     assert operation.datas == KEYS
 
 
 def test_without_time_to_wait_for_each_owner_the_path_is_not_tried() -> None:
     """Each of three answers may be waited for 5 ms; a call of 20 ms could end too late."""
     world = World()
-    attempt = world.session.quick(get_all(), 10.01, 10.03, lambda: 10.01)
+    attempt = world.session.try_fast_path(get_all(), 10.01, 10.03, lambda: 10.01)
     assert attempt is not None
     world.session.end(attempt)
-    assert World().session.quick(get_all(), 10.01, 10.05, lambda: 10.01) is None
+    assert World().session.try_fast_path(get_all(), 10.01, 10.05, lambda: 10.01) is None
 
 
 def test_what_was_asked_on_a_direct_connection_that_broke_is_asked_again_under_its_id() -> None:
@@ -288,9 +288,9 @@ def test_what_was_asked_on_a_direct_connection_that_broke_is_asked_again_under_i
         link.direct.is_broken = True
         return link.direct
 
-    link.direct, link.ask = broken, ask  # type: ignore[assignment, method-assign]
+    link.direct, link.send_request = broken, ask  # type: ignore[assignment, method-assign]
     operation = GetOp([key])
-    world.finish(world.quick(operation), 10.01)
+    world.finish(world.fast(operation), 10.01)
     (_, first), (_, again) = world.sent()
     assert (again.rid, again.retry) == (first.rid, True)
     assert operation.datas == [key]

@@ -22,25 +22,25 @@ def update(tier_map: TierMap) -> MapUpdate:
 def test_the_feed_takes_newer_maps_of_the_same_cluster_only() -> None:
     feed = MapFeed()
     old, new = map_of(version=10), map_of("n1", version=11)
-    assert feed.take(update(old), 10)
-    assert feed.take(MapUpdate(10, encode_delta(diff(old, new))), 11)
+    assert feed.apply(update(old), 10)
+    assert feed.apply(MapUpdate(10, encode_delta(diff(old, new))), 11)
     assert feed.router is not None
     assert feed.router.tier_map == new
-    assert feed.take(update(old), 10)
+    assert feed.apply(update(old), 10)
     assert feed.version == 11
-    assert not feed.take(update(replace(new, cluster="other", version=99)), 99)
+    assert not feed.apply(update(replace(new, cluster="other", version=99)), 99)
     assert feed.version == 11
-    assert not feed.take(update(TierMap("c", 12)), 12)  # without members
+    assert not feed.apply(update(TierMap("c", 12)), 12)  # without members
 
 
 def test_a_delta_that_does_not_fit_asks_for_a_snapshot() -> None:
     feed = MapFeed()
     delta = MapUpdate(10, encode_delta(diff(map_of(version=10), map_of("n1", version=12))))
-    assert not feed.take(delta, 12)
-    assert feed.take(update(map_of(version=11)), 11)
-    assert not feed.take(delta, 12)
+    assert not feed.apply(delta, 12)
+    assert feed.apply(update(map_of(version=11)), 11)
+    assert not feed.apply(delta, 12)
     of_a_rival = diff(replace(map_of(version=11), digest="other"), map_of(version=12))
-    assert not feed.take(MapUpdate(11, encode_delta(of_a_rival)), 12)
+    assert not feed.apply(MapUpdate(11, encode_delta(of_a_rival)), 12)
     assert feed.version == 11
 
 
@@ -48,4 +48,4 @@ def test_a_delta_that_does_not_fit_asks_for_a_snapshot() -> None:
 def test_bytes_that_are_no_map_are_a_protocol_error(base: int) -> None:
     feed = MapFeed(Router(map_of(version=10)))
     with pytest.raises(ProtocolError):
-        feed.take(MapUpdate(base, b"\xff"), 11)
+        feed.apply(MapUpdate(base, b"\xff"), 11)

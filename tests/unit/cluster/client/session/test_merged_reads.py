@@ -5,7 +5,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from tiercluster.cluster.client.session.event_loop import DEADLINES_S, MOST, MergedRead, groups
+from tiercluster.cluster.client.session.event_loop import (
+    DEADLINES_S,
+    MAX_MERGED,
+    MergedRead,
+    groups,
+)
 from tiercluster.cluster.client.session.operations import GetOp
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get, Kind, Reply, Status, Values
 from tiercluster.cluster.protocol.routing import Router
@@ -21,11 +26,11 @@ def call(number: int, until: float = 10.0) -> Any:
 
 
 def test_a_group_has_one_owner_and_a_limit() -> None:
-    calls = [call(number) for number in range(4 * MOST)]
+    calls = [call(number) for number in range(4 * MAX_MERGED)]
     found = groups(calls, ROUTER)
     assert sum(map(len, found)) == len(calls)
     for group in found:
-        assert len(group) <= MOST
+        assert len(group) <= MAX_MERGED
         assert len({ROUTER.owner_of(one.operation.keys[0]) for one in group}) == 1
 
 

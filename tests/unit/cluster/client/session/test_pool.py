@@ -14,9 +14,9 @@ from tests.harness.cluster import wait_until
 from tiercluster import Client
 from tiercluster.cluster.client.near_cache import feed
 from tiercluster.cluster.client.near_cache.near_cache import Near
-from tiercluster.cluster.client.session.pool import Pool
+from tiercluster.cluster.client.session.session import Pool
+from tiercluster.cluster.client.threads import _renew, fork_lock
 from tiercluster.cluster.net.sockets import new_context
-from tiercluster.cluster.net.threads import _renew, fork_lock
 from tiercluster.cluster.protocol.serialization import ValueCodec
 from tiercluster.errors import Unavailable
 

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from tiercluster.cluster.client.session.operations import IncrOp, LookOp
+from tiercluster.cluster.client.session.operations import IncrOp, MapOp
 from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.protocol.messages import (
     Incr,
@@ -30,9 +30,9 @@ def test_the_answer_to_an_earlier_question_ends_no_look() -> None:
     """The member may have applied a newer map since it answered."""
     session = Session(cast(Any, None), (), None, Router(OLD))
     link = FakeConnection("n1", "a:1")
-    session._members.links["a:1"] = cast(Any, link)
-    session._members._greet(cast(Any, link), 9.0)
-    attempt = session.begin(LookOp(), 10.0, 15.0)
+    session.members.links["a:1"] = cast(Any, link)
+    session.members._greet(cast(Any, link), 9.0)
+    attempt = session.begin(MapOp(), 10.0, 15.0)
     greeted, asked = link.sent
     assert (greeted.kind, asked.kind) == (Kind.HELLO, Kind.SUBSCRIBE)
 
@@ -53,7 +53,7 @@ def test_a_member_that_had_no_map_when_it_was_greeted_is_greeted_again() -> None
     their first map, whose version is far below the one that this client knows."""
     session = Session(cast(Any, None), (), None, Router(OLD))
     link = FakeConnection("n1", "a:1")
-    members = session._members
+    members = session.members
     members.links["a:1"] = cast(Any, link)
     members._greet(cast(Any, link), 9.0)
 
@@ -64,13 +64,13 @@ def test_a_member_that_had_no_map_when_it_was_greeted_is_greeted_again() -> None
         session._dispatch(cast(Any, link), reply, now)
 
     welcome(TierMap(), 9.1)
-    members.look_after(cast(Any, link), 9.5)
+    members.maintain(cast(Any, link), 9.5)
     recreated = TierMap("c", 1, 1, MEMBERS, founded="z#1")
     welcome(recreated, 9.6)
     assert session.feed.router is not None
     assert session.feed.router.tier_map == recreated
     greetings = len(link.sent)
-    members.look_after(cast(Any, link), 10.5)
+    members.maintain(cast(Any, link), 10.5)
     assert len(link.sent) == greetings
 
 
@@ -81,13 +81,13 @@ def test_a_retry_is_never_later_than_the_request_that_it_repeats() -> None:
     tier_map = TierMap("c", 5, 5, (Member("n1", "a:1", incarnation="x#1"),))
     session = Session(cast(Any, None), (), None, Router(tier_map))
     link = FakeConnection("n1", "a:1")
-    session._members.links["a:1"] = session._members.by_node["n1"] = cast(Any, link)
-    session._members.routed = session.feed.router
+    session.members.links["a:1"] = session.members.by_node["n1"] = cast(Any, link)
+    session.members.routed = session.feed.router
     link.offset_ms = -2000.0
     attempt = session.begin(IncrOp(Incr(b"\0k", 1, None, None)), 10.0, 15.0, pumps=False)
     session._step(10.0)
     link.offset_ms, link.epoch = 0.0, 2
-    session._members.happened = True
+    session.members.has_changed = True
     session._step(13.5)
     first, retry = link.sent
     assert (first.rid, retry.rid, retry.retry) == (first.rid, first.rid, True)
@@ -100,9 +100,9 @@ def test_a_call_that_was_given_up_before_it_was_sent_is_not_sent() -> None:
     members = (Member("n1", "a:1", incarnation="x#1"),)
     session = Session(cast(Any, None), (), None, Router(TierMap("c", 5, 5, members)))
     link = FakeConnection("n1", "a:1")
-    session._members.links["a:1"] = session._members.by_node["n1"] = cast(Any, link)
-    session._members.routed = session.feed.router
-    session._members.happened, session._step_at = False, 100.0
+    session.members.links["a:1"] = session.members.by_node["n1"] = cast(Any, link)
+    session.members.routed = session.feed.router
+    session.members.has_changed, session._step_at = False, 100.0
     attempt = session.begin(IncrOp(Incr(b"\0k", 1, None, None)), 10.0, 11.0, pumps=False)
     session.end(attempt)
     session._step(10.01)
@@ -116,7 +116,7 @@ def test_while_a_member_refuses_calls_the_others_are_asked_for_the_map(status: S
     router = Router(TierMap("c", 5, 5, members))
     session = Session(cast(Any, None), (), None, router)
     links = {member.id: FakeConnection(member.id, member.address) for member in members}
-    session._members.links = {link.address: cast(Any, link) for link in links.values()}
+    session.members.links = {link.address: cast(Any, link) for link in links.values()}
     owner = links.pop(router.owner_of(b"\0k") or "")
     for now, asked in ((10.0, 1), (10.01, 1), (11.0, 2)):
         attempt = session.begin(IncrOp(Incr(b"\0k", 1, None, None)), now, 15.0, pumps=False)

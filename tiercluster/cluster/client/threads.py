@@ -1,4 +1,4 @@
-"""Detects forks, and provides a lock that is free in the child of a fork."""
+"""Threads in a process that may fork: its identity, its lock, and a thread on demand."""
 
 from __future__ import annotations
 
@@ -30,13 +30,10 @@ def fork_lock() -> threading.RLock:
 os.register_at_fork(after_in_child=_renew)
 
 
-# --- On demand ------------------------------------------------------------------------------------
-# A thread that runs only while there is work for it.
-
-
 class OnDemand:
-    """At most one thread works at a time. Nothing here waits for a lock, so signal handlers and
-    finalizers may use it, and so may the child of a fork."""
+    """A thread that runs only while there is work for it; at most one works at a time. Nothing here
+    waits for a lock, so signal handlers and finalizers may use it, and so may the child of a
+    fork."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -65,8 +62,10 @@ class OnDemand:
             self._thread.join(seconds)
 
     def _run(self, has_work: Callable[[], bool], work: Callable[[], None]) -> None:
-        # Whoever added work while we held the turn has started no thread. So we look again after
-        # giving it up.
+        # `has_work` is checked again after the turn is released. Otherwise:
+        # 1. `work` finds nothing left to do, and is about to return.
+        # 2. A caller adds work. It sees that the turn is held, and starts no thread.
+        # 3. This thread releases the turn and ends. Nobody does that work.
         turn = self._turn()
         while has_work() and turn.acquire(blocking=False):
             try:
