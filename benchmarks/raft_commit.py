@@ -24,7 +24,7 @@ from pathlib import Path
 
 from servers import free_port
 
-from tiercluster.node.workers.raft_member import RaftWorker
+from tiercluster.node.workers.raft_worker import RaftWorker
 from tiercluster.tiermap.raft import (
     Application,
     Applied,

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import Command, MapState, RecoverVoters
-from tiercluster.tiermap.raft import Applied, Healed, Reached, Sick, groups
+from tiercluster.tiermap.raft import Applied, Healed, LearnerStatus, Sick, groups
 
 from .consensus_model import ELECTION_S, TICK_S, Consensus, Seat, Voter
 from .loop import Loop
@@ -54,7 +54,7 @@ class Part:
     has_map: bool = False  # of that member
     answered: set[str] = field(default_factory=set)  # voters, when it asked for its vote
     learns: int = 0  # the version that asked for it to get a vote, while that waits
-    reached: Reached | None = None  # what its learner has last said
+    reached: LearnerStatus | None = None  # what its learner has last said
 
     @property
     def has_raft_worker(self) -> bool:
@@ -217,7 +217,7 @@ class ConsensusOfGroups(Consensus):
             if self._takes_part(other, part.group)
             and self.states[self.seats[other].applied].map.voter_change.learner == name
         )
-        reached = Reached(part.learns, tuple(knowing))
+        reached = LearnerStatus(part.learns, tuple(knowing))
         if reached != part.reached:
             part.reached = reached
             self.seats[name].voter.on_consensus_event(reached)
@@ -277,7 +277,7 @@ class ConsensusOfGroups(Consensus):
     # --- taking part in the next log --------------------------------------------------------------
 
     def use_voters(self, name: str, state: MapState, token: str) -> None:
-        part, group, me = self._parts[name], state.map.voters_since, state.map.member(name)
+        part, group = self._parts[name], state.map.voters_since
         if is_ours := state.map.recovered_in > self.state.map.version:
             self._recover(name, state)
         change = state.map.voter_change
@@ -285,17 +285,17 @@ class ConsensusOfGroups(Consensus):
         if group <= part.group:
             return
         had_vote = part.has_raft_worker and part.has_vote
+        new = groups.Participation(name, part.group).after(state.map, token, had_vote or is_ours)
         part.group = group
-        if me is None or not me.raft:
+        if not new.is_voter:
             if had_vote and not part.is_following and part.on_disk is not None:
                 # The Raft worker is closed, which records all that it knows to be decided.
                 applied, end = self.seats[name].applied, self._logs[part.on_disk].end
                 part.known = max(part.known, min(applied, end or applied))
             self.follow(name, True)
             return
-        was_there = me.process == token
         part.on_disk, part.answered = group, set()
-        part.has_vote = groups.may_begin(group, state.map.version, had_vote or is_ours, was_there)
+        part.has_vote = new.may_begin
         self._loop.note(name, f"is among the voters of {group}, has a vote: {part.has_vote}")
         if part.has_vote:
             self.follow(name, False)

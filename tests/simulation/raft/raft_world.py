@@ -1,4 +1,4 @@
-"""Whole members under a virtual clock and random faults: the real code from journal to links.
+"""Whole members under a virtual clock and random faults: the real code from journal to driver.
 
 Only the sockets, the clock and the threads are fakes. Messages travel as bytes, on links that keep
 their order and lose what is in flight when they break. A crash is a power cut: of what was written
@@ -8,7 +8,9 @@ directory. Invariants are checked after every tick of every member:
 - never two leaders in one term;
 - all members apply one and the same sequence of commands, for ever (so nothing that was applied
   anywhere, which is what a proposer takes for acknowledged, is ever lost or changed);
-- a member's vote is never given twice in a term, wipes included.
+- a member's vote is never given twice in a term, wipes included;
+- a node is told of ever newer states, and by the time its barrier is done, of all that was applied
+  anywhere before it asked.
 """
 
 from __future__ import annotations
@@ -16,13 +18,18 @@ from __future__ import annotations
 import collections
 import random
 import shutil
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import pysyncobj.syncobj
 import pytest
+from pysyncobj.node import Node
 
+from tiercluster.tiermap.raft import Application, Applied, BarrierDone
+from tiercluster.tiermap.raft.driver import RaftDriver
 from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.messages import Raft, decode
 from tiercluster.tiermap.raft.settings import MAX_FRAME_BYTES, RaftSettings
@@ -38,17 +45,49 @@ class SimWire:
     name: str
     world: World
     deliver: Callable[[str, bytes], None] = lambda sender, data: None
+    denied: int = 0
 
     def send(self, peer: str, data: bytes) -> bool:
         return self.world.send(self.name, peer, data)
 
     def reconnect(self, peer: str) -> None: ...
 
-    def found(self, peer: str, address: str) -> None: ...
+    def on_advertised(self, peer: str, address: str) -> None: ...
 
     def poll(self, timeout_s: float) -> None: ...
 
     def close(self) -> None: ...
+
+
+class Driven:
+    """A member's driver, run as the Raft worker runs it, and the checks of what it tells."""
+
+    def __init__(self, settings: RaftSettings, application: Application[Any], session: int) -> None:
+        self.driver = RaftDriver(settings, application, session)
+        self._application, self._group = application, settings.group
+        self._told = application.initial
+
+    def barrier(self, applied: int, now: float) -> None:
+        """``applied``: how many commands have been applied anywhere by now."""
+        self.driver.barrier(str(applied), now)
+
+    def tick(self, member: RaftMember[Any], now: float) -> None:
+        for entry in self.driver.due_entries(member.can_propose, now):
+            member.propose(entry)
+        self.driver.expire_barriers(now)
+        member.tick(0.0)
+        version = self._application.version
+        for event in self.driver.after_tick(member, now):
+            match event:
+                case Applied(state):
+                    assert version(state) >= version(self._told), "told of an older state"
+                    self._told = state
+                case BarrierDone(token, ok=True) if not self._is_succeeded():
+                    assert version(self._told) >= int(token), "a barrier was done too early"
+
+    def _is_succeeded(self) -> bool:
+        """A log that has ended knows nothing of the next one."""
+        return self._application.voters_since(self._told) != self._group
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +114,7 @@ class World:
     weather: Weather = Weather()
     clock: Clock = field(default_factory=Clock)
     members: dict[str, RaftMember[Commands]] = field(default_factory=dict)
+    driven: dict[str, Driven] = field(default_factory=dict)
     queues: dict[tuple[str, str], collections.deque[bytes]] = field(
         default_factory=lambda: collections.defaultdict(collections.deque)
     )
@@ -94,13 +134,14 @@ class World:
         self.patch.setattr(pysyncobj.syncobj, "monotonicTime", self.clock)
         self.patch.setattr(pysyncobj.syncobj, "random", random.Random(self.seed + 1))
         self.patch.setattr(pysyncobj.syncobj, "createPoller", lambda kind: NullPoller())
+        # The library goes through sets of nodes, whose order would differ from run to run.
+        self.patch.setattr(Node, "__hash__", lambda node: zlib.crc32(node.id.encode()))
         for name in self.names:
             self.boot(name)
 
     # --- members ----------------------------------------------------------------------------------
 
     def boot(self, name: str) -> None:
-        self.sessions += 1
         settings = RaftSettings(
             node_id=name,
             raft_address="127.0.0.1:1",
@@ -111,11 +152,21 @@ class World:
             batch_bytes=self.weather.batch_bytes,
             bootstrap_patience_s=1e9,
         )
-        wire = SimWire(name, self)
+        self.open(settings, APPLICATION)
+
+    def open(self, settings: RaftSettings, application: Application[Any]) -> None:
+        """Open a member. Like a node, it begins with a barrier."""
+        self.sessions += 1
+        name, wire = settings.node_id, SimWire(settings.node_id, self)
         self.members[name] = RaftMember(
-            settings, APPLICATION, lambda settings: wire, self.clock, self.sessions
+            settings, application, lambda _: wire, self.clock, self.sessions
         )
+        self.driven[name] = Driven(settings, application, self.sessions)
+        self.driven[name].barrier(len(self.order), self.clock.now)
         self.checked[name] = 0
+
+    def propose(self, name: str, command: str) -> None:
+        self.driven[name].driver.propose(command.encode(), self.clock.now)
 
     def crash(self, name: str) -> None:
         """A power cut: any part of the unsynced data may be lost."""
@@ -214,17 +265,17 @@ class World:
 
     def tick(self, name: str) -> None:
         if name in self.members:
-            self.members[name].tick(0.0)
+            self.driven[name].tick(self.members[name], self.clock.now)
             self.check(name)
 
     def run(self, steps: int) -> None:
         change_at = 0
-        for step in range(steps):
-            if step >= change_at:
-                change_at = step + self.rng.randint(15, 50)
+        for number in range(steps):
+            if number >= change_at:
+                change_at = number + self.rng.randint(15, 50)
                 self._change_weather()
             self._nemesis()
-            self._step(0.85)
+            self.step(0.85)
 
     def live(self, steps: int) -> None:
         """`run`, `heal`, and close in any case."""
@@ -247,9 +298,9 @@ class World:
             assert self.clock.now < end, f"no agreement in {limit_s} s: {self._leader_status()}"
             proposer = self.rng.choice(list(self.members))
             if last not in self.order and self.members[proposer].can_propose:
-                self.members[proposer].propose(last.encode())
+                self.propose(proposer, last)
             for _ in range(10):
-                self._step(1.0)
+                self.step(1.0)
 
     def _all_hold_the_order(self) -> bool:
         return all(list(self.commands_of(name)) == self.order for name in self.members)
@@ -260,7 +311,7 @@ class World:
             for name, m in self.members.items()
         }
 
-    def _step(self, diligence: float) -> None:
+    def step(self, diligence: float) -> None:
         rng = self.rng
         self.clock.now += STEP_S
         for name in rng.sample(self.names, len(self.names)):
@@ -305,7 +356,9 @@ class World:
         if rng.random() < 0.3 and name in self.members:
             for _ in range(rng.choice((1, 1, 5))):
                 self.commands += 1
-                self.members[name].propose(f"c{self.commands}".encode())
+                self.propose(name, f"c{self.commands}")
+            if self.commands % 4 == 0:
+                self.driven[name].barrier(len(self.order), self.clock.now)
         if rng.random() < weather.blip:
             self._break(*rng.sample(self.names, 2))
         if rng.random() < weather.compact and name in self.members:

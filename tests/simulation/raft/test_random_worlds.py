@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tiercluster.tiermap.raft.driver import RaftDriver
+
 from .raft_world import Weather, World
 
 WEATHERS = {
@@ -36,6 +38,17 @@ def test_nothing_that_was_applied_is_ever_lost_or_changed(
     world = live_through(seed, tmp_path, monkeypatch, steps=250)
 
     assert len(world.order) > 1  # it has also got something done
+
+
+def test_the_worlds_find_a_barrier_that_an_earlier_process_has_passed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make = RaftDriver.__init__
+    monkeypatch.setattr(
+        RaftDriver, "__init__", lambda self, settings, app, session: make(self, settings, app, 0)
+    )
+    with pytest.raises(AssertionError, match="a barrier was done too early"):
+        live_through(0, tmp_path, monkeypatch, steps=250)
 
 
 @pytest.mark.slow

@@ -68,7 +68,7 @@ def test_new_voters_agree_although_too_few_of_them_begin_with_a_vote(
     late = groups.directory_of(tmp_path / names[-1], state.since)
     while not world.commands_of(names[-1]) and world.clock.now < until:
         assert groups.known_before(late), "a restart would leave it without any map"
-        world._step(1.0)
+        world.step(1.0)
     world.live(0)
 
 
@@ -77,7 +77,7 @@ def _goes_on(application: Application[Any], since: int) -> Application[Any]:
 
 
 BUGS: dict[str, tuple[object, str, Callable[..., object], int]] = {
-    "two changes at once": (Application, "until_succeeded", _goes_on, 1),
+    "two changes at once": (Application, "until_succeeded", _goes_on, 3),
 }
 
 

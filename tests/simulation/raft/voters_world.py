@@ -15,11 +15,10 @@ from typing import Any, NamedTuple
 from tiercluster.tiermap.raft import groups
 from tiercluster.tiermap.raft.consensus import Application
 from tiercluster.tiermap.raft.data_directory import read_marker
-from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.settings import RaftSettings
 
 from .raft_directed import Commands
-from .raft_world import SimWire, World
+from .raft_world import World
 
 ADDRESS = "127.0.0.1:1"
 Peers = tuple[tuple[str, str], ...]
@@ -111,12 +110,8 @@ class VotersWorld(World):
         )
 
     def _open(self, name: str, group: int, peers: Peers) -> None:
-        self.sessions += 1
-        wire = SimWire(name, self)
-        application = self.application.until_succeeded(group)
-        settings = self._settings(name, group, peers)
-        member = RaftMember(settings, application, lambda _: wire, self.clock, self.sessions)
-        self.members[name], self.groups[name], self.checked[name] = member, group, 0
+        self.groups[name] = group
+        self.open(self._settings(name, group, peers), self.application.until_succeeded(group))
 
     def take_up(self, name: str, state: State) -> None:
         """The node has learned that the voters have changed."""
@@ -178,10 +173,10 @@ class VotersWorld(World):
         for _ in range(self.rng.choice((1, 1, 2))):
             name = self.rng.choice(list(self.processes))
             change = f"-{name}" if name in self.newest.voters else f"+{name}#{self.processes[name]}"
-            self.members[self.rng.choice(list(self.members))].propose(change.encode())
+            self.propose(self.rng.choice(list(self.members)), change)
 
-    def _step(self, diligence: float) -> None:
-        World._step(self, diligence)
+    def step(self, diligence: float) -> None:
+        World.step(self, diligence)
         for name in list(self.processes):
             self._learn(name)
             state = self.known[name]

@@ -50,7 +50,7 @@ from tiercluster.tiermap import (
     are_strangers,
     encode_command,
 )
-from tiercluster.tiermap.raft import Applied, Reached, Superseded
+from tiercluster.tiermap.raft import Applied, LearnerStatus, Superseded
 
 from .actions import (
     Action,
@@ -173,7 +173,7 @@ class Coordinator:
                 self._actions += self._lifecycle.superseded(", ".join(voters), now)
             case Applied(state):
                 self._applied(state, now)
-            case Reached():
+            case LearnerStatus():
                 self._next_voters.reached = event
             case TierTripped():
                 self._tiers.tripped(event, now)

@@ -27,8 +27,8 @@ class Source(Protocol):
 class Voter(Source, Protocol):
     """A voter's Raft worker."""
 
-    has_vote: bool
-
+    @property
+    def has_vote(self) -> bool: ...
     @property
     def stalled_s(self) -> float: ...
 

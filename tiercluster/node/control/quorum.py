@@ -15,10 +15,10 @@ from tiercluster.node.messages import ConsensusReport, Overruled, RivalMet
 from tiercluster.tiermap import MapState, Overrule, TierMap, VoterReady
 from tiercluster.tiermap.raft import (
     BarrierDone,
-    Counted,
     Healed,
     LeaderStatus,
-    Reached,
+    LearnerStatus,
+    RaftCounters,
     Sick,
     Stalled,
 )
@@ -47,7 +47,7 @@ class QuorumStatus:
         self._barriers = 0
         self._barrier_due = now
         self.sick = ""
-        self.counted: Counted | None = None  # a follower has nothing to count
+        self.counted: RaftCounters | None = None  # a follower has nothing to count
         self.is_caught_up = False
         self._newest_heard, self._newest_from = 0, ""
         self._behind_since: float | None = None
@@ -64,7 +64,7 @@ class QuorumStatus:
         match event:
             case LeaderStatus():
                 self._leader_reported(event, now)
-            case Counted():
+            case RaftCounters():
                 self.counted = event
             case Stalled(is_stalled):
                 self._stalled(is_stalled, now)
@@ -106,7 +106,7 @@ class QuorumStatus:
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
         """Note for `report` if the Raft worker counts other voters than the map, and that lasts."""
-        counted, voters = self.counted or Counted(), tuple(dict(tier_map.raft_voters))
+        counted, voters = self.counted or RaftCounters(), tuple(dict(tier_map.raft_voters))
         fits = (counted.group, counted.voters) == (tier_map.voters_since, voters)
         if fits or not (self.is_voter and voters and counted.voters):
             self._differs_since, self._other_voters = None, ""
@@ -276,7 +276,7 @@ class NextVoters:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self.reached = Reached(0)
+        self.reached = LearnerStatus(0)
 
     def proposals(self, tier_map: TierMap, is_voting: bool) -> list[Proposal]:
         """VoterReady, if the map does not show whether this node can vote."""
@@ -305,7 +305,9 @@ class NextVoters:
         change = tier_map.voter_change
         if change.learner != self._node:
             return ""
-        reached = self.reached if self.reached.since == change.since else Reached(change.since)
+        reached = (
+            self.reached if self.reached.since == change.since else LearnerStatus(change.since)
+        )
         if 2 * (1 + len(reached.voters)) > len(tier_map.next_voters):
             return ""
         silent = ", ".join(m.id for m in tier_map.voters if m.id not in reached.voters)

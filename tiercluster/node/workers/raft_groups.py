@@ -1,4 +1,4 @@
-"""Creates this node's Raft worker for each group of voters (`tiermap/raft/groups.py`)."""
+"""Starts and retires this node's Raft workers and learners, as `tiermap/raft/groups.py` decides."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tiercluster.tiermap.raft import (
 )
 
 from .raft_learner import Learner
-from .raft_member import RaftWorker
+from .raft_worker import RaftWorker
 
 NO_KEY = b"0" * 40  # placeholder for a voter's unknown key; never matches
 NO_VOTE_YET = "the voters have changed; this node votes once it has caught up with all others"
@@ -48,18 +48,17 @@ def _apply_frame(state: MapState, frame: bytes) -> MapState:
     return apply(state, command)
 
 
-def machine() -> Application[MapState]:
-    """The tier map as the consensus sees it: the same on every node, whatever its settings."""
-    return Application(
-        initial=MapState(),
-        apply=_apply_frame,
-        encode=encode_state,
-        decode=decode_state,
-        digest=lambda state: state.map.digest,
-        version=lambda state: state.map.version,
-        voters_since=lambda state: state.map.voters_since,
-        founded=lambda state: state.map.founded,
-    )
+# The same on every node, whatever its settings.
+TIER_MAP: Application[MapState] = Application(
+    initial=MapState(),
+    apply=_apply_frame,
+    encode=encode_state,
+    decode=decode_state,
+    digest=lambda state: state.map.digest,
+    version=lambda state: state.map.version,
+    voters_since=lambda state: state.map.voters_since,
+    founded=lambda state: state.map.founded,
+)
 
 
 def with_voters_on_disk(settings: NodeSettings) -> NodeSettings:
@@ -90,7 +89,7 @@ def _leave(enter: Callable[[], None]) -> None:
         log.error("old_log_not_removed", error=str(error))
 
 
-class _Worker(Protocol):
+class _Thread(Protocol):
     def is_alive(self) -> bool: ...
     def join(self) -> None: ...
 
@@ -109,35 +108,31 @@ class RaftWorkers:
     ) -> None:
         self._settings, self._token, self._deliver = settings, token, deliver
         self.keys = keys
-        self.group = groups.newest_group(settings.data)
+        group = groups.newest_group(settings.data)
+        self._part = groups.Participation(settings.id, group, settings.peers)
         self._worker: RaftWorker[MapState] | None = None
         self._learner: Learner | None = None  # while this node is to get a vote
         self._learners: Voters = ()  # another node that is
-        self._earlier: list[_Worker] = []  # stopped, but perhaps hanging in their disk
-        self._peers, self._flags = settings.peers, flags
+        self._earlier: list[_Thread] = []  # stopped, but perhaps hanging in their disk
+        self._flags = flags
 
     def first(self) -> RaftWorker[MapState] | None:
         """The Raft worker at the start of the process; None if this node does not vote."""
         if self._settings.follows:
             return None
+        self._part = replace(self._part, is_voter=True)
         settings = self._raft_settings()
         known = _known_before(settings)
         if known is not None:  # it names the members to follow until this one has its vote
             self._deliver(Applied(known))
-        return self._made(settings, has_vote=known is None)
+        return self._make_worker(settings, has_vote=known is None)
 
     def fits(self, tier_map: TierMap) -> bool:
-        """Whether this node takes the part that the map gives it, or the map is out of date."""
-        if not tier_map.raft_voters or tier_map.voters_since != self.group:
-            return not tier_map.raft_voters or tier_map.voters_since < self.group
-        voters, me = set(dict(tier_map.raft_voters)), self._settings.id
-        if self._worker is None:
-            return me not in voters
-        return voters == {me, *dict(self._peers)}
+        return self._part.fits(tier_map)
 
     def use_map(self, tier_map: TierMap) -> None:
         """Look for the other voters also where the map has them, and help a change that waits."""
-        if tier_map.voters_since != self.group:
+        if tier_map.voters_since != self._part.group:
             return
         change = tier_map.voter_change
         if self._worker is None:
@@ -147,7 +142,7 @@ class RaftWorkers:
         learners = ((change.node, change.raft),) if change.learner else ()
         if learners != self._learners:
             self._learners = learners
-            self._tell_keys()
+            self._pass_keys_on()
             self._worker.use_learner(change.learner, change.raft)
 
     def _learn(self, tier_map: TierMap) -> None:
@@ -156,7 +151,7 @@ class RaftWorkers:
             return
         wait = self._retire()
         if change.learner == self._settings.id:
-            self._peers = tier_map.raft_voters
+            self._part = replace(self._part, peers=tier_map.raft_voters)
             self._learner = Learner(self._raft_settings(), change.since, self._deliver, wait)
             self._learner.start()
 
@@ -179,40 +174,33 @@ class RaftWorkers:
         """The worker for the map's new voters; None if this node has no vote. Stop the previous
         worker first. ``had_vote``: this node voted in the previous group. The disk is left to the
         new Raft worker's thread."""
-        tier_map, me = state.map, state.map.member(self._settings.id)
-        is_overruled = self._worker is not None and tier_map.recovered_in > self.group
-        wait, is_new = self._retire(), tier_map.voters_since > self.group
-        self.group = tier_map.voters_since
-        self._peers = tuple(one for one in tier_map.raft_voters if one[0] != self._settings.id)
-        votes = self._peers != tier_map.raft_voters
-        if not votes and not is_overruled:
+        wait, last = self._retire(), self._part
+        self._part = part = last.after(state.map, self._token, had_vote)
+        if not part.is_voter and not last.is_given_up_by(state.map):
             return None
-        settings, was_there = self._raft_settings(), me is not None and me.process == self._token
-        may_begin = groups.may_begin(self.group, tier_map.version, had_vote, was_there)
-        has_vote = votes and is_new and may_begin
+        settings = self._raft_settings()
 
         def enter() -> None:
             wait()
             # Drop the outcomes, which differ on followers; a waiting proposer will propose again.
-            groups.enter(settings, encode_state(replace(state, outcomes=())), has_vote)
+            groups.enter(settings, encode_state(replace(state, outcomes=())), part.may_begin)
             groups.forget_earlier(self._settings.data, settings.group)
 
-        if votes:
-            return self._made(settings, has_vote, enter)
-        # Our log has no end. At each start it could elect a leader again, so the map replaces it.
+        if part.is_voter:
+            return self._make_worker(settings, part.may_begin, enter)
         leaving = threading.Thread(target=_leave, args=(enter,), name="leaving", daemon=True)
         leaving.start()
         self._earlier = [leaving]
         return None
 
-    def _made(
+    def _make_worker(
         self, settings: RaftSettings, has_vote: bool, prepare: Callable[[], None] | None = None
     ) -> RaftWorker[MapState]:
         def deliver(event: ConsensusEvent[Any]) -> None:
             if self._worker is worker:
                 self._deliver(event)
 
-        application = machine().until_succeeded(settings.group)
+        application = TIER_MAP.until_succeeded(settings.group)
         worker = RaftWorker(
             settings, application, deliver, "" if has_vote else NO_VOTE_YET, prepare
         )
@@ -226,21 +214,21 @@ class RaftWorkers:
             node_id=settings.id,
             raft_address=settings.raft,
             advertised=settings.raft_address,
-            peers=self._peers,
-            directory=groups.directory_of(settings.data, self.group),
+            peers=self._part.peers,
+            directory=groups.directory_of(settings.data, self._part.group),
             cluster=settings.cluster,
-            group=self.group,
-            keys=raft_keys_of(self.keys, self._peers),
+            group=self._part.group,
+            keys=raft_keys_of(self.keys, self._part.peers),
         )
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Use these newly read keys, also for later Raft workers."""
         self.keys = keys
-        self._tell_keys()
+        self._pass_keys_on()
 
-    def _tell_keys(self) -> None:
+    def _pass_keys_on(self) -> None:
         worker = self._worker or self._learner
-        if worker and (keys := raft_keys_of(self.keys, (*self._peers, *self._learners))):
+        if worker and (keys := raft_keys_of(self.keys, (*self._part.peers, *self._learners))):
             worker.use_keys(keys)
 
 

@@ -13,18 +13,18 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from tiercluster.tiermap.raft.events import ConsensusEvent, Reached
+from tiercluster.tiermap.raft.events import ConsensusEvent, LearnerStatus
 from tiercluster.tiermap.raft.files import JournalError, cannot_write, replace_durably
 from tiercluster.tiermap.raft.links import Links, OwnStatus
 from tiercluster.tiermap.raft.settings import RaftKeys, RaftSettings
 
 from .raft_transport import ZmqWire
 
-AGAIN_S = 1.0  # until a port, a disk or a voter that has refused is tried again
+RETRY_S = 1.0  # until a port, a disk or a voter that has refused is tried again
 
 
 class Learner:
-    """A thread that delivers `Reached` whenever that changes. ``settings`` name the voters as
+    """A thread that delivers `LearnerStatus` whenever that changes. ``settings`` name the voters as
     peers; ``since``: the version that asked for the change. ``wait`` returns once the port is no
     longer held by this process."""
 
@@ -37,7 +37,7 @@ class Learner:
     ) -> None:
         self.since = since
         self._settings, self._deliver, self._wait = settings, deliver, wait
-        self._told: Reached | None = None
+        self._reported: LearnerStatus | None = None
         self._stopping = threading.Event()
         self._wire: ZmqWire | None = None
         self._thread = threading.Thread(target=self._run, name="learner", daemon=True)
@@ -61,15 +61,15 @@ class Learner:
         return self._thread.is_alive()
 
     def _run(self) -> None:
-        self._tell(Reached(self.since, problem="its disk does not answer"))
+        self._report(LearnerStatus(self.since, problem="its disk does not answer"))
         self._wait()
         while not self._stopping.is_set():
             try:
                 self._try_disk()
-                self._greet()
+                self._greet_voters()
             except JournalError as error:
-                self._tell(Reached(self.since, problem=str(error)))
-                self._stopping.wait(AGAIN_S)
+                self._report(LearnerStatus(self.since, problem=str(error)))
+                self._stopping.wait(RETRY_S)
 
     def _try_disk(self) -> None:
         path = self._settings.directory.with_name("raft.trial")
@@ -79,19 +79,19 @@ class Learner:
         except OSError as error:
             raise cannot_write(path, error) from error
 
-    def _greet(self) -> None:
+    def _greet_voters(self) -> None:
         wire = self._wire = ZmqWire(self._settings)
         try:
-            links, redial_at = self._links(wire), time.monotonic() + AGAIN_S
+            links, redial_at = self._links(wire), time.monotonic() + RETRY_S
             while not self._stopping.is_set():
                 links.tick()
-                self._tell(Reached(self.since, links.linked))
+                self._report(LearnerStatus(self.since, links.linked))
                 wire.poll(self._settings.keep_warm_s)
                 keys = self._settings.keys
                 # ZeroMQ gives up on a voter that refused our key before it had heard of us.
                 is_missed = len(links.linked) < len(self._settings.peers)
                 if keys and is_missed and time.monotonic() > redial_at:
-                    redial_at = time.monotonic() + AGAIN_S
+                    redial_at = time.monotonic() + RETRY_S
                     wire.use_keys(keys)
         finally:
             self._wire = None
@@ -117,7 +117,7 @@ class Learner:
         wire.deliver = links.receive
         return links
 
-    def _tell(self, reached: Reached) -> None:
-        if reached != self._told:
-            self._told = reached
-            self._deliver(reached)
+    def _report(self, status: LearnerStatus) -> None:
+        if status != self._reported:
+            self._reported = status
+            self._deliver(status)

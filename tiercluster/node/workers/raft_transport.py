@@ -53,8 +53,8 @@ class ZmqWire:
         self.denied = 0
         self._node_id = settings.node_id
         self._peers = dict(settings.peers)
-        self._told: tuple[tuple[str, str], ...] = ()  # more addresses of peers
-        self._found: dict[str, str] = {}  # the address in each peer's last hello
+        self._other_addresses: tuple[tuple[str, str], ...] = ()  # more addresses of peers
+        self._advertised: dict[str, str] = {}  # the address in each peer's last hello
         self._learner = ("", "")
         self._keys = settings.keys
         self._by_key = _by_key(settings.keys)
@@ -68,7 +68,7 @@ class ZmqWire:
             self._connections = Connections(self._listener, Places(MAX_CONNECTIONS))
             self._port = Listener(self._listener, settings.raft_address)
             self._port.bind()
-            self._outlets = {
+            self._dialers = {
                 peer: Dialer(self._opener(), address, self._keys_of(peer))
                 for peer, address in settings.peers
             }
@@ -83,22 +83,22 @@ class ZmqWire:
     def send(self, peer: str, data: bytes) -> bool:
         if time.monotonic() < self.cut_until:
             return True
-        return self._outlets[peer].send([data])
+        return self._dialers[peer].send([data])
 
     def reconnect(self, peer: str) -> None:
         """Messages for this peer reach another node: resolve its address again."""
-        self._outlets[peer].reconnect()
+        self._dialers[peer].reconnect()
 
-    def found(self, peer: str, address: str) -> None:
+    def on_advertised(self, peer: str, address: str) -> None:
         """This peer says that it is reached at this address."""
-        if self._found.get(peer) != address:
-            self._found[peer] = address
+        if self._advertised.get(peer) != address:
+            self._advertised[peer] = address
             self._dial(peer)
 
     def use_addresses(self, addresses: tuple[tuple[str, str], ...]) -> None:
         """Where else to look for the peers, by id."""
-        if addresses != self._told:
-            self._told = addresses
+        if addresses != self._other_addresses:
+            self._other_addresses = addresses
             for peer in self._peers:
                 self._dial(peer)
 
@@ -108,17 +108,17 @@ class ZmqWire:
             return
         if last := self._learner[0]:
             del self._peers[last]
-            self._outlets.pop(last).close()
+            self._dialers.pop(last).close()
         self._learner = ("", "")
         if node and node not in self._peers and _is_address(address):
             self._learner, self._peers[node] = (node, address), address
-            self._outlets[node] = Dialer(self._opener(), address, self._keys_of(node))
+            self._dialers[node] = Dialer(self._opener(), address, self._keys_of(node))
 
     def _dial(self, peer: str) -> None:
         """Settings, map and hellos may each be out of date, so all their addresses are tried."""
-        told = (address for node, address in self._told if node == peer)
-        others = filter(_is_address, (*told, self._found.get(peer, "")))
-        self._outlets[peer].use_addresses((self._peers[peer], *others))
+        given = (address for node, address in self._other_addresses if node == peer)
+        others = filter(_is_address, (*given, self._advertised.get(peer, "")))
+        self._dialers[peer].use_addresses((self._peers[peer], *others))
 
     def use_keys(self, keys: RaftKeys) -> None:
         """Accept exactly the keys of these peers from now on, and present our new key."""
@@ -126,7 +126,7 @@ class ZmqWire:
         self._by_key = _by_key(keys)
         if shown is not None and shown.public != keys.public:
             self._port.show(keys.public, keys.secret)
-        for peer, dialer in self._outlets.items():
+        for peer, dialer in self._dialers.items():
             dialer.renew(self._opener(), self._keys_of(peer))
 
     def poll(self, timeout_s: float) -> None:

@@ -86,11 +86,11 @@ class Application(Generic[S]):
         entries of this log have no effect, so the next log starts from exactly that state."""
 
         def apply(state: S, frame: bytes) -> S:
-            # Without this check, one log could have two successors:
-            #   1. Two changes of the voters are proposed at once, and the old voters commit both.
-            #   2. One member begins the next log with the state after the first change.
-            #   3. Another has applied both by then, and begins a log with the other voters.
-            #   4. Each log finds a majority, and they decide different things.
+            # The old voters may commit more entries before they learn that their log has ended:
+            #   1. They commit a change of the voters, and then another command.
+            #   2. A has applied only the change, and begins the next log with that state.
+            #   3. B has applied the command too, and its proposer takes it for done.
+            #   4. The next log lacks the command, and gives its version to another one.
             return self.apply(state, frame) if self.voters_since(state) == since else state
 
         return replace(self, apply=apply)

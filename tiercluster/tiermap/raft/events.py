@@ -27,7 +27,7 @@ class LeaderStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class Counted:
+class RaftCounters:
     """Counters since the start of the process, and whose votes count; sent when they change."""
 
     denied: int = 0  # connections with an unknown key
@@ -37,8 +37,8 @@ class Counted:
     group: int = 0
     voters: tuple[str, ...] = ()  # sorted
 
-    def __add__(self, other: Counted) -> Counted:
-        return Counted(
+    def __add__(self, other: RaftCounters) -> RaftCounters:
+        return RaftCounters(
             self.denied + other.denied,
             self.refused + other.refused,
             self.digest_mismatches + other.digest_mismatches,
@@ -83,7 +83,7 @@ class Superseded:
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class LearnerStatus:
     """From the learner for the change asked for in version ``since``: the voters that it has a link
     with, or the ``problem`` with its own disk or port."""
 
@@ -95,11 +95,11 @@ class Reached:
 ConsensusEvent = (
     Applied[S]
     | LeaderStatus
-    | Counted
+    | RaftCounters
     | BarrierDone
     | Sick
     | Healed
     | Stalled
     | Superseded
-    | Reached
+    | LearnerStatus
 )

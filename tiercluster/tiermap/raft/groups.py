@@ -16,10 +16,12 @@ from __future__ import annotations
 
 import re
 import shutil
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from tiercluster.files import sync_directory
+from tiercluster.tiermap import TierMap, Voters
 
 from .admission import EMPTY_INDEX, FIRST_TERM
 from .data_directory import DataDirectory, Marker, read_marker
@@ -44,14 +46,41 @@ KNOWN = b"tcK1"
 NOBODY = "(the last voters)"  # placeholder for the candidate voted for in term 1
 
 
-def directory_of(data: Path, group: int) -> Path:
-    return data / (f"raft-{group}" if group else "raft")
+@dataclass(frozen=True, slots=True)
+class Participation:
+    """The part that ``node`` takes in one group. ``peers``: the group's other voters.
+    ``may_begin``: it enters the group with a vote."""
 
+    node: str
+    group: int
+    peers: Voters = ()
+    is_voter: bool = False
+    may_begin: bool = False
 
-def newest_group(data: Path) -> int:
-    """The newest group that has a directory on this disk."""
-    found = [_NAME.fullmatch(path.name) for path in data.glob("raft-*")]
-    return max((int(match[1]) for match in found if match), default=0)
+    def fits(self, tier_map: TierMap) -> bool:
+        """Whether this is the part that the map gives the node, or the map is out of date."""
+        voters = set(dict(tier_map.raft_voters))
+        if not voters or tier_map.voters_since < self.group:
+            return True
+        if tier_map.voters_since > self.group:
+            return False
+        if not self.is_voter:
+            return self.node not in voters
+        return voters == {self.node, *dict(self.peers)}
+
+    def after(self, tier_map: TierMap, process: str, had_vote: bool) -> Participation:
+        """The part that the map gives the node. ``process``: the token of the node's process."""
+        group, me = tier_map.voters_since, tier_map.member(self.node)
+        peers = tuple(voter for voter in tier_map.raft_voters if voter[0] != self.node)
+        is_voter = peers != tier_map.raft_voters
+        was_there = me is not None and me.process == process
+        begins = group > self.group and may_begin(group, tier_map.version, had_vote, was_there)
+        return Participation(self.node, group, peers, is_voter, is_voter and begins)
+
+    def is_given_up_by(self, tier_map: TierMap) -> bool:
+        """Whether the voters were recovered without this node's log. No entry has ended that log,
+        so it could elect a leader again at each start, and must be replaced by the map."""
+        return self.is_voter and tier_map.recovered_in > self.group
 
 
 def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool:
@@ -60,7 +89,21 @@ def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool
     ``had_vote``: its disk still has the vote of an earlier group, so no promise was forgotten.
     ``was_there``: its process has been running since the voters changed, so it would remember.
     """
+    # The state alone is not enough:
+    #   1. B enters a new group, and votes for A in its first election.
+    #   2. B loses its disk and restarts. It follows a member that still has the group's first map.
+    #   3. B begins the group again from that map, and votes for C in the same term.
     return version == group and (had_vote or was_there)
+
+
+def directory_of(data: Path, group: int) -> Path:
+    return data / (f"raft-{group}" if group else "raft")
+
+
+def newest_group(data: Path) -> int:
+    """The newest group that has a directory on this disk."""
+    found = [_NAME.fullmatch(path.name) for path in data.glob("raft-*")]
+    return max((int(match[1]) for match in found if match), default=0)
 
 
 def least_index(settings: RaftSettings) -> int:

@@ -46,7 +46,7 @@ class Wire(Protocol):
         """Messages for this peer reach another node: resolve its address again."""
         ...
 
-    def found(self, peer: str, address: str) -> None:
+    def on_advertised(self, peer: str, address: str) -> None:
         """This peer says that it is reached at this address."""
         ...
 
@@ -173,7 +173,7 @@ class Links(Transport):  # type: ignore[misc]
             self._refuse(peer, "it belongs to another cluster of this name")
             return
         if hello.address:
-            self._wire.found(peer.node.id, hello.address)
+            self._wire.on_advertised(peer.node.id, hello.address)
         if hello.group != self._group:
             self._on_other_group(peer, hello.group)
             return

@@ -10,11 +10,12 @@ from pysyncobj import SyncObjConf
 from .admission import VoterAdmission
 from .consensus import Application, HardenedSyncObj
 from .data_directory import DataDirectory, Marker
+from .events import RaftCounters
 from .files import JournalError
 from .groups import least_index
 from .journal import Journal
 from .links import Links, Wire
-from .pysyncobj_setup import BARRIER, COMMAND, library_conf
+from .pysyncobj_setup import library_conf
 from .settings import RaftSettings
 from .snapshot import SnapshotStore
 
@@ -25,6 +26,7 @@ class PolledWire(Wire, Protocol):
     """A wire that passes received bytes to ``deliver`` while it is polled."""
 
     deliver: Callable[[str, bytes], None]
+    denied: int  # connections with an unknown key
 
     def poll(self, timeout_s: float) -> None: ...
 
@@ -46,7 +48,7 @@ class RaftMember(Generic[S]):
         was_sick: bool = False,
     ) -> None:
         self._closers: list[Callable[[], None]] = []
-        self._clock = clock
+        self._settings, self._clock = settings, clock
         try:
             self._open(settings, application, open_wire, session, was_sick)
         except BaseException:
@@ -120,11 +122,20 @@ class RaftMember(Generic[S]):
         """Whether a proposal made now can reach a leader."""
         return self.consensus.is_leader or self.consensus.hears_leader()
 
-    def propose(self, frame: bytes) -> None:
-        self.consensus.append(COMMAND + frame)
+    def propose(self, entry: bytes) -> None:
+        """Propose one of the driver's entries. It may be lost on its way."""
+        self.consensus.append(entry)
 
-    def propose_barrier(self, token: bytes) -> None:
-        self.consensus.append(BARRIER + token)
+    def counters(self) -> RaftCounters:
+        settings = self._settings
+        return RaftCounters(
+            self.wire.denied,
+            self.links.refused,
+            self.consensus.digests.mismatches,
+            self.consensus.failed_frames,
+            settings.group,
+            tuple(sorted((settings.node_id, *dict(settings.peers)))),
+        )
 
     def close(self) -> None:
         """Close sockets, files and lock. Ignores JournalError, which has already been reported."""

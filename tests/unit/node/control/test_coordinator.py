@@ -28,7 +28,7 @@ from tiercluster.tiermap import (
     TierFailed,
     apply,
 )
-from tiercluster.tiermap.raft import BarrierDone, Counted
+from tiercluster.tiermap.raft import BarrierDone, RaftCounters
 
 
 def test_it_joins_when_it_has_caught_up_and_is_ready_when_the_shard_serves() -> None:
@@ -190,7 +190,7 @@ def test_maps_that_differ_at_one_version_are_a_critical_line_and_a_counter() -> 
     assert dict(world.node.view().counters)["digest_mismatches"] == 1
     world.run(0.05)
     assert world.of(ConsensusReport)[-1].digest_mismatches == 1
-    world.tell(Counted(digest_mismatches=2))
+    world.tell(RaftCounters(digest_mismatches=2))
     assert world.of(ConsensusReport)[-1].digest_mismatches == 3
 
 

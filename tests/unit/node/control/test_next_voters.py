@@ -8,7 +8,7 @@ import pytest
 
 from tiercluster.node.messages import ConsensusReport
 from tiercluster.tiermap import ChangeVoters, MapState, VoterReady, apply
-from tiercluster.tiermap.raft import ConsensusEvent, Healed, Reached, Sick, Stalled
+from tiercluster.tiermap.raft import ConsensusEvent, Healed, LearnerStatus, Sick, Stalled
 
 from .coordinator_world import LEADS, LOST, World, join
 
@@ -48,11 +48,11 @@ def test_a_learner_is_ready_once_its_links_would_give_it_a_majority() -> None:
     world.commit(ChangeVoters(id="c", by="operator", node="n1", raft="n1:2"))
     since = world.state.map.version
     for reached, note in (
-        (Reached(since - 1, ("n2", "n3")), "no Raft link between n1:2 and n2, n3, n4"),
-        (Reached(since, problem="cannot listen"), "cannot listen"),
-        (Reached(since, ("n2",)), "no Raft link between n1:2 and n3, n4"),
+        (LearnerStatus(since - 1, ("n2", "n3")), "no Raft link between n1:2 and n2, n3, n4"),
+        (LearnerStatus(since, problem="cannot listen"), "cannot listen"),
+        (LearnerStatus(since, ("n2",)), "no Raft link between n1:2 and n3, n4"),
     ):
         world.tell(reached)
         assert (said(world), world.of(ConsensusReport)[-1].note) == ([], f"cannot vote yet: {note}")
-    world.tell(Reached(since, ("n2", "n3")))
+    world.tell(LearnerStatus(since, ("n2", "n3")))
     assert said(world) == [True]

@@ -9,7 +9,7 @@ from tiercluster.node.control.actions import FollowFeed
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.quorum import BARRIER_AGAIN_S, QuorumStatus
 from tiercluster.tiermap import MapState
-from tiercluster.tiermap.raft import Counted, Sick
+from tiercluster.tiermap.raft import RaftCounters, Sick
 
 
 def test_a_barrier_is_asked_for_at_intervals_until_one_succeeds() -> None:
@@ -35,5 +35,5 @@ def test_a_voter_whose_raft_worker_is_out_before_any_map_follows_its_seed() -> N
 
 def test_decisions_that_the_raft_worker_could_not_apply_are_told() -> None:
     status = QuorumStatus("t", "", 0.0, "")
-    status.handle(Counted(failed_frames=2), MapState(), 1.0)
+    status.handle(RaftCounters(failed_frames=2), MapState(), 1.0)
     assert status.report(0).failed_frames == 2

@@ -12,7 +12,7 @@ from tiercluster.node.control.coordinator import REST_S
 from tiercluster.node.control.quorum import ALONE_S, MEND_S
 from tiercluster.node.messages import AdminAnswer, ConsensusReport, Overruled, RivalMet, Withhold
 from tiercluster.tiermap import Overrule, RecoverVoters, apply
-from tiercluster.tiermap.raft import Applied, Counted
+from tiercluster.tiermap.raft import Applied, RaftCounters
 
 from .coordinator_world import LOST, World, ask
 
@@ -80,11 +80,11 @@ def test_a_raft_worker_that_goes_on_counting_other_voters_than_the_map_is_report
     world = World("n2", "n3")
     world.commit(recovery(world, "n1"))
     group = world.state.map.voters_since
-    world.tell(Counted(group=group - behind, voters=voters))
+    world.tell(RaftCounters(group=group - behind, voters=voters))
     world.run(MEND_S - 0.5)
     assert not world.of(ConsensusReport)[-1].other_voters
     world.run(1 + REST_S)
     assert world.of(ConsensusReport)[-1].other_voters.startswith(", ".join(voters))
-    world.tell(Counted(group=group, voters=("n1",)))
+    world.tell(RaftCounters(group=group, voters=("n1",)))
     world.run(REST_S + 0.5)
     assert not world.of(ConsensusReport)[-1].other_voters

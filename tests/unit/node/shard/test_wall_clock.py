@@ -29,7 +29,7 @@ WALL_CLOCK = {
     "node/workers/shard.py",
     "node/workers/redis_port.py",
     "node/workers/raft_learner.py",
-    "node/workers/raft_member.py",
+    "node/workers/raft_worker.py",
     "cli/lab/demo/show.py",
     "cli/admin/doctor.py",
     "cli/admin/proposals.py",

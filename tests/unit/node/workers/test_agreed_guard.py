@@ -10,7 +10,7 @@ import pytest
 from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.messages import ColdReady
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.raft_groups import machine
+from tiercluster.node.workers.raft_groups import TIER_MAP
 from tiercluster.tiermap import (
     Command,
     Drain,
@@ -34,7 +34,7 @@ class Replicated:
             node: NodeSettings(id=node, listen=f"{node}:1", max_unavailable=share)
             for node, share in max_unavailable.items()
         }
-        self.machines = {node: machine() for node in self.settings}
+        self.machines = dict.fromkeys(self.settings, TIER_MAP)
         self.states = {node: m.initial for node, m in self.machines.items()}
 
     def commit(self, command: Command) -> None:

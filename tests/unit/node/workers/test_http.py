@@ -24,7 +24,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers import http
 from tiercluster.node.workers.http import MAX_CONNECTIONS, HttpServer
 from tiercluster.tiermap import MapState, apply
-from tiercluster.tiermap.raft import Applied, Counted
+from tiercluster.tiermap.raft import Applied, RaftCounters
 
 
 class Scraped:
@@ -105,9 +105,9 @@ def test_what_the_auditor_of_copies_found_is_shown_by_the_name_that_alarms_are_s
 @pytest.mark.parametrize("name", ["denied", "refused", "digest_mismatches", "failed_frames"])
 def test_what_the_consensus_counted_is_shown_and_rises(scraped: Scraped, name: str) -> None:
     assert scraped.event(f"raft_{name}") is None, "a follower has none to show"
-    scraped.tell(Counted())
+    scraped.tell(RaftCounters())
     assert scraped.event(f"raft_{name}") == 0
-    scraped.tell(Counted(**{name: 2}))
+    scraped.tell(RaftCounters(**{name: 2}))
     assert scraped.event(f"raft_{name}") == 2
 
 

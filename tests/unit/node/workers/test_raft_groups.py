@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness.cluster import wait_until
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import join
 from tiercluster.node.settings import NodeSettings
@@ -35,8 +36,7 @@ def test_a_node_that_has_to_wait_for_its_vote_knows_whom_to_follow_after_a_resta
     assert worker is not None
     assert worker.has_vote is not is_late
     assert (told, list(tmp_path.iterdir())) == ([], []), "the caller must not wait for the disk"
-    assert worker._prepare is not None
-    worker._prepare()
+    worker.prepare()
 
     settings = with_voters_on_disk(settings)
     assert [node for node, _ in settings.peers] == ["n1", "n2"]
@@ -71,10 +71,10 @@ def test_a_node_takes_the_part_that_the_map_gives_it_whatever_its_flags_say(
     worker = workers.next(state, had_vote=True)
     assert workers.fits(state.map)
     assert (worker is not None) is votes
-    if worker is not None and worker._prepare is not None:
+    if worker is not None:
         assert not worker.has_vote, "it may have forgotten a promise"
-        worker._prepare()
-        assert groups.least_index(worker._settings) > 1, "it must not help to found a cluster"
+        worker.prepare()
+        assert groups.least_index(worker.settings) > 1, "it must not help to found a cluster"
         assert with_voters_on_disk(replace(settings, peers=())).peers == FIRST[:2]
 
 
@@ -86,8 +86,8 @@ def test_a_voter_that_was_given_up_replaces_its_log_by_the_map(tmp_path: Path) -
     workers = RaftWorkers(settings, "t", None, print)
     workers.first()
     assert workers.next(state, had_vote=True) is None
-    workers._retire()()
-    assert [path.name for path in tmp_path.iterdir()] == [f"raft-{state.map.version}"]
+    only = [f"raft-{state.map.version}"]
+    wait_until(lambda: [path.name for path in tmp_path.iterdir()] == only, "the log is replaced")
 
     told: list[Any] = []
     again = RaftWorkers(with_voters_on_disk(settings), "t-2", None, told.append)
@@ -114,5 +114,4 @@ def test_the_next_log_gets_the_room_that_the_last_one_has_reserved(
     workers = RaftWorkers(NodeSettings("n3", data=tmp_path), "t", None, print)
     worker = workers.next(the_voters_are_three(is_late=False), had_vote=True)
     assert worker is not None
-    assert worker._prepare is not None
-    worker._prepare()
+    worker.prepare()

@@ -11,7 +11,7 @@ from time import monotonic
 from typing import Any
 
 from tests.harness.ports import free_ports
-from tiercluster.node.workers.raft_member import RaftWorker
+from tiercluster.node.workers.raft_worker import RaftWorker
 from tiercluster.tiermap.raft import (
     Application,
     Applied,

@@ -19,7 +19,7 @@ FIRST_S = RaftSettings("a", "h:1", (), Path()).election_max_s + 6 * STEP_S
 def pass_by(world: World, seconds: float) -> None:
     until = world.clock.now + seconds
     while world.clock.now < until:
-        world._step(1.0)
+        world.step(1.0)
 
 
 @pytest.mark.parametrize("seed", range(12))  # a link that is closed now and then is so at some

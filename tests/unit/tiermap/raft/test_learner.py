@@ -10,8 +10,8 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.node.workers.raft_learner import Learner
-from tiercluster.node.workers.raft_member import RaftWorker
-from tiercluster.tiermap.raft import Counted, RaftSettings, Reached
+from tiercluster.node.workers.raft_worker import RaftWorker
+from tiercluster.tiermap.raft import LearnerStatus, RaftCounters, RaftSettings
 
 from .loopback import APPLICATION, Ear, Loopback
 from .test_transport_keys import with_keys
@@ -40,11 +40,11 @@ def test_it_is_answered_once_the_voter_knows_of_it_although_its_key_was_refused(
     voter = pair.workers["n1"] = RaftWorker(alone, APPLICATION, told)
     voter.start()
     with learning(pair.settings("n2")) as ear:
-        told.wait(lambda: any(isinstance(e, Counted) and e.denied for e in told.events))
-        assert not ear.has(Reached, voters=("n1",))
+        told.wait(lambda: any(isinstance(e, RaftCounters) and e.denied for e in told.events))
+        assert not ear.has(LearnerStatus, voters=("n1",))
         voter.use_keys(keys)
         voter.use_learner("n2", pair.settings("n2").raft_address)
-        ear.wait(lambda: ear.has(Reached, since=7, voters=("n1",)))
+        ear.wait(lambda: ear.has(LearnerStatus, since=7, voters=("n1",)))
 
 
 @pytest.mark.parametrize("problem", ["cannot listen", "cannot write"])
@@ -54,4 +54,6 @@ def test_it_names_a_port_or_a_disk_that_it_cannot_use(make: MakeLoopback, proble
     if problem == "cannot write":
         settings = replace(settings, directory=pair.path / "gone" / "raft")
     with socket.create_server(("127.0.0.1", pair.ports["n2"])), learning(settings) as ear:
-        ear.wait(lambda: any(isinstance(e, Reached) and problem in e.problem for e in ear.events))
+        ear.wait(
+            lambda: any(isinstance(e, LearnerStatus) and problem in e.problem for e in ear.events)
+        )

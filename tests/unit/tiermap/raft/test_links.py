@@ -55,7 +55,7 @@ class End:
         self.sent.append(data)
         return True
 
-    def found(self, peer: str, address: str) -> None: ...
+    def on_advertised(self, peer: str, address: str) -> None: ...
 
     def reconnect(self, peer: str) -> None:
         self.log.append(f"{peer} is elsewhere")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import zmq
 
 from tiercluster.node.workers.raft_transport import ZmqWire
-from tiercluster.tiermap.raft import Counted, RaftKeys, RaftSettings
+from tiercluster.tiermap.raft import RaftCounters, RaftKeys, RaftSettings
 
 from .loopback import Loopback
 
@@ -66,4 +66,4 @@ def test_connections_with_an_unknown_key_are_counted(make: MakeLoopback) -> None
         stranger.curve_publickey, stranger.curve_secretkey = zmq.curve_keypair()
         stranger.curve_serverkey = pair.keys["n1"].public
         stranger.connect(f"tcp://127.0.0.1:{pair.ports['n1']}")
-        ear.wait(lambda: any(isinstance(e, Counted) and e.denied for e in ear.events))
+        ear.wait(lambda: any(isinstance(e, RaftCounters) and e.denied for e in ear.events))

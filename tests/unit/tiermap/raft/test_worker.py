@@ -17,7 +17,14 @@ import zmq
 
 from tests.harness.bomb import Bomb
 from tests.harness.ports import free_ports
-from tiercluster.tiermap.raft import MAX_FRAME_BYTES, Applied, BarrierDone, Counted, Healed, Sick
+from tiercluster.tiermap.raft import (
+    MAX_FRAME_BYTES,
+    Applied,
+    BarrierDone,
+    Healed,
+    RaftCounters,
+    Sick,
+)
 from tiercluster.tiermap.raft.member import RaftMember
 
 from .loopback import Loopback
@@ -214,7 +221,7 @@ def test_a_member_whose_state_differs_drops_it_and_rejoins(
     three.commit(three.leader(), "b")
     ear.wait(lambda: ear.state[-1:] == ("b",))
 
-    counts = [event for event in ear.events if isinstance(event, Counted)]
+    counts = [event for event in ear.events if isinstance(event, RaftCounters)]
     assert counts[-1].digest_mismatches >= 2, "forgotten with the member that was given up"
     assert ear.state == three.ears[leader].state
     assert list(tmp_path.glob(f"{wrong}.differs-*"))
@@ -233,10 +240,10 @@ def test_an_entry_that_cannot_be_applied_is_counted_and_the_next_one_is(make: Ma
     assert alone.workers["n1"].propose(b"poison")
     alone.commit("n1", "b")
     ear = alone.ears["n1"]
-    ear.wait(lambda: ear.has(Counted, failed_frames=1))
+    ear.wait(lambda: ear.has(RaftCounters, failed_frames=1))
 
     assert ear.state == ("a", "b")
-    assert ear.has(Counted, failed_frames=0, voters=("n1",))
+    assert ear.has(RaftCounters, failed_frames=0, voters=("n1",))
 
 
 def test_pickle_bombs_and_garbage_on_the_raft_port_do_nothing(
@@ -273,7 +280,7 @@ def test_even_a_peer_can_send_a_bomb_only_into_a_refusal(
         attacker.connect(f"tcp://127.0.0.1:{alone.ports['n1']}")
         attacker.send(bomb)
     ear = alone.ears["n1"]
-    ear.wait(lambda: ear.has(Counted, refused=1))
+    ear.wait(lambda: ear.has(RaftCounters, refused=1))
     alone.start("n2")
     alone.commit("n1", "still alive")
 

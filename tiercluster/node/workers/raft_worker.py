@@ -1,0 +1,243 @@
+"""The Raft worker: the thread that runs this node's member of one group of voters.
+
+Proposals and barriers come in from the control thread and wake the loop; results go out as events.
+If the disk fails, or the member can no longer trust its state for another reason, it is closed, and
+another is opened after a pause. The node runs on without it. `RaftDriver` makes the decisions.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any, Generic, TypeVar
+
+from tiercluster.tiermap.raft.consensus import Application, DigestError
+from tiercluster.tiermap.raft.driver import RaftDriver
+from tiercluster.tiermap.raft.events import (
+    ConsensusEvent,
+    Sick,
+)
+from tiercluster.tiermap.raft.files import JournalError
+from tiercluster.tiermap.raft.member import RaftMember
+from tiercluster.tiermap.raft.pysyncobj_setup import monotonic
+from tiercluster.tiermap.raft.settings import RaftKeys, RaftSettings
+
+from .raft_transport import ZmqWire
+
+log = logging.getLogger(__name__)
+S = TypeVar("S")
+
+
+class RaftWorker(Generic[S]):
+    """``deliver`` is called from the worker's thread and must only enqueue. ``no_vote_yet``: why
+    the node should follow others until this member has its vote; empty if it has one. ``prepare``
+    runs in that thread before anything else, and again while it raises JournalError."""
+
+    def __init__(
+        self,
+        settings: RaftSettings,
+        application: Application[S],
+        deliver: Callable[[ConsensusEvent[Any]], None],
+        no_vote_yet: str = "",
+        prepare: Callable[[], None] | None = None,
+    ) -> None:
+        self.settings, self._application, self._deliver = settings, application, deliver
+        self._prepare = prepare
+        self._driver = RaftDriver(settings, application, time.time_ns(), no_vote_yet)
+        self._lock = threading.Lock()  # of the driver's proposals
+        self._barrier_tokens: deque[str] = deque()
+        self._stopping = threading.Event()
+        self._new_keys: deque[RaftKeys] = deque(maxlen=1)  # the newest
+        self._addresses: tuple[tuple[str, str], ...] = ()
+        self._learner = ("", "")
+        self._wire: ZmqWire | None = None
+        self._cut_until = 0.0
+        self._ticked_at = monotonic()
+        self._thread = threading.Thread(
+            target=self._run, name=f"raft-{settings.node_id}", daemon=True
+        )
+
+    # --- from any thread --------------------------------------------------------------------------
+
+    def start(self) -> None:
+        if self._driver.sick:
+            self._deliver(Sick(self._driver.sick))
+        self._thread.start()
+
+    def propose(self, frame: bytes) -> bool:
+        """Enqueue a command. False if it was refused (inbox full, member sick or stopped, frame too
+        large). True does not mean committed: check the applied state, and propose again if need
+        be."""
+        with self._lock:
+            is_taken = self._driver.propose(frame, monotonic())
+        self._wake()
+        return is_taken
+
+    def barrier(self, token: str) -> None:
+        """Commit a no-op, then deliver BarrierDone; not ok after ``barrier_timeout_s``."""
+        self._barrier_tokens.append(token)
+        self._wake()
+
+    def cut_off(self, until: float) -> None:
+        """Drop all messages until this monotonic time, for a game day."""
+        self._cut_until = until
+
+    def use_keys(self, keys: RaftKeys) -> None:
+        """Use these keys from now on, for this member and its peers."""
+        self._new_keys.append(keys)
+        self._wake()
+
+    def use_addresses(self, addresses: tuple[tuple[str, str], ...]) -> None:
+        """Look for the peers also at these addresses, given by id."""
+        self._addresses = addresses
+        self._wake()
+
+    def use_learner(self, node: str, address: str) -> None:
+        """Answer the hellos of this node (raft_learner.py); of none if it is ""."""
+        self._learner = node, address
+        self._wake()
+
+    def stop(self, timeout_s: float = 2.0) -> None:
+        """Leave the consensus and end the thread; waits for it for at most ``timeout_s``."""
+        self._stopping.set()
+        self._wake()
+        self.join(timeout_s)
+
+    def join(self, timeout_s: float | None = None) -> None:
+        if self._thread.ident is not None:
+            self._thread.join(timeout_s)
+
+    def is_alive(self) -> bool:
+        """Whether its thread runs, and may hold the port and the directory."""
+        return self._thread.is_alive()
+
+    @property
+    def has_vote(self) -> bool:
+        return self._driver.has_vote
+
+    @property
+    def stalled_s(self) -> float:
+        """Seconds since the last turn of the loop, for a watchdog."""
+        return float(monotonic() - self._ticked_at)
+
+    def _wake(self) -> None:
+        wire = self._wire
+        if wire is not None:
+            wire.wake()
+
+    # --- the thread -------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            started = monotonic()
+            try:
+                self.prepare()
+                self._run_member()
+            except DigestError as error:
+                self._on_failure(str(error))
+                self._set_aside()
+            except JournalError as error:
+                self._on_failure(str(error))
+            except Exception as error:  # log it, stop voting, try again
+                log.critical("the Raft worker failed", exc_info=True)
+                self._on_failure(f"internal error: {error!r}")
+            self._rest(self._driver.next_pause_s(monotonic() - started))
+        self._pass_barriers_on()
+        self._deliver_all(self._driver.expire_barriers(math.inf))
+
+    def prepare(self) -> None:
+        """Call the constructor's ``prepare``, unless it has succeeded already."""
+        if self._prepare is not None:
+            self._prepare()
+            self._prepare = None
+
+    def _run_member(self) -> None:
+        self._renew_keys()
+        member: RaftMember[S] = RaftMember(
+            self.settings,
+            self._application,
+            self._open_wire,
+            monotonic,
+            session=time.time_ns(),
+            was_sick=bool(self._driver.sick),
+        )
+        try:
+            # It is called after entries were applied, and before the tick waits for messages.
+            member.consensus.addOnTickCallback(lambda: self._publish(member))
+            while not self._stopping.is_set():
+                self._renew_keys()
+                self._submit(member)
+                if self._wire is not None:
+                    self._wire.cut_until = self._cut_until
+                    self._wire.use_addresses(self._addresses)
+                    member.links.learner, address = self._learner
+                    self._wire.use_learner(member.links.learner, address)
+                member.tick(self._driver.wait_s)
+                self._ticked_at = monotonic()
+        finally:
+            self._deliver_all(self._driver.on_closing(member))
+            self._wire = None
+            member.close()
+
+    def _open_wire(self, settings: RaftSettings) -> ZmqWire:
+        self._wire = ZmqWire(settings)
+        return self._wire
+
+    def _renew_keys(self) -> None:
+        while self._new_keys:
+            keys = self._new_keys.popleft()
+            self.settings = replace(self.settings, keys=keys)
+            if self._wire is not None:
+                self._wire.use_keys(keys)
+
+    def _submit(self, member: RaftMember[S]) -> None:
+        self._pass_barriers_on()
+        with self._lock:
+            entries = self._driver.due_entries(member.can_propose, monotonic())
+        for entry in entries:
+            member.propose(entry)
+        self._deliver_all(self._driver.expire_barriers(monotonic()))
+
+    def _pass_barriers_on(self) -> None:
+        while self._barrier_tokens:
+            self._driver.barrier(self._barrier_tokens.popleft(), monotonic())
+
+    def _publish(self, member: RaftMember[S]) -> None:
+        problem = self._driver.sick
+        events = self._driver.after_tick(member, monotonic())
+        if problem and not self._driver.sick:
+            log.warning("voting again; the problem was: %s", problem)
+        self._deliver_all(events)
+
+    def _on_failure(self, reason: str) -> None:
+        is_new = reason != self._driver.sick
+        with self._lock:
+            events = self._driver.on_failure(reason)
+        if is_new:
+            log.error("out of voting: %s", reason)
+        self._deliver_all(events)
+
+    def _set_aside(self) -> None:
+        """Move the directory with the diverged state aside, for an operator to examine."""
+        directory = self.settings.directory
+        try:
+            directory.rename(directory.with_name(f"{directory.name}.differs-{time.time_ns()}"))
+        except OSError as error:
+            log.error("cannot set %s aside: %s", directory, error)
+
+    def _rest(self, pause_s: float) -> None:
+        end = monotonic() + pause_s
+        while not self._stopping.is_set() and monotonic() < end:
+            self._stopping.wait(min(self.settings.barrier_retry_s, pause_s))
+            self._ticked_at = monotonic()
+            self._pass_barriers_on()
+            self._deliver_all(self._driver.expire_barriers(monotonic()))
+
+    def _deliver_all(self, events: Iterable[ConsensusEvent[S]]) -> None:
+        for event in events:
+            self._deliver(event)
