@@ -12,7 +12,8 @@ from tests.harness.certificates import certify
 from tests.harness.cluster import wait_until
 from tests.harness.etcd import EtcdServer, needs_etcd
 from tests.harness.ports import free_ports
-from tiercluster.tiermap.etcd import EtcdError, EtcdPlace, Gateway, MapLog
+from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
+from tiercluster.tiermap.etcd import EtcdError, MapLog
 
 pytestmark = needs_etcd
 USER, PASSWORD = "root", "open sesame"
@@ -79,7 +80,7 @@ def test_a_node_shows_its_certificate_and_password(etcd: EtcdServer, directory: 
     (directory / "later").rename(directory / "username")
     log = MapLog("app/one", "n1", gateway.call)
     wait_until(lambda: succeeds(log.read), "it gives its name and password now")
-    assert gateway.listen()
+    assert gateway.poll_watch()
     log.append("a", [])
-    wait_until(gateway.listen, "the watch rings")
+    wait_until(gateway.poll_watch, "the watch fires")
     gateway.close()

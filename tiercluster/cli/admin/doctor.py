@@ -25,8 +25,9 @@ from tiercluster.node.health.findings import RULES, FindingKind, Level, Runbook,
 from tiercluster.node.health.view import View
 from tiercluster.node.resources import raise_limit
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
 from tiercluster.tiermap import Event
-from tiercluster.tiermap.etcd import EtcdError, EtcdPlace, Gateway
+from tiercluster.tiermap.etcd import EtcdError
 
 
 @click.command()

@@ -25,7 +25,7 @@ from tiercluster.cli.options import Location, json_flag
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.net.curve_keys import check_directory
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap.etcd import EtcdPlace, load_secrets
+from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.units import exact_size, parse_size
 
 # --- Setting readers ------------------------------------------------------------------------------

@@ -30,10 +30,10 @@ from tiercluster.node.resources import raise_limit, return_free_pages, share_one
 from tiercluster.node.security import NodeKeys, Stamp, load_node_keys, load_redis_secrets, stamp
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, NodeState, Voters, decode_map
-from tiercluster.tiermap.etcd import EtcdPlace, Gateway, load_secrets
 from tiercluster.tiermap.raft import ConsensusEvent, JournalError, lock_directory
 
 from .control import ControlWorker
+from .etcd_gateway import EtcdPlace, Gateway, load_secrets
 from .http import HttpServer
 from .logs import log_to_stderr
 from .map_follower import MapFollower, curve_keys

@@ -16,8 +16,7 @@ from tiercluster.tiermap import (
     encode_command,
     outcome_of,
 )
-from tiercluster.tiermap.etcd import EtcdError, MapLog, map_log
-from tiercluster.tiermap.etcd.map_log import OTHER_HISTORY
+from tiercluster.tiermap.etcd import OTHER_HISTORY, EtcdError, MapLog
 
 from .fake_etcd import FakeEtcd, lost
 
@@ -26,8 +25,8 @@ LONG = 12
 
 
 @pytest.fixture(autouse=True)
-def cut_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(map_log, "LONG", LONG)
+def compact_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiercluster.tiermap.etcd.MAX_ENTRIES", LONG)
 
 
 def join_frame(node: str, id_: str = "") -> bytes:
@@ -51,7 +50,7 @@ def opened(etcd: FakeEtcd, node: str) -> MapLog:
 def write(log: MapLog, number: int) -> None:
     log.append(f"e{number}", [turned(number)])
     log.read()
-    log.shorten()
+    log.compact()
 
 
 def versions(states: list[MapState]) -> list[int]:
@@ -79,7 +78,7 @@ def test_a_command_whose_answer_was_lost_is_applied_once() -> None:
     assert len(log.state.outcomes) == 1
 
 
-def test_a_long_log_is_cut_and_the_others_still_learn_of_every_version() -> None:
+def test_a_long_log_is_compacted_and_the_others_still_learn_of_every_version() -> None:
     etcd = FakeEtcd()
     writer, reader = opened(etcd, "n1"), opened(etcd, "n2")
     writer.append("join", [join_frame("n1")])
@@ -94,20 +93,20 @@ def test_a_long_log_is_cut_and_the_others_still_learn_of_every_version() -> None
     assert reader.state == writer.state == opened(etcd, "n3").state
 
 
-def test_only_the_node_that_wrote_last_cuts_the_log() -> None:
+def test_only_the_node_that_wrote_last_compacts_the_log() -> None:
     etcd = FakeEtcd()
     writer, reader = opened(etcd, "n1"), opened(etcd, "n2")
     for number in range(LONG):
         writer.append(f"e{number}", [turned(number)])
     reader.read()
-    reader.shorten()
+    reader.compact()
     assert len(etcd.pairs) == LONG + 1
     writer.read()
-    writer.shorten()
+    writer.compact()
     assert len(etcd.pairs) == LONG // 2 + 1
 
 
-def test_a_node_that_is_too_late_to_cut_the_log_changes_nothing() -> None:
+def test_a_node_that_is_too_late_to_compact_the_log_changes_nothing() -> None:
     etcd = FakeEtcd()
     first, late = opened(etcd, "n1"), opened(etcd, "n2")
     for number in range(LONG):
@@ -115,7 +114,7 @@ def test_a_node_that_is_too_late_to_cut_the_log_changes_nothing() -> None:
     late.read()
     for number in range(LONG):
         write(first, LONG + number)
-    late.shorten()
+    late.compact()
     assert opened(etcd, "n3").state == first.state
 
 
@@ -158,8 +157,8 @@ def test_another_history_is_refused(is_refounded: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(10, 500))
-def test_all_nodes_see_one_history_whatever_gets_lost(seed: int) -> None:
-    """Nodes write, read, cut the log and restart, while requests and answers get lost."""
+def test_all_nodes_see_one_history_although_requests_get_lost(seed: int) -> None:
+    """Nodes write, read, compact the log and restart, while requests and answers get lost."""
     rng, etcd = random.Random(seed), FakeEtcd()
     logs = {node: MapLog("app", node, etcd.call) for node in ("n1", "n2", "n3")}
     history: dict[int, str] = {}
@@ -178,7 +177,7 @@ def test_all_nodes_see_one_history_whatever_gets_lost(seed: int) -> None:
                 log.append(f"e{number}", [join_frame("n1", "first"), turned(number)])
                 written.append(number)
             found = log.read()
-            log.shorten()
+            log.compact()
         except EtcdError:
             if rng.random() < 0.1:
                 logs[node] = MapLog("app", node, etcd.call)

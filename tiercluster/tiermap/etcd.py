@@ -1,0 +1,285 @@
+"""The map on an etcd that a site already runs, in place of the embedded Raft (decision 0021).
+
+etcd holds a snapshot, and the log of the commands since then:
+
+    NAME/state           a state, compressed
+    NAME/log/NODE/ID     the frames that one node proposed at once
+
+etcd stamps each key with the revision that created it, which orders all commands totally. Every
+node applies them in this order with the same state machine. Writers never contend, and a write is
+only as large as its commands. Reads are linearizable and ask for the current content only, so
+etcd's compaction of past revisions does not matter.
+
+No I/O of its own: requests go through a `Call`, which `node/workers/etcd_gateway.py` provides.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from tiercluster.tiermap import (
+    MAX_STATE_BYTES,
+    MapState,
+    apply,
+    decode_command,
+    decode_state,
+    encode_state,
+)
+
+from .raft import Applied, BarrierDone, ConsensusEvent, Healed, LeaderStatus, Sick
+
+MAX_ENTRIES = 200  # entries of the log; the older half then goes into the snapshot
+# A node that has missed at most the newer half still sees every version.
+
+OTHER_HISTORY = (
+    "the map's history in etcd differs from this node's: the keys were deleted, or restored from a "
+    "backup. Stop all nodes, then start them again"
+)
+
+PATIENCE_S = 1.5  # without a success; an election of etcd takes about a second
+PAUSE_S, LONGEST_PAUSE_S = 0.05, 0.8  # between tries that fail; doubles
+BARRIER_S = 2.0
+REPORT_EACH_S = 10.0  # minimum time between reports of different etcd errors
+# The term tells the coordinator that a status does not come from a feed.
+WITH_ETCD = LeaderStatus("etcd", False, True, 1)
+WITHOUT_ETCD = LeaderStatus(None, False, False, 1)
+
+Call = Callable[[str, dict[str, Any]], dict[str, Any]]  # a path and a request; the response
+
+
+class EtcdError(Exception):
+    """An etcd request failed; the message names the member and the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdEntry:
+    key: str
+    revision: int
+    frames: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """The result of a read. ``snapshot_at``: the revision of the snapshot, 0 without one;
+    ``snapshot`` is empty if only the log was requested."""
+
+    revision: int
+    snapshot_at: int
+    snapshot: bytes
+    entries: tuple[EtcdEntry, ...]
+
+
+class MapLog:
+    """One node's view of the log, and the state derived from it."""
+
+    def __init__(self, name: str, node: str, call: Call) -> None:
+        self._state_key, self._log = f"{name}/state", f"{name}/log/"
+        self._own = f"{self._log}{node}/"
+        self._call = call
+        self.state = MapState()
+        self._revision = 0  # all entries up to here are applied
+        self._snapshot_at = 0
+        self._base = MapState()  # the snapshot
+        self._entries: list[EtcdEntry] = []  # since the snapshot
+
+    def append(self, entry_id: str, frames: Iterable[bytes]) -> None:
+        """Add commands to the log. After an EtcdError they may be in it, or not."""
+        value = b"\n".join(map(b64encode, frames))
+        self._call("/v3/kv/put", _pair(self._own + entry_id, value))
+
+    def read(self) -> list[MapState]:
+        """Apply new entries, including all that were appended before this call. Returns the states
+        since the last call, one per version."""
+        found = self._fetch(since=self._revision + 1)
+        if (
+            found.snapshot_at != self._snapshot_at
+            or not found.snapshot_at
+            or found.revision < self._revision
+        ):
+            return self._read_all()
+        self._revision = found.revision
+        return self._apply(found.entries)
+
+    def compact(self) -> None:
+        """Compact the older half of a long log into the snapshot. Only the author of the newest
+        entry does this, so that nodes do not race."""
+        if len(self._entries) < MAX_ENTRIES or not self._entries[-1].key.startswith(self._own):
+            return
+        old, rest = self._entries[: MAX_ENTRIES // 2], self._entries[MAX_ENTRIES // 2 :]
+        base = _states(self._base, old)[-1]
+        if snapshot_at := self._write_snapshot(base, old):
+            self._base, self._entries, self._snapshot_at = base, rest, snapshot_at
+
+    # --- reading --------------------------------------------------------------------------------
+
+    def _read_all(self) -> list[MapState]:
+        """Read everything: on the first call, and whenever the snapshot has changed."""
+        found = self._fetch(since=0)
+        if not found.snapshot_at and not self._snapshot_at:
+            self._write_snapshot(MapState(), [])  # if several nodes start at once, one succeeds
+            found = self._fetch(since=0)
+        known = self.state.map
+        base = _unpacked(found.snapshot) if found.snapshot_at else MapState()
+        states = [base, *_states(base, found.entries)]
+        newer = [s for s in states if s.map.version > known.version]
+        same = {s.map.digest for s in states if s.map.version == known.version}
+        if not found.snapshot_at or not (newer or same) or same - {known.digest}:
+            raise EtcdError(OTHER_HISTORY)
+        self._revision, self._snapshot_at, self._base = found.revision, found.snapshot_at, base
+        self._entries, self.state = list(found.entries), states[-1]
+        return _last_of_each_version(newer or states[-1:])
+
+    def _apply(self, entries: tuple[EtcdEntry, ...]) -> list[MapState]:
+        self._entries += entries
+        states = _states(self.state, entries)
+        self.state = states[-1] if states else self.state
+        return _last_of_each_version(states)
+
+    def _fetch(self, since: int) -> Content:
+        """Read the log from this revision on; 0 also reads the snapshot."""
+        state = {"key": b64(self._state_key), "keys_only": since > 0}
+        log = {
+            "key": b64(self._log),
+            "range_end": b64(range_end(self._log)),
+            "min_create_revision": str(since),
+        }
+        answer = self._call(
+            "/v3/kv/txn", {"success": [{"request_range": state}, {"request_range": log}]}
+        )
+        try:
+            return _content(answer)
+        except (ValueError, LookupError, TypeError) as error:
+            raise EtcdError(f"etcd has something other than a map there: {error!r}") from error
+
+    # --- the snapshot ---------------------------------------------------------------------------
+
+    def _write_snapshot(self, state: MapState, old: list[EtcdEntry]) -> int:
+        """Replace the snapshot and delete the entries it covers. Returns its revision, or 0 if
+        another node replaced it first."""
+        unchanged = {
+            "key": b64(self._state_key),
+            "target": "MOD",
+            "result": "EQUAL",
+            "mod_revision": str(self._snapshot_at),
+        }
+        put = _pair(self._state_key, zlib.compress(encode_state(state)))
+        deletes = [{"request_delete_range": {"key": b64(entry.key)}} for entry in old]
+        answer = self._call(
+            "/v3/kv/txn", {"compare": [unchanged], "success": [{"request_put": put}, *deletes]}
+        )
+        return int(answer["header"]["revision"]) if answer.get("succeeded") else 0
+
+
+class EtcdDriver:
+    """Between a node and the log: its barriers, and what the node is told.
+
+        well --no exchange has succeeded for PATIENCE_S--> sick --one succeeds--> well
+
+    A sick node keeps the last map, and follows another member if one still reaches etcd."""
+
+    def __init__(self, log: MapLog, now: float) -> None:
+        self._log = log
+        self._barriers: list[tuple[str, float]] = []  # token and deadline
+        self._status: LeaderStatus | None = None
+        self._sick, self._report_at = "", 0.0
+        self._well_at = now
+        self.pause_s = 0.0  # until the next try; 0 unless the last one has failed
+
+    def barrier(self, token: str, requested_at: float) -> None:
+        """The next read that succeeds completes it, as reads are linearizable."""
+        self._barriers.append((token, requested_at + BARRIER_S))
+
+    def exchange(self, entry_id: str, frames: list[bytes]) -> list[ConsensusEvent[MapState]]:
+        """Write these commands and read the news. After an EtcdError they may be lost."""
+        # An etcd whose disk is full still answers reads. If reading were proof enough, the node
+        # would call itself well again after each failed write, and never follow another member. So
+        # after a failure it writes, if only an empty entry.
+        if frames or self.pause_s:
+            self._log.append(entry_id, frames)
+        applied = [Applied(state) for state in self._log.read()]
+        return [*applied, *self._end_barriers(math.inf, ok=True)]
+
+    def on_success(self, now: float) -> list[ConsensusEvent[MapState]]:
+        was_sick, self._sick = self._sick, ""
+        self._well_at, self.pause_s = now, 0.0
+        return [*self._new_status(WITH_ETCD), *([Healed()] if was_sick else [])]
+
+    def on_failure(self, reason: str, now: float) -> list[ConsensusEvent[MapState]]:
+        self.pause_s = min(2 * self.pause_s, LONGEST_PAUSE_S) or PAUSE_S
+        events: list[ConsensusEvent[MapState]] = [*self._end_barriers(now, ok=False)]
+        if now - self._well_at > PATIENCE_S:
+            events += self._new_status(WITHOUT_ETCD)
+            if not self._sick or (reason != self._sick and now >= self._report_at):
+                self._sick, self._report_at = reason, now + REPORT_EACH_S
+                events.append(Sick(reason))
+        return events
+
+    def _end_barriers(self, due_by: float, ok: bool) -> list[BarrierDone]:
+        ended = [token for token, deadline in self._barriers if deadline <= due_by]
+        self._barriers = [barrier for barrier in self._barriers if barrier[1] > due_by]
+        return [BarrierDone(token, ok) for token in ended]
+
+    def _new_status(self, status: LeaderStatus) -> list[LeaderStatus]:
+        last, self._status = self._status, status
+        return [] if status == last else [status]
+
+
+def b64(text: str) -> str:
+    return b64encode(text.encode()).decode()
+
+
+def range_end(prefix: str) -> str:
+    """The end of the range of all keys that begin with ``prefix``, which ends in a slash."""
+    return prefix[:-1] + "0"  # the character after the slash
+
+
+def _states(state: MapState, entries: Iterable[EtcdEntry]) -> list[MapState]:
+    """The state after each command. Every node skips commands that do not decode."""
+    states = []
+    for frame in (frame for entry in entries for frame in entry.frames):
+        try:
+            state = apply(state, decode_command(frame))
+        except ValueError:
+            continue
+        states.append(state)
+    return states
+
+
+def _last_of_each_version(states: list[MapState]) -> list[MapState]:
+    return list({state.map.version: state for state in states}.values())
+
+
+def _pair(key: str, value: bytes) -> dict[str, Any]:
+    return {"key": b64(key), "value": b64encode(value).decode()}
+
+
+def _unpacked(snapshot: bytes) -> MapState:
+    try:
+        return decode_state(zlib.decompressobj().decompress(snapshot, MAX_STATE_BYTES))
+    except (ValueError, zlib.error) as error:
+        raise EtcdError(f"cannot read the map in etcd: {error}") from error
+
+
+def _content(answer: dict[str, Any]) -> Content:
+    state, log = (one["response_range"].get("kvs", []) for one in answer["responses"])
+    entries = sorted(map(_entry, log), key=lambda entry: entry.revision)
+    return Content(
+        revision=int(answer["header"]["revision"]),
+        snapshot_at=int(state[0]["mod_revision"]) if state else 0,
+        snapshot=b64decode(state[0].get("value", "")) if state else b"",
+        entries=tuple(entries),
+    )
+
+
+def _entry(pair: dict[str, Any]) -> EtcdEntry:
+    """Decode a log entry. Every node treats a malformed value as having no frames."""
+    try:
+        frames = tuple(b64decode(f, validate=True) for f in b64decode(pair["value"]).split(b"\n"))
+    except (ValueError, KeyError):
+        frames = ()
+    return EtcdEntry(b64decode(pair["key"]).decode(), int(pair["create_revision"]), frames)
