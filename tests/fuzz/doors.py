@@ -25,16 +25,22 @@ from tiercluster.cluster.protocol.messages import (
     KINDS,
     Fields,
     Hello,
+    Int32,
     Kind,
     Mode,
+    Prefix,
     Reply,
     Request,
     Store,
+    Ttl,
     Welcome,
+    WireKey,
 )
+from tiercluster.codec import Unsigned
 from tiercluster.node.redis.table import TABLE
 
 from . import seeds
+from .fields import Field, fields_of
 from .mutate import mutated
 
 PASSWORD = b"correct horse battery staple"
@@ -57,19 +63,17 @@ VALUES = (
     cbor2.dumps(cbor2.CBORTag(2, [[]])),
     b"\x7b",
 )
-EDGES: dict[str, tuple[Any, ...]] = {
-    "i": INTEGERS,
-    "u": COUNTS,
-    "V": INTEGERS,
-    "N": (0, 0, 1, -1, 255, 1024, 2**31 - 1, -(2**31)),
-    "f": TIMES,
-    "t": TIMES,
-    "b": (True, False),
-    "s": ("", "n1", "n2", "n9", "cold", "hot", "a#1", "#", "\0", "é" * 3000),
-    "y": (b"", b"\0", b"\1", b"\xff", b"12345678", bytes(20), *seeds.commands()[-1:]),
-    "p": (b"\0", b"\0a", b"\0{a}", b"\6\0lock:", b"\0" + b"k" * 1024),
-    "k": KEYS,
-    "K": KEYS,
+EDGES: dict[Any, tuple[Any, ...]] = {
+    int: INTEGERS,
+    Unsigned: COUNTS,
+    Int32: (0, 0, 1, -1, 255, 1024, 2**31 - 1, -(2**31)),
+    float: TIMES,
+    Ttl: TIMES,
+    bool: (True, False),
+    str: ("", "n1", "n2", "n9", "cold", "hot", "a#1", "#", "\0", "é" * 3000),
+    bytes: (b"", b"\0", b"\1", b"\xff", b"12345678", bytes(20), *seeds.commands()[-1:]),
+    Prefix: (b"\0", b"\0a", b"\0{a}", b"\6\0lock:", b"\0" + b"k" * 1024),
+    WireKey: KEYS,
 }
 WORDS = (
     *NAMES,
@@ -171,20 +175,20 @@ class Doors:
 
     def _fields(self, kind: Kind) -> Fields:
         cls = KINDS[kind].request
-        return cls(*map(self._field, cls.shape.split()))
+        return cls(*map(self._field, fields_of(cls)))
 
-    def _field(self, code: str) -> Any:
-        edges = (*EDGES[code[0]], *[None] * 3 * ("?" in code))
-        if "*" in code or code in "KNV":
+    def _field(self, field: Field) -> Any:
+        edges = (*EDGES[field.item], *[None] * 3 * field.is_optional)
+        if field.is_list:
             return tuple(self._rng.choices(edges, k=self._rng.choice((0, 1, 1, 2, 9))))
         return self._rng.choice(edges)
 
     def _store(self) -> tuple[Store, bytes]:
-        rng, keys = self._rng, self._field("K")
+        rng, keys = self._rng, self._field(Field(WireKey, is_list=True))
         mode, values = rng.choice([*Mode, Mode.SET]), rng.choices(VALUES, k=len(keys))
         flags = bytes(rng.choices((*range(7), 255), k=len(keys)))
         versions = tuple(rng.choices(INTEGERS, k=len(keys) * (mode is Mode.CAS)))
-        sizes, ttls = tuple(map(len, values)), (self._field("t?"),)
+        sizes, ttls = tuple(map(len, values)), (self._field(Field(Ttl, is_optional=True)),)
         return Store(int(mode), keys, sizes, flags, ttls, versions), b"".join(values)
 
     def _command(self) -> bytes:

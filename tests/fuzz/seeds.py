@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import random
 import tempfile
-from dataclasses import fields
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -13,22 +12,27 @@ from typing import Any
 import cbor2
 import zstandard
 
+from tiercluster import codec
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     KINDS,
-    REPLIES,
+    Int32,
     Kind,
     MapUpdate,
+    Prefix,
     Refusal,
     Replicate,
     Reply,
     Request,
     Status,
     Store,
+    Ttl,
+    WireKey,
 )
 from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
+from tiercluster.codec import Unsigned
 from tiercluster.node.cold import place
 from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.control.node_view import NodeView
@@ -65,33 +69,30 @@ from tiercluster.tiermap import (
     encode_map,
     encode_state,
 )
-from tiercluster.tiermap.encoding import cbor
 from tiercluster.tiermap.raft import snapshot
 from tiercluster.tiermap.raft.journal import _record
 from tiercluster.tiermap.raft.messages import PeerHello, encode_hello, encode_raft
 from tiercluster.tiermap.raft.pysyncobj_setup import dumps
 
-_ONE: dict[str, Any] = {
-    "i": 1,
-    "u": 2,
-    "f": 1.5,
-    "b": True,
-    "s": "text",
-    "y": b"\x01",
-    "k": b"\x00key",
-    "t": 1.5,
-    "p": b"\x00k",
-    "K": (b"\x00a", b"\x00b"),
-    "N": (3, 4),
-    "V": (5, 6),
+from .fields import fields_of
+
+_ONE: dict[Any, Any] = {
+    int: 1,
+    Unsigned: 2,
+    float: 1.5,
+    bool: True,
+    str: "text",
+    bytes: b"\x01",
+    WireKey: b"\x00key",
+    Ttl: 1.5,
+    Prefix: b"\x00k",
+    Int32: 3,
 }
 
 
 def _filled(cls: type[Any]) -> Any:
     """A message whose every field holds something of its kind."""
-    codes = cls.shape.split()
-    values = [(_ONE[c[0]],) if "*" in c else _ONE[c[0]] for c in codes]
-    return cls(**{f.name: v for f, v in zip(fields(cls), values, strict=True)})
+    return cls(*[(_ONE[f.item],) * 2 if f.is_list else _ONE[f.item] for f in fields_of(cls)])
 
 
 def requests() -> list[list[bytes]]:
@@ -137,8 +138,8 @@ def _request_of_store() -> Request:
 
 
 def replies() -> list[list[bytes]]:
-    made = [Reply(kind, 1, 2, 3, Status.OK, _filled(cls)) for kind, cls in REPLIES.items()]
-    kind = next(iter(REPLIES))
+    made = [Reply(kind, 1, 2, 3, Status.OK, _filled(kind.reply)) for kind in Kind]
+    kind = Kind.GET
     made.append(Reply(kind, 1, 2, 3, Status.REFUSED, _filled(Refusal)))
     made.append(Reply(kind, 1, 2, 3, Status.STALE_MAP, _filled(MapUpdate)))
     return [encode_reply(r) for r in made]
@@ -269,7 +270,7 @@ def raft_journals() -> tuple[bytes, ...]:
 
 
 def raft_files() -> tuple[bytes, ...]:
-    return tuple(map(cbor.dumps, ([3, "n1", 9], [3, None, 9], ["c", "n1", True])))
+    return tuple(map(codec.dumps, ([3, "n1", 9], [3, None, 9], ["c", "n1", True])))
 
 
 @functools.cache

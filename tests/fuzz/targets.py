@@ -132,10 +132,10 @@ def delta(data: bytes) -> None:
 def feed(data: bytes) -> None:
     """Decode a pushed map as a client does, then route by it."""
     known = MapFeed()
-    known.take(MapUpdate(0, encode_map(seeds.state().map)), seeds.state().map.version)
+    known.apply(MapUpdate(0, encode_map(seeds.state().map)), seeds.state().map.version)
     for base in (0, seeds.state().map.version):
         with contextlib.suppress(ProtocolError):
-            known.take(MapUpdate(base, data), 2**40)
+            known.apply(MapUpdate(base, data), 2**40)
     assert known.router is not None
     known.router.sole_owner((b"\x00key",))
 

@@ -177,3 +177,12 @@ class ColdDied:
 
 
 ColdAnswer = ColdDone | ColdWritten | ColdBlocks | ColdOpened | ColdFailed | ColdDied
+
+
+@dataclass(frozen=True, slots=True)
+class ColdNote:
+    """A line for the node's log, from its cold process."""
+
+    level: str
+    event: str
+    fields: tuple[tuple[str, str | int | float], ...] = ()

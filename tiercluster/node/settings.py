@@ -6,8 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tiercluster.addresses import is_wildcard
-from tiercluster.tiermap import DEFAULT_REPLICAS, MAX_REPLICAS, ON_ETCD, Voters
-from tiercluster.tiermap.encoding.fields import NODE_ID
+from tiercluster.tiermap import DEFAULT_REPLICAS, MAX_REPLICAS, ON_ETCD, Voters, check_node_id
 
 MiB = 2**20
 
@@ -160,7 +159,7 @@ class NodeSettings:
         if not self.id or len(self.id.encode()) > 64 or not _is_name(self.id):
             raise ValueError(f"node id {self.id!r}: 1 to 64 letters, digits, '-', '_' or '.'")
         for node, _ in self.peers:
-            NODE_ID.pack(node)  # they go into the map
+            check_node_id(node)  # they go into the map
         if self.on_quorum_loss not in ("serve", "read_only", "fence"):
             raise ValueError("on_quorum_loss must be serve, read_only or fence")
         if not 0 < self.max_unavailable <= 1:

@@ -30,7 +30,7 @@ from .commands import (
     VoterReady,
 )
 from .delta import MapDelta, diff, patch
-from .encoding.codec import (
+from .encoding import (
     MAX_COMMAND_BYTES,
     MAX_STATE_BYTES,
     decode_command,
@@ -46,7 +46,6 @@ from .encoding.codec import (
     event_to_json,
 )
 from .machine import Guard, apply, outcome_of, refusal_of_slow
-from .protocol import PROTOCOL, other_protocol
 from .types import (
     DEFAULT_MAX_UNAVAILABLE,
     DEFAULT_REPLICAS,
@@ -79,6 +78,7 @@ from .types import (
     Voters,
     are_strangers,
     brief,
+    check_node_id,
     evidence,
     process_of,
 )
@@ -96,7 +96,6 @@ __all__ = [
     "MAX_STATE_BYTES",
     "MAX_VOTERS",
     "ON_ETCD",
-    "PROTOCOL",
     "SLOW",
     "STOPPED",
     "TIERS",
@@ -145,6 +144,7 @@ __all__ = [
     "apply",
     "are_strangers",
     "brief",
+    "check_node_id",
     "decode_command",
     "decode_delta",
     "decode_event",
@@ -158,7 +158,6 @@ __all__ = [
     "encode_state",
     "event_to_json",
     "evidence",
-    "other_protocol",
     "outcome_of",
     "patch",
     "process_of",

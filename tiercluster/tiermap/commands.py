@@ -3,13 +3,39 @@
 Each carries a unique ``id``, its proposer ``by`` and the proposer's wall clock ``time`` (evidence,
 never input). A command that was applied before, or whose condition no longer holds, changes
 nothing.
+
+A new command needs its class here, its name in `Command`, and its rule in `machine`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Annotated
 
-from .types import DEFAULT_MAX_UNAVAILABLE, DEFAULT_REPLICAS, Evidence, Tier, TierRef, Voters
+from tiercluster.codec import Range, Size
+
+from .types import (
+    DEFAULT_MAX_UNAVAILABLE,
+    DEFAULT_REPLICAS,
+    MAX_REPLICAS,
+    TIERS,
+    Address,
+    Count,
+    Evidence,
+    Id,
+    Name,
+    NodeId,
+    NodeIds,
+    Reason,
+    Share,
+    Tier,
+    TierRef,
+    Voters,
+    WallTime,
+    Weight,
+)
+
+Tiers = Annotated[tuple[Tier, ...], Size(len(TIERS))]
 
 SLOW = "slow: "  # prefix of the reason of a TierFailed for a slow tier
 
@@ -18,9 +44,9 @@ SLOW = "slow: "  # prefix of the reason of a TierFailed for a slow tier
 class CommandHeader:
     """The fields that every command carries."""
 
-    id: str
-    by: str
-    time: float = 0.0
+    id: Id
+    by: Name
+    time: WallTime = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,16 +61,16 @@ class NodeJoined(CommandHeader):
     ``voters``: as this node was configured, if it is one of them. The first such list becomes the
     map's. From then on the map says who votes, and ``raft`` only says where."""
 
-    node: str
-    cluster: str  # becomes the cluster's id if it has none yet; otherwise must match
-    address: str
-    raft: str = ""
-    weight: float = 1.0
-    expected: str = ""
-    incarnation: str
+    node: NodeId
+    cluster: Name  # becomes the cluster's id if it has none yet; otherwise must match
+    address: Address
+    raft: Address = ""
+    weight: Weight = 1.0
+    expected: Name = ""
+    incarnation: Id
     keep_cold: bool = False
-    max_unavailable: float = DEFAULT_MAX_UNAVAILABLE  # becomes the cluster's if it is the first
-    replicas: int = DEFAULT_REPLICAS  # likewise
+    max_unavailable: Share = DEFAULT_MAX_UNAVAILABLE  # becomes the cluster's if it is the first
+    replicas: Annotated[int, Range(1, MAX_REPLICAS)] = DEFAULT_REPLICAS  # likewise
     voters: Voters = ()
 
 
@@ -52,8 +78,8 @@ class NodeJoined(CommandHeader):
 class NodeStopped(CommandHeader):
     """A clean stop, proposed by the node itself once it no longer serves."""
 
-    node: str
-    incarnation: str
+    node: NodeId
+    incarnation: Id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,9 +91,9 @@ class ReportUnreachable(CommandHeader):
     skips the check. ``lost``: the silence has lasted several times the timeout. Such reports count
     even if as many members are out as the guard allows."""
 
-    node: str
-    incarnation: str
-    by_incarnation: str = ""
+    node: NodeId
+    incarnation: Id
+    by_incarnation: Name = ""
     lost: bool = False
     evidence: Evidence = ()
 
@@ -76,8 +102,8 @@ class ReportUnreachable(CommandHeader):
 class ReportReachable(CommandHeader):
     """``by`` withdraws its report."""
 
-    node: str
-    incarnation: str
+    node: NodeId
+    incarnation: Id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +111,7 @@ class RemoveNode(CommandHeader):
     """An operator removes a node for good (LEFT). It may join again only after a Restore of all its
     tiers. Refused while it is UP unless ``force``."""
 
-    node: str
+    node: NodeId
     force: bool = False
 
 
@@ -95,8 +121,8 @@ class ChangeVoters(CommandHeader):
     replaces a change that still waits, and takes effect through VoterReady. Voters change one at a
     time, so that any old majority overlaps any new one."""
 
-    node: str
-    raft: str = ""
+    node: NodeId
+    raft: Address = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,9 +130,9 @@ class VoterReady(CommandHeader):
     """One of the voters that would result from the change asked for in version ``since`` can vote,
     or no longer can. The voters change once a majority of them can, a new one among them."""
 
-    node: str
-    incarnation: str
-    since: int
+    node: NodeId
+    incarnation: Id
+    since: Count
     is_ready: bool = True
 
 
@@ -116,10 +142,10 @@ class RecoverVoters(CommandHeader):
     it to its map of version ``known``, and is the only voter, at ``raft``. ``survivors`` keep their
     entries; all other members go DOWN."""
 
-    node: str
-    raft: str
-    known: int
-    survivors: tuple[str, ...] = ()
+    node: NodeId
+    raft: Address
+    known: Count
+    survivors: NodeIds = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,8 +154,8 @@ class Overrule(CommandHeader):
     ``known``. It leaps past both. Each has missed the other's writes, so all members go DOWN, and
     join again empty."""
 
-    since: int
-    known: int
+    since: Count
+    known: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,8 +167,8 @@ class TierFailed(CommandHeader):
     as suspect."""
 
     ref: TierRef
-    generation: int
-    reason: str
+    generation: Count
+    reason: Reason
     evidence: Evidence = ()
 
     @property
@@ -155,7 +181,7 @@ class TierRecovering(CommandHeader):
     """The first probe after the hold-down succeeded."""
 
     ref: TierRef
-    generation: int
+    generation: Count
     evidence: Evidence = ()
 
 
@@ -165,7 +191,7 @@ class TierRecovered(CommandHeader):
     unless the node can prove that the tier lost nothing (``keep``)."""
 
     ref: TierRef
-    generation: int
+    generation: Count
     keep: bool = False
     evidence: Evidence = ()
 
@@ -174,8 +200,8 @@ class TierRecovered(CommandHeader):
 class Drain(CommandHeader):
     """An operator takes tiers of one node out of service. Guarded unless ``force``."""
 
-    node: str
-    tiers: tuple[Tier, ...]
+    node: NodeId
+    tiers: Tiers
     force: bool = False
     evidence: Evidence = ()
 
@@ -184,9 +210,9 @@ class Drain(CommandHeader):
 class Drained(CommandHeader):
     """The node has moved the entries that it could, and no longer reads from these tiers."""
 
-    node: str
-    tiers: tuple[Tier, ...]
-    incarnation: str
+    node: NodeId
+    tiers: Tiers
+    incarnation: Id
     evidence: Evidence = ()
 
 
@@ -196,8 +222,8 @@ class Restore(CommandHeader):
     generation, as its medium may have been replaced. Drained, latched and DOWN tiers become
     RECOVERING and are probed again."""
 
-    node: str
-    tiers: tuple[Tier, ...]
+    node: NodeId
+    tiers: Tiers
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,9 +232,9 @@ class NodeFilled(CommandHeader):
     them. Conditional on its incarnation. Stale if an owner has declared it apart, or the ring has
     changed, since version ``known``."""
 
-    node: str
-    incarnation: str
-    known: int
+    node: NodeId
+    incarnation: Id
+    known: Count
     evidence: Evidence = ()
 
 
@@ -217,7 +243,7 @@ class Rebalanced(CommandHeader):
     """All serving members have the entries that the ring of the present members assigns to them, as
     of version ``known``, or have waited long enough. Keys are placed by that ring from now on."""
 
-    known: int
+    known: Count
     evidence: Evidence = ()
 
 
@@ -227,9 +253,9 @@ class HandedOver(CommandHeader):
     entries that they are to keep, as of version ``known``. From now on this node owns and
     replicates nothing. Conditional on its incarnation."""
 
-    node: str
-    incarnation: str
-    known: int
+    node: NodeId
+    incarnation: Id
+    known: Count
     stops: bool = False
 
 
@@ -238,9 +264,9 @@ class CopiesApart(CommandHeader):
     """``node`` does not confirm the writes of ``by``, so it no longer replicates the keys of
     ``by``. Conditional on both incarnations."""
 
-    node: str
-    incarnation: str
-    by_incarnation: str
+    node: NodeId
+    incarnation: Id
+    by_incarnation: Name
     evidence: Evidence = ()
 
 
@@ -248,9 +274,9 @@ class CopiesApart(CommandHeader):
 class CopiesTogether(CommandHeader):
     """``by`` reaches ``node`` again."""
 
-    node: str
-    incarnation: str
-    by_incarnation: str
+    node: NodeId
+    incarnation: Id
+    by_incarnation: Name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

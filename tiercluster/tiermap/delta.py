@@ -2,32 +2,46 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
+from typing import Any
 
-from .types import NO_CHANGE, Member, TierMap, VoterChange, Voters
+from .types import (
+    NO_CHANGE,
+    Count,
+    Members,
+    Name,
+    NodeIds,
+    Replicas,
+    Share,
+    TierMap,
+    VoterChange,
+    Voters,
+    Weights,
+)
 
 
 @dataclass(frozen=True, slots=True)
 class MapDelta:
-    """The changes that turn the map of ``base_version`` and ``base_digest`` into a later one."""
+    """The changes that turn the map of ``base_version`` and ``base_digest`` into a later one.
+    It has all fields of that map but its members."""
 
-    base_version: int
-    base_digest: str
-    cluster: str
-    version: int
-    ring_version: int
-    digest: str
-    max_unavailable: float
-    founded: str
-    changed: tuple[Member, ...] = ()  # new or different, sorted by id
-    gone: tuple[str, ...] = ()
-    replicas: int = 0
-    old_ring: tuple[tuple[str, float], ...] = ()
-    voters_since: int = 0
+    base_version: Count
+    base_digest: Name
+    cluster: Name
+    version: Count
+    ring_version: Count
+    digest: Name
+    max_unavailable: Share
+    founded: Name
+    changed: Members = ()  # new or different
+    gone: NodeIds = ()
+    replicas: Replicas = 0
+    old_ring: Weights = ()
+    voters_since: Count = 0
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE
-    recovered_in: int = 0
-    recovery: str = ""
+    recovered_in: Count = 0
+    recovery: Name = ""
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:
@@ -37,21 +51,9 @@ def diff(old: TierMap, new: TierMap) -> MapDelta:
     return MapDelta(
         base_version=old.version,
         base_digest=old.digest,
-        cluster=new.cluster,
-        version=new.version,
-        ring_version=new.ring_version,
-        digest=new.digest,
-        max_unavailable=new.max_unavailable,
-        founded=new.founded,
         changed=tuple(m for m in new.members if before.get(m.id) != m),
         gone=tuple(m.id for m in old.members if m.id not in after),
-        replicas=new.replicas,
-        old_ring=new.old_ring,
-        voters_since=new.voters_since,
-        first_voters=new.first_voters,
-        voter_change=new.voter_change,
-        recovered_in=new.recovered_in,
-        recovery=new.recovery,
+        **_all_but_members(new),
     )
 
 
@@ -66,19 +68,8 @@ def patch(old: TierMap, delta: MapDelta) -> TierMap:
     members.update((member.id, member) for member in delta.changed)
     for node in delta.gone:
         members.pop(node, None)
-    return TierMap(
-        cluster=delta.cluster,
-        version=delta.version,
-        ring_version=delta.ring_version,
-        members=tuple(members[node] for node in sorted(members)),
-        digest=delta.digest,
-        max_unavailable=delta.max_unavailable,
-        founded=delta.founded,
-        replicas=delta.replicas,
-        old_ring=delta.old_ring,
-        voters_since=delta.voters_since,
-        first_voters=delta.first_voters,
-        voter_change=delta.voter_change,
-        recovered_in=delta.recovered_in,
-        recovery=delta.recovery,
-    )
+    return TierMap(members=tuple(members[n] for n in sorted(members)), **_all_but_members(delta))
+
+
+def _all_but_members(source: TierMap | MapDelta) -> dict[str, Any]:
+    return {f.name: getattr(source, f.name) for f in fields(TierMap) if f.name != "members"}

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import assert_never
 
-from tiercluster.tiermap.encoding.codec import encode_command
+from tiercluster.tiermap.encoding import encode_command
 
 from .commands import (
     Barrier,

@@ -1,6 +1,7 @@
 """The values of the tier map: the state of members and tiers that the cluster agrees on.
 
-All of them are frozen and plain, so they cross threads, sockets and snapshots unchanged.
+All of them are frozen and plain, so they cross threads, sockets and snapshots unchanged. Their
+annotations carry their limits, which `encoding` enforces.
 
 Health of a tier (proposed by its own node, from evidence):
 
@@ -15,12 +16,30 @@ Admin state of a tier (the operator's intent; a probe never changes it):
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Annotated
 
-Evidence = tuple[tuple[str, str | int | float], ...]
-Voters = tuple[tuple[str, str], ...]  # ids and Raft addresses, sorted
+from tiercluster.codec import Range, Size
+
+MAX_MEMBERS = 1024  # including LEFT ones; the one that left first makes room for a new one
+MAX_VOTERS = 7  # each change of the map waits for a majority of them
+MAX_EVENTS = 1000
+MAX_OUTCOMES = 1024
+MAX_NODE_ID_CHARS = 64
+MAX_ID_BYTES = 128  # command ids, incarnations, proposers, cluster ids
+MAX_ADDRESS_BYTES = 255
+MAX_REASON_BYTES = 512
+MAX_EVIDENCE_ITEMS = 16
+MAX_EVIDENCE_BYTES = 1024  # all keys and values of one Evidence together
+MAX_COUNT = 2**62  # versions and generations; far below CBOR's bignums
+MAX_RIVAL_VERSION = 2**22  # half of what the version of an entry has room for
+MIN_WEIGHT = 1e-3
+MAX_WEIGHT = 1e6
+MAX_REPLICAS = 3
+
 DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
 LEAST_FOR_COPIES = 3  # members
@@ -28,6 +47,81 @@ ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
 FORCED = "drain forced"  # reason of a DRAINING tier that waits for no other copies
 LEAP = 10_000  # versions, at a recovery: more than the lost voters can have decided unseen
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
+
+_NODE_ID = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NODE_ID_CHARS - 1}}}", re.ASCII)
+
+
+# --- The types of fields, with their limits -------------------------------------------------------
+
+
+def check_node_id(text: str) -> None:
+    """ValueError unless a node may have this id."""
+    if not _NODE_ID.fullmatch(text):
+        raise ValueError(
+            f"{text[:80]!r} is not a node id: 1 to {MAX_NODE_ID_CHARS} letters, digits, . _ -"
+        )
+
+
+def _check_evidence(facts: Evidence) -> None:
+    if sum(_fact_bytes(*fact) for fact in facts) > MAX_EVIDENCE_BYTES:
+        raise ValueError(f"evidence larger than {MAX_EVIDENCE_BYTES} bytes")
+    for key, value in facts:
+        if not isinstance(value, str) and abs(value) > MAX_COUNT:
+            raise ValueError(f"evidence {key[:80]!r} is too large a number")
+
+
+NodeId = Annotated[str, check_node_id]
+NodeIds = Annotated[tuple[NodeId, ...], Size(MAX_MEMBERS)]
+Id = Annotated[str, Size(MAX_ID_BYTES, least=1)]
+Name = Annotated[str, Size(MAX_ID_BYTES)]  # like an id, but it may be empty
+StateName = Annotated[str, Size(16)]
+Address = Annotated[str, Size(MAX_ADDRESS_BYTES)]
+Reason = Annotated[str, Size(MAX_REASON_BYTES)]
+Count = Annotated[int, Range(0, MAX_COUNT)]
+Replicas = Annotated[int, Range(0, MAX_REPLICAS)]
+WallTime = Annotated[float, Range(-MAX_COUNT, MAX_COUNT)]  # seconds
+Weight = Annotated[float, Range(MIN_WEIGHT, MAX_WEIGHT)]
+Share = Annotated[float, Range(0, 1)]
+Weights = Annotated[tuple[tuple[NodeId, Weight], ...], Size(MAX_MEMBERS)]  # sorted
+Voters = Annotated[tuple[tuple[NodeId, Address], ...], Size(MAX_MEMBERS)]  # with Raft ports, sorted
+Fact = tuple[str, str | int | float | bool]
+Evidence = Annotated[tuple[Fact, ...], Size(MAX_EVIDENCE_ITEMS), _check_evidence]
+
+
+def brief(text: str, limit: int = MAX_REASON_BYTES) -> str:
+    """``text`` truncated to ``limit`` bytes of UTF-8; ends in an ellipsis if it was too long."""
+    raw = text.encode("utf-8", "replace")
+    if len(raw) <= limit:
+        return raw.decode()
+    return raw[: limit - 3].decode("utf-8", "ignore") + "…"
+
+
+def evidence(**facts: str | int | float) -> Evidence:
+    """Facts as evidence within its limits: long strings are truncated, infinite or oversized
+    numbers become strings, and facts beyond the limits are dropped."""
+    kept: list[Fact] = []
+    room = MAX_EVIDENCE_BYTES
+    for key, value in list(facts.items())[:MAX_EVIDENCE_ITEMS]:
+        fact = (brief(key, 64), _fitting(value))
+        room -= _fact_bytes(*fact)
+        if room < 0:
+            break
+        kept.append(fact)
+    return tuple(kept)
+
+
+def _fact_bytes(key: str, value: str | int | float) -> int:
+    """The bytes that one fact counts against MAX_EVIDENCE_BYTES."""
+    return len(key.encode()) + (len(value.encode()) if isinstance(value, str) else 9)
+
+
+def _fitting(value: str | int | float) -> str | int | float:
+    if isinstance(value, str):
+        return brief(value, 256)
+    return value if math.isfinite(value) and abs(value) <= MAX_COUNT else brief(str(value), 32)
+
+
+# --- Tiers ----------------------------------------------------------------------------------------
 
 
 class Tier(StrEnum):
@@ -73,7 +167,7 @@ class TierState(StrEnum):
 class TierRef:
     """One tier of one node, written ``n2/cold``."""
 
-    node: str
+    node: NodeId
     tier: Tier
 
     def __str__(self) -> str:
@@ -96,11 +190,11 @@ class TierRecord:
     tier: Tier
     health: Health = Health.UP
     admin: AdminState = AdminState.IN
-    generation: int = 1
+    generation: Count = 1
     suspect: bool = False  # its DOWN was refused by the guard
-    reason: str = ""
-    by: str = ""  # proposer of the last change
-    since_version: int = 0
+    reason: Reason = ""
+    by: Name = ""  # proposer of the last change
+    since_version: Count = 0
     evidence: Evidence = ()
 
     @property
@@ -128,35 +222,40 @@ class TierRecord:
                 return TierState.UP
 
 
+# --- Members --------------------------------------------------------------------------------------
+
+
 def process_of(incarnation: str) -> str:
     """The process part of an incarnation, the same for all incarnations of one process."""
     return incarnation.partition("#")[0]
 
 
-def are_strangers(founded: str, other: str) -> bool:
-    """Whether two maps, given by `TierMap.founded`, are of different clusters. A map that nobody
-    has joined may become any."""
-    return bool(founded and other) and founded != other
+def _check_tiers(records: tuple[TierRecord, ...]) -> None:
+    if tuple([record.tier for record in records]) != TIERS:
+        raise ValueError("a member needs the three tiers in their order")
+
+
+TierRecords = Annotated[tuple[TierRecord, ...], Size(len(TIERS)), _check_tiers]
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
     """One node: its addresses, its state, and its three tiers in the order of TIERS."""
 
-    id: str
-    address: str  # host:port that clients and members connect to
-    raft: str = ""  # host:port of its consensus port, or ON_ETCD; empty for a follower
-    weight: float = 1.0
+    id: NodeId
+    address: Address  # host:port that clients and members connect to
+    raft: Address = ""  # host:port of its consensus port, or ON_ETCD; empty for a follower
+    weight: Weight = 1.0
     state: NodeState = NodeState.UP
-    incarnation: str = ""  # unique for each start and each rejoin
-    unreachable_by: tuple[str, ...] = ()  # members that report it unreachable, sorted
-    lost_by: tuple[str, ...] = ()  # the subset that reports it ``lost``
-    reason: str = ""
-    since_version: int = 0
-    tiers: tuple[TierRecord, ...] = tuple(TierRecord(t) for t in TIERS)
+    incarnation: Name = ""  # unique for each start and each rejoin
+    unreachable_by: NodeIds = ()  # members that report it unreachable, sorted
+    lost_by: NodeIds = ()  # the subset that reports it ``lost``
+    reason: Reason = ""
+    since_version: Count = 0
+    tiers: TierRecords = tuple(TierRecord(t) for t in TIERS)
     filling: bool = False  # it receives copies of its future keys, and owns nothing yet
-    apart: tuple[str, ...] = ()  # owners whose writes do not reach it, sorted
-    apart_version: int = 0  # the last version that added one
+    apart: NodeIds = ()  # owners whose writes do not reach it, sorted
+    apart_version: Count = 0  # the last version that added one
     handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
 
     def tier(self, tier: Tier) -> TierRecord:
@@ -204,16 +303,35 @@ class Member:
         return self.filling and self.has_tier
 
 
+def _check_order(members: tuple[Member, ...]) -> None:
+    """Routing and deltas rely on it."""
+    ids = [member.id for member in members]
+    if ids != sorted(set(ids)):
+        raise ValueError("members are not in the order of their ids")
+
+
+Members = Annotated[tuple[Member, ...], Size(MAX_MEMBERS), _check_order]
+
+
+# --- The map --------------------------------------------------------------------------------------
+
+
+def are_strangers(founded: str, other: str) -> bool:
+    """Whether two maps, given by `TierMap.founded`, are of different clusters. A map that nobody
+    has joined may become any."""
+    return bool(founded and other) and founded != other
+
+
 @dataclass(frozen=True, slots=True)
 class VoterChange:
     """A change that was asked for in version ``since`` and waits for the resulting voters: ``node``
     is to vote at ``raft``, or to lose its vote (""). ``ready``: the incarnations that have shown
     that they can vote, sorted. All fields are empty while no change waits."""
 
-    since: int = 0
-    node: str = ""
-    raft: str = ""
-    ready: tuple[str, ...] = ()
+    since: Count = 0
+    node: Name = ""
+    raft: Address = ""
+    ready: Annotated[tuple[Id, ...], Size(MAX_MEMBERS)] = ()
 
     @property
     def learner(self) -> str:
@@ -266,20 +384,20 @@ class TierMap:
     nodes (with their weights) until all members have received their entries; empty otherwise.
     """
 
-    cluster: str = ""
-    version: int = 0
-    ring_version: int = 0
-    members: tuple[Member, ...] = ()  # sorted by id
-    digest: str = ""  # chain over all effective commands, hex
-    max_unavailable: float = DEFAULT_MAX_UNAVAILABLE  # share of the tiers of a class, 0 to 1
-    founded: str = ""
-    replicas: int = 0
-    old_ring: tuple[tuple[str, float], ...] = ()  # sorted
-    voters_since: int = 0
+    cluster: Name = ""
+    version: Count = 0
+    ring_version: Count = 0
+    members: Members = ()
+    digest: Name = ""  # chain over all effective commands, hex
+    max_unavailable: Share = DEFAULT_MAX_UNAVAILABLE  # share of the tiers of a class, 0 to 1
+    founded: Name = ""
+    replicas: Replicas = 0
+    old_ring: Weights = ()
+    voters_since: Count = 0
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE
-    recovered_in: int = 0
-    recovery: str = ""
+    recovered_in: Count = 0
+    recovery: Name = ""
 
     @property
     def copies(self) -> int:
@@ -328,13 +446,13 @@ class TierMap:
         return tuple([m for m in self.members if m.serves])
 
     @property
-    def new_ring(self) -> tuple[tuple[str, float], ...]:
+    def new_ring(self) -> Weights:
         """The members that have not LEFT, with their weights. Keys are placed among them as soon as
         all have received their entries."""
         return tuple((m.id, m.weight) for m in self.present)
 
     @property
-    def ring(self) -> tuple[tuple[str, float], ...]:
+    def ring(self) -> Weights:
         """The nodes among which keys are placed now, with their weights."""
         return self.old_ring or self.new_ring
 
@@ -373,17 +491,20 @@ class TierMap:
                 yield TierRef(member.id, record.tier), record
 
 
+# --- The state machine's state --------------------------------------------------------------------
+
+
 @dataclass(frozen=True, slots=True)
 class Event:
     """One committed change, as `tiercluster events` prints it. ``ref`` is a tier or a node."""
 
-    version: int
-    time: float  # the proposer's wall clock, seconds; evidence only
-    ref: str
-    from_state: str
-    to_state: str
-    by: str
-    reason: str
+    version: Count
+    time: WallTime  # the proposer's wall clock, seconds; evidence only
+    ref: Name
+    from_state: StateName
+    to_state: StateName
+    by: Name
+    reason: Reason
     evidence: Evidence = ()
 
 
@@ -399,10 +520,10 @@ class OutcomeCode(StrEnum):
 class Outcome:
     """The result of one command, read from the applied state."""
 
-    command_id: str
+    command_id: Id
     code: OutcomeCode
-    reason: str
-    version: int
+    reason: Reason
+    version: Count
 
 
 @dataclass(frozen=True, slots=True)
@@ -411,58 +532,5 @@ class MapState:
     of the last commands (both bounded, oldest first)."""
 
     map: TierMap = TierMap()
-    events: tuple[Event, ...] = ()
-    outcomes: tuple[Outcome, ...] = ()
-
-
-# --- Limits ---------------------------------------------------------------------------------------
-# The limits of the map, and functions that truncate strings and evidence to fit them.
-
-MAX_MEMBERS = 1024  # including LEFT ones; the one that left first makes room for a new one
-MAX_VOTERS = 7  # each change of the map waits for a majority of them
-MAX_EVENTS = 1000
-MAX_OUTCOMES = 1024
-MAX_NODE_ID_CHARS = 64
-MAX_ID_BYTES = 128  # command ids, incarnations, proposers, cluster ids
-MAX_ADDRESS_BYTES = 255
-MAX_REASON_BYTES = 512
-MAX_EVIDENCE_ITEMS = 16
-MAX_EVIDENCE_BYTES = 1024  # all keys and values of one Evidence together
-MAX_COUNT = 2**62  # versions and generations; far below CBOR's bignums
-MAX_RIVAL_VERSION = 2**22  # half of what the version of an entry has room for
-MIN_WEIGHT = 1e-3
-MAX_WEIGHT = 1e6
-MAX_REPLICAS = 3
-
-
-def brief(text: str, limit: int = MAX_REASON_BYTES) -> str:
-    """``text`` truncated to ``limit`` bytes of UTF-8; ends in an ellipsis if it was too long."""
-    raw = text.encode("utf-8", "replace")
-    if len(raw) <= limit:
-        return raw.decode()
-    return raw[: limit - 3].decode("utf-8", "ignore") + "…"
-
-
-def evidence(**facts: str | int | float) -> Evidence:
-    """Facts as evidence that every codec accepts: long strings are truncated, infinite or oversized
-    numbers become strings, and facts beyond the limits are dropped."""
-    kept: list[tuple[str, str | int | float]] = []
-    room = MAX_EVIDENCE_BYTES
-    for key, value in list(facts.items())[:MAX_EVIDENCE_ITEMS]:
-        fact = (brief(key, 64), _fitting(value))
-        room -= fact_bytes(*fact)
-        if room < 0:
-            break
-        kept.append(fact)
-    return tuple(kept)
-
-
-def fact_bytes(key: str, value: str | int | float) -> int:
-    """The bytes that one fact counts against MAX_EVIDENCE_BYTES."""
-    return len(key.encode()) + (len(value.encode()) if isinstance(value, str) else 9)
-
-
-def _fitting(value: str | int | float) -> str | int | float:
-    if isinstance(value, str):
-        return brief(value, 256)
-    return value if math.isfinite(value) and abs(value) <= MAX_COUNT else brief(str(value), 32)
+    events: Annotated[tuple[Event, ...], Size(MAX_EVENTS)] = ()
+    outcomes: Annotated[tuple[Outcome, ...], Size(MAX_OUTCOMES)] = ()

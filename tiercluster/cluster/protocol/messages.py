@@ -1,8 +1,8 @@
-"""The messages that clients and nodes exchange: kinds, statuses, fields and limits.
+"""The messages that clients and nodes exchange: their limits, their fields, and their kinds.
 
-`codec` converts them to frames and back. Times in a request and a reply are on the answering node's
-monotonic clock, in ms (deadline 0: none). ``client`` identifies the sender for life (8 random
-bytes). With ``rid`` it identifies a write, so that a retry (``retry``) is never applied twice.
+A verb is a class for its request, one for its reply, and a line in `Kind`. The annotations of the
+fields say how they are encoded and what is refused (`tiercluster.codec`); rules between the fields
+of a request are in its ``check``. `codec` puts the header around them.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
+from functools import partial
+from math import copysign
+from operator import itemgetter
 from struct import Struct
-from typing import ClassVar, NamedTuple, TypeVar, dataclass_transform
+from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
 
-from tiercluster.tiermap import other_protocol
-
-# --- Protocol -------------------------------------------------------------------------------------
-# The constants of the protocol: limits, kinds, statuses.
+from tiercluster.codec import Form, Range, Size, Unsigned, other_protocol, packed
 
 REPLY = 128
 
@@ -56,44 +56,15 @@ class OtherProtocol(WireError):
         self.version = version
 
 
-class Kind(IntEnum):
-    GET = 1
-    STORE = 2
-    DELETE = 3
-    INCR = 4
-    TOUCH = 5
-    PEEK = 6
-    SCAN = 7
-    DELETE_PREFIX = 8
-    WATCH_GET = 9  # a GET for the near cache: the sender keeps the values until invalidated
-    HELLO = 20
-    SUBSCRIBE = 21
-    MAP_PUSH = 22  # a reply without a request: rid 0
-    PROPOSE = 23
-    STATUS = 24
-    EVENTS = 25
-    FAULT = 26
-    PROBE = 27
-    NODE_FAULT = 28
-    NEAR_LEASE = 29
-    INVALIDATE = 30  # a reply without a request: rid 0
-    PEER_PING = 40
-    REPLICA_GET = 42  # from an owner that lacks entries
-    REPLICA_KEYS = 43
-    REPLICATE = 44
-    FILL = 45
-    PEER_PACE = 46
-    LOCKS_ASK = 47
-    LOCKS_TELL = 48
-    PEER_RECOVERED = 49
-
-
 class OpKind(IntEnum):
     """The kind of a change to a key, in a Replicate."""
 
     PUT = 0
     DROP = 1
     TOUCH = 2
+
+
+_LAST_OP_KIND = max(OpKind)
 
 
 class Pressure:
@@ -132,6 +103,9 @@ class Mode(IntEnum):
     CAS = 3
 
 
+_CAS = int(Mode.CAS)  # like OK
+
+
 class Place(IntEnum):
     """Where a value was found."""
 
@@ -141,13 +115,77 @@ class Place(IntEnum):
     REMOTE = 3  # a replica had it: the owner's tier has failed
 
 
+# --- The types of fields --------------------------------------------------------------------------
+
+
 def wire_key(namespace: bytes, key: bytes) -> bytes:
     """A key with its namespace, unambiguous for any bytes in either."""
     return bytes((len(namespace),)) + namespace + key
 
 
-# --- Replies --------------------------------------------------------------------------------------
-# The replies: one frozen class for each kind. `shape` is as in `requests`.
+def _unpack_key(plain: Any, least_bytes: int = 1) -> bytes:
+    if type(plain) is not bytes or not plain or plain[0] > MAX_NAMESPACE_BYTES:
+        raise WireError("a key or prefix has no valid namespace")
+    if not least_bytes <= len(plain) - 1 - plain[0] <= MAX_KEY_BYTES:
+        raise WireError("a key is empty, shorter than its namespace, or too long")
+    return plain
+
+
+_BETWEEN_KEYS = b"\xff"  # UTF-8 never contains it
+_BETWEEN = _BETWEEN_KEYS[0]
+_BYTES = frozenset((bytes,))
+_FIRST_BYTE = itemgetter(slice(1))
+
+
+def _joined_keys(most: int) -> Form:
+    """The form of up to ``most`` keys as one string of bytes, which costs a fifth of an array. If
+    one of them contains the separator, they are an array."""
+
+    def pack(keys: tuple[bytes, ...]) -> bytes | tuple[bytes, ...]:
+        if len(keys) == 1:
+            return keys[0] if _BETWEEN not in keys[0] else keys
+        joined = _BETWEEN_KEYS.join(keys)
+        return joined if joined.count(_BETWEEN_KEYS) + 1 == len(keys) else keys
+
+    def unpack(plain: Any) -> tuple[bytes, ...]:
+        if type(plain) is bytes and _BETWEEN not in plain:
+            return (_unpack_key(plain),)
+        if type(plain) is bytes:
+            keys = tuple(plain.split(_BETWEEN_KEYS, most))
+            is_alike = plain.count(_BETWEEN_KEYS + plain[:1]) == len(keys) - 1
+        elif type(plain) is tuple and _BYTES.issuperset(map(type, plain)):
+            keys = plain
+            is_alike = len(set(map(_FIRST_BYTE, keys))) == 1
+        else:
+            raise WireError("invalid field of keys")
+        if len(keys) > most:
+            raise WireError(f"this message has at most {most} keys")
+        # Among keys whose namespaces are equally long, the shortest and the longest stand for all.
+        by_size = sorted(keys, key=len)
+        for key in (by_size[0], by_size[-1]) if is_alike else keys:
+            _unpack_key(key)
+        return keys
+
+    return Form(unpack, pack)
+
+
+def _unpack_ttl(plain: Any) -> Any:
+    """A longer time is cut, not refused: what is left of the longest one may be rounded up on its
+    way to a replica."""
+    if type(plain) not in (float, int) or plain != plain:
+        raise WireError("a time to live is not a number")
+    return plain if -MAX_TTL_S <= plain <= MAX_TTL_S else copysign(MAX_TTL_S, plain)
+
+
+WireKey = Annotated[bytes, Form(_unpack_key)]  # see `wire_key`
+Prefix = Annotated[bytes, Form(partial(_unpack_key, least_bytes=0))]  # at least a whole namespace
+Keys = Annotated[tuple[WireKey, ...], _joined_keys(MAX_REQUEST_KEYS)]
+ManyKeys = Annotated[tuple[WireKey, ...], _joined_keys(MAX_KEYS)]
+Ttl = Annotated[float, Form(_unpack_ttl)]  # seconds
+Ttls = Annotated[tuple[Ttl | None, ...], Size(MAX_KEYS)]
+Int32 = Annotated[int, Range(-(2**31), 2**31 - 1)]
+Int32s = Annotated[tuple[Int32, ...], packed("i", MAX_KEYS)]
+Int64s = Annotated[tuple[int, ...], packed("q", MAX_KEYS)]
 
 _T = TypeVar("_T")
 
@@ -159,11 +197,13 @@ def message(cls: type[_T]) -> type[_T]:
     return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
+# --- Replies --------------------------------------------------------------------------------------
+
+
 class Result:
     """The fields of a reply."""
 
     __slots__ = ()
-    shape: ClassVar[str]
 
 
 @message
@@ -172,12 +212,11 @@ class Values(Result):
     not read, for lack of room or time; ask again. The last three fields are empty unless
     ``meta`` was requested; ttl None: never expires."""
 
-    sizes: tuple[int, ...]
+    sizes: Int32s
     flags: bytes
-    versions: tuple[int, ...] = ()
-    ttls: tuple[float | None, ...] = ()
+    versions: Int64s = ()
+    ttls: Ttls = ()
     places: bytes = b""
-    shape: ClassVar[str] = "N y V t?* y"
 
 
 @message
@@ -186,13 +225,12 @@ class Watched(Result):
     after message ``seq``. If ``subscription`` is 0 they are not, and the values must not be
     kept."""
 
-    sizes: tuple[int, ...]
+    sizes: Int32s
     flags: bytes
-    versions: tuple[int, ...]
-    ttls: tuple[float | None, ...]
-    subscription: int
-    seq: int
-    shape: ClassVar[str] = "N y V t?* u u"
+    versions: Int64s
+    ttls: Ttls
+    subscription: Unsigned
+    seq: Unsigned
 
 
 @message
@@ -201,21 +239,19 @@ class NearGrant(Result):
     before this reply. Near copies may be served for ``valid_ms`` after the request was sent; 0: not
     now. ``subscription`` 0: this node has too many watchers."""
 
-    subscription: int
-    seq: int
-    valid_ms: int
-    shape: ClassVar[str] = "u u u"
+    subscription: Unsigned
+    seq: Unsigned
+    valid_ms: Unsigned
 
 
 @message
 class Invalidated(Result):
     """The keys may have changed. ``everything``: so may all keys read under the subscription."""
 
-    subscription: int
-    seq: int
-    keys: tuple[bytes, ...]
+    subscription: Unsigned
+    seq: Unsigned
+    keys: ManyKeys
     everything: bool
-    shape: ClassVar[str] = "u u K b"
 
 
 @message
@@ -223,16 +259,14 @@ class Stored(Result):
     """The version now stored for each key, or 0 if it was not stored. UNSTORED: the condition of an
     ADD, REPLACE or CAS held, but no tier took the value."""
 
-    versions: Sequence[int]
-    shape: ClassVar[str] = "V"
+    versions: Annotated[Sequence[int], packed("q", MAX_KEYS)]
 
 
 @message
 class Flags(Result):
     """Whether each key was there (delete, touch)."""
 
-    found: tuple[bool, ...]
-    shape: ClassVar[str] = "b*"
+    found: Annotated[tuple[bool, ...], Size(MAX_KEYS)]
 
 
 @message
@@ -243,7 +277,6 @@ class Counter(Result):
     integer: bool
     value: int
     version: int
-    shape: ClassVar[str] = "b b i i"
 
 
 @message
@@ -251,36 +284,32 @@ class Peeked(Result):
     """The version of each key (0: absent), its seconds left (None: never expires), and the flags of
     its value."""
 
-    versions: tuple[int, ...]
-    ttls: tuple[float | None, ...]
+    versions: Int64s
+    ttls: Ttls
     flags: bytes
-    shape: ClassVar[str] = "V t?* y"
 
 
 @message
 class Page(Result):
     """Keys of a scan; ``cursor`` -1: the end."""
 
-    keys: tuple[bytes, ...]
+    keys: ManyKeys
     cursor: int
-    shape: ClassVar[str] = "K i"
 
 
 @message
 class ReplicaPage(Result):
     """A replica's keys, and where its next page begins; ``slot`` -1: the end."""
 
-    keys: tuple[bytes, ...]
+    keys: ManyKeys
     slot: int
-    word: int
-    shape: ClassVar[str] = "K i u"
+    word: Unsigned
 
 
 @message
 class Count(Result):
     count: int
     cursor: int
-    shape: ClassVar[str] = "i i"
 
 
 @message
@@ -291,8 +320,7 @@ class Welcome(Result):
     node: str
     incarnation: str
     map: bytes
-    direct_port: int = 0
-    shape: ClassVar[str] = "s s y u"
+    direct_port: Unsigned = 0
 
 
 @message
@@ -301,7 +329,6 @@ class MapUpdate(Result):
 
     base: int
     data: bytes
-    shape: ClassVar[str] = "i y"
 
 
 @message
@@ -311,7 +338,6 @@ class Decided(Result):
     code: str
     reason: str
     version: int
-    shape: ClassVar[str] = "s s i"
 
 
 @message
@@ -319,13 +345,11 @@ class Report(Result):
     """A cbor2 map of plain values: the `status` of this node, or the result of one probe."""
 
     data: bytes
-    shape: ClassVar[str] = "y"
 
 
 @message
 class EventList(Result):
-    events: tuple[bytes, ...]
-    shape: ClassVar[str] = "y*"
+    events: Annotated[tuple[bytes, ...], Size(MAX_KEYS)]
 
 
 @message
@@ -338,10 +362,9 @@ class Pong(Result):
     sent_ms: int
     map_version: int
     digest: str
-    lease_ms: int
-    long_ms: int = 0
+    lease_ms: Unsigned
+    long_ms: Unsigned = 0
     founded: str = ""
-    shape: ClassVar[str] = "s s i i s u u s"
 
 
 @message
@@ -351,48 +374,49 @@ class Confirmed(Result):
     `Pressure`."""
 
     incarnation: str
-    epoch: int
-    applied: int
+    epoch: Unsigned
+    applied: Unsigned
     why: str
-    pressure: int = 0
-    shape: ClassVar[str] = "s u u s u"
+    pressure: Unsigned = 0
 
 
 @message
 class Refusal(Result):
     text: str
-    shape: ClassVar[str] = "s"
 
 
 @message
 class Ack(Result):
-    shape: ClassVar[str] = ""
+    """The answer to a request that has no result."""
 
 
 # --- Requests -------------------------------------------------------------------------------------
-# The requests: one frozen class for each kind.
-#
-# `shape` has a code for each field, which names its check: i int of 64 bits, u int from 0 to
-# 2**63 - 1, f finite float, t time to live, b bool, s str, y bytes, k key, p prefix of keys,
-# ? optional, * a tuple of at most MAX_KEYS. Tuples that are packed on the wire: K keys, N integers
-# of 32 bits, V integers of 64 bits.
 
 
 class Fields:
     """The fields of a request."""
 
     __slots__ = ()
-    shape: ClassVar[str]
+
+    def check(self, body_bytes: int) -> None:
+        """WireError unless the fields fit each other, and a body of this size."""
+
+
+def _add_up(sizes: tuple[int, ...], body_bytes: int) -> bool:
+    """Whether values of these sizes are valid, and make up a body of this size."""
+    if len(sizes) == 1:
+        return sizes[0] == body_bytes <= MAX_VALUE_BYTES
+    are_valid = not sizes or 0 <= min(sizes) <= max(sizes) <= MAX_VALUE_BYTES
+    return are_valid and sum(sizes) == body_bytes
 
 
 @message
 class Get(Fields):
     """``at_once``: answer from memory only, leaving out values that would need a wait."""
 
-    keys: tuple[bytes, ...]
+    keys: Keys
     meta: bool = False
     at_once: bool = False
-    shape: ClassVar[str] = "K b b"
 
 
 @message
@@ -401,21 +425,30 @@ class Store(Fields):
     never expires. ``versions`` is only for CAS. ``keeps_ttl``: a conditional write keeps the
     expiry of the entry that it replaces, which a touch may have changed without a new version."""
 
-    mode: int
-    keys: tuple[bytes, ...]
-    sizes: tuple[int, ...]
+    mode: Annotated[int, Range(0, len(Mode) - 1)]
+    keys: Keys
+    sizes: Int32s
     flags: bytes
-    ttls: tuple[float | None, ...]
-    versions: tuple[int, ...] = ()
+    ttls: Ttls
+    versions: Int64s = ()
     keeps_ttl: bool = False
-    shape: ClassVar[str] = "i K N y t?* V b"
+
+    def check(self, body_bytes: int) -> None:
+        count, ttls = len(self.keys), len(self.ttls)
+        if not count == len(self.sizes) == len(self.flags) or not ttls or ttls not in (1, count):
+            raise WireError("a store whose lists differ in length")
+        if not _add_up(self.sizes, body_bytes):
+            raise WireError("a store whose sizes do not match its body")
+        if body_bytes > MAX_VALUE_BYTES:
+            raise WireError(f"a store has at most {MAX_VALUE_BYTES} bytes of values")
+        if len(self.versions) != (count if self.mode == _CAS else 0):
+            raise WireError("a store has a version for each key if it is a CAS, else none")
 
 
 @message
 class Delete(Fields):
-    keys: tuple[bytes, ...]
+    keys: Keys
     version: int | None = None
-    shape: ClassVar[str] = "K i?"
 
 
 @message
@@ -423,28 +456,29 @@ class Incr(Fields):
     """An absent counter starts at ``initial`` and lives for ``ttl``; an existing one keeps its
     remaining time. A sum above ``most`` is not stored, and answered with version 0."""
 
-    key: bytes
+    key: WireKey
     delta: int
     initial: int | None
-    ttl: float | None
+    ttl: Ttl | None
     most: int | None = None
-    shape: ClassVar[str] = "k i i? t? i?"
 
 
 @message
 class Touch(Fields):
     """``ttls``: one for each key, in place of ``ttl``."""
 
-    keys: tuple[bytes, ...]
-    ttl: float | None
-    ttls: tuple[float | None, ...] = ()
-    shape: ClassVar[str] = "K t? t?*"
+    keys: Keys
+    ttl: Ttl | None
+    ttls: Ttls = ()
+
+    def check(self, body_bytes: int) -> None:
+        if len(self.ttls) not in (0, len(self.keys)):
+            raise WireError("a touch whose lists differ in length")
 
 
 @message
 class Peek(Fields):
-    keys: tuple[bytes, ...]
-    shape: ClassVar[str] = "K"
+    keys: Keys
 
 
 @message
@@ -453,43 +487,39 @@ class Scan(Fields):
     same on all nodes: ``slot << 24 | hash``. ``to_delete``: also list keys that were evicted here,
     if a replica still has them, and recall the near copies of all keys with the prefix."""
 
-    prefix: bytes
+    prefix: Prefix
     cursor: int
     limit: int
     to_delete: bool = False
-    shape: ClassVar[str] = "p i i b"
 
 
 @message
 class DeletePrefix(Fields):
     """Cursor 0 deletes the keys. The cursor of its answer only counts them, and may be ignored."""
 
-    prefix: bytes
+    prefix: Prefix
     cursor: int
-    shape: ClassVar[str] = "p i"
 
 
 @message
 class WatchGet(Fields):
-    """``watcher``: the client id of the connection to notify when one of the keys changes. That
-    connection has asked for a NearLease."""
+    """A Get for a near cache, which keeps the values until they are invalidated. ``watcher``: the
+    client id of the connection to notify then. That connection has asked for a NearLease."""
 
-    keys: tuple[bytes, ...]
+    keys: Keys
     watcher: bytes
-    shape: ClassVar[str] = "K y"
 
 
 @message
 class NearLease(Fields):
     """Renew this connection's invalidations. ``subscription``: its number; 0 starts a new one."""
 
-    subscription: int
-    shape: ClassVar[str] = "u"
+    subscription: Unsigned
 
 
 @message
 class Hello(Fields):
-    shape: ClassVar[str] = ""
+    """The first request on a connection."""
 
 
 @message
@@ -499,7 +529,6 @@ class Subscribe(Fields):
 
     version: int
     replay: bool = False
-    shape: ClassVar[str] = "i b"
 
 
 @message
@@ -507,18 +536,16 @@ class Propose(Fields):
     """A tier-map command (tiermap.encoding); answered once it is applied here."""
 
     command: bytes
-    shape: ClassVar[str] = "y"
 
 
 @message
 class StatusQuery(Fields):
-    shape: ClassVar[str] = ""
+    """Answered with a `node_status.NodeStatus` in a Report."""
 
 
 @message
 class EventsQuery(Fields):
     since: int
-    shape: ClassVar[str] = "i"
 
 
 @message
@@ -531,7 +558,6 @@ class Fault(Fields):
     ms: float
     rate: float
     for_ms: float = 0.0
-    shape: ClassVar[str] = "s s f f f"
 
 
 @message
@@ -541,13 +567,11 @@ class NodeFault(Fields):
 
     kind: str
     for_ms: float = 0.0
-    shape: ClassVar[str] = "s f"
 
 
 @message
 class Probe(Fields):
     tier: str
-    shape: ClassVar[str] = "s"
 
 
 @message
@@ -565,10 +589,9 @@ class Ping(Fields):
     digest: str
     leaving: bool
     whole: bool = False
-    long_ms: int = 0
+    long_ms: Unsigned = 0
     hands_over: bool = False
-    lacking: int = 0
-    shape: ClassVar[str] = "s s i i s b b u b u"
+    lacking: Unsigned = 0
 
 
 @message
@@ -579,11 +602,10 @@ class Paced(Fields):
     node: str
     incarnation: str
     tier: str
-    read_us: int
-    reads: int
-    write_us: int
-    writes: int
-    shape: ClassVar[str] = "s s s u u u u"
+    read_us: Unsigned
+    reads: Unsigned
+    write_us: Unsigned
+    writes: Unsigned
 
 
 @message
@@ -593,18 +615,16 @@ class Recovered(Fields, Result):
 
     address: str
     founded: str
-    recovered_in: int
+    recovered_in: Unsigned
     recovery: str
-    version: int
-    shape: ClassVar[str] = "s s u s u"
+    version: Unsigned
 
 
 @message
 class LocksAsked(Fields):
     """Ask a member for its Locks, which must include this slot."""
 
-    slot: int
-    shape: ClassVar[str] = "u"
+    slot: Unsigned
 
 
 @message
@@ -616,17 +636,16 @@ class Locks(Fields, Result):
 
     node: str
     incarnation: str
-    version: int
-    forgot: int
-    slots: tuple[int, ...] = ()
-    exact: tuple[int, ...] = ()
-    through: tuple[int, ...] = ()
-    clear_ms: tuple[int, ...] = ()
-    keys: tuple[bytes, ...] = ()
-    versions: tuple[int, ...] = ()
-    holders: tuple[int, ...] = ()
-    left_ms: tuple[int, ...] = ()
-    shape: ClassVar[str] = "s s u u N V V V K V V V"
+    version: Unsigned
+    forgot: Unsigned
+    slots: Int32s = ()
+    exact: Int64s = ()
+    through: Int64s = ()
+    clear_ms: Int64s = ()
+    keys: ManyKeys = ()
+    versions: Int64s = ()
+    holders: Int64s = ()
+    left_ms: Int64s = ()
 
 
 @message
@@ -645,25 +664,35 @@ class Replicate(Fields):
     node: str
     incarnation: str
     to: str
-    epoch: int
-    seq: int
+    epoch: Unsigned
+    seq: Unsigned
     resync: bool
     kinds: bytes
-    keys: tuple[bytes, ...]
-    versions: tuple[int, ...]
-    sizes: tuple[int, ...]
+    keys: ManyKeys
+    versions: Int64s
+    sizes: Int32s
     flags: bytes
-    ttls: tuple[float | None, ...]
+    ttls: Ttls
     names: bytes
-    sent_ms: int
+    sent_ms: Unsigned
     prefix: bytes = b""
-    cleared: tuple[int, ...] = ()
-    filled: tuple[int, ...] = ()
-    cleared_version: int = 0
-    ticket: int = 0
-    position: int = 0
-    settled: int = 0
-    shape: ClassVar[str] = "s s s u u b y K V N y t?* y u y N N u u u u"
+    cleared: Int32s = ()
+    filled: Int32s = ()
+    cleared_version: Unsigned = 0
+    ticket: Unsigned = 0
+    position: Unsigned = 0
+    settled: Unsigned = 0
+
+    def check(self, body_bytes: int) -> None:
+        count = len(self.keys)
+        if set(map(len, (self.kinds, self.versions, self.sizes, self.flags, self.ttls))) != {count}:
+            raise WireError("a replicate whose lists differ in length")
+        if not _add_up(self.sizes, body_bytes):
+            raise WireError("a replicate whose sizes do not match its body")
+        if count and (max(self.kinds) > _LAST_OP_KIND or min(self.versions) < 0):
+            raise WireError("a replicate with an unknown kind or invalid version")
+        if len(self.names) not in (0, count * NAME_BYTES):
+            raise WireError("a replicate whose names do not match")
 
 
 @message
@@ -674,18 +703,17 @@ class Fill(Fields):
     node: str
     incarnation: str
     to: str
-    slots: tuple[int, ...]
-    ticket: int = 0
-    shape: ClassVar[str] = "s s s N u"
+    slots: Int32s
+    ticket: Unsigned = 0
 
 
 @message
 class ReplicaGet(Fields):
-    """The replica's entries of these keys, with all metadata. ``heads``: without their values."""
+    """From an owner that lacks entries: the replica's entries of these keys, with all metadata.
+    ``heads``: without their values."""
 
-    keys: tuple[bytes, ...]
+    keys: Keys
     heads: bool = False
-    shape: ClassVar[str] = "K b"
 
 
 @message
@@ -693,14 +721,12 @@ class ReplicaKeys(Fields):
     """A page of a replica's keys with this prefix and slots, from ``slot`` and ``word`` on."""
 
     prefix: bytes
-    slots: tuple[int, ...]
-    slot: int
-    word: int
-    shape: ClassVar[str] = "y N u u"
+    slots: Int32s
+    slot: Unsigned
+    word: Unsigned
 
 
-# --- Messages -------------------------------------------------------------------------------------
-# Requests and replies, and the table of their kinds: contents, permissions and route.
+# --- Kinds ----------------------------------------------------------------------------------------
 
 
 class Role(IntEnum):
@@ -736,40 +762,51 @@ class Spec(NamedTuple):
     route: Route
 
 
-KINDS = {
-    Kind.GET: Spec(Get, Values, Role.CLIENT, Route.READ),
-    Kind.PEEK: Spec(Peek, Peeked, Role.CLIENT, Route.READ),
-    Kind.SCAN: Spec(Scan, Page, Role.CLIENT, Route.READ_ALL),
-    Kind.STORE: Spec(Store, Stored, Role.CLIENT, Route.WRITE),
-    Kind.DELETE: Spec(Delete, Flags, Role.CLIENT, Route.WRITE),
-    Kind.INCR: Spec(Incr, Counter, Role.CLIENT, Route.WRITE),
-    Kind.TOUCH: Spec(Touch, Flags, Role.CLIENT, Route.WRITE),
-    Kind.DELETE_PREFIX: Spec(DeletePrefix, Count, Role.CLIENT, Route.WRITE_ALL),
-    Kind.WATCH_GET: Spec(WatchGet, Watched, Role.CLIENT, Route.NEAR_CACHE),
-    Kind.NEAR_LEASE: Spec(NearLease, NearGrant, Role.CLIENT, Route.NEAR_CACHE),
-    Kind.SUBSCRIBE: Spec(Subscribe, MapUpdate, Role.CLIENT, Route.SUBSCRIBERS),
-    Kind.HELLO: Spec(Hello, Welcome, Role.CLIENT, Route.REPORTS),
-    Kind.STATUS: Spec(StatusQuery, Report, Role.CLIENT, Route.REPORTS),
-    Kind.EVENTS: Spec(EventsQuery, EventList, Role.CLIENT, Route.REPORTS),
-    Kind.PROPOSE: Spec(Propose, Decided, Role.ADMIN, Route.CONTROL),
-    Kind.PROBE: Spec(Probe, Report, Role.ADMIN, Route.CONTROL),
-    Kind.FAULT: Spec(Fault, Ack, Role.ADMIN, Route.ENGINE),
-    Kind.NODE_FAULT: Spec(NodeFault, Ack, Role.ADMIN, Route.PROCESS),
-    Kind.PEER_PING: Spec(Ping, Pong, Role.NODE, Route.HEARTBEATS),
-    Kind.PEER_PACE: Spec(Paced, Ack, Role.NODE, Route.HEARTBEATS),
-    Kind.PEER_RECOVERED: Spec(Recovered, Recovered, Role.NODE, Route.HEARTBEATS),
-    Kind.REPLICATE: Spec(Replicate, Confirmed, Role.NODE, Route.ENGINE),
-    Kind.FILL: Spec(Fill, Ack, Role.NODE, Route.ENGINE),
-    Kind.REPLICA_GET: Spec(ReplicaGet, Values, Role.NODE, Route.ENGINE),
-    Kind.REPLICA_KEYS: Spec(ReplicaKeys, ReplicaPage, Role.NODE, Route.ENGINE),
-    Kind.LOCKS_ASK: Spec(LocksAsked, Locks, Role.NODE, Route.ENGINE),
-    Kind.LOCKS_TELL: Spec(Locks, Ack, Role.NODE, Route.ENGINE),
-}
-# The last two are sent without a request, with rid 0.
-REPLIES: dict[Kind, type[Result]] = {kind: spec.reply for kind, spec in KINDS.items()} | {
-    Kind.MAP_PUSH: MapUpdate,
-    Kind.INVALIDATE: Invalidated,
-}
+class Kind(IntEnum):
+    """Every kind of message: its number, its request and reply, the role that may send it, and the
+    part of the node that answers. Those without a request are pushed by the node, with rid 0."""
+
+    GET = 1, Get, Values, Role.CLIENT, Route.READ
+    STORE = 2, Store, Stored, Role.CLIENT, Route.WRITE
+    DELETE = 3, Delete, Flags, Role.CLIENT, Route.WRITE
+    INCR = 4, Incr, Counter, Role.CLIENT, Route.WRITE
+    TOUCH = 5, Touch, Flags, Role.CLIENT, Route.WRITE
+    PEEK = 6, Peek, Peeked, Role.CLIENT, Route.READ
+    SCAN = 7, Scan, Page, Role.CLIENT, Route.READ_ALL
+    DELETE_PREFIX = 8, DeletePrefix, Count, Role.CLIENT, Route.WRITE_ALL
+    WATCH_GET = 9, WatchGet, Watched, Role.CLIENT, Route.NEAR_CACHE
+    HELLO = 20, Hello, Welcome, Role.CLIENT, Route.REPORTS
+    SUBSCRIBE = 21, Subscribe, MapUpdate, Role.CLIENT, Route.SUBSCRIBERS
+    MAP_PUSH = 22, None, MapUpdate
+    PROPOSE = 23, Propose, Decided, Role.ADMIN, Route.CONTROL
+    STATUS = 24, StatusQuery, Report, Role.CLIENT, Route.REPORTS
+    EVENTS = 25, EventsQuery, EventList, Role.CLIENT, Route.REPORTS
+    FAULT = 26, Fault, Ack, Role.ADMIN, Route.ENGINE
+    PROBE = 27, Probe, Report, Role.ADMIN, Route.CONTROL
+    NODE_FAULT = 28, NodeFault, Ack, Role.ADMIN, Route.PROCESS
+    NEAR_LEASE = 29, NearLease, NearGrant, Role.CLIENT, Route.NEAR_CACHE
+    INVALIDATE = 30, None, Invalidated
+    PEER_PING = 40, Ping, Pong, Role.NODE, Route.HEARTBEATS
+    REPLICA_GET = 42, ReplicaGet, Values, Role.NODE, Route.ENGINE
+    REPLICA_KEYS = 43, ReplicaKeys, ReplicaPage, Role.NODE, Route.ENGINE
+    REPLICATE = 44, Replicate, Confirmed, Role.NODE, Route.ENGINE
+    FILL = 45, Fill, Ack, Role.NODE, Route.ENGINE
+    PEER_PACE = 46, Paced, Ack, Role.NODE, Route.HEARTBEATS
+    LOCKS_ASK = 47, LocksAsked, Locks, Role.NODE, Route.ENGINE
+    LOCKS_TELL = 48, Locks, Ack, Role.NODE, Route.ENGINE
+    PEER_RECOVERED = 49, Recovered, Recovered, Role.NODE, Route.HEARTBEATS
+
+    reply: type[Result]
+    spec: Spec | None
+
+    def __new__(cls, number: int, request: Any = None, reply: Any = None, *access: Any) -> Kind:
+        kind = int.__new__(cls, number)
+        kind._value_, kind.reply = number, reply
+        kind.spec = Spec(request, reply, *access) if request else None
+        return kind
+
+
+KINDS = {kind: kind.spec for kind in Kind if kind.spec}  # those that have requests
 
 
 def kinds_for(*routes: Route) -> frozenset[Kind]:
@@ -777,9 +814,16 @@ def kinds_for(*routes: Route) -> frozenset[Kind]:
     return frozenset(kind for kind, spec in KINDS.items() if spec.route in routes)
 
 
+# --- Whole messages -------------------------------------------------------------------------------
+
+
 @message
 class Request:
-    """``prior``: the id of an earlier request for this SET, or other write of one key, which a node
+    """Times here and in a Reply are on the answering node's monotonic clock; deadline 0: none.
+    ``client`` identifies the sender for life (8 random bytes). With ``rid`` it identifies a write,
+    so that a retry (``retry``) is never applied twice.
+
+    ``prior``: the id of an earlier request for this SET, or other write of one key, which a node
     may have applied. It is sent in place of ``retry``, together with ``began_ms``: when the first
     such request was sent, on the receiver's clock, or earlier."""
 

@@ -6,19 +6,17 @@ which never claims that something works; a name that is not known is skipped.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
-from functools import cache
-from types import NoneType, UnionType
-from typing import Any, get_args, get_origin, get_type_hints
+from dataclasses import dataclass, field
+from typing import Annotated
 
 import cbor2
 
 from tiercluster.cluster.errors import ProtocolError
+from tiercluster.codec import by_name
 
 from .codec import decode_plain
-from .messages import Report, WireError
+from .messages import Report
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +72,7 @@ class NodeStatus:
     serving: bool = False
     serving_reason: str = ""
     is_alone: bool = False  # it has lost its lease in a minority, and acts by ``on_quorum_loss``
-    tiers: tuple[TierReport, ...] = ()
+    tiers: tuple[Annotated[TierReport, by_name(TierReport)], ...] = ()
     counters: Mapping[str, int] = field(default_factory=dict)
     # Its settings.
     allows_faults: bool = False
@@ -89,8 +87,11 @@ class NodeStatus:
         return self.counters.get(counter, 0)
 
 
+_FORM = by_name(NodeStatus)
+
+
 def encode_status(status: NodeStatus) -> Report:
-    return Report(cbor2.dumps(asdict(status)))
+    return Report(cbor2.dumps(_FORM.plain(status)))
 
 
 def decode_status(result: object) -> NodeStatus:
@@ -98,32 +99,7 @@ def decode_status(result: object) -> NodeStatus:
     if not isinstance(result, Report):
         raise ProtocolError("the answer is not a status")
     try:
-        status: NodeStatus = _read(NodeStatus, decode_plain(result.data), "status")
-    except WireError as error:
+        status: NodeStatus = _FORM.unpack(decode_plain(result.data))
+    except ValueError as error:
         raise ProtocolError(f"cannot decode a status: {error}") from None
     return status
-
-
-def _read(kind: Any, plain: object, name: str) -> Any:
-    """``plain`` as a value of the annotated type."""
-    origin, inner = get_origin(kind), get_args(kind)
-    if origin is UnionType:
-        return None if plain is None and NoneType in inner else _read(inner[0], plain, name)
-    match plain:
-        case dict() if kind in (NodeStatus, TierReport):
-            known = [(key, of) for key, of in _fields(kind).items() if key in plain]
-            return kind(**{key: _read(of, plain[key], key) for key, of in known})
-        case dict() if origin is Mapping:
-            return {_read(inner[0], k, name): _read(inner[1], v, name) for k, v in plain.items()}
-        case list() if origin is tuple:
-            return tuple(_read(inner[0], one, name) for one in plain)
-        case int() | float() if kind is float and math.isfinite(plain):
-            return plain
-        case str() | int() if origin is None and isinstance(plain, kind):
-            return plain
-    raise WireError(f"{name} has a value of the wrong type")
-
-
-@cache
-def _fields(kind: type) -> dict[str, Any]:
-    return get_type_hints(kind)

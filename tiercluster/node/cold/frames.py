@@ -1,92 +1,72 @@
-"""Framing between a node and its cold process: marshalled messages with a length prefix.
+"""Frames between a node and its cold process.
 
-Both ends are the same program, run by the same user, so the input is trusted.
+    length of the rest | length of the header | header | body
+
+The header is ``[number of the class, fields]`` in CBOR (`tiercluster.codec`). It holds only the
+lengths of blocks and other bytes; they follow in the body. So each is copied once on either side,
+where cbor2 would copy it twice or three times.
 """
 
 from __future__ import annotations
 
-import marshal
 import struct
-from dataclasses import dataclass
+from collections.abc import Iterable
 from socket import MSG_DONTWAIT, socket
-from typing import Any
+from typing import Any, get_args
 
-from tiercluster.node.cold_messages import (
-    ColdAnswer,
-    ColdBlocks,
-    ColdClose,
-    ColdCommand,
-    ColdDied,
-    ColdDone,
-    ColdFailed,
-    ColdFault,
-    ColdOpen,
-    ColdOpened,
-    ColdProbe,
-    ColdRead,
-    ColdStop,
-    ColdTrim,
-    ColdWrite,
-    ColdWritten,
-)
-from tiercluster.node.failures import Failure, FailureKind
+import cbor2
+
+from tiercluster.codec import Convert, form_of
+from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdNote
 
 LENGTH = struct.Struct("=Q")
 
-
-@dataclass(frozen=True, slots=True)
-class ColdNote:
-    """A line for the node's log, from its cold process."""
-
-    level: str
-    event: str
-    fields: tuple[tuple[str, str | int | float], ...] = ()
-
-
 Message = ColdCommand | ColdAnswer | ColdNote
 
-_TYPES: tuple[type[Any], ...] = (
-    ColdWrite,
-    ColdTrim,
-    ColdRead,
-    ColdProbe,
-    ColdOpen,
-    ColdClose,
-    ColdFault,
-    ColdStop,
-    ColdDone,
-    ColdWritten,
-    ColdBlocks,
-    ColdOpened,
-    ColdFailed,
-    ColdDied,
-    ColdNote,
-)
-_INDEX = {kind: index for index, kind in enumerate(_TYPES)}
+_CLASSES: tuple[type, ...] = get_args(Message)
+_NUMBERS = {cls: number for number, cls in enumerate(_CLASSES)}
 
 
 def encode(message: Message) -> bytes:
-    """The encoded message, without its length prefix."""
-    fields = [getattr(message, name) for name in message.__slots__]
-    if isinstance(message, ColdFailed | ColdBlocks):
-        fields = [_plain(field) for field in fields]
-    return marshal.dumps((_INDEX[type(message)], *fields), 2)
+    """The frame of a message, without its first length."""
+    body: list[bytes] = []
 
+    def to_header(string: str | bytes) -> str | bytes:
+        if isinstance(string, str):  # an error may name a path that is not UTF-8
+            return string.encode(errors="backslashreplace").decode()
+        body.append(string)
+        return LENGTH.pack(len(string))
 
-def _plain(field: object) -> object:
-    return (field.kind.value, field.detail) if isinstance(field, Failure) else field
+    cls: type = type(message)
+    header = cbor2.dumps((_NUMBERS[cls], _with_strings(to_header, form_of(cls).plain(message))))
+    return b"".join((LENGTH.pack(len(header)), header, *body))
 
 
 def decode(frame: bytes | bytearray) -> Any:
-    """The inverse of `encode`."""
-    index, *fields = marshal.loads(frame)
-    match _TYPES[index], fields:
-        case kind, [token, (name, detail), took_s] if kind is ColdFailed:
-            return ColdFailed(token, Failure(FailureKind(name), detail), took_s)
-        case kind, [token, blocks, took_s, (name, detail)] if kind is ColdBlocks:
-            return ColdBlocks(token, blocks, took_s, Failure(FailureKind(name), detail))
-        case kind, _:
-            return kind(*fields)
+    """The inverse of `encode`. Both ends are the same program, so the frame is trusted."""
+    view, at = memoryview(frame), LENGTH.size + LENGTH.unpack_from(frame)[0]
+
+    def from_header(string: str | bytes) -> str | bytes:
+        nonlocal at
+        if isinstance(string, str):
+            return string
+        start, at = at, at + LENGTH.unpack(string)[0]
+        return view[start:at].tobytes()
+
+    number, fields = cbor2.loads(view[LENGTH.size : at])
+    return form_of(_CLASSES[number]).unpack(_with_strings(from_header, fields))
+
+
+def _with_strings(convert: Convert, items: Iterable[Any]) -> list[Any]:
+    """The items with all their strings and bytes converted, at any depth, in order."""
+    converted = []
+    for item in items:
+        if isinstance(item, (bytes, str)):
+            item = convert(item)
+        elif isinstance(item, (list, tuple)):
+            item = _with_strings(convert, item)
+        converted.append(item)
+    return converted
 
 
 class ColdFrameReader:

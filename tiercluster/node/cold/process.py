@@ -22,6 +22,7 @@ from tiercluster.node.cold_messages import (
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdNote,
     ColdOpen,
     ColdOpened,
     ColdProbe,
@@ -35,7 +36,7 @@ from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
 
-from .frames import LENGTH, ColdFrameReader, ColdNote, Message, decode, encode
+from .frames import LENGTH, ColdFrameReader, Message, decode, encode
 from .store import ColdStore
 
 CHECK_S = 0.5  # between two checks of the directory

@@ -19,7 +19,7 @@ from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, socket, socke
 import structlog
 import zmq
 
-from tiercluster.node.cold.frames import LENGTH, ColdFrameReader, ColdNote, decode, encode
+from tiercluster.node.cold.frames import LENGTH, ColdFrameReader, decode, encode
 from tiercluster.node.cold_messages import (
     UNASKED,
     ColdAnswer,
@@ -28,6 +28,7 @@ from tiercluster.node.cold_messages import (
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdNote,
     ColdOpen,
     ColdProbe,
     ColdStop,

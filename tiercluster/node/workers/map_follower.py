@@ -40,6 +40,7 @@ from tiercluster.cluster.protocol.messages import (
     Subscribe,
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
+from tiercluster.codec import other_protocol
 from tiercluster.names import NAMES
 from tiercluster.node.control.following import FollowedMap, Upstream
 from tiercluster.node.inbox import Inbox
@@ -53,7 +54,6 @@ from tiercluster.tiermap import (
     decode_command,
     decode_event,
     encode_command,
-    other_protocol,
 )
 from tiercluster.tiermap.raft import (
     BarrierDone,

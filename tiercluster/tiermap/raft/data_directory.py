@@ -12,7 +12,7 @@ import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tiercluster.tiermap.encoding import cbor
+from tiercluster import codec
 
 from .files import (
     REJOIN,
@@ -101,7 +101,7 @@ class DataDirectory:
 
     def _write(self, marker: Marker) -> None:
         peers = [list(peer) for peer in marker.peers]
-        body = cbor.dumps([marker.cluster, marker.node, marker.group, peers, marker.admitted])
+        body = codec.dumps([marker.cluster, marker.node, marker.group, peers, marker.admitted])
         replace_durably(self.path / "member", seal(MAGIC, body), self._fsync)
         self._marker = marker
 

@@ -20,8 +20,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from tiercluster import codec
 from tiercluster.files import sync_directory, write_all
-from tiercluster.tiermap.encoding import cbor
 
 RESERVE_FILE = "reserve"
 RESERVE_BYTES = 4 * 2**20  # some hundreds of decisions, even if another program takes all it can
@@ -85,7 +85,7 @@ def unseal(path: Path, magic: bytes, data: bytes) -> bytes:
 def unseal_plain(path: Path, magic: bytes, data: bytes, most: int) -> Any:
     """The plain values in a sealed file; DamagedError if it cannot be read."""
     try:
-        return cbor.loads(unseal(path, magic, data), most)
+        return codec.loads(unseal(path, magic, data), most)
     except ValueError as error:
         raise DamagedError(f"{path}: {error}; {REJOIN}") from error
 

@@ -32,8 +32,8 @@ from typing import overload
 
 from pysyncobj.journal import Journal as JournalInterface
 
+from tiercluster import codec
 from tiercluster.files import sync_directory, write_all
-from tiercluster.tiermap.encoding import cbor
 
 from .files import (
     REJOIN,
@@ -381,5 +381,5 @@ def read_vote(path: Path) -> Vote | None:
 
 def write_vote(path: Path, vote: Vote, fsync: bool) -> None:
     """JournalError if it could not be made durable."""
-    body = cbor.dumps([vote.term, vote.voted_for, vote.commit])
+    body = codec.dumps([vote.term, vote.voted_for, vote.commit])
     replace_durably(path, seal(VOTE_MAGIC, body), fsync)

@@ -10,19 +10,15 @@ the library relies on, so a hostile message cannot make the library raise.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any
+from typing import Annotated, Any, TypedDict
 
-from tiercluster.tiermap import PROTOCOL
-from tiercluster.tiermap.encoding import cbor
+from tiercluster.codec import PROTOCOL, Size, Unsigned, dumps, form_of, loads
 
 from .settings import MAX_MESSAGE_BYTES
 
-MAX_TEXT = 256
-MAX_COUNT = 2**63 - 1
-
+Text = Annotated[str, Size(256)]
 Body = dict[str, Any]  # a message as pysyncobj sends and receives it
 
 
@@ -42,18 +38,18 @@ class PeerHello:
     ``founded``: see `Application`. ``voters``: a checksum of the ids that the sender counts;
     ``address``: where it is reached, if it says."""
 
-    cluster: str
-    sender: str
-    session: int
-    echo: int
-    term: int
-    last_index: int
-    applied: int = 0
-    digest: str = ""
-    group: int = 0
-    founded: str = ""
-    voters: int = 0
-    address: str = ""
+    cluster: Text
+    sender: Text
+    session: Unsigned
+    echo: Unsigned
+    term: Unsigned
+    last_index: Unsigned
+    applied: Unsigned = 0
+    digest: Text = ""
+    group: Unsigned = 0
+    founded: Text = ""
+    voters: Unsigned = 0
+    address: Text = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,138 +61,121 @@ class Raft:
     body: Body
 
 
-def _count(value: object) -> bool:
-    return type(value) is int and 0 <= value <= MAX_COUNT
+# --- The library's messages, without their "type" -------------------------------------------------
+
+LogEntry = tuple[Annotated[bytes, Size(MAX_MESSAGE_BYTES, least=1)], Unsigned, Unsigned]
 
 
-def _optional_count(value: object) -> bool:
-    return value is None or _count(value)
+def _check_consecutive(entries: tuple[LogEntry, ...]) -> None:
+    if any(later != index + 1 for (_, index, _), (_, later, _) in pairwise(entries)):
+        raise ValueError("the indices of log entries are not consecutive")
 
 
-def _text(value: object) -> bool:
-    return type(value) is str and len(value) <= MAX_TEXT
+class PreVote(TypedDict):
+    round: Unsigned
+    last_log_index: Unsigned
+    last_log_term: Unsigned
 
 
-def _flag(value: object) -> bool:
-    return type(value) is bool
+class PreVoteAnswer(TypedDict):
+    round: Unsigned
+    term: Unsigned
+    granted: bool
 
 
-def _bytes(value: object) -> bool:
-    return type(value) is bytes
+class RequestVote(TypedDict):
+    term: Unsigned
+    last_log_index: Unsigned
+    last_log_term: Unsigned
 
 
-def _entry(value: object) -> bool:
-    return (
-        type(value) is list
-        and len(value) == 3
-        and _bytes(value[0])
-        and len(value[0]) > 0
-        and _count(value[1])
-        and _count(value[2])
-    )
+class VoteGranted(TypedDict):
+    term: Unsigned
 
 
-def _entries(value: object) -> bool:
-    """Log entries with consecutive indices."""
-    return (
-        type(value) is list
-        and all(_entry(entry) for entry in value)
-        and all(b[1] == a[1] + 1 for a, b in pairwise(value))
-    )
+class AppendEntries(TypedDict):
+    term: Unsigned
+    commit_index: Unsigned
+    entries: Annotated[tuple[LogEntry, ...], _check_consecutive]  # command, index, term
+    prevLogIdx: Unsigned | None
+    prevLogTerm: Unsigned | None
 
 
-def _chunk(value: object) -> bool:
-    if value is None:
-        return True
-    return (
-        type(value) is list
-        and len(value) == 3
-        and _bytes(value[0])
-        and _flag(value[1])
-        and _flag(value[2])
-    )
+class InstallSnapshot(TypedDict):
+    term: Unsigned
+    commit_index: Unsigned
+    serialized: tuple[bytes, bool, bool] | None  # a chunk, and whether it is the first and the last
 
 
-Check = Callable[[object], bool]
+class NextIndex(TypedDict):
+    next_node_idx: Unsigned
+    reset: bool
+    success: bool
+    term: Unsigned
 
-# kind on the wire -> (type in the library, fields in their order)
-SHAPES: dict[str, tuple[str, dict[str, Check]]] = {
-    "pre_vote": (
-        "pre_vote",
-        {"round": _count, "last_log_index": _count, "last_log_term": _count},
-    ),
-    "pre_vote_answer": ("pre_vote_answer", {"round": _count, "term": _count, "granted": _flag}),
-    "request_vote": (
-        "request_vote",
-        {"term": _count, "last_log_index": _count, "last_log_term": _count},
-    ),
-    "response_vote": ("response_vote", {"term": _count}),
-    "append": (
-        "append_entries",
-        {
-            "term": _count,
-            "commit_index": _count,
-            "entries": _entries,
-            "prevLogIdx": _optional_count,
-            "prevLogTerm": _optional_count,
-        },
-    ),
-    "snapshot": ("append_entries", {"term": _count, "commit_index": _count, "serialized": _chunk}),
-    "next": (
-        "next_node_idx",
-        {"next_node_idx": _count, "reset": _flag, "success": _flag, "term": _count},
-    ),
-    "command": ("apply_command", {"command": _bytes}),
-    "command_asked": ("apply_command", {"command": _bytes, "request_id": _count}),
-    "command_taken": (
-        "apply_command_response",
-        {"request_id": _count, "log_idx": _count, "log_term": _count},
-    ),
-    "command_refused": ("apply_command_response", {"request_id": _count, "error": _count}),
+
+class Proposal(TypedDict):
+    command: bytes
+
+
+class NumberedProposal(Proposal):
+    request_id: Unsigned
+
+
+class ProposalAppended(TypedDict):
+    request_id: Unsigned
+    log_idx: Unsigned
+    log_term: Unsigned
+
+
+class ProposalRefused(TypedDict):
+    request_id: Unsigned
+    error: Unsigned
+
+
+# For each kind on the wire its type in the library, and its fields. The library tells the messages
+# of one type apart by the fields that they have.
+_KINDS: dict[str, tuple[str, type]] = {
+    "pre_vote": ("pre_vote", PreVote),
+    "pre_vote_answer": ("pre_vote_answer", PreVoteAnswer),
+    "request_vote": ("request_vote", RequestVote),
+    "response_vote": ("response_vote", VoteGranted),
+    "append": ("append_entries", AppendEntries),
+    "snapshot": ("append_entries", InstallSnapshot),
+    "next": ("next_node_idx", NextIndex),
+    "command": ("apply_command", Proposal),
+    "command_asked": ("apply_command", NumberedProposal),
+    "command_taken": ("apply_command_response", ProposalAppended),
+    "command_refused": ("apply_command_response", ProposalRefused),
 }
-
 _KIND_OF = {
-    (library_type, frozenset(fields)): kind for kind, (library_type, fields) in SHAPES.items()
+    (library_type, frozenset(("type", *cls.__annotations__))): kind
+    for kind, (library_type, cls) in _KINDS.items()
 }
-
-_HELLO: tuple[Check, ...] = (_text, _text, *[_count] * 5, _text, _count, _text, _count, _text)
 
 
 def encode_hello(hello: PeerHello) -> bytes:
-    return cbor.dumps([PROTOCOL, "hello", *astuple(hello)])
+    return dumps([PROTOCOL, "hello", *form_of(PeerHello).plain(hello)])
 
 
 def encode_raft(session: int, to_session: int, body: Body) -> bytes:
     """KeyError for a message of the library that this protocol does not know."""
-    kind = _KIND_OF[body["type"], frozenset(body) - {"type"}]
-    fields = [body[name] for name in SHAPES[kind][1]]
-    return cbor.dumps([PROTOCOL, "raft", session, to_session, kind, *fields])
+    kind = _KIND_OF[body["type"], frozenset(body)]
+    fields = form_of(_KINDS[kind][1]).plain(body)
+    return dumps([PROTOCOL, "raft", session, to_session, kind, *fields])
 
 
 def decode(data: bytes) -> PeerHello | Raft:
     """ValueError for anything but a valid message; OtherRaftProtocol if it has another version."""
-    match cbor.loads(data, MAX_MESSAGE_BYTES):
+    match loads(data, MAX_MESSAGE_BYTES):
         case [int(version), str(_), *_] if version != PROTOCOL:
             raise OtherRaftProtocol(version)
-        case [int(_), "hello", *rest]:
-            return PeerHello(*_checked(rest, _HELLO))
-        case [int(_), "raft", session, to_session, str(kind), *rest] if kind in SHAPES:
-            _checked([session, to_session], (_count, _count))
-            library_type, fields = SHAPES[kind]
-            values = _checked(rest, tuple(fields.values()))
-            return Raft(
-                session,
-                to_session,
-                {"type": library_type, **dict(zip(fields, values, strict=True))},
-            )
+        case [int(_), "hello", *fields]:
+            hello: PeerHello = form_of(PeerHello).unpack(fields)
+            return hello
+        case [int(_), "raft", session, to_session, str(kind), *fields] if kind in _KINDS:
+            library_type, cls = _KINDS[kind]
+            session, to_session = map(form_of(Unsigned).unpack, (session, to_session))
+            return Raft(session, to_session, {"type": library_type, **form_of(cls).unpack(fields)})
         case _:
             raise ValueError("not a message of this protocol")
-
-
-def _checked(values: list[Any], checks: tuple[Check, ...]) -> list[Any]:
-    if len(values) != len(checks):
-        raise ValueError(f"{len(values)} fields, {len(checks)} are needed")
-    for value, check in zip(values, checks, strict=True):
-        if not check(value):
-            raise ValueError(f"a field is wrong: {check.__name__}")
-    return values

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tiercluster.tiermap.encoding import cbor
+from tiercluster import codec
 
 from .files import DamagedError, read_file, replace_durably, seal, unseal_plain
 from .journal import Entry
@@ -35,7 +35,7 @@ class Snapshot:
 
 
 def encode(snapshot: Snapshot) -> bytes:
-    body = cbor.dumps([snapshot.state, list(snapshot.last), list(snapshot.previous)])
+    body = codec.dumps([snapshot.state, list(snapshot.last), list(snapshot.previous)])
     return seal(MAGIC, body)
 
 

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import math
 import time
-from dataclasses import fields as fields_of
 from dataclasses import replace
+from importlib import import_module
 from itertools import product
-from typing import Any
+from typing import Annotated, Any, get_origin
 
 import cbor2
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.fuzz.fields import Field, fields_of
 from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import (
     decode_reply,
@@ -24,53 +25,57 @@ from tiercluster.cluster.protocol.codec import (
 from tiercluster.cluster.protocol.messages import (
     KINDS,
     NAME_BYTES,
-    REPLIES,
     REPLY,
     Get,
+    Int32,
     Kind,
     MapUpdate,
     Mode,
     OpKind,
     Peek,
+    Prefix,
     Refusal,
     Replicate,
     Reply,
     Request,
     Status,
     Store,
+    Ttl,
     Values,
     WireError,
+    WireKey,
     wire_key,
 )
-from tiercluster.tiermap import PROTOCOL
+from tiercluster.codec import PROTOCOL, Unsigned, annotations_of
 
 COUNTS = st.integers(0, 2**63 - 1)
 KEYS = st.builds(wire_key, st.binary(max_size=9), st.binary(min_size=1, max_size=30))
-ONE: dict[str, st.SearchStrategy[Any]] = {
-    "i": st.integers(-(2**63), 2**63 - 1),
-    "u": COUNTS,
-    "f": st.floats(allow_nan=False, allow_infinity=False) | st.integers(-1000, 1000),
-    "t": st.floats(-wire.MAX_TTL_S, wire.MAX_TTL_S) | st.integers(-1000, 1000),
-    "p": st.builds(wire_key, st.binary(max_size=9), st.binary(max_size=9)),
-    "b": st.booleans(),
-    "s": st.text(max_size=20),
-    "y": st.binary(max_size=40),
-    "k": KEYS,
-    "K": KEYS | st.binary(max_size=9).map(lambda end: b"\0\xff" + end),
-    "N": st.integers(-(2**31), 2**31 - 1),
-    "V": st.integers(-(2**63), 2**63 - 1),
+ONE: dict[Any, st.SearchStrategy[Any]] = {
+    int: st.integers(-(2**63), 2**63 - 1),
+    Unsigned: COUNTS,
+    float: st.floats(allow_nan=False, allow_infinity=False) | st.integers(-1000, 1000),
+    Ttl: st.floats(-wire.MAX_TTL_S, wire.MAX_TTL_S) | st.integers(-1000, 1000),
+    Prefix: st.builds(wire_key, st.binary(max_size=9), st.binary(max_size=9)),
+    bool: st.booleans(),
+    str: st.text(max_size=20),
+    bytes: st.binary(max_size=40),
+    WireKey: KEYS | st.binary(max_size=9).map(lambda end: b"\0\xff" + end),
+    Int32: st.integers(-(2**31), 2**31 - 1),
 }
 
 
-def field_values(code: str) -> st.SearchStrategy[Any]:
-    one = ONE[code[0]]
-    if "?" in code:
+def field_values(field: Field) -> st.SearchStrategy[Any]:
+    one = ONE[field.item]
+    if field.is_optional:
         one = st.none() | one
-    return st.lists(one, max_size=5).map(tuple) if "*" in code or code in "KNV" else one
+    return st.lists(one, max_size=5).map(tuple) if field.is_list else one
+
+
+TTLS = field_values(Field(Ttl, is_optional=True))
 
 
 def messages(cls: type[Any]) -> st.SearchStrategy[Any]:
-    return st.tuples(*map(field_values, cls.shape.split())).map(lambda values: cls(*values))
+    return st.tuples(*map(field_values, fields_of(cls))).map(lambda values: cls(*values))
 
 
 @st.composite
@@ -83,7 +88,7 @@ def stores(draw: st.DrawFn) -> tuple[Store, bytes]:
         tuple(draw(st.lists(KEYS, min_size=n, max_size=n))),
         tuple(map(len, values)),
         draw(st.binary(min_size=n, max_size=n)),
-        tuple(draw(st.lists(field_values("t?"), min_size=1, max_size=1))),
+        tuple(draw(st.lists(TTLS, min_size=1, max_size=1))),
         tuple(range(n)) if mode is Mode.CAS else (),
     )
     return store, b"".join(values)
@@ -101,7 +106,7 @@ def replicates(draw: st.DrawFn) -> tuple[Replicate, bytes]:
         versions=tuple(draw(st.lists(COUNTS, min_size=n, max_size=n))),
         sizes=tuple(map(len, values)),
         flags=draw(st.binary(min_size=n, max_size=n)),
-        ttls=tuple(draw(st.lists(field_values("t?"), min_size=n, max_size=n))),
+        ttls=tuple(draw(st.lists(TTLS, min_size=n, max_size=n))),
         names=draw(st.sampled_from([b"", bytes(n * NAME_BYTES)])),
     )
     return replicate, b"".join(values)
@@ -110,7 +115,7 @@ def replicates(draw: st.DrawFn) -> tuple[Replicate, bytes]:
 @st.composite
 def touches(draw: st.DrawFn) -> tuple[wire.Touch, bytes]:
     plain = draw(messages(wire.Touch))
-    ttls = st.tuples(*[field_values("t?")] * len(plain.keys))
+    ttls = st.tuples(*[TTLS] * len(plain.keys))
     return replace(plain, ttls=draw(st.just(()) | ttls)), b""
 
 
@@ -137,9 +142,9 @@ def requests(draw: st.DrawFn) -> Request:
 
 @st.composite
 def replies(draw: st.DrawFn) -> Reply:
-    kind = draw(st.sampled_from(list(REPLIES)))
+    kind = draw(st.sampled_from(list(Kind)))
     status = draw(st.sampled_from(list(Status)))
-    cls = {Status.OK: REPLIES[kind], Status.STALE_MAP: MapUpdate}.get(status, Refusal)
+    cls = {Status.OK: kind.reply, Status.STALE_MAP: MapUpdate}.get(status, Refusal)
     return Reply(
         kind,
         draw(COUNTS),
@@ -163,9 +168,26 @@ def test_a_reply_comes_back_as_it_was(reply: Reply) -> None:
     assert decode_reply(encode_reply(reply)) == reply
 
 
-def test_every_message_names_the_check_of_each_field() -> None:
-    for cls in {*(spec.request for spec in KINDS.values()), *REPLIES.values(), Refusal}:
-        assert len(cls.shape.split()) == len(fields_of(cls)), cls
+def test_every_list_in_a_message_has_a_limit() -> None:
+    for cls in {*(spec.request for spec in KINDS.values()), *(kind.reply for kind in Kind)}:
+        for field, annotation in zip(fields_of(cls), annotations_of(cls).values(), strict=True):
+            assert not field.is_list or get_origin(annotation) is Annotated, cls
+
+
+def test_programs_outside_can_send_raw_messages_under_the_former_name() -> None:
+    old = import_module("tiercluster.cluster.wire")
+    codec, framing = (import_module(f"{old.__spec__.parent}.{n}") for n in ("codec", "framing"))
+    assert import_module("tiercluster.cluster.wire.codec") is codec
+    assert import_module("tiercluster.cluster.wire.framing") is framing
+    store = old.Store(old.Mode.SET, (b"\0k",), (1,), b"\1", (None,))
+    for kind, fields, body, sent in (
+        (old.Kind.HELLO, old.Hello(), b"", "1100000000000000880114010203480000000000000000f480"),
+        (old.Kind.GET, old.Get((b"\0k",)), b"", "f48142006b"),
+        (old.Kind.STORE, store, b"v", "f4850042006b4401000000410181f676"),
+    ):
+        request = old.Request(kind, 1, 2, 3, bytes(8), False, fields, body)
+        assert framing.joined(codec.encode_request(request)).endswith(bytes.fromhex(sent))
+    assert codec.decode_reply([bytes.fromhex("8701189a0102030080")])
 
 
 @pytest.mark.parametrize(
@@ -403,7 +425,7 @@ def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> Non
 
 
 @pytest.mark.parametrize(
-    ("kind", "fields_of"),
+    ("kind", "with_keys"),
     [
         (Kind.GET, Get),
         (Kind.PEEK, wire.Peek),
@@ -414,9 +436,9 @@ def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> Non
         (Kind.STORE, lambda keys: Store(0, keys, (0,) * len(keys), bytes(len(keys)), (None,))),
     ],
 )
-def test_a_request_has_only_so_many_keys(kind: Kind, fields_of: Any) -> None:
+def test_a_request_has_only_so_many_keys(kind: Kind, with_keys: Any) -> None:
     def sent(count: int) -> Request:
-        fields = fields_of((b"\0k",) * count)
+        fields = with_keys((b"\0k",) * count)
         return decode_request(encode_request(Request(kind, 1, 1, 0, b"12345678", False, fields)))
 
     assert sent(wire.MAX_REQUEST_KEYS).kind is kind

@@ -20,11 +20,11 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Status,
 )
+from tiercluster.codec import PROTOCOL
 from tiercluster.node.control.following import SILENCE_S
 from tiercluster.node.workers import map_follower
 from tiercluster.node.workers.map_follower import MapFollower
 from tiercluster.tiermap import (
-    PROTOCOL,
     Barrier,
     MapState,
     Member,

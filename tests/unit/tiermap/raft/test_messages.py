@@ -11,7 +11,7 @@ import cbor2
 import pytest
 
 from tests.harness.bomb import Bomb
-from tiercluster.tiermap.encoding import cbor
+from tiercluster import codec
 from tiercluster.tiermap.raft import pysyncobj_setup
 from tiercluster.tiermap.raft.messages import (
     OtherRaftProtocol,
@@ -35,11 +35,11 @@ BODIES: list[dict[str, Any]] = [
         "type": "append_entries",
         "term": 1,
         "commit_index": 2,
-        "entries": [[b"\x00x", 3, 1], [b"\x01", 4, 1]],
+        "entries": ((b"\x00x", 3, 1), (b"\x01", 4, 1)),
         "prevLogIdx": 2,
         "prevLogTerm": 1,
     },
-    {"type": "append_entries", "term": 1, "commit_index": 2, "serialized": [b"x", True, False]},
+    {"type": "append_entries", "term": 1, "commit_index": 2, "serialized": (b"x", True, False)},
     {"type": "append_entries", "term": 1, "commit_index": 2, "serialized": None},
     {"type": "next_node_idx", "next_node_idx": 4, "reset": False, "success": True, "term": 2},
     {"type": "apply_command", "command": b"\x00x"},
@@ -105,7 +105,7 @@ def test_what_is_not_exactly_a_message_is_refused(message: Any) -> None:
 )
 def test_what_declares_too_much_is_refused_before_it_is_read(data: bytes) -> None:
     with pytest.raises(ValueError):
-        cbor.loads(data, 2**20)
+        codec.loads(data, 2**20)
 
 
 @pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))

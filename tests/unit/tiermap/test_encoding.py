@@ -69,6 +69,18 @@ def test_the_frame_of_a_command_is_what_it_was_yesterday() -> None:
     ]
 
 
+def test_the_kinds_of_commands_stay_as_the_logs_on_disk_have_them() -> None:
+    """They are made from the names of the classes, so renaming a class would change one."""
+    kinds = (
+        "node_joined node_stopped report_unreachable report_reachable remove_node change_voters "
+        "voter_ready recover_voters overrule tier_failed tier_recovering tier_recovered drain "
+        "drained restore node_filled rebalanced handed_over copies_apart copies_together barrier"
+    )
+    for kind in kinds.split():
+        with pytest.raises(ValueError, match=r"has \d+ fields"):
+            decode_command(frame(1, kind))
+
+
 def test_equal_commands_have_equal_frames_whatever_number_type_they_were_made_with() -> None:
     assert encode_command(replace(FAILED, time=2)) == encode_command(replace(FAILED, time=2.0))
 
@@ -154,7 +166,7 @@ def test_a_strange_frame_is_a_value_error(name: str) -> None:
 @pytest.mark.parametrize(
     ("strange", "words"),
     [
-        (b"\x81" * 50_000 + b"\x00", "nested deeper than 8"),
+        (b"\x81" * 50_000 + b"\x00", "depth"),
         (b"\x9b\x00\x00\x00\xff\xff\xff\xff\xff", "cut short"),
         (b"\x81\x7b\x00\x00\x00\xff\xff\xff\xff\xff", "cut short"),
         (b"\x9f\x01\xff", "unknown length"),

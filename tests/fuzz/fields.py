@@ -1,0 +1,35 @@
+"""The fields of the wire's messages, taken apart for the tests that make up values for them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import NoneType
+from typing import Annotated, Any, NamedTuple, get_args, get_origin
+
+from tiercluster.cluster.protocol.messages import Int32, Prefix, Ttl, WireKey
+from tiercluster.codec import Unsigned, annotations_of
+
+_NAMED = (Int32, Prefix, Ttl, Unsigned, WireKey)  # they have values of their own in the tests
+
+
+class Field(NamedTuple):
+    """``item``: the type of the field or, if it ``is_list``, of its items; without None."""
+
+    item: Any
+    is_optional: bool = False
+    is_list: bool = False
+
+
+def fields_of(cls: type[Any]) -> list[Field]:
+    return list(map(field_of, annotations_of(cls).values()))
+
+
+def field_of(annotation: Any) -> Field:
+    origin, inner = get_origin(annotation), get_args(annotation)
+    if origin is None or annotation in _NAMED:
+        return Field(annotation)
+    if origin is Annotated:
+        return field_of(inner[0])
+    if origin in (tuple, Sequence):
+        return field_of(inner[0])._replace(is_list=True)
+    return field_of(inner[0])._replace(is_optional=NoneType in inner)

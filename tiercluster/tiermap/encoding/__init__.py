@@ -1,1 +1,0 @@
-"""Commands and maps as bytes."""
