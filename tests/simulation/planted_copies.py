@@ -74,7 +74,7 @@ def _knows_of_no_gap(original: Any) -> Any:
 
 def _as_if_nothing_was_lost(original: Any) -> Any:
     def begin(self: ReplicationSender, node: str, to: str, now: float) -> None:
-        self._lost.clear()
+        self._gapped.clear()
         original(self, node, to, now)
 
     return begin
@@ -140,7 +140,7 @@ COPY_BUGS: dict[str, Bug] = {
         every_s=2.0,
     ),
     "the name of a write is not copied": Bug(
-        set_to(ReplicationReceiver, "_remember", lambda self, *args: None),
+        set_to(ReplicationReceiver, "_remember_write", lambda self, *args: None),
         39,
         only(COUNTED),
         ("kill",),

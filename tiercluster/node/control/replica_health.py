@@ -42,12 +42,12 @@ class ReplicaHealth:
         self._apart: frozenset[str] = frozenset()  # from this node, in the last map seen
         self._damper = ReplicaDamper()
         self._is_whole = self._is_full = False
-        self._told_version = 0  # of the map in the shard's last report
+        self._shard_version = 0  # of the map in the shard's last report
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is filling
         self._phase_version, self._phase_at = 0, 0.0
 
     def shard_turned(self, turn: ShardTurn) -> None:
-        self._told_version = turn.version
+        self._shard_version = turn.version
         self._unreachable, self._is_whole = turn.unreachable, turn.whole
         self._is_full = turn.is_full
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
@@ -72,14 +72,22 @@ class ReplicaHealth:
         if me is None or me.incarnation != incarnation or tier_map.copies == 1:
             return []
         self._note_phase((incarnation, me.filling), tier_map.version, now)
-        if self._told_version < self._phase_version:
-            return []  # the shard's last report is from before this phase
+        # The shard's last report must be of this phase:
+        # 1. This node joins. Its shard has not got that map, keeps no slots, and so lacks nothing.
+        # 2. It reports that it is whole, and we propose NodeFilled.
+        # 3. The node owns keys of which it has no copy.
+        if self._shard_version < self._phase_version:
+            return []
         self._note_apart(tier_map, now)
         found = []
         is_filled = me.filling and not is_newcomer(tier_map, me)
         gives_up = self._is_full or now > self._phase_at + FILL_PATIENCE_S
         if is_filled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
             facts = evidence(whole=int(self._is_whole))
+            # The command names the version of which it is true:
+            # 1. This node is whole, and says so. The proposal is delayed.
+            # 2. An owner puts this node apart, and acknowledges writes without it.
+            # 3. The proposal is committed, and this node would own those keys without the writes.
             filled = NodeFilled(
                 id="",
                 by=self._node,
@@ -126,7 +134,7 @@ class ReplicaHealth:
         """Whether this node has all copies that this map assigns to it. Never while it is apart
         from an owner, because copies from that owner are not counted as missing."""
         is_cut_off = any(m.serves and m.id in me.apart for m in tier_map.members)
-        is_now = self._told_version >= tier_map.version
+        is_now = self._shard_version >= tier_map.version
         return self._is_whole and is_now and not is_cut_off
 
     def _note_phase(self, phase: tuple[str, bool], version: int, now: float) -> None:
@@ -134,16 +142,18 @@ class ReplicaHealth:
             self._phase, self._phase_version, self._phase_at = phase, version, now
 
     def _is_cut_off(self, tier_map: TierMap, me: Member) -> bool:
-        """Whether this node, not its peers, is probably the one cut off. If it replaced its
-        replicas just before they vote it out, its keys would be lost. With Raft it can commit only
-        once it is back, and by then the map shows their reports."""
+        """Whether this node, not its peers, is probably the one cut off."""
+        # 1. This node is isolated, so all its replicas are silent, and they report it.
+        # 2. It reaches the leader again before it reaches them, and puts them apart.
+        # 3. They discard their copies, it is voted out, and its keys are lost.
+        # With Raft the map shows their reports by step 2. On etcd it can commit before they do.
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         is_suspected = tier_map.is_on_etcd or bool(me.unreachable_by)
         return is_suspected and 2 * sum(map(self._is_out, others)) > len(others)
 
     def _is_out(self, member: Member) -> bool:
         """Whether the shard reports the member's current incarnation unreachable."""
-        return member.id in self._unreachable and self._told_version >= member.since_version
+        return member.id in self._unreachable and self._shard_version >= member.since_version
 
     def _is_spared(self, node: str, now: float) -> bool:
         """A replica that is replaced discards its entries, which may be the only ones."""

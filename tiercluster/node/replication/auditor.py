@@ -47,20 +47,20 @@ class Auditor:
         self._due = now + PERIOD_S
         if self._view.map.copies == 1:
             return
-        for owner, entries in self._next(now).items():
-            self._ask(owner, entries, now)
+        for owner, entries in self._next_entries(now).items():
+            self._audit(owner, entries, now)
 
-    def _next(self, now: float) -> dict[str, list[Entry]]:
+    def _next_entries(self, now: float) -> dict[str, list[Entry]]:
         """Some replicated entries from the next slots that have any, by owner."""
-        node_of, keeps = self._replica_state.owner_of, self._store.directory
+        owner_of, directory = self._replica_state.owner_of, self._store.directory
         found: defaultdict[str, list[Entry]] = defaultdict(list)
         count = 0
         for _ in range(SLOTS):
             self._slot = (self._slot + 1) % SLOTS
             slot = self._slot
-            for entry in () if keeps.owned[slot] else keeps.entries(slot):
+            for entry in () if directory.owned[slot] else directory.entries(slot):
                 if self._store.is_visible(entry, slot, now):
-                    found[node_of(slot)].append(entry)
+                    found[owner_of(slot)].append(entry)
                     count += 1
                     if count >= KEYS:
                         return found
@@ -68,7 +68,7 @@ class Auditor:
                 return found
         return found
 
-    def _ask(self, owner: str, entries: list[Entry], now: float) -> None:
+    def _audit(self, owner: str, entries: list[Entry], now: float) -> None:
         if not owner:
             return
         under = self._view.version

@@ -3,6 +3,9 @@
 An owner's messages are applied in order, each once (`sender`), and only if our map is at least as
 new as the sender's and shows it as the owner. The changes go into the directory like this node's
 own entries, but clients cannot read them until this node owns the slot.
+
+For the slots that are incomplete here, it asks their owners for a `refill`; not for those in which
+it only stands in for a member that restarts (`StandIns`).
 """
 
 from __future__ import annotations
@@ -49,8 +52,10 @@ from .replica_state import ReplicaState
 from .stream import Op
 from .tail import Tail
 
-ASK_AGAIN_S = 1.0  # for slots that have not been filled
-ASK_SOON_S = 0.1  # while no messages arrive
+REQUEST_AGAIN_S = 1.0  # for slots that have not been filled
+REQUEST_SOON_S = 0.1  # while no messages arrive
+RESTART_S = 90.0  # for so long a member is expected after a clean stop
+FILLED_S = 900.0  # and for so long if it is back, and fills
 
 _PUT, _DROP = int(OpKind.PUT), int(OpKind.DROP)
 _BEHIND = "this node has not applied that map yet"
@@ -73,7 +78,7 @@ class _Source:
 
 class ReplicationReceiver:
     """Applies the changes that owners send, and asks them for what is missing. ``is_asking``: a
-    refill was due at the last look; ``is_put_off``: some slots wait for a restart instead."""
+    refill was due at the last tick; ``is_put_off``: some slots wait for a restart instead."""
 
     def __init__(
         self,
@@ -101,10 +106,10 @@ class ReplicationReceiver:
         self._stand_ins = StandIns(node)
         self._view = view
         self._sources: dict[str, _Source] = {}
-        self._ask_at = 0.0
+        self._request_at = 0.0
         self.is_asking = self.is_put_off = False
-        self._taken_then = 0
-        self.messages = self.taken = self.refused = 0
+        self._messages_then = 0
+        self._messages = self._applied_ops = self._refused = 0
 
     def use_map(self, now: float) -> None:
         """Forget the streams of owners that the newest map shows as gone or restarted."""
@@ -113,13 +118,13 @@ class ReplicationReceiver:
             if known.get(node) != source.incarnation:
                 del self._sources[node]
         self._stand_ins.use_map(self._view.map, now)
-        self._ask_at, self.is_asking = 0.0, True
+        self._request_at, self.is_asking = 0.0, True
 
     def use_floors(self) -> None:
         """Forget the tail of slots whose entries have become invisible."""
         before, self._floors = self._floors, list(self._replica_state.floors)
         if self._tail:
-            self._tail.take({slot for slot, was in enumerate(before) if was != self._floors[slot]})
+            self._tail.pop({slot for slot, was in enumerate(before) if was != self._floors[slot]})
 
     def use_owners(self, now: float) -> None:
         """Have the slots refilled in which this node may be ahead of a new owner."""
@@ -133,23 +138,28 @@ class ReplicationReceiver:
     # --- messages from owners -------------------------------------------------------------------
 
     def replicate(self, request: Request, now: float, is_closing: bool = False) -> Answer:
-        """Take one message of a stream; refused while the store is being closed."""
-        asked = request.fields
-        assert isinstance(asked, Replicate)
+        """Apply one message of a stream, if it is the next one, and confirm what we have."""
+        message = request.fields
+        assert isinstance(message, Replicate)
         mine = self._replica_state.incarnation
-        why = _CLOSING if is_closing else self._refusal(asked, request.map_version, mine)
-        source = self._sources.get(asked.node)
-        is_known = source is not None and source.epoch == asked.epoch
+        # A store that is being closed confirms nothing:
+        # 1. This node stops, and saves the keys that it owns in the store, marked as clean.
+        # 2. One of them moves to A, with this node as its replica, and A writes it.
+        # 3. If we confirmed that, A would acknowledge a write that our store will never have.
+        # 4. All others stop, and our next process serves the old value from the store.
+        why = _CLOSING if is_closing else self._refusal(message, request.map_version, mine)
+        source = self._sources.get(message.node)
+        is_known = source is not None and source.epoch == message.epoch
         applied = source.applied if source is not None and is_known else 0
-        if not why and asked.seq > applied:
-            if asked.seq == applied + 1:
-                self._take(asked, request.body, now)
-                applied = asked.seq
+        if not why and message.seq > applied:
+            if message.seq == applied + 1:
+                self._apply(message, request.body, now)
+                applied = message.seq
             else:
                 why = _GAP
         if why:
-            self.refused += 1
-        return OK, Confirmed(mine, asked.epoch, applied, why, self._tiering.pressure), b""
+            self._refused += 1
+        return OK, Confirmed(mine, message.epoch, applied, why, self._tiering.pressure), b""
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
         """Whether this node replicates these slots, and their holders are the same in its map and
@@ -158,66 +168,72 @@ class ReplicationReceiver:
         is_kept = all(self._node in state.table[slot][1:] for slot in slots)
         return is_kept and state.since_version <= version <= self._view.version
 
-    def _refusal(self, asked: Replicate, version: int, mine: str) -> str:
+    def _refusal(self, message: Replicate, version: int, mine: str) -> str:
         if version > self._view.version:
             return _BEHIND
-        sender = self._view.map.member(asked.node)
+        sender = self._view.map.member(message.node)
         is_up = sender is not None and sender.state is NodeState.UP
-        if not is_up or sender is None or sender.incarnation != asked.incarnation:
+        if not is_up or sender is None or sender.incarnation != message.incarnation:
             return _OTHER_INCARNATION
-        if asked.to != mine or not mine:
+        if message.to != mine or not mine:
             return _OTHER_INCARNATION
-        known = self._sources.get(asked.node)
-        if known is not None and asked.epoch < known.epoch:
+        known = self._sources.get(message.node)
+        if known is not None and message.epoch < known.epoch:
             return _OTHER_INCARNATION
-        # Under an older map the keys may have gone to another owner or replica, and come back
-        # since. Otherwise both nodes have the same table: the sender owns the slots, and this node
-        # replicates them.
+        # It is not enough that the sender owns the slots now:
+        # 1. A sends a write, which is delayed. A map moves the key to B, who writes it, too.
+        # 2. Another map moves the key back to A, and the delayed message arrives.
+        # 3. It would replace B's acknowledged value with an older one.
+        # From `since_version` on both nodes have the same table, so the slots need no check.
         return _OLD_MAP if version < self._replica_state.since_version else ""
 
-    def _take(self, asked: Replicate, body: bytes, now: float) -> None:
-        source = self._sources.get(asked.node)
-        if source is None or source.epoch != asked.epoch:
-            source = self._sources[asked.node] = _Source(asked.incarnation, asked.epoch)
-            if asked.resync:
-                self._replica_state.missed_writes(asked.node, now)
+    def _apply(self, message: Replicate, body: bytes, now: float) -> None:
+        source = self._sources.get(message.node)
+        if source is None or source.epoch != message.epoch:
+            source = self._sources[message.node] = _Source(message.incarnation, message.epoch)
+            if message.resync:
+                self._replica_state.missed_writes(message.node, now)
                 self._store.set_floors(self._replica_state.floors, self._replica_state.era)
                 self.use_floors()
-                self._ask_at, self.is_asking = 0.0, True
-        source.applied = asked.seq
-        self.messages += 1
-        self._replica_state.witness.heard(asked.node, now)
-        columns, clear = self._take_ops(asked, body, now), None
-        if asked.cleared and asked.prefix:
+                self._request_at, self.is_asking = 0.0, True
+        source.applied = message.seq
+        self._messages += 1
+        self._replica_state.witness.message_from(message.node, now)
+        columns, clear = self._apply_ops(message, body, now), None
+        if message.cleared and message.prefix:
             table = enumerate(self._replica_state.table)
-            its = {s for s, who in table if who[:1] == (asked.node,) and self._node in who}
-            slots = sorted(its.intersection(asked.cleared))
-            self._purge.clear(asked.prefix, slots, asked.cleared_version, now)
-            clear = asked.prefix, tuple(slots), asked.cleared_version
-        if asked.position > asked.settled or self._tail:
-            ops = map(Op._make, zip(asked.kinds, *columns, repeat(NO_NAME)))
-            self._tail.add(asked.incarnation, asked.position, ops, clear)
-            self._tail.settle(asked.incarnation, asked.settled)
-        if asked.filled:
-            self._replica_state.filled(asked.node, asked.filled, asked.ticket)
-            complete = set(asked.filled) - self._store.completeness.incomplete
-            for op in self._tail.take_orphans(complete):
+            its = {s for s, who in table if who[:1] == (message.node,) and self._node in who}
+            slots = sorted(its.intersection(message.cleared))
+            self._purge.clear(message.prefix, slots, message.cleared_version, now)
+            clear = message.prefix, tuple(slots), message.cleared_version
+        if message.position > message.settled or self._tail:
+            ops = map(Op._make, zip(message.kinds, *columns, repeat(NO_NAME)))
+            self._tail.add(message.incarnation, message.position, ops, clear)
+            self._tail.settle(message.incarnation, message.settled)
+        if message.filled:
+            self._replica_state.filled(message.node, message.filled, message.ticket)
+            complete = set(message.filled) - self._store.completeness.incomplete
+            for op in self._tail.pop_orphans(complete):
                 self._store.forget(op.key, op.slot)
         self._tiering.make_room(now)
 
-    def _take_ops(self, asked: Replicate, body: bytes, now: float) -> Batch:
-        tiering, slots, values = self._tiering, slots_of(asked.keys), values_of(body, asked.sizes)
-        sent_at = min(asked.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
+    def _apply_ops(self, message: Replicate, body: bytes, now: float) -> Batch:
+        tiering, slots, values = (
+            self._tiering,
+            slots_of(message.keys),
+            values_of(body, message.sizes),
+        )
+        sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         expiries = [NEVER] * len(slots)
-        if asked.ttls.count(None) < len(slots):
-            expiries = [NEVER if ttl is None else sent_at + ttl for ttl in asked.ttls]
-        columns = Batch(slots, asked.keys, asked.versions, asked.flags, expiries, values)
-        self.taken += len(slots)
-        if len(slots) > 1 and not any(asked.kinds) and tiering.takes_in_hot(values):  # only PUTs
+        if message.ttls.count(None) < len(slots):
+            expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.ttls]
+        columns = Batch(slots, message.keys, message.versions, message.flags, expiries, values)
+        self._applied_ops += len(slots)
+        if len(slots) > 1 and not any(message.kinds) and tiering.takes_in_hot(values):  # only PUTs
             tiering.put_all_in_hot(columns)
         else:
             for kind, slot, key, version, flags, expires, value in zip(
-                asked.kinds, *columns, strict=True
+                message.kinds, *columns, strict=True
             ):
                 if kind == _PUT:
                     if not tiering.put_in_hot(key, slot, value, flags, expires, version):
@@ -226,25 +242,25 @@ class ReplicationReceiver:
                     self._store.forget(key, slot)
                 else:
                     self._store.retime(key, slot, expires)
-        marks = asked.names[CLIENT_ID_BYTES::NAME_BYTES]
+        marks = message.names[CLIENT_ID_BYTES::NAME_BYTES]
         if BY_KEY in marks:
-            self._outbox += sets_in(asked)
+            self._outbox += sets_in(message)
         for at, mark in enumerate(marks) if marks.count(BY_KEY) < len(marks) else ():
             if mark == BY_KEY:
                 continue
-            name = asked.names[at * NAME_BYTES : (at + 1) * NAME_BYTES]
+            name = message.names[at * NAME_BYTES : (at + 1) * NAME_BYTES]
             if name != NO_NAME:
-                self._remember(
+                self._remember_write(
                     name,
                     slots[at],
-                    asked.kinds[at],
-                    asked.versions[at],
-                    asked.flags[at],
+                    message.kinds[at],
+                    message.versions[at],
+                    message.flags[at],
                     values[at],
                 )
         return columns
 
-    def _remember(
+    def _remember_write(
         self, name: bytes, slot: int, kind: int, version: int, flags: int, value: bytes
     ) -> None:
         client, rid, left_s, is_incr = read_name(name)
@@ -268,10 +284,10 @@ class ReplicationReceiver:
         if self._replica_state.is_whole or me is None:
             self.is_asking = self.is_put_off = False
             return
-        if now < self._ask_at:
+        if now < self._request_at:
             return
-        has_come, self._taken_then = self.messages > self._taken_then, self.messages
-        self._ask_at = now + (ASK_AGAIN_S if has_come else ASK_SOON_S)
+        has_come, self._messages_then = self._messages > self._messages_then, self._messages
+        self._request_at = now + (REQUEST_AGAIN_S if has_come else REQUEST_SOON_S)
         self.is_asking = self.is_put_off = False
         if self._tiering.pressure & Pressure.NO_ROOM:
             return
@@ -287,32 +303,32 @@ class ReplicationReceiver:
     @property
     def waits_for_room(self) -> bool:
         """Whether slots are incomplete, and this node has all of them that it can take."""
-        state, postponed = self._store.completeness, self._store.completeness.postponed
+        state = self._store.completeness
         is_full = bool(self._tiering.pressure & Pressure.NO_ROOM)
-        return bool(state.incomplete) and (is_full or state.incomplete <= postponed.keys())
+        return bool(state.incomplete) and (is_full or state.incomplete <= state.postponed.keys())
 
     def fill(self, request: Request) -> Answer:
         """Start a refill for a replica that asks for slots owned by this node."""
-        asked = request.fields
-        assert isinstance(asked, Fill)
-        me, sender = self._view.me, self._view.map.member(asked.node)
-        is_ours = me is not None and me.incarnation == asked.to
-        if not is_ours or sender is None or sender.incarnation != asked.incarnation:
+        message = request.fields
+        assert isinstance(message, Fill)
+        me, sender = self._view.me, self._view.map.member(message.node)
+        is_ours = me is not None and me.incarnation == message.to
+        if not is_ours or sender is None or sender.incarnation != message.incarnation:
             return _STALE_FILL
         table = self._replica_state.table
         good = tuple(
             s
-            for s in asked.slots
-            if 0 <= s < len(table) and table[s][:1] == (self._node,) and asked.node in table[s]
+            for s in message.slots
+            if 0 <= s < len(table) and table[s][:1] == (self._node,) and message.node in table[s]
         )
         if good:
-            self._refill.begin(asked.node, good, asked.ticket)
+            self._refill.begin(message.node, good, message.ticket)
         return _ACK
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (
-            ("copies_taken", self.taken),
-            ("copies_not_taken", self.refused),
+            ("copies_taken", self._applied_ops),
+            ("copies_not_taken", self._refused),
             ("slots_kept", self._replica_state.kept),
             ("slots_lost", self._replica_state.slots_lost),
             ("slots_to_fill", self._replica_state.missing),
@@ -321,19 +337,14 @@ class ReplicationReceiver:
         )
 
 
-# --- Stand ins ------------------------------------------------------------------------------------
-# The slots that a node replicates only until a member is back from a planned restart.
-#
-# Copying them would move that member's whole share onto the others' disks, for a minute, and might
-# evict what they hold. So they stay incomplete while it is expected, unless other planned work
-# waits for complete copies. A slot that comes to this node later has lost a copy elsewhere, and is
-# filled.
-
-RESTART_S = 90.0  # for so long a member is expected after a clean stop
-FILLED_S = 900.0  # and for so long if it is back, and fills
-
-
 class StandIns:
+    """The slots that a node replicates only until a member is back from a planned restart.
+
+    Copying them would move that member's whole share onto the others' disks, for a minute, and
+    might evict what they hold. So they stay incomplete while it is expected, unless other planned
+    work waits for complete copies. A slot that comes to this node later has lost a copy elsewhere,
+    and is filled."""
+
     def __init__(self, node: str) -> None:
         self._node = node
         self._stopped_at: dict[str, float] = {}

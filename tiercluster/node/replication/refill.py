@@ -1,4 +1,4 @@
-"""Makes slots complete, whatever made them incomplete (`entries/completeness`). The owner does it.
+"""Makes slots complete, whatever made them incomplete (`Completeness`). The owner does it.
 
     for a replica that asks:  a page of keys --> their entries --> into its stream
     for itself:               a page of the replicas' keys --> those that it lacks --> stored
@@ -72,7 +72,7 @@ class Refill:
         self._replicas = replicas
         self._sender = sender
         self._fills: dict[str, _Fill] = {}
-        self._all_in_at = 0.0  # when no tier with entries was out
+        self._no_outage_at = 0.0  # when no tier with entries was out
         self.entries = self.bytes = 0
 
     def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
@@ -81,8 +81,12 @@ class Refill:
         fill = self._fills.get(node)
         if fill is None or fill.epoch != epoch:
             fill = self._fills[node] = _Fill(node, epoch)
+        # A ticket says which losses a refill makes up for:
+        # 1. A node asks for a slot, and gets the first half of its entries.
+        # 2. It loses a tier, with some of them, and asks again with a newer ticket.
+        # 3. The second half arrives. With the newer ticket the slot would count as complete.
         fill.tickets.update(dict.fromkeys(set(slots).difference(fill.page), ticket))
-        self._sender.has_room(node)
+        self._sender.note_room(node)
 
     def stop(self) -> None:
         """Slots have other holders now, who will ask for what they lack."""
@@ -94,16 +98,16 @@ class Refill:
 
     def is_ready(self, now: float) -> bool:
         """Whether `tick` would do something at once."""
-        return any(self._may_go_on(fill, now) for fill in self._fills.values())
+        return any(self._is_due(fill, now) for fill in self._fills.values())
 
     def gives_up(self, now: float) -> bool:
         """Whether a refill has waited long enough for the tiers of this node that are out."""
-        return now > self._all_in_at + OUTAGE_S
+        return now > self._no_outage_at + OUTAGE_S
 
     def _pressure(self, fill: _Fill) -> int:
         return self._sender.pressure_of(fill.node) if fill.node else self._tiering.pressure
 
-    def _may_go_on(self, fill: _Fill, now: float) -> bool:
+    def _is_due(self, fill: _Fill, now: float) -> bool:
         is_waiting = fill.is_busy or now < fill.due or self._pressure(fill) & Pressure.BUSY
         return not is_waiting and self._sender.backlog(fill.node) < MOST_AHEAD_BYTES
 
@@ -111,14 +115,14 @@ class Refill:
         """Take one step of each refill."""
         live = self._store.tier_health.live
         if not any(self._store.count(place) for place, one in enumerate(live) if one == NOT_LIVE):
-            self._all_in_at = now
+            self._no_outage_at = now
         if self._completeness.incomplete and _SELF not in self._fills:
             self._begin_own(now)
         for node, fill in list(self._fills.items()):
             is_cut = node and not 0 < fill.epoch == self._sender.epoch(node)
             if is_cut or not fill.tickets or self._pressure(fill) & Pressure.NO_ROOM:
                 del self._fills[node]
-            elif self._may_go_on(fill, now):
+            elif self._is_due(fill, now):
                 fill.is_busy = True
                 (self._fetch if fill.keys else self._list)(fill, now)
 

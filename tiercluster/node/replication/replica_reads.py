@@ -70,7 +70,7 @@ class ReplicaReads:
     def get(
         self,
         keys: Keys,
-        told: ReplicaEntries,
+        entries: ReplicaEntries,
         heads: bool,
         then: Callable[[float], None],
         now: float,
@@ -80,37 +80,40 @@ class ReplicaReads:
         for key, slot in keys:
             for node in self._sender.replicas_of(slot):
                 by_node[node].append(key)
-        asks = [
+        batches = [
             (node, some[at : at + ASKED_KEYS])
             for node, some in by_node.items()
             for at in range(0, len(some), ASKED_KEYS)
         ]
-        waiting, sent_at = len(asks), now
+        waiting, sent_at = len(batches), now
 
         def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
             nonlocal waiting
             is_silent = reply is None and node in self._sender.contact.silent(now, self._silent_s)
-            found = _found(reply, len(asked), sent_at) or [FAILED if is_silent else LATER] * len(
-                asked
-            )
+            unknown: list[Outcome] = [FAILED if is_silent else LATER] * len(asked)
+            found = _found(reply, len(asked), sent_at) or unknown
             for key, one in zip(asked, found, strict=True):
-                if one is None or key not in told:
+                if one is None or key not in entries:
                     continue
                 if isinstance(one, Found) and one.place == ORPHAN:
                     self._adopt(key, one, now)
-                elif not isinstance(told[key], Found):
-                    told[key] = one._replace(place=REMOTE) if isinstance(one, Found) else one
+                elif not isinstance(entries[key], Found):
+                    entries[key] = one._replace(place=REMOTE) if isinstance(one, Found) else one
             waiting -= 1
             if not waiting:
                 then(now)
 
-        self._sender.watch(told, [key for _, asked in asks for key in asked])
-        for node, asked in asks:
+        # An answer is only as new as the question:
+        # 1. We lack a key, and ask the replica, which sends its value.
+        # 2. Meanwhile a client deletes the key here.
+        # 3. The value arrives. A refill would store it, and the key would be back.
+        self._sender.watch(entries, [key for _, asked in batches for key in asked])
+        for node, asked in batches:
             fields, done = ReplicaGet(tuple(asked), heads), partial(finish, node, asked)
             patience_s = min((until - now) / 2, PATIENCE_S)
             if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, patience_s):
                 done(None, now)
-        return bool(asks)
+        return bool(batches)
 
     def _adopt(self, key: bytes, orphan: Found, now: float) -> None:
         """This is a change, so the key leaves the answers and is looked up again."""

@@ -1,7 +1,7 @@
 """Which slots this node keeps entries of, since when, and whether it has all of them.
 
-    not kept --the map names me, owner or copy--> kept, not whole --filled by the owner--> whole
-        ^--------------the map names others, or the thread of writes is lost--------------+
+    not kept --the map names me, as owner or replica--> incomplete --refilled--> complete
+        ^---------------the map names others, or writes were missed-----------------+
 
 An owner answers a write only when all replicas have it. So entries kept without a gap are never
 older than the newest acknowledged write, and this node may serve them as soon as it becomes the
@@ -13,7 +13,10 @@ Two replicas of a lost owner may differ by the writes that were on their way to 
 owns the slot now and sends the other what it may lack (`tail`). Both keep their entries, but what
 the other remembers of earlier writes no longer says what it holds.
 
-A pure core, and the last of the rules in decision 0004 that keep old data from being served.
+For the retry of a write (`shard.retries`) it also knows whether this node would have seen that
+write: `Witness` says so for a SET, and `is_new` for an INCR, ADD or CAS.
+
+A pure core, and the last of the three rules in docs/protocol.md.
 """
 
 from __future__ import annotations
@@ -141,8 +144,12 @@ class ReplicaState:
                     self._completeness.complete((slot,))
                 continue
             was, is_owner = before[slot], kept_by[0] == node
-            # An owner can ignore the skipped maps: nobody else served before this node had
-            # confirmed the map that says so. An incomplete slot stays so with a new owner.
+            # A replica must begin anew after skipped maps, even if the table looks the same:
+            # 1. We replicate a slot of A, and fall behind with the map.
+            # 2. A puts us apart, acknowledges writes without us, and takes us back.
+            # 3. A snapshot brings us the last map only, in which nothing seems to have changed.
+            # An owner can ignore them: nobody else served before this node had confirmed the map
+            # that says so. An incomplete slot stays so with a new owner.
             stayed = [holder for holder in kept_by if holder in was]
             if node not in was or (has_gap and not (is_owner and was[0] == node)):
                 self.era = era
@@ -163,6 +170,10 @@ class ReplicaState:
 
     def _begin(self, slot: int, is_complete: bool) -> None:
         self._forget_writes(slot)
+        # What this node still has of the slot must not come back:
+        # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
+        # 2. The key is deleted, and nobody tells us.
+        # 3. We keep the slot again. A refill sends what exists, so it would not undo the old entry.
         self.floors[slot] = self.era if self._had[slot] else 0
         self._had[slot] = True
         if is_complete:
@@ -223,13 +234,11 @@ def _signature(tier_map: TierMap) -> object:
     return members, tier_map.copies, tier_map.old_ring
 
 
-# --- Witness --------------------------------------------------------------------------------------
-# Tracks, per slot, since when this node has seen every visible write and its name.
-
-
 class Witness:
-    """``since``: monotonic seconds, by slot. A write first sent after that either reached this node
-    or was never visible to any client.
+    """Since when this node has seen every visible write of a slot, with its name.
+
+    ``since``: monotonic seconds, by slot. A write first sent after that either reached this node or
+    was never visible to any client.
 
     A new replica counts from the owner's first message, not from the map: the owner may apply that
     map later, and its earlier writes arrive without names. Only the last change of owner is
@@ -256,9 +265,9 @@ class Witness:
                     self._moved_at[slot] = now
             self._table = table
             self._heard.clear()
-        self.heard(self._node, now)
+        self.message_from(self._node, now)
 
-    def heard(self, owner: str, now: float) -> None:
+    def message_from(self, owner: str, now: float) -> None:
         """A message from this owner was accepted, so it uses the same table."""
         if owner in self._heard:
             return

@@ -1,12 +1,8 @@
 """The owner's side of replication: one stream of numbered messages to each replica node.
 
-    write --> op in the open message --flush--> sent --Confirmed--> answers that waited go out
-                                                  |
-                                                  +--silence, or refused: all unconfirmed again
-
-A stream (`stream`) is a reliable queue over links that may lose messages. The receiver takes
+A stream (`stream`) is a reliable queue over links that may lose messages. The receiver applies
 message n + 1 only after n, so at any time it has exactly what this node had at some earlier time.
-An answer about a key waits (`pending_acks`) until every stream has confirmed what was queued for
+An answer about a key waits until every stream has confirmed what was queued for
 that key. That includes reads: a value that was read must not be lost with this node.
 
 A peer that confirms nothing does not block answers forever: the map will show it DOWN, or apart
@@ -33,7 +29,7 @@ from tiercluster.node.membership.contact import Contact
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
-from .stream import OP_BYTES, HeldAnswers, Message, Op, Stream, cost_of, key_of, packed
+from .stream import OP_BYTES, HeldAnswers, Message, Op, Stream, cost_of, key_of
 from .tail import Tail
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
@@ -42,6 +38,23 @@ MOST_UNSETTLED_BYTES = 64 * 2**20  # that a replica may have and another lack; t
 _PUT, _DROP, _TOUCH = map(int, (OpKind.PUT, OpKind.DROP, OpKind.TOUCH))
 _OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS))  # about slots that are not ours
 _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
+
+
+class OwnedSlots:
+    """The slots that ``node`` owns in ``table``, which has the owner and replicas of every slot.
+    ``replicas``: by owned slot. ``peers``: the nodes that replicate any."""
+
+    def __init__(self, node: str, table: Choices = ()) -> None:
+        self.replicas = {slot: who[1:] for slot, who in enumerate(table) if who[:1] == (node,)}
+        self.peers = dict.fromkeys(peer for peers in self.replicas.values() for peer in peers)
+
+    def has_all(self, keys: Sequence[bytes]) -> bool:
+        """Whether the node owns all of these keys."""
+        return all(slot in self.replicas for slot in slots_of(keys))
+
+    def is_kept_by(self, peer: str, slot: int) -> bool:
+        """Whether the node owns the slot and the peer replicates it."""
+        return peer in self.replicas.get(slot, ())
 
 
 class ReplicationSender:
@@ -63,7 +76,7 @@ class ReplicationSender:
         self._position = 0  # bytes queued in slots with more than one replica
         self._settled = 0  # of those, the ones before every unconfirmed message
         self.is_suspended = False
-        self._lost: set[str] = set()  # peers that lack writes of ours and do not know it yet
+        self._gapped: set[str] = set()  # peers that lack writes of ours and do not know it yet
         self._pressure: dict[str, int] = {}  # of the peers that report any
         self._with_disk: set[str] = set()
         self.is_pressed = False
@@ -80,20 +93,25 @@ class ReplicationSender:
         self.now = now
         if incarnation != self._incarnation:
             self._answers.fail_all()
-            self._spoil(b"")
+            self._strike(b"")
             self._streams.clear()
             self._suspended.clear()
             self._settled = self._position
-            self._lost.clear()
+            self._gapped.clear()
             self.contact.clear()
             self._incarnation = incarnation
         before, self.owned = self.owned, OwnedSlots(self._node, table)
         if before.replicas != self.owned.replicas:
-            self._spoil(b"")
+            self._strike(b"")
             self._keep_unconfirmed(before.replicas.keys() - self.owned.replicas.keys())
         self._with_disk = {m.id for m in tier_map.members if m.tier(Tier.COLD).is_readable}
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
+        # This comes before any stream ends, because that counts as a confirmation:
+        # 1. We send a write to replica B, and hold its answer.
+        # 2. A map makes B the owner. B has applied it first, and refuses the write.
+        # 3. Our stream to B ends. If that released the answer, the client would be told of a write
+        #    that the owner lacks.
         self._give_up_moved(is_same_ring)
         up = {m.id: m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node}
         self.contact.use_members({node: up[node].incarnation for node in up}, tier_map.version, now)
@@ -101,7 +119,7 @@ class ReplicationSender:
         for node, to in peers.items():
             if node not in up or up[node].incarnation != to:
                 self._end(node)
-                self._lost.discard(node)  # its copies are gone, or invisible to its new incarnation
+                self._gapped.discard(node)  # its copies are gone, or invisible to it
             elif node not in self.owned.peers:
                 self._end(node)
         for node in self.owned.peers:
@@ -110,11 +128,11 @@ class ReplicationSender:
         self.is_suspended = bool(self._suspended)
         self._forget_moved()
         for node in self._pressure.keys() - self._streams.keys():
-            self._press(node, 0)
+            self._set_pressure(node, 0)
 
     def send_tail(self) -> None:
         """Send what the replicas may lack in the slots that this node has taken over."""
-        clears, ops = self.tail.take(self.owned.replicas)
+        clears, ops = self.tail.pop(self.owned.replicas)
         for clear in clears:
             self.clear(*clear)
         for op in ops:
@@ -122,24 +140,26 @@ class ReplicationSender:
 
     def _keep_unconfirmed(self, lost: set[int]) -> None:
         """The new owner may lack these changes, and this node may own their slots again."""
-        for stream in self._streams.values():
-            for message in stream.unconfirmed:
-                ops, clear = [op for op in message.ops if op.slot in lost], message.clear
-                if clear:
-                    clear = clear[0], tuple(lost.intersection(clear[1])), clear[2]
-                self.tail.add(self._incarnation, 0, ops, clear)
+        for message in self._unconfirmed():
+            ops, clear = [op for op in message.ops if op.slot in lost], message.clear
+            if clear:
+                clear = clear[0], tuple(lost.intersection(clear[1])), clear[2]
+            self.tail.add(self._incarnation, 0, ops, clear)
 
     def _begin(self, node: str, to: str, now: float) -> None:
-        self._press(node, 0)
+        self._set_pressure(node, 0)
         self._epoch += 1
-        self._streams[node] = Stream(node, to, self._epoch, now, node in self._lost)
+        self._streams[node] = Stream(node, to, self._epoch, now, node in self._gapped)
         self._streams[node].position = self._position
-        if node in self._lost:
-            # An empty message: the peer must know of its gap before it takes over.
+        if node in self._gapped:
+            # The peer must know of its gap before any answer leaves:
+            # 1. In a minority we give up replica A, and acknowledge a write without it.
+            # 2. The majority returns. We answer a read with that value, and die.
+            # 3. A owns the key, knows of no gap, and answers with the value before.
+            # So the stream begins with an empty message, for which `must_wait` holds all answers.
             gap = self._streams[node].message(now)
-            # Answers that are held already wait for it, too. Otherwise: in a minority we give up
-            # replica A and take a write, whose answer waits for replica B. The majority returns, B
-            # confirms, and the answer leaves as any other, while A still trusts its old value.
+            # That includes those that are held already, for another replica: when it confirms,
+            # they would leave like any other answer of a node that has its lease.
             self._answers.hold_all_for(gap.held)
 
     def _end(self, node: str) -> None:
@@ -147,12 +167,11 @@ class ReplicationSender:
         is another incarnation, no longer replicates our slots, or will be told of the gap."""
         self._suspended.pop(node, None)
         if stream := self._streams.pop(node, None):
-            self._settle(stream.take_all())
+            self._settle(stream.abandon())
 
     def _give_up_moved(self, is_same_ring: bool) -> None:
-        """Give up answers about keys that this node no longer owns. Call this before a stream ends,
-        because that counts as a confirmation. If the ring has changed, answers about all keys are
-        given up too: they may miss keys that this node has gained."""
+        """Give up answers about keys that this node no longer owns. If the ring has changed,
+        answers about all keys are given up too: they may miss keys that this node has gained."""
         owns = self.owned.has_all
         self._answers.give_up(
             lambda held: not owns(held.origin.keys) or not (held.origin.keys or is_same_ring)
@@ -163,9 +182,9 @@ class ReplicationSender:
         messages keep their numbers."""
         for node, stream in self._streams.items():
             gone = stream.forget(partial(self.owned.is_kept_by, node))
-            self._answers.arrived(map(key_of, gone))
+            self._answers.confirmed(map(key_of, gone))
 
-    # --- changes --------------------------------------------------------------------------------
+    # --- what the replicas have -----------------------------------------------------------------
 
     @property
     def is_on(self) -> bool:
@@ -175,34 +194,39 @@ class ReplicationSender:
     def replicas_of(self, slot: int) -> Sequence[str]:
         """The replicas of an owned slot that are not known to have missed writes."""
         others = self.owned.replicas.get(slot, ())
-        return [node for node in others if node not in self._lost] if self._lost else others
+        return [node for node in others if node not in self._gapped] if self._gapped else others
 
     def can_keep(self, slot: int, needs_disk: bool) -> bool:
         return any(not needs_disk or node in self._with_disk for node in self.replicas_of(slot))
 
-    def watch(self, told: ReplicaEntries, keys: Sequence[bytes]) -> None:
+    def watch(self, entries: ReplicaEntries, keys: Sequence[bytes]) -> None:
         """Enter the keys whose changes all replicas have confirmed, and remove each again as soon
         as it changes, until `unwatch`."""
-        messages = [message for stream in self._streams.values() for message in stream.unconfirmed]
-        cleared = tuple([message.clear[0] for message in messages if message.clear])
+        cleared = tuple([message.clear[0] for message in self._unconfirmed() if message.clear])
         for key in keys:
             if not self._answers.is_dirty((key,)) and not key.startswith(cleared):
-                told[key] = None
-        if told:
-            self._answers.watches[id(told)] = told
+                entries[key] = None
+        if entries:
+            self._answers.watches[id(entries)] = entries
+
+    def unwatch(self, entries: ReplicaEntries) -> None:
+        self._answers.watches.pop(id(entries), None)
+
+    def _strike(self, prefix: bytes) -> None:
+        """Remove the keys with this prefix from every `watch`."""
+        for entries in self._answers.watches.values():
+            for key in [key for key in entries if key.startswith(prefix)]:
+                del entries[key]
 
     def unconfirmed_puts(self, slots: Container[int]) -> list[bytes]:
         """The keys in these slots whose new values some replica may not have yet."""
-        messages = [message for stream in self._streams.values() for message in stream.unconfirmed]
-        return [op.key for m in messages for op in m.ops if op.kind == _PUT and op.slot in slots]
+        ops = (op for message in self._unconfirmed() for op in message.ops)
+        return [op.key for op in ops if op.kind == _PUT and op.slot in slots]
 
-    def unwatch(self, told: ReplicaEntries) -> None:
-        self._answers.watches.pop(id(told), None)
+    def _unconfirmed(self) -> list[Message]:
+        return [message for stream in self._streams.values() for message in stream.unconfirmed]
 
-    def _spoil(self, prefix: bytes) -> None:
-        for told in self._answers.watches.values():
-            for key in [key for key in told if key.startswith(prefix)]:
-                del told[key]
+    # --- back-pressure --------------------------------------------------------------------------
 
     def pressure(self, slots: Sequence[int]) -> int:
         """What the replicas of these slots cannot take now, as `Pressure` flags."""
@@ -215,11 +239,11 @@ class ReplicationSender:
     def pressure_of(self, node: str) -> int:
         return self._pressure.get(node, 0)
 
-    def has_room(self, node: str) -> None:
+    def note_room(self, node: str) -> None:
         """The node has asked for entries, so it has room again."""
-        self._press(node, self.pressure_of(node) & ~Pressure.NO_ROOM)
+        self._set_pressure(node, self.pressure_of(node) & ~Pressure.NO_ROOM)
 
-    def _press(self, node: str, flags: int) -> None:
+    def _set_pressure(self, node: str, flags: int) -> None:
         self._pressure[node] = flags
         self._pressure = {node: flags for node, flags in self._pressure.items() if flags}
         self.is_pressed = any(flags & Pressure.BEHIND for flags in self._pressure.values())
@@ -233,6 +257,8 @@ class ReplicationSender:
 
     def _has_several(self, slots: Sequence[int]) -> bool:
         return any(len(self.owned.replicas.get(slot, ())) > 1 for slot in slots)
+
+    # --- changes --------------------------------------------------------------------------------
 
     def put(
         self,
@@ -280,7 +306,7 @@ class ReplicationSender:
 
     def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
         """Replicate the removal of the entries with this prefix, up to this version."""
-        self._spoil(prefix)
+        self._strike(prefix)
         self._position += OP_BYTES * self._has_several(slots)
         for node, stream in self._streams.items():
             its = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
@@ -330,14 +356,18 @@ class ReplicationSender:
             return False
         if origin.kind in _OF_OWNERS:
             return False
-        if not origin.keys or (self._lost and self._is_forgotten):
+        if not origin.keys or (self._gapped and self._is_gap_unconfirmed):
             return any(stream.unconfirmed for stream in self._streams.values())
+        # Reads wait, too:
+        # 1. We store a value and queue it for the replica. The writer's answer is held.
+        # 2. Another client reads the key, and would get the new value at once.
+        # 3. We die before it is sent. The replica owns the key, and the reader sees the old value.
         return self._answers.is_dirty(origin.keys)
 
     @property
-    def _is_forgotten(self) -> bool:
-        """Whether a peer still has stale values from before replication was suspended."""
-        return not self._lost.isdisjoint(self._streams)
+    def _is_gap_unconfirmed(self) -> bool:
+        """Whether a peer may still trust its values from before replication was suspended."""
+        return not self._gapped.isdisjoint(self._streams)
 
     @property
     def is_busy(self) -> bool:
@@ -349,10 +379,10 @@ class ReplicationSender:
                 return True
         return False
 
-    def hold(self, origin: Origin, answered: Answer) -> None:
+    def hold(self, origin: Origin, answer: Answer) -> None:
         """Hold the answer until everything queued so far has been confirmed."""
         newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
-        self._answers.hold(origin, answered, newest)
+        self._answers.hold(origin, answer, newest)
 
     # --- the streams ----------------------------------------------------------------------------
 
@@ -369,7 +399,7 @@ class ReplicationSender:
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)
         marks = sent_ms, self._position, self._settled
-        fields, body = packed(stream, message, self._node, self._incarnation, now, *marks)
+        fields, body = stream.pack(message, self._node, self._incarnation, now, *marks)
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
     def not_sent(self, node: str, seq: int, now: float) -> None:
@@ -378,23 +408,23 @@ class ReplicationSender:
         if stream is not None:
             stream.not_sent(seq, now)
 
-    def confirmed(self, node: str, answer: Confirmed, now: float) -> None:
+    def confirmed(self, node: str, reply: Confirmed, now: float) -> None:
         """A peer has reported how far it has applied the stream."""
         stream = self._streams.get(node)
-        if stream is None or (answer.incarnation, answer.epoch) != (stream.to, stream.epoch):
+        if stream is None or (reply.incarnation, reply.epoch) != (stream.to, stream.epoch):
             return
-        messages = stream.take_confirmed(answer.applied, bool(answer.why), now)
-        self.refused += bool(answer.why)
-        if answer.pressure or node in self._pressure:
-            self._press(node, answer.pressure)
+        messages = stream.confirm(reply.applied, bool(reply.why), now)
+        self.refused += bool(reply.why)
+        if reply.pressure or node in self._pressure:
+            self._set_pressure(node, reply.pressure)
         if messages:
-            self._lost.discard(node)
+            self._gapped.discard(node)
             self._settle(messages)
 
     def _settle(self, messages: list[Message]) -> None:
         """Settle messages that the peer has confirmed, or no longer needs."""
         for message in messages:
-            self._answers.arrived(map(key_of, message.ops))
+            self._answers.confirmed(map(key_of, message.ops))
             self._answers.settle(message.held)
         if self._settled < self._position:
             oldest = [s.unconfirmed[0].position for s in self._streams.values() if s.unconfirmed]
@@ -404,7 +434,7 @@ class ReplicationSender:
         """Send unconfirmed messages again. Ask a peer under pressure whether it still is."""
         for stream in self._streams.values():
             is_awaited = self.pressure_of(stream.node) > Pressure.NO_ROOM
-            if is_awaited and not stream.unconfirmed and now >= stream.first_at + POLL_S:
+            if is_awaited and not stream.unconfirmed and now >= stream.waiting_since + POLL_S:
                 stream.message(now)
             for message in stream.to_send_again(now):
                 self.resent += bool(message.sent_at)
@@ -416,7 +446,7 @@ class ReplicationSender:
         """This process was paused: the silence of the others says nothing yet."""
         self.contact.stalled(now)
         for stream in self._streams.values():
-            stream.first_at = now
+            stream.waiting_since = now
 
     def unreachable(self, now: float, after_s: float) -> frozenset[str]:
         """The members that have answered no ping, or confirmed nothing new, for ``after_s``."""
@@ -424,7 +454,7 @@ class ReplicationSender:
             stream.node
             for stream in self._streams.values()
             if stream.is_sending
-            and self.contact.is_overdue(stream.node, stream.first_at, now, after_s)
+            and self.contact.is_overdue(stream.node, stream.waiting_since, now, after_s)
         }
         return frozenset(self.contact.silent(now, after_s) | behind)
 
@@ -433,12 +463,12 @@ class ReplicationSender:
         others go on, as any of them may be the next owner."""
         for node in sorted(self._streams.keys() & nodes):
             to = self._streams[node].to
-            self._spoil(b"")
-            self._press(node, 0)
+            self._strike(b"")
+            self._set_pressure(node, 0)
             # A replica must not be told that it has a value which it lacks.
             self._answers.give_up(lambda held: held.origin.kind is Kind.PEEK)
             self._end(node)
-            self._lost.add(node)
+            self._gapped.add(node)
             self._suspended[node], self.is_suspended = to, True
 
     def resume(self, now: float) -> None:
@@ -461,24 +491,3 @@ class ReplicationSender:
             ("copies_unconfirmed_bytes", sum(s.size for s in self._streams.values())),
             ("answers_waiting_for_copies", len(self._answers)),
         )
-
-
-# --- Owned slots ----------------------------------------------------------------------------------
-# The slots that one node owns under one map, and the replicas of each.
-
-
-class OwnedSlots:
-    """``table``: the owner and replicas of every slot. ``replicas``: by owned slot. ``peers``: the
-    nodes that replicate any."""
-
-    def __init__(self, node: str, table: Choices = ()) -> None:
-        self.replicas = {slot: who[1:] for slot, who in enumerate(table) if who[:1] == (node,)}
-        self.peers = dict.fromkeys(peer for peers in self.replicas.values() for peer in peers)
-
-    def has_all(self, keys: Sequence[bytes]) -> bool:
-        """Whether the node owns all of these keys."""
-        return all(slot in self.replicas for slot in slots_of(keys))
-
-    def is_kept_by(self, peer: str, slot: int) -> bool:
-        """Whether the node owns the slot and the peer replicates it."""
-        return peer in self.replicas.get(slot, ())

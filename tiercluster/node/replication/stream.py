@@ -1,10 +1,10 @@
-"""One stream of numbered messages to one replica node: what is queued, sent, confirmed.
+"""One stream of numbered messages to one replica node, and the answers that wait for it.
 
-    queued --> in the open message --flush--> sent --confirmed--> gone
+    queued --> in the open message --flush--> sent --confirmed--> gone; its answers are released
                                                |
                                                +--silence, or refused: sent again
 
-Times are monotonic seconds.
+An answer waits for the newest message of every stream (`HeldAnswers`). Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Stream:
     __slots__ = (
         "resync",
         "epoch",
-        "first_at",
+        "waiting_since",
         "node",
         "open",
         "ops",
@@ -109,7 +109,7 @@ class Stream:
         self.size = self.ops = 0
         self.paused_until = 0.0
         self.resends = 0  # since the last new confirmation
-        self.first_at = now  # since when the oldest unconfirmed message has waited
+        self.waiting_since = now  # of the oldest unconfirmed message
 
     @property
     def is_full(self) -> bool:
@@ -117,7 +117,8 @@ class Stream:
 
     @property
     def is_sending(self) -> bool:
-        """Whether a message was sent and is unconfirmed; those queued in this turn do not count."""
+        """Whether a message was sent and is unconfirmed. One that is only queued does not count:
+        the peer would be blamed for a write that has not left this node yet."""
         return bool(self.unconfirmed) and self.unconfirmed[0].sent_at > 0
 
     # --- queueing -------------------------------------------------------------------------------
@@ -125,7 +126,7 @@ class Stream:
     def message(self, now: float) -> Message:
         """The open message, to which changes are added."""
         if not self.unconfirmed:
-            self.first_at = now
+            self.waiting_since = now
         if self.open is None or self.open.is_closed:
             self.seq += 1
             self.open = Message(self.seq, self.position)
@@ -185,8 +186,8 @@ class Stream:
             return []
         is_refused, is_new = self.paused_until > 0.0, not first.sent_at
         silence_s = RESEND_S * 2 ** min(self.resends, 3)
-        # A message held back by a refusal, or by many before it, may be the last one for a long
-        # time.
+        # A message that a refusal or the window has held back does not wait for the silence: it may
+        # be the last one for a long time.
         if not (is_refused or is_new or now >= first.sent_at + silence_s):
             return []
         self.paused_until = 0.0
@@ -196,9 +197,48 @@ class Stream:
             message.sent_at = 0.0
         return closed[:RESEND_MESSAGES]
 
+    def pack(
+        self,
+        message: Message,
+        node: str,
+        incarnation: str,
+        now: float,
+        sent_ms: int,
+        position: int,
+        settled: int,
+    ) -> tuple[Replicate, bytes]:
+        """A message of ``node`` in its wire format: fields and body."""
+        prefix, cleared, version = message.clear or (b"", (), 0)
+        columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
+        kinds, _, keys, versions, flags, expiries, values, names = columns
+        fields = Replicate(
+            node,
+            incarnation,
+            self.to,
+            self.epoch,
+            message.seq,
+            self.resync,
+            bytes(kinds),
+            keys,
+            versions,
+            tuple(map(len, values)),
+            bytes(flags),
+            _ttls(expiries, now),
+            b"" if names.count(NO_NAME) == len(names) else b"".join(names),
+            sent_ms,
+            prefix,
+            cleared,
+            message.filled,
+            version,
+            message.ticket,
+            position,
+            settled,
+        )
+        return fields, values[0] if len(values) == 1 else b"".join(values)
+
     def sent(self, message: Message, now: float) -> None:
         if message is self.unconfirmed[0] and not message.sent_at:
-            self.first_at = now
+            self.waiting_since = now
         message.sent_at = now
 
     def not_sent(self, seq: int, now: float) -> None:
@@ -210,74 +250,34 @@ class Stream:
 
     # --- confirmation ---------------------------------------------------------------------------
 
-    def take_confirmed(self, applied: int, is_refused: bool, now: float) -> list[Message]:
-        """Take the messages up to ``applied``, which the peer has. ``is_refused``: it refused a
-        later one."""
-        taken = self._take_up_to(applied)
-        if taken:
-            self.first_at = now
+    def confirm(self, applied: int, is_refused: bool, now: float) -> list[Message]:
+        """Remove and return the messages up to ``applied``, which the peer has. ``is_refused``: it
+        refused a later one."""
+        popped = self._pop_up_to(applied)
+        if popped:
+            self.waiting_since = now
             self.resends = 0
         if is_refused:
-            pause_s = min((now - self.first_at) * REFUSED_SHARE, RESEND_S)
+            pause_s = min((now - self.waiting_since) * REFUSED_SHARE, RESEND_S)
             self.paused_until = now + max(pause_s, REFUSED_PAUSE_S)
-        elif taken:
+        elif popped:
             self.paused_until = 0.0
-        return taken
+        return popped
 
-    def take_all(self) -> list[Message]:
-        """Take all messages: nobody needs them any more."""
-        return self._take_up_to(self.seq)
+    def abandon(self) -> list[Message]:
+        """Remove and return all messages: nobody needs them any more."""
+        return self._pop_up_to(self.seq)
 
-    def _take_up_to(self, seq: int) -> list[Message]:
-        taken: list[Message] = []
+    def _pop_up_to(self, seq: int) -> list[Message]:
+        popped: list[Message] = []
         while self.unconfirmed and self.unconfirmed[0].seq <= seq:
             message = self.unconfirmed.popleft()
             if message is self.open:
                 self.open = None
             self.size -= message.size
             self.ops -= len(message.ops)
-            taken.append(message)
-        return taken
-
-
-def packed(
-    stream: Stream,
-    message: Message,
-    node: str,
-    incarnation: str,
-    now: float,
-    sent_ms: int,
-    position: int,
-    settled: int,
-) -> tuple[Replicate, bytes]:
-    """A message of ``node`` in its wire format: fields and body."""
-    prefix, cleared, version = message.clear or (b"", (), 0)
-    columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
-    kinds, _, keys, versions, flags, expiries, values, names = columns
-    fields = Replicate(
-        node,
-        incarnation,
-        stream.to,
-        stream.epoch,
-        message.seq,
-        stream.resync,
-        bytes(kinds),
-        keys,
-        versions,
-        tuple(map(len, values)),
-        bytes(flags),
-        _ttls(expiries, now),
-        b"" if names.count(NO_NAME) == len(names) else b"".join(names),
-        sent_ms,
-        prefix,
-        cleared,
-        message.filled,
-        version,
-        message.ticket,
-        position,
-        settled,
-    )
-    return fields, values[0] if len(values) == 1 else b"".join(values)
+            popped.append(message)
+        return popped
 
 
 def _ttls(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:
@@ -286,17 +286,13 @@ def _ttls(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:
     return tuple([None if expires == NEVER else expires - now for expires in expiries])
 
 
-# --- Pending acks ---------------------------------------------------------------------------------
-# Answers held back until every replica has confirmed the changes that they depend on.
-
-
 class HeldAnswer:
     """An answer that waits for ``waits`` messages to be confirmed."""
 
-    __slots__ = ("answered", "origin", "waits")
+    __slots__ = ("answer", "origin", "waits")
 
-    def __init__(self, origin: Origin, answered: Answer) -> None:
-        self.origin, self.answered = origin, answered
+    def __init__(self, origin: Origin, answer: Answer) -> None:
+        self.origin, self.answer = origin, answer
         self.waits = 0
 
 
@@ -327,22 +323,22 @@ class HeldAnswers:
         for key in keys:
             dirty[key] = dirty[key] + 1 if key in dirty else 1
             if watches:
-                for told in watches.values():
-                    told.pop(key, None)
+                for entries in watches.values():
+                    entries.pop(key, None)
 
-    def arrived(self, keys: Iterable[bytes]) -> None:
+    def confirmed(self, keys: Iterable[bytes]) -> None:
         """Count one unconfirmed change less for each of these keys."""
         dirty = self._dirty
         for key in keys:
             if left := dirty.pop(key, 1) - 1:
                 dirty[key] = left
 
-    def hold(self, origin: Origin, answered: Answer, waited: list[list[HeldAnswer]]) -> None:
+    def hold(self, origin: Origin, answer: Answer, waited: list[list[HeldAnswer]]) -> None:
         """Hold the answer until each of these lists has been settled."""
         if not waited:
-            self._outbox.append(Release(origin, answered, True))
+            self._outbox.append(Release(origin, answer, True))
             return
-        held = HeldAnswer(origin, answered)
+        held = HeldAnswer(origin, answer)
         for others in waited:
             others.append(held)
             held.waits += 1
@@ -360,14 +356,14 @@ class HeldAnswers:
             held.waits -= 1
             if not held.waits and held in self._held:
                 del self._held[held]
-                self._outbox.append(Release(held.origin, held.answered, True))
+                self._outbox.append(Release(held.origin, held.answer, True))
 
     def give_up(self, is_lost: Callable[[HeldAnswer], bool]) -> None:
         """Release the answers that match ``is_lost`` with an unknown outcome."""
         for held in list(self._held):
             if is_lost(held):
                 del self._held[held]
-                self._outbox.append(Release(held.origin, held.answered, False))
+                self._outbox.append(Release(held.origin, held.answer, False))
 
     def fail_all(self) -> None:
         """Give up all answers and changes: their outcomes are unknown."""

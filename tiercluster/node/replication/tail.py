@@ -10,9 +10,9 @@ So a replica remembers a change until the owner says that all have it. A new own
 it remembers, and its answers about those keys wait as they do for any write. It is Raft's rule for
 a new leader's uncommitted entries, with only the last change of each key.
 
-If w has reached only C, nobody was told of it. But C is no longer what its owner was: it takes
-such *orphans* for a loss, the refill overwrites them, and it forgets the keys that are left over.
-If B cannot read its own copy until then, and is told an orphan, it writes it (`replica_reads`).
+If w has reached only C, nobody was told of it. But C is no longer what its owner was: it counts
+such *orphans* as a loss, the refill overwrites them, and it forgets the keys that are left over.
+If B cannot read its own copy until then, and gets an orphan from C, it writes it (`replica_reads`).
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Tail:
         if not parts:
             del self._parts[source]
 
-    def take(self, slots: Container[int]) -> tuple[list[Clear], list[Op]]:
+    def pop(self, slots: Container[int]) -> tuple[list[Clear], list[Op]]:
         """Remove and return the changes in these slots. The clears are to be applied first."""
         clears: list[Clear] = []
         for part in (part for parts in self._parts.values() for part in parts):
@@ -91,7 +91,7 @@ class Tail:
         return clears, [self._ops.pop(key)[0] for key in keys]
 
     def orphan(self, source_of: Callable[[int], str]) -> set[int]:
-        """Take note of each slot's owner now. Return the slots that have new orphans."""
+        """Make orphans of the changes whose slots have another owner now. Return those slots."""
         doubtful: set[int] = set()
         for key, (op, part) in self._ops.items():
             if part and part.source != source_of(op.slot):
@@ -117,7 +117,7 @@ class Tail:
     def is_orphan(self, key: bytes) -> bool:
         return key in self._ops and self._ops[key][1] is None
 
-    def take_orphans(self, slots: Container[int]) -> list[Op]:
+    def pop_orphans(self, slots: Container[int]) -> list[Op]:
         """Remove and return the orphans in these slots."""
         keys = [key for key, (op, part) in self._ops.items() if not part and op.slot in slots]
         return [self._ops.pop(key)[0] for key in keys]

@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.changes import COUNTED
 from tiercluster.node.effects import Origin, ToPeer
 from tiercluster.node.entries.store import GRACE_S
-from tiercluster.node.replication.receiver import ASK_AGAIN_S, ASK_SOON_S
+from tiercluster.node.replication.receiver import REQUEST_AGAIN_S, REQUEST_SOON_S
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.tiermap import Health, MapState, Member, NodeState, Tier, TierMap
 
@@ -292,12 +292,12 @@ def test_the_owners_are_asked_for_what_is_missing_until_they_have_sent_it() -> N
     fills = world.tick(0.0)
     assert {s for f in fills for s in f.slots} == {s for slots in wanted.values() for s in slots}
     assert {f.to for f in fills} == {"i1", "i2", "i4"}
-    assert world.tick(ASK_SOON_S * 0.9) == []
-    assert world.tick(ASK_SOON_S * 0.2)
+    assert world.tick(REQUEST_SOON_S * 0.9) == []
+    assert world.tick(REQUEST_SOON_S * 0.2)
     world.take(1, filled=tuple(wanted["n1"]), ticket=fills[0].ticket)
-    world.tick(ASK_SOON_S)
-    assert world.tick(ASK_AGAIN_S * 0.9) == []  # something comes
-    assert {f.to for f in world.tick(ASK_AGAIN_S * 0.2)} == {"i2", "i4"}
+    world.tick(REQUEST_SOON_S)
+    assert world.tick(REQUEST_AGAIN_S * 0.9) == []  # something comes
+    assert {f.to for f in world.tick(REQUEST_AGAIN_S * 0.2)} == {"i2", "i4"}
 
 
 def fill(world: World, *slots: int, **fields: object) -> object:

@@ -75,7 +75,7 @@ def test_a_replica_that_is_ahead_of_the_new_owner_is_refilled(changes: str) -> N
     dies(cluster, "n1")
     cluster.settle()
     assert entry(cluster, "n2", name) == entry(cluster, "n3", name) == expected
-    assert not cluster["n3"].shard.sender.tail.take_orphans({slot_of(name)})
+    assert not cluster["n3"].shard.sender.tail.pop_orphans({slot_of(name)})
 
 
 def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
