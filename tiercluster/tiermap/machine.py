@@ -4,10 +4,17 @@ Pure and total: no clock, no I/O, no randomness, and no decodable command makes 
 member applies the same commands in the same order, and local settings have no influence, so all
 members hold the same map. ``digest``, a hash chain over the effective commands, proves it.
 
-A command is first judged (`node_commands`, `tier_commands`, `replica_commands`), which gives the
-new map. Then the change is committed: version and digest advance, changed members and tiers are
-stamped with version and proposer, events record the changes, and an outcome records the result of
-the command."""
+`apply` takes a command through three steps:
+
+    judge     one function for each command checks its conditions, and returns a `Verdict` with the
+              new map; the `Guard` refuses what would take too many tiers out of service
+    settle    what follows from the change: members are voted out, begin to fill, or serve
+    commit    version and digest advance, changed members and tiers are stamped with version and
+              proposer, events record the changes, and an outcome records the result
+
+A proposal may be lost, late or doubled. So a command names the incarnation, generation or version
+for which it is true, and is stale under any other.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +80,9 @@ from .types import (
 )
 
 DIGEST_CHARS = 32
+SLOW_LEAVES = 2  # tiers of the class that stay in service when a slow one is taken out
+_ROUNDING = 1e-9  # a third of three is one, however the setting was rounded
+_MOVED_ON = "keys changed owner in version {}"
 
 
 def apply(state: MapState, command: Command) -> MapState:
@@ -215,7 +225,7 @@ def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event
 
 def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:
     was, is_now = ("VOTER" if member.raft else "FOLLOWER" for member in (old, new))
-    return _event(after, command, new.id, was, is_now, told(after), ())
+    return _event(after, command, new.id, was, is_now, _voters_text(after), ())
 
 
 def _tier_event(
@@ -246,8 +256,7 @@ def _event(
     )
 
 
-# --- Verdict --------------------------------------------------------------------------------------
-# Verdicts: the effect of a command on a map, before it is stamped and recorded.
+# --- Verdicts, and the edits that they are made of ------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,6 +300,19 @@ def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | V
     return member
 
 
+def present_member(tier_map: TierMap, node: str) -> Member | Verdict:
+    member = tier_map.member(node)
+    if member is None:
+        return unknown(node)
+    if member.state is NodeState.LEFT:
+        return _has_left(node)
+    return member
+
+
+def _has_left(node: str) -> Verdict:
+    return stale(f"{node} has left the cluster")
+
+
 def with_member(tier_map: TierMap, member: Member) -> TierMap:
     """The map with this member added or replaced, in the order of ids."""
     members = {m.id: m for m in tier_map.members} | {member.id: member}
@@ -308,338 +330,10 @@ def with_record(tier_map: TierMap, ref: TierRef, record: TierRecord) -> TierMap:
     return with_member(tier_map, with_records(member, record)) if member else tier_map
 
 
-# --- Guard ----------------------------------------------------------------------------------------
-# The guard: refuses a change that would take too many tiers of one class out of service.
+# --- Nodes ----------------------------------------------------------------------------------------
 #
-# It is part of the state machine, so its limit comes from the map and not from local settings:
-# members with different limits would disagree about the map.
-#
-# The rules apply to each class (hot, warm, cold) in which the change makes another tier
-# unavailable. A tier is unavailable when it or its node is not usable; LEFT members do not count.
-#
-# 1. At most ``max(1, floor(members * max_unavailable))`` tiers of the class are unavailable.
-# 2. If more than one is unavailable, their weights are at most ``max_unavailable`` of all weights.
-#    So the survivors get at most ``1 / (1 - max_unavailable)`` times their share of the load (1.5
-#    times by default), however unequal the nodes are.
-# 3. A drain, which can wait, leaves at least one usable tier of any class in the cluster.
-# 4. A slow tier is taken out only if no other tier of its class is out, suspect or still being
-# filled
-#    (`refusal_of_slow`).
-
-SLOW_LEAVES = 2  # tiers of the class that stay in service when a slow one is taken out
-_ROUNDING = 1e-9  # a third of three is one, however the setting was rounded
-
-
-@dataclass(frozen=True, slots=True)
-class Guard:
-    """``max_unavailable``: the share of the tiers of a class that may be out, 0 to 1; one always
-    may."""
-
-    max_unavailable: float = DEFAULT_MAX_UNAVAILABLE
-
-    def __post_init__(self) -> None:
-        if not 0 <= self.max_unavailable <= 1:
-            raise ValueError(f"max_unavailable is {self.max_unavailable}; 0 to 1")
-
-    @classmethod
-    def of(cls, tier_map: TierMap) -> Guard:
-        """The guard that the cluster of this map has agreed on."""
-        return cls(tier_map.max_unavailable)
-
-    def allowed_out(self, members: int) -> int:
-        """How many tiers of a class may be out in a cluster with this number of members."""
-        return max(1, math.floor(members * self.max_unavailable + _ROUNDING))
-
-    def refusal(self, before: TierMap, after: TierMap, *, is_wish: bool = False) -> str:
-        """The reason to refuse the step from ``before`` to ``after``; empty if it is allowed."""
-        reasons = (self._refusal_in(tier, before, after) for tier in TIERS)
-        found = next((reason for reason in reasons if reason), "")
-        return found or (_nothing_left(before, after) if is_wish else "")
-
-    def _refusal_in(self, tier: Tier, before: TierMap, after: TierMap) -> str:
-        were_out, are_out = unavailable(before, tier), unavailable(after, tier)
-        if not set(are_out) - set(were_out):
-            return ""
-        members = after.present
-        allowed = self.allowed_out(len(members))
-        if len(are_out) > allowed:
-            return _too_many(tier, were_out, len(members), allowed)
-        share = _share(members, are_out)
-        if len(are_out) > 1 and share > self.max_unavailable + _ROUNDING:
-            return f"{share:.0%} of the weight of all {tier} tiers would be out; " + (
-                f"max_unavailable allows {self.max_unavailable:.0%}"
-            )
-        return ""
-
-
-def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
-    """The reason to keep a slow tier in service; empty if it may be taken out. A slow tier is
-    better than none. So only one of a class is taken out at a time, only while no other of the
-    class is out for any reason, and only if at least two others are left. A member that is still
-    filling counts as out: the slow tier may have the only copies of what it lacks."""
-    others = [member for member in tier_map.present if member.id != ref.node]
-    for member in others:
-        if lack := _lack_of(member, ref.tier):
-            return f"{member.id}/{ref.tier} is {lack}; a slow tier stays unless all others are in"
-    if len(others) < SLOW_LEAVES:
-        return f"fewer than {SLOW_LEAVES} other {ref.tier} tiers would be left"
-    return ""
-
-
-def _lack_of(member: Member, tier: Tier) -> str:
-    """Why this tier cannot stand in for a slow one; empty if it can."""
-    if not is_available(member, tier):
-        return "out already"
-    if member.tier(tier).suspect:
-        return "failing"
-    return "still being filled" if member.filling else ""
-
-
-def is_available(member: Member, tier: Tier) -> bool:
-    """Whether new work may be placed on this tier of this member."""
-    return member.state is NodeState.UP and member.tier(tier).is_usable
-
-
-def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:
-    """The members, except LEFT ones, whose tier of this class is out of service."""
-    return tuple(m.id for m in tier_map.present if not is_available(m, tier))
-
-
-def _share(members: Sequence[Member], out: tuple[str, ...]) -> float:
-    return sum(m.weight for m in members if m.id in out) / sum(m.weight for m in members)
-
-
-def _too_many(tier: Tier, were_out: tuple[str, ...], members: int, allowed: int) -> str:
-    verb = "is" if len(were_out) == 1 else "are"
-    named = ", ".join(f"{node}/{tier}" for node in were_out[:3])
-    more = ", …" if len(were_out) > 3 else ""
-    already = f"{len(were_out)} of {members} {tier} tiers {verb} already out"
-    return f"{already} ({named}{more}); max_unavailable allows {allowed}"
-
-
-def _nothing_left(before: TierMap, after: TierMap) -> str:
-    if _count_usable(after) or not _count_usable(before):
-        return ""
-    return "no usable tier would be left in the whole cluster"
-
-
-def _count_usable(tier_map: TierMap) -> int:
-    return sum(is_available(m, tier) for m in tier_map.members for tier in TIERS)
-
-
-# --- Tier commands --------------------------------------------------------------------------------
-# The effects of the tier commands on the map: the two state diagrams in `types`, as code.
-
-_Reported = TierFailed | TierRecovering | TierRecovered
-
-
-def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
-    record = _current(tier_map, command)
-    if isinstance(record, Verdict):
-        return record
-    if record.health is Health.DOWN:
-        return noop(f"{command.ref} is DOWN already")
-    after = with_record(tier_map, command.ref, _failed(record, command))
-    refusal = refusal_of_slow(tier_map, command.ref) if command.is_slow else ""
-    refusal = refusal or Guard.of(tier_map).refusal(tier_map, after)
-    if not refusal:
-        return done(after)
-    reason = brief(f"refused by the guard: {refusal}")
-    if command.is_slow:
-        return refused(reason)
-    return refused(reason, _suspected(tier_map, record, command, reason))
-
-
-def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
-    return replace(
-        record,
-        health=Health.DOWN,
-        suspect=False,
-        reason=command.reason,
-        evidence=command.evidence,
-    )
-
-
-def _suspected(
-    tier_map: TierMap, record: TierRecord, command: TierFailed, reason: str
-) -> TierMap | None:
-    if record.suspect:
-        return None
-    marked = replace(record, suspect=True, reason=reason, evidence=command.evidence)
-    return with_record(tier_map, command.ref, marked)
-
-
-def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
-    record = _current(tier_map, command)
-    if isinstance(record, Verdict):
-        return record
-    if record.health is Health.RECOVERING:
-        return noop(f"{command.ref} is RECOVERING already")
-    if record.health is Health.UP:
-        return stale(f"{command.ref} is UP")
-    probed = replace(
-        record,
-        health=Health.RECOVERING,
-        reason="a probe succeeded",
-        evidence=command.evidence,
-    )
-    return done(with_record(tier_map, command.ref, probed))
-
-
-def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
-    record = _current(tier_map, command)
-    if isinstance(record, Verdict):
-        return record
-    if record.health is Health.UP and not record.suspect:
-        return noop(f"{command.ref} is UP already")
-    recovered = replace(
-        record,
-        health=Health.UP,
-        suspect=False,
-        generation=record.generation + (0 if command.keep else 1),
-        reason="probes succeeded" + (", its data is kept" if command.keep else ""),
-        evidence=command.evidence,
-    )
-    return done(with_record(tier_map, command.ref, recovered))
-
-
-def _current(tier_map: TierMap, command: _Reported) -> TierRecord | Verdict:
-    """The tier's record, or a verdict if the command is not about its current generation."""
-    member = tier_map.member(command.ref.node)
-    if member is None:
-        return unknown(command.ref.node)
-    if member.state is NodeState.LEFT:
-        return stale(f"{member.id} has left the cluster")
-    record = member.tier(command.ref.tier)
-    if record.generation != command.generation:
-        return stale(f"{command.ref} is at generation {record.generation}")
-    return record
-
-
-def drain(tier_map: TierMap, command: Drain) -> Verdict:
-    member = _present(tier_map, command.node)
-    if isinstance(member, Verdict):
-        return member
-    changed = _changed(member, command.tiers, lambda record: _drain(record, member, command))
-    if changed.is_going and command.force:
-        changed = replace(changed, handed_over=True)  # entries that only this node has are lost
-    if changed == member:
-        return noop(f"{_named(command.node, command.tiers)} drained or draining already")
-    after = with_member(tier_map, changed)
-    refusal = "" if command.force else _refusal_of_drain(tier_map, after, changed)
-    if refusal:
-        return refused(brief(f"refused by the guard: {refusal}; --force overrules it"))
-    return done(after)
-
-
-def _refusal_of_drain(before: TierMap, after: TierMap, member: Member) -> str:
-    reasons = [Guard.of(before).refusal(before, after, is_wish=True)]
-    if member.is_going and before.copies == 1:
-        reasons.append(f"all entries of {member.id} would be lost, as no other node has copies")
-    return "; ".join(filter(None, reasons))
-
-
-def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
-    if record.admin is AdminState.DRAINING and command.force:
-        return replace(record, reason=FORCED)
-    if record.admin is not AdminState.IN:
-        return record
-    if member.state is NodeState.UP:  # even a failed tier is DRAINED only once it is closed
-        admin, reason = AdminState.DRAINING, FORCED if command.force else "drain requested"
-    else:
-        admin, reason = AdminState.OUT, "drain requested; nothing there could be read"
-    return replace(record, admin=admin, reason=reason, evidence=command.evidence)
-
-
-def drained(tier_map: TierMap, command: Drained) -> Verdict:
-    member = _present(tier_map, command.node)
-    if isinstance(member, Verdict):
-        return member
-    if member.incarnation != command.incarnation:
-        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
-    changed = _changed(member, command.tiers, lambda record: _drained(record, command))
-    if changed != member:
-        return done(with_member(tier_map, changed))
-    if all(member.tier(tier).admin is AdminState.OUT for tier in command.tiers):
-        return noop(f"{_named(command.node, command.tiers)} drained already")
-    return stale(f"{_named(command.node, command.tiers)} not draining any more")
-
-
-def _drained(record: TierRecord, command: Drained) -> TierRecord:
-    if record.admin is not AdminState.DRAINING:
-        return record
-    return replace(record, admin=AdminState.OUT, reason="drained", evidence=command.evidence)
-
-
-def restore(tier_map: TierMap, command: Restore) -> Verdict:
-    member = tier_map.member(command.node)
-    if member is None:
-        return unknown(command.node)
-    if member.state is NodeState.LEFT:
-        is_whole = set(command.tiers) == set(TIERS)
-        return take_back(tier_map, member, command) if is_whole else _has_left(member.id)
-    changed = _changed(member, command.tiers, lambda record: _restore(record, member))
-    if changed == member:
-        return noop(f"{_named(command.node, command.tiers)} in service or recovering already")
-    return done(with_member(tier_map, changed))
-
-
-def _restore(record: TierRecord, member: Member) -> TierRecord:
-    match record.admin, record.health:
-        case AdminState.OUT, _:
-            return _put_back(record, Health.RECOVERING, record.generation + 1)
-        case AdminState.DRAINING, _ if member.handed_over:
-            # It may be closed by now.
-            return _put_back(record, Health.RECOVERING, record.generation + 1)
-        case AdminState.DRAINING, Health.UP:
-            return _put_back(record, Health.UP, record.generation)
-        case (AdminState.DRAINING, _) | (_, Health.DOWN):
-            return _put_back(record, Health.RECOVERING, record.generation)
-        case _:
-            return record
-
-
-def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord:
-    return replace(
-        record,
-        health=health,
-        admin=AdminState.IN,
-        generation=generation,
-        suspect=record.suspect and health is Health.UP,
-        reason="restore requested",
-        evidence=(),
-    )
-
-
-def _present(tier_map: TierMap, node: str) -> Member | Verdict:
-    member = tier_map.member(node)
-    if member is None:
-        return unknown(node)
-    if member.state is NodeState.LEFT:
-        return _has_left(node)
-    return member
-
-
-def _has_left(node: str) -> Verdict:
-    return stale(f"{node} has left the cluster")
-
-
-def _changed(
-    member: Member, tiers: tuple[Tier, ...], step: Callable[[TierRecord], TierRecord]
-) -> Member:
-    return with_records(member, *(step(member.tier(tier)) for tier in set(tiers)))
-
-
-def _named(node: str, tiers: tuple[Tier, ...]) -> str:
-    names = ", ".join(f"{node}/{tier}" for tier in tiers) or f"no tier of {node}"
-    return f"{names} {'are' if len(tiers) > 1 else 'is'}"
-
-
-# --- Node commands --------------------------------------------------------------------------------
-# The effects of the node commands on the map.
-#
-# (none) --NodeJoined--> UP --NodeStopped, a majority of reports--> DOWN --RemoveNode--> LEFT
-#                        ^--------------------NodeJoined--------------+ ^-Restore of the node--+
+#     (none) --NodeJoined--> UP --NodeStopped, a majority of reports--> DOWN --RemoveNode--> LEFT
+#                            ^--------------------NodeJoined--------------+ ^-Restore of the node--+
 
 
 def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
@@ -654,6 +348,10 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
         return refused(f"{member.id} was {member.reason or 'removed'} for good")
     if member.incarnation == command.incarnation:
         return _joined_already(member)
+    # A join replaces only the incarnation that its proposer has seen:
+    #   1. A node proposes its join, and dies. The proposal is still on its way.
+    #   2. The node starts again, joins as a new incarnation, and serves.
+    #   3. The old join is committed. Unchecked, it would put the dead process in its place.
     if member.incarnation != command.expected:
         return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
     return _join(tier_map, _rejoined(tier_map, member, command), command)
@@ -671,10 +369,12 @@ def _join_first(tier_map: TierMap, command: NodeJoined) -> Verdict:
     roomy = _make_room(tier_map)
     if len(roomy.members) >= MAX_MEMBERS:
         return refused(f"the cluster has {MAX_MEMBERS} members, which is the limit")
-    return _join(roomy, _newcomer(replace(command, raft=_raft_of(tier_map, command))), command)
+    return _join(
+        roomy, _newcomer(replace(command, raft=_raft_address_of(tier_map, command))), command
+    )
 
 
-def _raft_of(tier_map: TierMap, command: NodeJoined) -> str:
+def _raft_address_of(tier_map: TierMap, command: NodeJoined) -> str:
     """A voter may move when it joins. But whatever its flags are, no node gets or loses a vote."""
     voters = dict(tier_map.raft_voters)
     if not voters:
@@ -694,8 +394,8 @@ def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
     unused = [*_unused_limit(tier_map, command), *_unused_replicas(tier_map, command)]
     if not unused:
         return done(_with_joined(tier_map, member, command))
-    told = replace(member, reason="; ".join((member.reason, *unused)))
-    return done(_with_joined(tier_map, told, command), told.reason)
+    noted = replace(member, reason="; ".join((member.reason, *unused)))
+    return done(_with_joined(tier_map, noted, command), noted.reason)
 
 
 def _with_joined(tier_map: TierMap, member: Member, command: NodeJoined) -> TierMap:
@@ -746,7 +446,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
     return replace(
         member,
         address=command.address,
-        raft=_raft_of(tier_map, command),
+        raft=_raft_address_of(tier_map, command),
         weight=command.weight,
         state=NodeState.UP,
         incarnation=command.incarnation,
@@ -754,13 +454,16 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         lost_by=(),
         apart_version=0,
         reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
-        tiers=tuple(_fresh(r, keeps_cold) for r in member.tiers),
+        tiers=tuple(_after_restart(r, keeps_cold) for r in member.tiers),
     )
 
 
 def _cold_is_current(tier_map: TierMap, member: Member) -> bool:
     """Whether no other node can have owned the member's keys, or changed them without it, since its
     last incarnation served."""
+    # A disk that was closed cleanly may still be out of date:
+    #   1. A stops, with a key on its disk. B owns the key from then on, and overwrites it.
+    #   2. A comes back, and gets the key back. If it kept its disk, the old value would be there.
     if member.apart_version or member.handed_over:
         return False
     if member.state is NodeState.UP:
@@ -774,16 +477,16 @@ def _cold_is_current(tier_map: TierMap, member: Member) -> bool:
     )
 
 
-def _fresh(record: TierRecord, keeps_cold: bool) -> TierRecord:
+def _after_restart(record: TierRecord, keeps_cold: bool) -> TierRecord:
     """A tier after its process restarted: memory is empty and works, a disk keeps its health, and
     an operator's drain stays in force."""
     if record.tier is not Tier.COLD:
-        return _renewed(record)
+        return _emptied(record)
     generation = record.generation + (0 if keeps_cold else 1)
     return replace(record, generation=generation, suspect=False)
 
 
-def _renewed(record: TierRecord) -> TierRecord:
+def _emptied(record: TierRecord) -> TierRecord:
     return replace(
         record,
         health=Health.UP,
@@ -800,7 +503,7 @@ def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
         return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is {member.state} already")
-    return done(with_member(tier_map, gone(member, NodeState.DOWN, STOPPED)))
+    return done(with_member(tier_map, _gone(member, NodeState.DOWN, STOPPED)))
 
 
 def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
@@ -812,21 +515,21 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
     if member.state is NodeState.UP and not command.force:
         return refused(f"{member.id} is UP: stop it first, or force the removal")
     reason = brief(f"removed by {command.by}" if command.by else "removed")
-    after = with_member(tier_map, gone(member, NodeState.LEFT, reason))
-    return done(replace(after, voter_change=NO_CHANGE) if _waits_in_vain(after) else after)
+    after = with_member(tier_map, _gone(member, NodeState.LEFT, reason))
+    return done(replace(after, voter_change=NO_CHANGE) if _is_change_hopeless(after) else after)
 
 
-def _waits_in_vain(tier_map: TierMap) -> bool:
-    """Whether the change of the voters needs the word of members that have LEFT."""
+def _is_change_hopeless(tier_map: TierMap) -> bool:
+    """Whether the change of the voters needs a VoterReady from members that have LEFT."""
     left = [m.id for m in tier_map.next_voters if m.state is NodeState.LEFT]
     return tier_map.voter_change.learner in left or 2 * len(left) >= len(tier_map.next_voters)
 
 
-def take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
+def _take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
     """Let a member that LEFT join again, as if it were new: its old entries are invalid, and there
     is no incarnation for a join to expect."""
     reason = brief(f"taken back by {command.by}" if command.by else "taken back")
-    tiers = tuple(_renewed(replace(record, admin=AdminState.IN)) for record in member.tiers)
+    tiers = tuple(_emptied(replace(record, admin=AdminState.IN)) for record in member.tiers)
     back = replace(
         member, state=NodeState.DOWN, incarnation="", apart_version=0, reason=reason, tiers=tiers
     )
@@ -834,6 +537,10 @@ def take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
 
 
 def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
+    # A report counts only against the incarnation that was silent:
+    #   1. A dies. B and C propose their reports, which are delayed.
+    #   2. A starts again, joins, and serves.
+    #   3. The reports are committed. Unchecked, they would vote out a healthy member.
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -902,7 +609,7 @@ def _is_room_for(member: Member, tier_map: TierMap) -> bool:
 def _voted_out(member: Member, others: int) -> Member:
     named = ", ".join(member.unreachable_by[:5]) + (", …" if member.unreachable_by[5:] else "")
     reason = f"unreachable for {len(member.unreachable_by)} of {others} other members ({named})"
-    return gone(member, NodeState.DOWN, reason)
+    return _gone(member, NodeState.DOWN, reason)
 
 
 def _without_reports_of(nodes: set[str], tier_map: TierMap) -> TierMap:
@@ -920,20 +627,213 @@ def _without_reports_by(nodes: set[str], member: Member) -> Member:
     )
 
 
-def gone(member: Member, state: NodeState, reason: str) -> Member:
+def _gone(member: Member, state: NodeState, reason: str) -> Member:
     """The member once it is DOWN or LEFT. Its draining tiers count as drained: nothing can be moved
     off them any more."""
-    drained = (
+    records = (
         replace(r, admin=AdminState.OUT, reason=f"drained when its node went {state}", evidence=())
         for r in member.tiers
         if r.admin is AdminState.DRAINING
     )
     out = replace(member, state=state, reason=reason, unreachable_by=(), lost_by=())
-    return with_records(out, *drained)
+    return with_records(out, *records)
 
 
-# --- Replica commands -----------------------------------------------------------------------------
-# The effects of the replication commands on the map, if ``copies`` is more than one.
+# --- Tiers: the two state diagrams of types.py ----------------------------------------------------
+
+
+def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
+    record = _current_record(tier_map, command)
+    if isinstance(record, Verdict):
+        return record
+    if record.health is Health.DOWN:
+        return noop(f"{command.ref} is DOWN already")
+    after = with_record(tier_map, command.ref, _failed(record, command))
+    refusal = refusal_of_slow(tier_map, command.ref) if command.is_slow else ""
+    refusal = refusal or Guard.of(tier_map).refusal(tier_map, after)
+    if not refusal:
+        return done(after)
+    reason = brief(f"refused by the guard: {refusal}")
+    if command.is_slow:
+        return refused(reason)
+    return refused(reason, _suspected(tier_map, record, command, reason))
+
+
+def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
+    return replace(
+        record,
+        health=Health.DOWN,
+        suspect=False,
+        reason=command.reason,
+        evidence=command.evidence,
+    )
+
+
+def _suspected(
+    tier_map: TierMap, record: TierRecord, command: TierFailed, reason: str
+) -> TierMap | None:
+    if record.suspect:
+        return None
+    marked = replace(record, suspect=True, reason=reason, evidence=command.evidence)
+    return with_record(tier_map, command.ref, marked)
+
+
+def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
+    record = _current_record(tier_map, command)
+    if isinstance(record, Verdict):
+        return record
+    if record.health is Health.RECOVERING:
+        return noop(f"{command.ref} is RECOVERING already")
+    if record.health is Health.UP:
+        return stale(f"{command.ref} is UP")
+    probed = replace(
+        record,
+        health=Health.RECOVERING,
+        reason="a probe succeeded",
+        evidence=command.evidence,
+    )
+    return done(with_record(tier_map, command.ref, probed))
+
+
+def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
+    record = _current_record(tier_map, command)
+    if isinstance(record, Verdict):
+        return record
+    if record.health is Health.UP and not record.suspect:
+        return noop(f"{command.ref} is UP already")
+    recovered = replace(
+        record,
+        health=Health.UP,
+        suspect=False,
+        generation=record.generation + (0 if command.keep else 1),
+        reason="probes succeeded" + (", its data is kept" if command.keep else ""),
+        evidence=command.evidence,
+    )
+    return done(with_record(tier_map, command.ref, recovered))
+
+
+def _current_record(
+    tier_map: TierMap, command: TierFailed | TierRecovering | TierRecovered
+) -> TierRecord | Verdict:
+    """The tier's record, or a verdict if the command is not about its current generation."""
+    member = present_member(tier_map, command.ref.node)
+    if isinstance(member, Verdict):
+        return member
+    record = member.tier(command.ref.tier)
+    if record.generation != command.generation:
+        return stale(f"{command.ref} is at generation {record.generation}")
+    return record
+
+
+def drain(tier_map: TierMap, command: Drain) -> Verdict:
+    member = present_member(tier_map, command.node)
+    if isinstance(member, Verdict):
+        return member
+    changed = _with_each_tier(member, command.tiers, lambda record: _drain(record, member, command))
+    if changed.is_going and command.force:
+        changed = replace(changed, handed_over=True)  # entries that only this node has are lost
+    if changed == member:
+        return noop(f"{_subject(command.node, command.tiers)} drained or draining already")
+    after = with_member(tier_map, changed)
+    refusal = "" if command.force else _refusal_of_drain(tier_map, after, changed)
+    if refusal:
+        return refused(brief(f"refused by the guard: {refusal}; --force overrules it"))
+    return done(after)
+
+
+def _refusal_of_drain(before: TierMap, after: TierMap, member: Member) -> str:
+    reasons = [Guard.of(before).refusal(before, after, is_planned=True)]
+    if member.is_going and before.copies == 1:
+        reasons.append(f"all entries of {member.id} would be lost, as no other node has copies")
+    return "; ".join(filter(None, reasons))
+
+
+def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
+    if record.admin is AdminState.DRAINING and command.force:
+        return replace(record, reason=FORCED)
+    if record.admin is not AdminState.IN:
+        return record
+    # DRAINED tells an operator that the disk may be pulled. A tier that has failed is still open
+    # and probed by its node, so it too waits until that node has closed it and proposed Drained.
+    if member.state is NodeState.UP:
+        admin, reason = AdminState.DRAINING, FORCED if command.force else "drain requested"
+    else:
+        admin, reason = AdminState.OUT, "drain requested; nothing there could be read"
+    return replace(record, admin=admin, reason=reason, evidence=command.evidence)
+
+
+def drained(tier_map: TierMap, command: Drained) -> Verdict:
+    member = present_member(tier_map, command.node)
+    if isinstance(member, Verdict):
+        return member
+    if member.incarnation != command.incarnation:
+        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    changed = _with_each_tier(member, command.tiers, lambda record: _drained(record, command))
+    if changed != member:
+        return done(with_member(tier_map, changed))
+    if all(member.tier(tier).admin is AdminState.OUT for tier in command.tiers):
+        return noop(f"{_subject(command.node, command.tiers)} drained already")
+    return stale(f"{_subject(command.node, command.tiers)} not draining any more")
+
+
+def _drained(record: TierRecord, command: Drained) -> TierRecord:
+    if record.admin is not AdminState.DRAINING:
+        return record
+    return replace(record, admin=AdminState.OUT, reason="drained", evidence=command.evidence)
+
+
+def restore(tier_map: TierMap, command: Restore) -> Verdict:
+    member = tier_map.member(command.node)
+    if member is None:
+        return unknown(command.node)
+    if member.state is NodeState.LEFT:
+        is_whole = set(command.tiers) == set(TIERS)
+        return _take_back(tier_map, member, command) if is_whole else _has_left(member.id)
+    changed = _with_each_tier(member, command.tiers, lambda record: _restore(record, member))
+    if changed == member:
+        return noop(f"{_subject(command.node, command.tiers)} in service or recovering already")
+    return done(with_member(tier_map, changed))
+
+
+def _restore(record: TierRecord, member: Member) -> TierRecord:
+    match record.admin, record.health:
+        case AdminState.OUT, _:
+            return _put_back(record, Health.RECOVERING, record.generation + 1)
+        case AdminState.DRAINING, _ if member.handed_over:
+            # It may be closed by now.
+            return _put_back(record, Health.RECOVERING, record.generation + 1)
+        case AdminState.DRAINING, Health.UP:
+            return _put_back(record, Health.UP, record.generation)
+        case (AdminState.DRAINING, _) | (_, Health.DOWN):
+            return _put_back(record, Health.RECOVERING, record.generation)
+        case _:
+            return record
+
+
+def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord:
+    return replace(
+        record,
+        health=health,
+        admin=AdminState.IN,
+        generation=generation,
+        suspect=record.suspect and health is Health.UP,
+        reason="restore requested",
+        evidence=(),
+    )
+
+
+def _with_each_tier(
+    member: Member, tiers: tuple[Tier, ...], step: Callable[[TierRecord], TierRecord]
+) -> Member:
+    return with_records(member, *(step(member.tier(tier)) for tier in set(tiers)))
+
+
+def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
+    names = ", ".join(f"{node}/{tier}" for tier in tiers) or f"no tier of {node}"
+    return f"{names} {'are' if len(tiers) > 1 else 'is'}"
+
+
+# --- Replication, if each entry has more than one copy --------------------------------------------
 #
 #     (out) --its first readable tier--> filling --NodeFilled--> serves
 #
@@ -943,8 +843,8 @@ def gone(member: Member, state: NodeState, reason: str) -> Member:
 #     reached --CopiesApart by an owner--> apart from it --CopiesTogether, or a restart--> reached
 #
 # When members join or leave for good, keys move between the other members too
-# (`cluster.routing.ring`). ``old_ring`` keeps them with their old owners until the new owners have
-# copies:
+# (`cluster/protocol/routing.py`). ``old_ring`` keeps them with their old owners until the new
+# owners have copies:
 #
 #     placed --a member is new, LEFT, or has another weight--> old_ring holds --Rebalanced--> placed
 #
@@ -955,9 +855,6 @@ def gone(member: Member, state: NodeState, reason: str) -> Member:
 #
 #     serves --HandedOver--> keeps nothing --a new incarnation, or a tier is put back--> filling
 
-# The replicas of these keys may have started over for the new owners (`ReplicaState`).
-_MOVED_ON = "keys changed owner in version {}"
-
 
 def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
     member = current_member(tier_map, command.node, command.incarnation)
@@ -965,6 +862,12 @@ def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
         return member
     if not member.filling:
         return noop(f"{member.id} serves already")
+    # The member was complete when it proposed this, but may not be now:
+    #   1. C has received all its entries, and proposes NodeFilled.
+    #   2. Before that is committed, an owner loses touch with C, and CopiesApart is committed.
+    #   3. That owner acknowledges writes that C does not get.
+    #   4. NodeFilled is committed. Unchecked, C would own those keys with their older values.
+    # If keys have changed owner instead, their replicas may have started over (`ReplicaState`).
     if member.apart_version > command.known:
         return stale(f"{member.id} was cut off from an owner in version {member.apart_version}")
     if tier_map.ring_version > command.known:
@@ -1013,11 +916,9 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
 
 
 def copies_apart(tier_map: TierMap, command: CopiesApart) -> Verdict:
-    reason = _not_these(tier_map, command)
-    if reason:
-        return stale(reason)
-    member = tier_map.member(command.node)
-    assert member is not None
+    member = _replica_of_proposer(tier_map, command)
+    if isinstance(member, Verdict):
+        return member
     if command.by in member.apart:
         return noop(f"{member.id} is apart from {command.by} already")
     apart = replace(member, apart=tuple(sorted((*member.apart, command.by))))
@@ -1027,31 +928,35 @@ def copies_apart(tier_map: TierMap, command: CopiesApart) -> Verdict:
 
 
 def copies_together(tier_map: TierMap, command: CopiesTogether) -> Verdict:
-    reason = _not_these(tier_map, command)
-    if reason:
-        return stale(reason)
-    member = tier_map.member(command.node)
-    assert member is not None
+    member = _replica_of_proposer(tier_map, command)
+    if isinstance(member, Verdict):
+        return member
     if command.by not in member.apart:
         return noop(f"{member.id} is not apart from {command.by}")
     together = replace(member, apart=tuple(a for a in member.apart if a != command.by))
     return done(with_member(tier_map, together), f"{member.id} replicates the keys of {command.by}")
 
 
-def _not_these(tier_map: TierMap, command: CopiesApart | CopiesTogether) -> str:
-    """Why the command does not fit the members of this map; empty if it does."""
+def _replica_of_proposer(
+    tier_map: TierMap, command: CopiesApart | CopiesTogether
+) -> Member | Verdict:
+    """The member that the command is about, or the verdict if the two nodes do not fit this map."""
     if tier_map.copies == 1:
-        return "the cluster has no replicas"
-    for node, incarnation in (
-        (command.node, command.incarnation),
-        (command.by, command.by_incarnation),
-    ):
-        member = tier_map.member(node)
-        if member is None or member.state is not NodeState.UP:
-            return f"{node or 'nobody'} is not a member that is UP"
-        if member.incarnation != incarnation:
-            return f"{node} has joined as {member.incarnation} meanwhile"
-    return "" if command.node != command.by else f"{command.node} cannot be apart from itself"
+        return stale("the cluster has no replicas")
+    replica = _up_member(tier_map, command.node, command.incarnation)
+    if isinstance(replica, Verdict):
+        return replica
+    owner = _up_member(tier_map, command.by, command.by_incarnation)
+    if isinstance(owner, Verdict):
+        return owner
+    return stale(f"{replica.id} cannot be apart from itself") if replica is owner else replica
+
+
+def _up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
+    member = tier_map.member(node)
+    if member is None or member.state is not NodeState.UP:
+        return stale(f"{node or 'nobody'} is not a member that is UP")
+    return current_member(tier_map, node, incarnation)
 
 
 def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
@@ -1059,10 +964,10 @@ def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
     nobody serves, the filling members serve. ``version`` is that of ``after``."""
     earlier = {m.id: m for m in before.members}
     joined = {m.id for m in after.members if _has_joined(earlier.get(m.id), m)}
-    back = tuple(_back(earlier.get(m.id), m, joined) for m in after.members)
+    back = tuple(_end_hand_over(earlier.get(m.id), m, joined) for m in after.members)
     if after.copies == 1:
-        return replace(after, members=tuple(map(_plain, back)), old_ring=())
-    members = tuple(_one(earlier.get(m.id), m, joined, version) for m in back)
+        return replace(after, members=tuple(map(_without_replication, back)), old_ring=())
+    members = tuple(_with_replication_state(earlier.get(m.id), m, joined, version) for m in back)
     if not any(m.serves for m in members):
         members = tuple(replace(m, filling=False) for m in members)
     return replace(after, members=members, old_ring=_old_ring(before, after, members))
@@ -1079,7 +984,7 @@ def _old_ring(
     return ring if is_served and ring != after.new_ring else ()
 
 
-def _back(was: Member | None, member: Member, joined: set[str]) -> Member:
+def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Member:
     """Clear ``handed_over`` after a restart, or once one of the member's tiers is usable again."""
     is_back = member.has_usable and not (was is not None and was.has_usable)
     if member.handed_over and (member.id in joined or is_back):
@@ -1087,13 +992,13 @@ def _back(was: Member | None, member: Member, joined: set[str]) -> Member:
     return member
 
 
-def _plain(member: Member) -> Member:
+def _without_replication(member: Member) -> Member:
     """The member in a cluster without replication. A drain of all its tiers takes it out at once,
     as no other node can take over its entries."""
     if not member.filling and not member.apart and not member.is_going:
         return member
-    gone = member.handed_over or member.is_going
-    return replace(member, filling=False, apart=(), handed_over=gone)
+    is_out = member.handed_over or member.is_going
+    return replace(member, filling=False, apart=(), handed_over=is_out)
 
 
 def _has_joined(was: Member | None, member: Member) -> bool:
@@ -1101,7 +1006,9 @@ def _has_joined(was: Member | None, member: Member) -> bool:
     return not is_same or member.state is NodeState.LEFT
 
 
-def _one(was: Member | None, member: Member, joined: set[str], version: int) -> Member:
+def _with_replication_state(
+    was: Member | None, member: Member, joined: set[str], version: int
+) -> Member:
     begins = member.has_tier and (member.id in joined or was is None or not was.has_tier)
     apart = () if member.id in joined else tuple(a for a in member.apart if a not in joined)
     is_further = bool(set(apart) - set(was.apart if was is not None else ()))
@@ -1113,15 +1020,14 @@ def _one(was: Member | None, member: Member, joined: set[str], version: int) -> 
     )
 
 
-# --- Voter commands -------------------------------------------------------------------------------
-# The effects of the commands that change the voters.
+# --- Voters ---------------------------------------------------------------------------------------
 #
 #     none --ChangeVoters--> waiting --VoterReady of a majority of the resulting voters--> changed
 #       ^-----------------------+ ChangeVoters back, or RemoveNode of a member that it needs
 #
 # The last VoterReady ends the current Raft log, and the new voters start a new one
-# (raft/groups.py). So does RecoverVoters, but by one node's word alone, and Overrule, when two such
-# words have met (decision 0027).
+# (raft/groups.py). So does RecoverVoters, which one node commits alone, and Overrule, when two such
+# recoveries have met (decision 0027).
 
 
 def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
@@ -1140,12 +1046,12 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
         return noop("that change is waiting already")
     change = VoterChange(tier_map.version + 1, member.id, command.raft)
     waiting = replace(tier_map, voter_change=change)
-    if why := _refusal(waiting):
+    if why := _refusal_of_change(waiting):
         return refused(why)
     return done(waiting, f"{member.id} is to {'get a' if command.raft else 'lose its'} vote")
 
 
-def _refusal(waiting: TierMap) -> str:
+def _refusal_of_change(waiting: TierMap) -> str:
     voters = waiting.next_voters
     down = [m.id for m in voters if m.state is not NodeState.UP]
     if len(voters) > MAX_VOTERS:
@@ -1177,10 +1083,14 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
         return done(waiting, f"{member.id} {'can' if command.is_ready else 'cannot'} vote")
     changed = with_member(tier_map, replace(changing, raft=change.raft))
     changed = _with_new_voters(changed, tier_map.version + 1)
-    return done(changed, told(changed))
+    return done(changed, _voters_text(changed))
 
 
 def _are_enough_ready(waiting: TierMap) -> bool:
+    # If a vote counted as soon as it was asked for:
+    #   1. The only voter, A, commits a vote for B, whose Raft port A cannot reach.
+    #   2. That ends A's log. The next one needs both A and B for a majority.
+    #   3. Nothing is ever decided again, not even to take B's vote back.
     voters, learner = waiting.next_voters, waiting.voter_change.learner
     ready = [m.id for m in voters if waiting.is_ready_to_vote(m)]
     return 2 * len(ready) > len(voters) and (not learner or learner in ready)
@@ -1220,17 +1130,130 @@ def _leap(
         m if m.id in survivors else _given_up(m, version, why) for m in tier_map.members
     )
     after = replace(tier_map, members=members, recovered_in=version, recovery=recovery)
-    return done(_with_new_voters(after, version), told(after))
+    return done(_with_new_voters(after, version), _voters_text(after))
 
 
 def _given_up(member: Member, version: int, why: str) -> Member:
     member = replace(member, apart_version=version)  # so that its cold tier is not kept
-    return gone(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
+    return _gone(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
 
 
 def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:
     return replace(tier_map, voters_since=since, first_voters=(), voter_change=NO_CHANGE)
 
 
-def told(tier_map: TierMap) -> str:
+def _voters_text(tier_map: TierMap) -> str:
     return f"the voters are {', '.join(m.id for m in tier_map.voters)}"
+
+
+# --- The guard ------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Guard:
+    """Refuses a change that would take too many tiers of one class (hot, warm, cold) out of
+    service. ``max_unavailable`` is the share that may be out, 0 to 1. It comes from the map and not
+    from local settings: members with different limits would disagree about the map.
+
+    The rules apply to each class in which the change makes another tier unavailable. A tier is
+    unavailable when it or its node is not usable; LEFT members do not count.
+
+    1. At most ``max(1, floor(members * max_unavailable))`` tiers of the class are unavailable.
+    2. If more than one is, their weights are at most ``max_unavailable`` of all weights. So the
+       survivors get at most ``1 / (1 - max_unavailable)`` times their share of the load (1.5 times
+       by default), however unequal the nodes are.
+    3. Planned work, which can wait, leaves at least one usable tier in the cluster.
+
+    A slow tier has a stricter rule: `refusal_of_slow`."""
+
+    max_unavailable: float = DEFAULT_MAX_UNAVAILABLE
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.max_unavailable <= 1:
+            raise ValueError(f"max_unavailable is {self.max_unavailable}; 0 to 1")
+
+    @classmethod
+    def of(cls, tier_map: TierMap) -> Guard:
+        """The guard that the cluster of this map has agreed on."""
+        return cls(tier_map.max_unavailable)
+
+    def allowed_out(self, members: int) -> int:
+        """How many tiers of a class may be out in a cluster with this number of members."""
+        return max(1, math.floor(members * self.max_unavailable + _ROUNDING))
+
+    def refusal(self, before: TierMap, after: TierMap, *, is_planned: bool = False) -> str:
+        """The reason to refuse the step from ``before`` to ``after``; empty if it is allowed."""
+        reasons = (self._refusal_in(tier, before, after) for tier in TIERS)
+        found = next((reason for reason in reasons if reason), "")
+        return found or (_nothing_left(before, after) if is_planned else "")
+
+    def _refusal_in(self, tier: Tier, before: TierMap, after: TierMap) -> str:
+        were_out, are_out = unavailable(before, tier), unavailable(after, tier)
+        if not set(are_out) - set(were_out):
+            return ""
+        members = after.present
+        allowed = self.allowed_out(len(members))
+        if len(are_out) > allowed:
+            return _too_many(tier, were_out, len(members), allowed)
+        share = _share(members, are_out)
+        if len(are_out) > 1 and share > self.max_unavailable + _ROUNDING:
+            return (
+                f"{share:.0%} of the weight of all {tier} tiers would be out; "
+                f"max_unavailable allows {self.max_unavailable:.0%}"
+            )
+        return ""
+
+
+def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
+    """The reason to keep a slow tier in service; empty if it may be taken out. A slow tier is
+    better than none. So only one of a class is taken out at a time, only while no other of the
+    class is out for any reason, and only if at least two others are left. A member that is still
+    filling counts as out: the slow tier may have the only copies of what it lacks."""
+    others = [member for member in tier_map.present if member.id != ref.node]
+    for member in others:
+        if lack := _lack_of(member, ref.tier):
+            return f"{member.id}/{ref.tier} is {lack}; a slow tier stays unless all others are in"
+    if len(others) < SLOW_LEAVES:
+        return f"fewer than {SLOW_LEAVES} other {ref.tier} tiers would be left"
+    return ""
+
+
+def _lack_of(member: Member, tier: Tier) -> str:
+    """Why this tier cannot stand in for a slow one; empty if it can."""
+    if not is_available(member, tier):
+        return "out already"
+    if member.tier(tier).suspect:
+        return "failing"
+    return "still being filled" if member.filling else ""
+
+
+def is_available(member: Member, tier: Tier) -> bool:
+    """Whether new work may be placed on this tier of this member."""
+    return member.state is NodeState.UP and member.tier(tier).is_usable
+
+
+def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:
+    """The members, except LEFT ones, whose tier of this class is out of service."""
+    return tuple(m.id for m in tier_map.present if not is_available(m, tier))
+
+
+def _share(members: Sequence[Member], out: tuple[str, ...]) -> float:
+    return sum(m.weight for m in members if m.id in out) / sum(m.weight for m in members)
+
+
+def _too_many(tier: Tier, were_out: tuple[str, ...], members: int, allowed: int) -> str:
+    verb = "is" if len(were_out) == 1 else "are"
+    named = ", ".join(f"{node}/{tier}" for node in were_out[:3])
+    more = ", …" if len(were_out) > 3 else ""
+    already = f"{len(were_out)} of {members} {tier} tiers {verb} already out"
+    return f"{already} ({named}{more}); max_unavailable allows {allowed}"
+
+
+def _nothing_left(before: TierMap, after: TierMap) -> str:
+    if _count_usable(after) or not _count_usable(before):
+        return ""
+    return "no usable tier would be left in the whole cluster"
+
+
+def _count_usable(tier_map: TierMap) -> int:
+    return sum(is_available(m, tier) for m in tier_map.members for tier in TIERS)

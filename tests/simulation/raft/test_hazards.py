@@ -156,7 +156,7 @@ def test_h3_a_batch_sent_again_cuts_nothing_that_was_acknowledged(
     assert bool(bench.lost(leader)) == (kind == "plain")
 
 
-def test_h4_membership_is_not_changed_by_what_is_not_committed(kind: str, make: MakeBench) -> None:
+def test_h4_an_uncommitted_entry_does_not_change_the_voters(kind: str, make: MakeBench) -> None:
     bench = make(dynamicMembershipChange=True) if kind == "plain" else make()
     bench.elect("A")
     bench.net.disconnect("A", "B")

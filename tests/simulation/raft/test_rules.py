@@ -117,7 +117,7 @@ def test_a_deposed_leader_hears_of_the_newer_term_in_the_answer(ours: Bench) -> 
     assert ours.private("A", "raftCurrentTerm") >= 9
 
 
-def test_h4_ours_does_not_even_start_with_changing_membership(
+def test_h4_dynamic_membership_is_refused_at_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(ValueError, match="voters are fixed"):
@@ -130,7 +130,7 @@ def test_h18_an_option_that_the_library_does_not_know_is_refused() -> None:
         library_conf(flushJournal=True)
 
 
-def test_h18_ours_refuses_to_be_ticked_by_the_library(
+def test_h18_ticking_by_the_library_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(ValueError, match="own thread ticks"):

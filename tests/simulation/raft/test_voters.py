@@ -33,7 +33,7 @@ def live_through(seed: int, path: Path, patch: pytest.MonkeyPatch, steps: int = 
 
 
 @pytest.mark.parametrize("seed", range(16))
-def test_whoever_votes_nothing_is_ever_lost_or_changed(
+def test_no_command_is_lost_or_changed_while_the_voters_change(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = live_through(seed, tmp_path, monkeypatch)
@@ -82,7 +82,9 @@ BUGS: dict[str, tuple[object, str, Callable[..., object], int]] = {
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_the_worlds_find(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_worlds_find_a_planted_bug(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     where, attribute, wrong, seed = BUGS[name]
     monkeypatch.setattr(where, attribute, wrong)
     with pytest.raises(AssertionError):

@@ -99,7 +99,7 @@ def test_both_engines_agree_with_brute_force_on_short_histories(seed: int) -> No
 
 
 @pytest.mark.parametrize("seed", range(15))
-def test_long_histories_pass_and_their_spoiled_twins_are_judged_alike(seed: int) -> None:
+def test_both_engines_agree_on_long_histories_with_and_without_a_flaw(seed: int) -> None:
     rng = random.Random(1000 + seed)
     history = linearizable(300, 6, 5, rng, crash=0.01)
     assert check(history, register, engine=wgl) is None
@@ -110,7 +110,7 @@ def test_long_histories_pass_and_their_spoiled_twins_are_judged_alike(seed: int)
 
 
 @pytest.mark.parametrize("engine", [wgl, jit])
-def test_a_miss_is_always_allowed_but_the_past_never(engine: Engine) -> None:
+def test_a_miss_is_allowed_and_an_overwritten_value_is_not(engine: Engine) -> None:
     old = HistoryOp(1, "k", "w", "old", True, 0, 1)
     new = HistoryOp(1, "k", "w", "new", True, 2, 3)
     miss = HistoryOp(2, "k", "r", None, None, 4, 5)

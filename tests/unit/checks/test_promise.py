@@ -36,11 +36,11 @@ def test_a_read_that_overlaps_the_write_may_return_either() -> None:
     assert breaches([write(1, 0, 1), write(2, 2, 4), read(1, 4, 5)]) == []
 
 
-def test_what_was_deleted_does_not_come_back() -> None:
+def test_a_read_of_a_deleted_value_is_stale() -> None:
     assert len(breaches([write(1, 0, 1), delete(2, 2, 3), read(1, 4, 5)])) == 1
 
 
-def test_a_write_that_nobody_confirmed_may_show_or_not_but_not_go_away_again() -> None:
+def test_an_unconfirmed_write_counts_once_it_has_been_read() -> None:
     history = [write(1, 0, 1), write(2, 2)]
     assert breaches([*history, read(1, 4, 5), read(2, 6, 7)]) == []
     assert len(breaches([*history, read(2, 4, 5), read(1, 6, 7)])) == 1
@@ -52,12 +52,12 @@ def test_a_number_that_nobody_had_begun_to_write_is_invented() -> None:
     assert "nobody had begun to write" in str(found)
 
 
-def test_keys_are_judged_by_themselves() -> None:
+def test_each_key_is_judged_separately() -> None:
     assert breaches([write(5, 0, 1, "a"), write(1, 0, 1, "b"), read(1, 2, 3, "b")]) == []
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_finds_what_trying_all_pairs_finds(seed: int) -> None:
+def test_the_sweep_finds_the_same_breaches_as_brute_force(seed: int) -> None:
     rng = random.Random(seed)
     history = [write(n, n * 2.0, n * 2.0 + rng.choice((1.0, 3.0, INF))) for n in range(1, 12)]
     calls = [rng.uniform(0, 26) for _ in range(40)]

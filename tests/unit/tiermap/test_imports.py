@@ -6,7 +6,7 @@ import tiercluster.tiermap
 from tests.harness.process import python_output
 
 
-def test_the_door_loads_no_consensus() -> None:
+def test_importing_the_package_loads_no_consensus() -> None:
     program = (
         "import sys, tiercluster.tiermap, tiercluster.cluster.protocol.routing\n"
         "heavy = ('pysyncobj', 'tiercluster.tiermap.raft', 'click', 'rich', 'structlog')\n"
@@ -15,7 +15,7 @@ def test_the_door_loads_no_consensus() -> None:
     assert python_output("-c", program) == "[]\n"
 
 
-def test_everything_the_door_names_is_there() -> None:
+def test_all_exported_names_exist_and_are_sorted() -> None:
     names = tiercluster.tiermap.__all__
     assert names == sorted(set(names), key=lambda n: (not n.isupper(), n[0].islower(), n))
     assert all(hasattr(tiercluster.tiermap, name) for name in names)

@@ -51,7 +51,7 @@ def test_the_refusal_says_what_is_out_and_what_is_allowed() -> None:
     )
 
 
-def test_each_class_counts_for_itself() -> None:
+def test_each_class_of_tiers_has_its_own_limit() -> None:
     before = TierMap(members=(node("n1", "cold"), node("n2"), node("n3")))
     after = TierMap(members=(node("n1", "cold"), node("n2", "hot"), node("n3", "warm")))
     assert Guard().refusal(before, after) == ""
@@ -66,14 +66,14 @@ def test_each_class_counts_for_itself() -> None:
         TierRecord(Tier.COLD, admin=AdminState.OUT),
     ],
 )
-def test_whatever_takes_no_new_work_is_out(record: TierRecord) -> None:
+def test_a_tier_that_takes_no_new_work_counts_as_out(record: TierRecord) -> None:
     broken = replace(node("n1"), tiers=(*node("n1").tiers[:2], record))
     before = TierMap(members=(broken, node("n2"), node("n3")))
     after = TierMap(members=(broken, node("n2", "cold"), node("n3")))
     assert Guard().refusal(before, after) != ""
 
 
-def test_the_tiers_of_a_dead_node_are_out_and_those_of_one_that_left_are_no_more() -> None:
+def test_tiers_of_a_down_node_count_as_out_and_of_a_removed_one_not_at_all() -> None:
     for state, is_refused in [(NodeState.DOWN, True), (NodeState.LEFT, False)]:
         gone = node("n1", state=state)
         before = TierMap(members=(gone, node("n2"), node("n3"), node("n4")))
@@ -81,7 +81,7 @@ def test_the_tiers_of_a_dead_node_are_out_and_those_of_one_that_left_are_no_more
         assert bool(Guard().refusal(before, after)) is is_refused
 
 
-def test_what_is_out_already_may_change_even_past_the_limit() -> None:
+def test_a_tier_that_is_out_already_may_change_past_the_limit() -> None:
     dead = tuple(node(f"n{i}", state=NodeState.DOWN) for i in (1, 2))
     worse = (node("n1", "cold", NodeState.DOWN), dead[1])
     before, after = TierMap(members=(*dead, node("n3"))), TierMap(members=(*worse, node("n3")))
@@ -103,14 +103,14 @@ def test_a_heavy_node_may_be_the_only_one_out_but_not_one_of_several() -> None:
 def test_in_a_cluster_of_one_a_tier_may_fail_or_be_drained() -> None:
     before, after = TierMap(members=(node("n1"),)), TierMap(members=(node("n1", "cold"),))
     assert Guard().refusal(before, after) == ""
-    assert Guard().refusal(before, after, is_wish=True) == ""
+    assert Guard().refusal(before, after, is_planned=True) == ""
 
 
-def test_a_wish_leaves_one_usable_tier_in_the_cluster_and_a_failure_need_not() -> None:
+def test_planned_work_must_leave_one_usable_tier_and_a_failure_need_not() -> None:
     before = TierMap(members=(node("n1", "warm cold"),))
     after = TierMap(members=(node("n1", "hot warm cold"),))
     assert Guard().refusal(before, after) == ""
-    assert Guard().refusal(before, after, is_wish=True) == (
+    assert Guard().refusal(before, after, is_planned=True) == (
         "no usable tier would be left in the whole cluster"
     )
 

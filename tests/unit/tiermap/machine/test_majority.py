@@ -89,7 +89,7 @@ def test_the_reports_of_a_member_that_goes_down_are_forgotten() -> None:
     assert member.unreachable_by == ()
 
 
-def test_fewer_others_can_make_a_majority_of_what_was_none() -> None:
+def test_reports_become_a_majority_when_other_members_go_down() -> None:
     state = report(report(cluster(5), 2, 1, lost=True), 3, 1, lost=True)
     assert "n1" in up(state)
     state = stop(state, 5)  # two of three others now
@@ -103,7 +103,7 @@ def test_two_that_report_each_other_are_not_both_voted_out() -> None:
     assert up(stop(state, 3)) == ["n2"]
 
 
-def test_a_member_that_is_only_late_stays_where_as_many_are_out_as_the_guard_allows() -> None:
+def test_a_merely_late_member_is_not_voted_out_past_the_guards_limit() -> None:
     """One of five; the second goes when a majority has waited for much longer."""
     state = stop(cluster(5), 5)
     for by in (2, 3, 4):

@@ -117,7 +117,7 @@ COLUMNS = {
 
 
 @pytest.mark.parametrize(("command", "column", "expected"), cells())
-def test_every_command_in_every_state(command: str, column: str, expected: str) -> None:
+def test_each_node_command_in_each_state(command: str, column: str, expected: str) -> None:
     before = COLUMNS[column]
     after = apply(before, COMMANDS[command])
     outcome, member = after.outcomes[-1], after.map.member("n1")
@@ -201,7 +201,7 @@ GENERATIONS_AFTER_A_JOIN = [
 
 
 @pytest.mark.parametrize(("state", "keep", "expected"), GENERATIONS_AFTER_A_JOIN)
-def test_memory_is_forgotten_and_a_disk_kept_only_if_nobody_owned_the_keys_meanwhile(
+def test_a_restart_keeps_only_cold_and_only_if_nobody_else_owned_the_keys(
     state: NodeState, keep: bool, expected: tuple[int, ...]
 ) -> None:
     tiers = tuple(TierRecord(t, generation=5) for t in Tier)
@@ -318,7 +318,7 @@ def test_a_full_cluster_refuses_newcomers_but_forgets_the_member_that_left_first
     assert refused.map == after.map
 
 
-def test_a_cluster_is_told_by_the_first_node_that_ever_joined() -> None:
+def test_the_first_node_that_ever_joined_identifies_the_cluster() -> None:
     first = apply(MapState(), joined(node="n1", expected="", incarnation="a#1"))
     second = apply(first, joined(id="d", node="n2", expected="", incarnation="b#1"))
     assert first.map.founded == second.map.founded == "a#1"

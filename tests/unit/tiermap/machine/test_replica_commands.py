@@ -80,7 +80,7 @@ def code(state: MapState) -> OutcomeCode:
 # --- filling --------------------------------------------------------------------------------------
 
 
-def test_the_third_that_comes_fills_before_it_serves() -> None:
+def test_the_third_member_fills_before_it_serves() -> None:
     state = apply(apply(MapState(), joined("n1")), joined("n2"))
     assert all(m.serves for m in state.map.members)
     state = apply(state, joined("n3"))
@@ -104,7 +104,7 @@ def test_a_restarted_member_fills_again_even_if_it_was_up() -> None:
         (NodeFilled(id="f", by="n2", node="n2", incarnation="i1", known=99), OutcomeCode.NOOP),
     ],
 )
-def test_a_member_that_is_another_or_serves_already_is_not_filled(
+def test_node_filled_changes_nothing_for_another_incarnation_or_a_serving_member(
     command: NodeFilled, expected: OutcomeCode
 ) -> None:
     before = cluster()
@@ -112,7 +112,7 @@ def test_a_member_that_is_another_or_serves_already_is_not_filled(
     assert (code(after), after.map) == (expected, before.map)
 
 
-def test_a_node_that_was_called_apart_while_it_said_so_has_not_all_that_it_will_own() -> None:
+def test_node_filled_is_stale_if_the_member_was_put_apart_meanwhile() -> None:
     state = cluster(joined("n2", "i2", "i1"))
     known = state.map.version
     state = apply(state, replace(apart(node="n2", by="n1"), incarnation="i2"))
@@ -183,19 +183,19 @@ def test_a_member_that_confirms_no_writes_is_apart_until_it_does() -> None:
         together(by_incarnation="i0"),
     ],
 )
-def test_what_is_about_others_than_those_of_the_map_is_stale(command: Command) -> None:
+def test_copies_apart_is_stale_unless_both_members_match_the_map(command: Command) -> None:
     before = cluster()
     after = apply(before, command)
     assert (code(after), after.map) == (OutcomeCode.STALE, before.map)
 
 
-def test_where_nobody_keeps_copies_nobody_comes_to_be_apart() -> None:
+def test_without_replicas_no_member_is_put_apart() -> None:
     before = cluster(count=2)
     after = apply(before, apart())
     assert (code(after), after.map) == (OutcomeCode.STALE, before.map)
 
 
-def test_what_is_so_already_changes_nothing() -> None:
+def test_a_repeated_replication_command_changes_nothing() -> None:
     state = cluster(apart())
     again = apply(state, apart(id="again"))
     assert (code(again), again.map) == (OutcomeCode.NOOP, state.map)
@@ -204,7 +204,7 @@ def test_what_is_so_already_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("who", ["n1", "n2"])
-def test_a_new_incarnation_of_one_of_the_two_is_not_apart(who: str) -> None:
+def test_a_restart_of_owner_or_replica_ends_their_being_apart(who: str) -> None:
     state = cluster(apart(), joined(who, "i2", "i1"))
     assert member(state, "n2").apart == ()
 
@@ -250,7 +250,7 @@ def test_a_forced_drain_waits_for_nobody() -> None:
     assert not member(cluster(drain(), drain(force=True)), "n2").serves
 
 
-def test_where_nobody_has_copies_a_node_is_drained_by_force_only() -> None:
+def test_without_replicas_a_node_is_drained_only_by_force() -> None:
     refused = cluster(drain(), count=2)
     assert code(refused) is OutcomeCode.REFUSED
     assert "all entries of n2 would be lost" in refused.outcomes[-1].reason
@@ -284,7 +284,7 @@ def test_nothing_is_handed_over_to_a_member_that_may_lack_it() -> None:
     assert code(handed_over(alone)) is OutcomeCode.STALE
 
 
-def test_suspicion_takes_out_nobody_while_another_takes_its_copies() -> None:
+def test_a_merely_late_member_is_not_voted_out_while_another_fills() -> None:
     """The suspected member may hold the only copy of the entries that this one lacks."""
     reports = [
         ReportUnreachable(id=f"u{by}", by=by, node="n1", incarnation="i1") for by in ("n2", "n3")

@@ -100,7 +100,9 @@ def result(state: MapState) -> str:
 
 
 @pytest.mark.parametrize(("state", "command", "expected"), cells(ON_A_NODE_THAT_IS_UP))
-def test_on_a_node_that_is_up(state: str, command: str, expected: str) -> None:
+def test_each_tier_command_in_each_state_on_a_node_that_is_up(
+    state: str, command: str, expected: str
+) -> None:
     before = world(tier_in(state))
     after = apply(before, COMMANDS[command])
     assert result(after) == expected
@@ -109,20 +111,22 @@ def test_on_a_node_that_is_up(state: str, command: str, expected: str) -> None:
 
 
 @pytest.mark.parametrize(("state", "command", "expected"), cells(ON_A_NODE_THAT_IS_DOWN))
-def test_on_a_node_that_is_down(state: str, command: str, expected: str) -> None:
+def test_each_tier_command_in_each_state_on_a_node_that_is_down(
+    state: str, command: str, expected: str
+) -> None:
     assert result(apply(world(tier_in(state), NodeState.DOWN), COMMANDS[command])) == expected
 
 
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("state", ["UP/IN", "DOWN/IN", "UP/OUT"])
-def test_a_node_that_has_left_is_past_all_of_them(state: str, command: str) -> None:
+def test_tier_commands_about_a_removed_node_are_stale(state: str, command: str) -> None:
     before = world(tier_in(state), NodeState.LEFT)
     after = apply(before, COMMANDS[command])
     assert (result(after), after.map) == ("stale", before.map)
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_node_that_nobody_knows_is_an_outcome_of_its_own(command: str) -> None:
+def test_a_tier_command_about_an_unknown_node_has_the_outcome_unknown(command: str) -> None:
     after = apply(MapState(), COMMANDS[command])
     assert (result(after), after.map) == ("unknown", TierMap())
 

@@ -40,7 +40,7 @@ def test_an_empty_majority_waits_for_the_rest_and_then_begins_without() -> None:
     assert member.decide(1, 3.0) == Admit()
 
 
-def test_one_peer_that_remembers_anything_forbids_beginning_without_the_rest() -> None:
+def test_a_majority_does_not_begin_alone_if_a_peer_has_a_log() -> None:
     member = fresh()
     member.on_answer("b", 1, 2)
     assert member.decide(1, 100.0) is None
@@ -103,7 +103,7 @@ def test_after_a_new_session_everybody_is_asked_again() -> None:
     assert member.decide(1, 1.0) is None
 
 
-def test_strangers_have_no_say() -> None:
+def test_answers_of_non_voters_do_not_count() -> None:
     member = fresh()
     member.on_answer("b", 0, 1)
     member.on_answer("x", 0, 1)

@@ -43,7 +43,7 @@ def reopened(directory: Path) -> list[tuple[bytes, int, int]]:
         closed(journal)
 
 
-def test_what_was_added_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_added_entries_survive_a_restart(tmp_path: Path) -> None:
     journal = filled(tmp_path)
     journal.setCurrentTerm(7, "n2")
     journal.setRaftCommitIndex(4)
@@ -85,7 +85,7 @@ def test_several_unsynced_entries_may_be_torn_in_any_order(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("trimmed", [0, 2])
-def test_damage_in_what_was_durable_is_refused(tmp_path: Path, trimmed: int) -> None:
+def test_damage_in_synced_entries_is_refused(tmp_path: Path, trimmed: int) -> None:
     """In a trimmed log even in its first entry."""
     journal = filled(tmp_path)
     if trimmed:
@@ -208,7 +208,7 @@ def test_a_trim_fsyncs_the_new_file_before_it_takes_the_name(
 
 @settings(max_examples=60)
 @given(data=st.data())
-def test_whatever_is_cut_off_only_whole_entries_are_left(
+def test_truncation_at_any_byte_leaves_only_whole_entries(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     directory = tmp_path_factory.mktemp("journal")

@@ -31,7 +31,7 @@ def learning(settings: RaftSettings) -> Iterator[Ear]:
         learner.join()
 
 
-def test_it_is_answered_once_the_voter_knows_of_it_although_its_key_was_refused(
+def test_a_learner_whose_key_was_refused_is_answered_once_the_voter_knows_it(
     make: MakeLoopback,
 ) -> None:
     pair = with_keys(make(2, fsync=False))
@@ -48,7 +48,9 @@ def test_it_is_answered_once_the_voter_knows_of_it_although_its_key_was_refused(
 
 
 @pytest.mark.parametrize("problem", ["cannot listen", "cannot write"])
-def test_it_names_a_port_or_a_disk_that_it_cannot_use(make: MakeLoopback, problem: str) -> None:
+def test_a_learner_reports_a_port_or_a_disk_that_it_cannot_use(
+    make: MakeLoopback, problem: str
+) -> None:
     pair = make(2, fsync=False)
     settings = pair.settings("n2")
     if problem == "cannot write":

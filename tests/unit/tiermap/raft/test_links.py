@@ -108,7 +108,7 @@ def test_nothing_is_sent_before_the_link_is_up(a: End) -> None:
     assert not a.links.send(Node("b"), VOTE)
 
 
-def test_what_an_earlier_life_sent_is_dropped(a: End, b: End) -> None:
+def test_a_message_from_an_earlier_session_is_dropped(a: End, b: End) -> None:
     met(a, b)
     a.links.send(Node("b"), VOTE)
     late = a.sent.pop()
@@ -120,7 +120,7 @@ def test_what_an_earlier_life_sent_is_dropped(a: End, b: End) -> None:
     assert b.log == []
 
 
-def test_what_was_meant_for_an_earlier_life_is_dropped(a: End, b: End) -> None:
+def test_a_message_to_an_earlier_session_is_dropped(a: End, b: End) -> None:
     met(a, b)
     a.links.send(Node("b"), VOTE)
     reborn = End("b", "a", session=201)
@@ -128,7 +128,7 @@ def test_what_was_meant_for_an_earlier_life_is_dropped(a: End, b: End) -> None:
     assert reborn.log == []
 
 
-def test_a_new_life_takes_the_link_down_and_up_again(a: End, b: End) -> None:
+def test_a_new_session_takes_the_link_down_and_up_again(a: End, b: End) -> None:
     met(a, b)
     reborn = End("a", "b", session=101)
     reborn.links.tick()
@@ -136,7 +136,7 @@ def test_a_new_life_takes_the_link_down_and_up_again(a: End, b: End) -> None:
     assert [entry for entry in b.log if entry in ("up", "down")] == ["down", "up"]
 
 
-def test_a_life_whose_clock_was_set_back_takes_a_later_session(a: End, b: End) -> None:
+def test_a_member_whose_clock_was_set_back_takes_a_later_session(a: End, b: End) -> None:
     met(a, b)
     reborn = End("a", "b", session=50)
     reborn.links.tick()
@@ -214,7 +214,7 @@ def test_a_wire_that_refuses_takes_the_link_down(a: End, b: End) -> None:
     assert a.log == ["down"]
 
 
-def test_a_peer_that_speaks_and_does_not_hear_us_is_looked_for_elsewhere(a: End, b: End) -> None:
+def test_a_peer_that_does_not_echo_our_hellos_is_dialled_again(a: End, b: End) -> None:
     """It has another address now, and another node has its old one."""
     for a.now in (0.0, 0.5, 1.0, 1.5):
         b.now = a.now

@@ -28,7 +28,7 @@ def test_a_pre_vote_counts_nobody_twice_and_no_answer_to_an_earlier_round() -> N
     assert not votes.has_won(1.1)
 
 
-def test_old_grants_are_worth_nothing() -> None:
+def test_expired_pre_votes_do_not_count() -> None:
     votes = PreVote(voters=3, retry_s=0.1, valid_s=0.4)
     votes.begins_round(1.0)
     votes.granted("b", 1)

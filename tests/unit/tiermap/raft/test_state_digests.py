@@ -33,7 +33,7 @@ def test_a_node_that_differs_from_a_majority_gives_up() -> None:
         digests.record_peer("c", 5, "y")
 
 
-def test_what_a_faster_member_told_is_compared_when_we_get_there() -> None:
+def test_the_digest_of_a_faster_member_is_compared_at_its_index() -> None:
     digests = Digests(voters=2)
     digests.record_peer("b", 7, "y")
     digests.record_own(7, "x")

@@ -55,7 +55,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
         wire.close()
 
 
-def test_what_a_cut_drops_is_lost_both_ways_and_told_to_nobody(pair: Pair) -> None:
+def test_a_cut_off_wire_silently_drops_messages_in_both_directions(pair: Pair) -> None:
     pair.send("n1", "n2", b"before")
     pair.send("n2", "n1", b"before")
     pair.until(lambda: pair.heard == {"n1": [b"before"], "n2": [b"before"]})
@@ -110,7 +110,7 @@ def port(tmp_path: Path) -> Iterator[Port]:
     made.close()
 
 
-def test_connections_of_one_name_are_all_heard_and_let_go(port: Port) -> None:
+def test_several_connections_of_one_peer_are_all_read_and_closed(port: Port) -> None:
     """A peer reconnects before its old connection is known to be lost, or another connects in its
     name. Neither silences the other, and nothing of either is kept."""
     for _ in range(3):

@@ -43,7 +43,7 @@ def test_a_cluster_of_one_commits_at_once(make: MakeLoopback) -> None:
     assert alone.ears["n1"].leader_status.quorum
 
 
-def test_what_was_committed_is_there_after_a_restart(make: MakeLoopback) -> None:
+def test_committed_commands_survive_a_restart(make: MakeLoopback) -> None:
     alone = make(1, compact_entries=4)  # by snapshot and log together
     alone.start()
     for i in range(7):
@@ -195,7 +195,7 @@ def test_a_member_of_another_cluster_is_ignored(make: MakeLoopback, tmp_path: Pa
     assert ear.has(BarrierDone, token="never", ok=False)
 
 
-def test_a_full_inbox_and_a_frame_too_large_are_answered(make: MakeLoopback) -> None:
+def test_a_proposal_is_refused_if_the_inbox_is_full_or_it_is_too_large(make: MakeLoopback) -> None:
     pair = make(2, inbox_limit=2)
     pair.start("n1")  # no leader: proposals wait
     worker = pair.workers["n1"]
@@ -268,9 +268,7 @@ def test_pickle_bombs_and_garbage_on_the_raft_port_do_nothing(
     assert not (tmp_path / "the bomb went off").exists()
 
 
-def test_even_a_peer_can_send_a_bomb_only_into_a_refusal(
-    make: MakeLoopback, tmp_path: Path
-) -> None:
+def test_a_pickle_bomb_from_a_peer_is_refused(make: MakeLoopback, tmp_path: Path) -> None:
     alone = make(2)
     alone.start("n1")
     bomb = pickle.dumps(Bomb(tmp_path / "the bomb went off"), 2)

@@ -267,7 +267,7 @@ def _check_loss(tier_map: TierMap, step: Step) -> None:
     guard, before = Guard.of(tier_map), tier_map
     for spot in step.spots:
         after = spot.without(before)
-        reason = guard.refusal(before, after, is_wish=True) or _no_quorum(after)
+        reason = guard.refusal(before, after, is_planned=True) or _no_quorum(after)
         if reason:
             raise Stop(Code.REFUSED, f"{step}: {reason}")
         before = after
