@@ -177,8 +177,8 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.PEER_RECOVERED: lambda: plain(wire.Recovered(TEXT, TEXT, 1, TEXT, 1)),
     Kind.REPLICATE: replicate,
     Kind.FILL: lambda: plain(wire.Fill("n2", "", "", SLOTS * 9)),
-    Kind.LOCKS_ASK: lambda: plain(wire.LocksAsked(0)),
-    Kind.LOCKS_TELL: locks,
+    Kind.LOCKS_QUERY: lambda: plain(wire.LocksQuery(0)),
+    Kind.LOCKS_REPORT: locks,
 }
 
 

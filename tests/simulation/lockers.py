@@ -50,7 +50,7 @@ def short_leases(loop: Loop) -> Iterator[None]:
     """The scripts have the world's clock and shorter leases, and holders numbers from the seed."""
     changes = [
         *((module, "monotonic", lambda: loop.now) for module in (holds, locks, scripts)),
-        *((module, "LOCK_LEASE_S", LEASE_S) for module in (holds, lock_table)),
+        *((module, "LOCK_GRACE_S", LEASE_S) for module in (holds, lock_table)),
         (holds, "RENEW_S", RENEW_S),
         (holds, "ROUND_S", ROUND_S),
         (holds, "randbits", loop.random.getrandbits),

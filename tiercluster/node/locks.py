@@ -18,14 +18,14 @@ from tiercluster.cluster.protocol.messages import (
     CLAIM,
     EVER,
     IN_DOUBT,
-    LOCK_LEASE_S,
+    LOCK_GRACE_S,
     MAX_TTL_S,
     Ack,
     Delete,
     Flags,
     Kind,
     Locks,
-    LocksAsked,
+    LocksQuery,
     Mode,
     Peek,
     Peeked,
@@ -132,9 +132,9 @@ class LockRequests:
             if reply is not None and isinstance(reply.fields, Locks):
                 self.table.hear(reply.fields, now)
 
-        self._peers.send(node, Kind.LOCKS_ASK, LocksAsked(slot), b"", finish, now)
+        self._peers.send(node, Kind.LOCKS_QUERY, LocksQuery(slot), b"", finish, now)
 
-    def answer(self, asked: LocksAsked, now: float) -> Answer:
+    def answer(self, asked: LocksQuery, now: float) -> Answer:
         return Status.OK, self.table.report(now, asked.slot), b""
 
     def hear(self, said: Locks, now: float) -> Answer:
@@ -167,10 +167,10 @@ def _is_well_formed(asked: Store) -> bool:
 #     gained --a record has all its locks (`handover`)--------------------------> open
 #            --a member that runs has not reported: it is asked, requests wait--> as above or below
 #            --a crash has taken them--> in doubt: nothing is granted, and holders put their locks
-#                                        back --it has been served for LOCK_LEASE_S--> open
+#                                        back --it has been served for LOCK_GRACE_S--> open
 #
 # That is enough for any TTL, because a holder renews a lock that would last longer than
-# LOCK_LEASE_S (`cluster/client/calls/holds.py`). Versions grow across owners, and so does `fence`.
+# LOCK_GRACE_S (`cluster/client/calls/holds.py`). Versions grow across owners, and so does `fence`.
 
 MAX_LOCKS = 100_000  # held at one time; more are refused
 ASK_S = 0.25  # between two questions to a member that does not answer
@@ -258,7 +258,7 @@ class LockTable:
         if (held := self._find(key, slot, now)) is not None:
             return held.version, held.expires - now
         if self._is_in_doubt(slot, now):
-            return IN_DOUBT, self._since[slot] + LOCK_LEASE_S - self._serving_time(now)
+            return IN_DOUBT, self._since[slot] + LOCK_GRACE_S - self._serving_time(now)
         return 0, 0.0
 
     def _find(self, key: bytes, slot: int, now: float) -> Held | None:
@@ -270,7 +270,7 @@ class LockTable:
         return held.version
 
     def _is_in_doubt(self, slot: int, now: float) -> bool:
-        return self._serving_time(now) - self._since[slot] < LOCK_LEASE_S
+        return self._serving_time(now) - self._since[slot] < LOCK_GRACE_S
 
     def _is_full(self, slot: int) -> bool:
         return len(self._open.get(slot, ())) >= MAX_TOLD or self.count >= MAX_LOCKS
@@ -417,7 +417,7 @@ class LockTable:
             record = record._replace(exact=version)
         if gained <= record.through < version:
             record = record._replace(through=version, clear_s=record.clear_s + served_s)
-        elif record.through < gained and served_s >= LOCK_LEASE_S:
+        elif record.through < gained and served_s >= LOCK_GRACE_S:
             record = record._replace(through=version, clear_s=served_s)
         self._records.of[slot] = record
 

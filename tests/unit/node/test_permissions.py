@@ -30,8 +30,8 @@ NODES = {
     Kind.REPLICA_KEYS,
     Kind.REPLICATE,
     Kind.FILL,
-    Kind.LOCKS_ASK,
-    Kind.LOCKS_TELL,
+    Kind.LOCKS_QUERY,
+    Kind.LOCKS_REPORT,
     Kind.PEER_RECOVERED,
 }
 

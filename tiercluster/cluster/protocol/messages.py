@@ -39,7 +39,7 @@ MISS = -1  # in place of a value's size
 LEFT_OUT = -2
 UNSTORED = -1  # in place of the version of a conditional write
 EVER = 2**62  # in place of a map version, or of ms: later, or longer, than any
-LOCK_LEASE_S = 10.0  # for which an owner grants no lock of a slot whose locks a crash has taken
+LOCK_GRACE_S = 10.0  # for which an owner grants no lock of a slot whose locks a crash has taken
 IN_DOUBT = -1  # in place of the version of such a lock
 CLAIM = Struct(">qq?")  # the value of a lock: its holder, its version, whether to put it back
 
@@ -621,7 +621,7 @@ class Recovered(Fields, Result):
 
 
 @message
-class LocksAsked(Fields):
+class LocksQuery(Fields):
     """Ask a member for its Locks, which must include this slot."""
 
     slot: Unsigned
@@ -631,7 +631,7 @@ class LocksAsked(Fields):
 class Locks(Fields, Result):
     """A node's records of the locks in ``slots`` (`node/locks.py`), as of the map
     ``version``; EVER if it has stopped. ``exact``, ``through`` and ``clear_ms`` have a number for
-    each slot; the other tuples one for each lock. This answers LocksAsked. A node that has lost
+    each slot; the other tuples one for each lock. This answers LocksQuery. A node that has lost
     slots, or stops, also sends it to all members."""
 
     node: str
@@ -792,8 +792,8 @@ class Kind(IntEnum):
     REPLICATE = 44, Replicate, Confirmed, Role.NODE, Route.ENGINE
     FILL = 45, Fill, Ack, Role.NODE, Route.ENGINE
     PEER_PACE = 46, Paced, Ack, Role.NODE, Route.HEARTBEATS
-    LOCKS_ASK = 47, LocksAsked, Locks, Role.NODE, Route.ENGINE
-    LOCKS_TELL = 48, Locks, Ack, Role.NODE, Route.ENGINE
+    LOCKS_QUERY = 47, LocksQuery, Locks, Role.NODE, Route.ENGINE
+    LOCKS_REPORT = 48, Locks, Ack, Role.NODE, Route.ENGINE
     PEER_RECOVERED = 49, Recovered, Recovered, Role.NODE, Route.HEARTBEATS
 
     reply: type[Result]

@@ -261,9 +261,9 @@ class Ring:
         """For every slot the best of the ``serving`` nodes; None if there is none."""
         return _owners(self.nodes, frozenset(serving))
 
-    def leaders(self, among: Iterable[str], count: int) -> Choices:
+    def best(self, among: Iterable[str], count: int) -> Choices:
         """For every slot the best ``count`` of the nodes ``among``, or all if there are fewer."""
-        return _leaders(self.nodes, frozenset(among), count)
+        return _best(self.nodes, frozenset(among), count)
 
 
 def ring_of(tier_map: TierMap) -> Ring:
@@ -316,7 +316,7 @@ def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
 
 
 @lru_cache(CACHED)
-def _leaders(nodes: Nodes, among: frozenset[str], count: int) -> Choices:
+def _best(nodes: Nodes, among: frozenset[str], count: int) -> Choices:
     same: dict[tuple[str, ...], tuple[str, ...]] = {}  # only a few are distinct
     found = (tuple(islice(filter(among.__contains__, best), count)) for best in _choices(nodes))
     return tuple([same.setdefault(one, one) for one in found])
@@ -324,7 +324,7 @@ def _leaders(nodes: Nodes, among: frozenset[str], count: int) -> Choices:
 
 @lru_cache(CACHED)
 def _owners(nodes: Nodes, serving: frozenset[str]) -> tuple[str | None, ...]:
-    return tuple([best[0] if best else None for best in _leaders(nodes, serving, 1)])
+    return tuple([best[0] if best else None for best in _best(nodes, serving, 1)])
 
 
 # --- Replica sets ---------------------------------------------------------------------------------
@@ -350,11 +350,11 @@ def holders(tier_map: TierMap) -> Choices:
     """For every slot its owner, then its replicas; () if no member serves."""
     ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
     if copies == 1:
-        return ring.leaders(serving, 1)
+        return ring.best(serving, 1)
     filling, upcoming = filling_nodes(tier_map), Ring(tier_map.new_ring)
     apart = tuple((m.id, m.apart) for m in tier_map.members if m.apart)
     if not apart and not filling and upcoming == ring:
-        return ring.leaders(serving, copies)
+        return ring.best(serving, copies)
     return _holders(ring, upcoming, serving, filling, apart, copies)
 
 
@@ -374,10 +374,10 @@ def _holders(
     apart: Apart,
     copies: int,
 ) -> Choices:
-    soon = ring.leaders(serving | filling, copies)
-    later = upcoming.leaders(serving | filling, copies)
+    soon = ring.best(serving | filling, copies)
+    later = upcoming.best(serving | filling, copies)
     if not apart:
-        rows = list(zip(ring.leaders(serving, copies), soon, later, strict=True))
+        rows = list(zip(ring.best(serving, copies), soon, later, strict=True))
         merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
         return tuple(map(merged.__getitem__, rows))
     # Each owner reports an unreachable member in a separate map: recompute only affected slots.

@@ -374,7 +374,7 @@ class StandIns:
         is_awaited = not serving.isdisjoint(leaving) or any(map(_is_draining, tier_map.serving))
         if is_awaited or self._node not in serving:
             return set()
-        usual = ring_of(tier_map).leaders(serving | expected, tier_map.copies)
+        usual = ring_of(tier_map).best(serving | expected, tier_map.copies)
         return {slot for slot in self._held if self._node not in usual[slot]}
 
 

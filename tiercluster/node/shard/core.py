@@ -358,7 +358,7 @@ class ShardCore:
         self._heartbeats.is_leaving = True
         self._serving.open_gate()  # shuts it, so no lock is granted after the report
         self._engine.locks.table.stop(now)
-        self._heartbeats.broadcast(Kind.LOCKS_TELL, self._engine.locks.table.report(now))
+        self._heartbeats.broadcast(Kind.LOCKS_REPORT, self._engine.locks.table.report(now))
         self._engine.begin_stop(now, grace_s, is_last)
         self._heartbeats.ping_all(now, self._engine.is_whole)
 
@@ -373,9 +373,9 @@ class ShardCore:
         if changed:
             self._engine.invalidations.drop_all()
             if self._engine.locks.table.use_map(self._ownership, now):
-                self._heartbeats.broadcast(Kind.LOCKS_TELL, self._engine.locks.table.report(now))
+                self._heartbeats.broadcast(Kind.LOCKS_REPORT, self._engine.locks.table.report(now))
         for node, report in self._engine.locks.table.to_pass_on():
-            self._outbox.append(ToPeer(node, Kind.LOCKS_TELL, report, b"", 0))
+            self._outbox.append(ToPeer(node, Kind.LOCKS_REPORT, report, b"", 0))
         self._serving.open_gate()
         self._startup.decide(now)
         self._pipeline.carry_out(now)

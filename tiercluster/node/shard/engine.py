@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol.messages import (
     Get,
     Incr,
     Locks,
-    LocksAsked,
+    LocksQuery,
     Peek,
     Refusal,
     ReplicaGet,
@@ -220,7 +220,7 @@ class ShardEngine:
                 return self._scan.scan(asked, origin, now)
             case DeletePrefix():
                 return self._scan.delete_prefix(asked, origin, now)
-            case LocksAsked():
+            case LocksQuery():
                 return self.locks.answer(asked, now)
             case Locks():
                 return self.locks.hear(asked, now)

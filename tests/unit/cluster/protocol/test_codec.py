@@ -302,9 +302,9 @@ def test_a_store_of_no_keys_has_a_time_to_live_all_the_same() -> None:
 
 @pytest.mark.parametrize("number", [-1, 2**63])
 def test_a_count_that_no_row_of_the_cold_store_takes_is_refused(number: int) -> None:
-    assert decode_request(request_of([0], Kind.LOCKS_ASK)[:1])
+    assert decode_request(request_of([0], Kind.LOCKS_QUERY)[:1])
     with pytest.raises(WireError):
-        decode_request(request_of([number], Kind.LOCKS_ASK)[:1])
+        decode_request(request_of([number], Kind.LOCKS_QUERY)[:1])
 
 
 def test_frames_above_the_limits_are_refused_before_they_are_read() -> None:

@@ -100,7 +100,7 @@ def test_leaders_are_the_first_of_the_preference_among_those(
 ) -> None:
     ring = Ring((f"n{i}", weight) for i, weight in enumerate(weights))
     names = {f"n{i}" for i in among}
-    table = ring.leaders(names, count)
+    table = ring.best(names, count)
     assert len(table) == SLOTS
     for slot in SAMPLE:
         assert table[slot] == tuple([n for n in ring.preference(slot) if n in names][:count])

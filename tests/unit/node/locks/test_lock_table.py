@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.seeds import seeds
 from tests.unit.node.locks.locks_world import KEYS, Cluster, T, owned
-from tiercluster.cluster.protocol.messages import IN_DOUBT, LOCK_LEASE_S, Locks
+from tiercluster.cluster.protocol.messages import IN_DOUBT, LOCK_GRACE_S, Locks
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node import locks
 from tiercluster.node.locks import PATIENCE_S, REFUSED
@@ -75,7 +75,7 @@ def test_after_a_crash_nobody_gets_a_lease_until_those_of_before_have_ended_or_a
     cluster.crash("n2")
     began = cluster.now - 0.6
     assert cluster.granted(others) == set(others)
-    while cluster.now < began + LOCK_LEASE_S - 0.01:
+    while cluster.now < began + LOCK_GRACE_S - 0.01:
         assert not cluster.granted(theirs)
         cluster.later(0.5)
     cluster.later(1.2)
@@ -113,7 +113,7 @@ def test_the_wait_after_a_crash_is_one_lease_whatever_is_asked_for(ttl: float) -
     theirs = owned(cluster, "n2")
     cluster.crash("n2")
     assert not cluster.granted(theirs, ttl)
-    cluster.later(LOCK_LEASE_S - 1.0)
+    cluster.later(LOCK_GRACE_S - 1.0)
     assert not cluster.granted(theirs, ttl)
     assert cluster.look(theirs[0]) == IN_DOUBT
     cluster.later(1.0)
@@ -130,7 +130,7 @@ def test_after_a_crash_holders_put_their_locks_back_for_one_lease() -> None:
     assert cluster.renew(key, version - 1, 6) == version - 1  # an earlier holder comes first
     assert cluster.renew(key, version, 7) == version
     assert cluster.renew(key, version - 1, 6) == REFUSED
-    cluster.later(LOCK_LEASE_S)
+    cluster.later(LOCK_GRACE_S)
     assert cluster.renew(late, too_late, 8) == REFUSED
     assert cluster.granted([key, late]) == {late}
 
@@ -153,7 +153,7 @@ def test_a_report_that_comes_after_a_release_does_not_undo_it() -> None:
     cluster.release(key, version)
     cluster.nodes["n2"].is_cut = False
     cluster.nodes["n2"].tell_all(cluster.now)
-    cluster.later(LOCK_LEASE_S)
+    cluster.later(LOCK_GRACE_S)
     assert cluster.granted([key]) == {key}
 
 
@@ -220,7 +220,7 @@ def test_what_a_successor_does_not_know_its_own_successor_does_not_know_either()
     cluster.later(3.0)
     cluster.join("n4")
     assert not cluster.granted(theirs)
-    cluster.later(LOCK_LEASE_S)
+    cluster.later(LOCK_GRACE_S)
     assert cluster.granted(theirs) == set(theirs)
 
 
@@ -376,7 +376,7 @@ def test_at_most_one_holder_whatever_members_do(seed: int) -> None:
         up = [name for name in cluster.nodes if cluster.members[name].state is NodeState.UP]
         if step == "ask":
             key, began = random.choice(KEYS[:6]), cluster.now
-            ttl = random.uniform(0.1, LOCK_LEASE_S)
+            ttl = random.uniform(0.1, LOCK_GRACE_S)
             if version := cluster.add(key, ttl):
                 until = held.get(key, (0.0, 0))[0]
                 assert began >= until, f"{key!r} is held until {until}, granted at {began}"

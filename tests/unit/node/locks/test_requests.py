@@ -10,7 +10,7 @@ from tests.unit.node.shard_world import World
 from tiercluster.cluster.protocol.keys import Space
 from tiercluster.cluster.protocol.messages import (
     IN_DOUBT,
-    LOCK_LEASE_S,
+    LOCK_GRACE_S,
     Delete,
     Flags,
     Peek,
@@ -66,10 +66,10 @@ def test_time_in_which_no_lock_can_be_put_back_does_not_end_the_doubt(how: str) 
     world = CoreWorld(on_quorum_loss="serve" if how == "frozen" else how)
     key = next(key for key in KEYS if Router(world.map).owner_of(key) == "n1")
     serve(world, 2.0)
-    for seconds in [LOCK_LEASE_S] if how == "frozen" else [0.1] * round(LOCK_LEASE_S * 10):
+    for seconds in [LOCK_GRACE_S] if how == "frozen" else [0.1] * round(LOCK_GRACE_S * 10):
         world.pass_by(seconds)
     seen = []
-    for rid, seconds in enumerate((1.0, PATIENCE_S + 1, LOCK_LEASE_S - PATIENCE_S - 3), 1):
+    for rid, seconds in enumerate((1.0, PATIENCE_S + 1, LOCK_GRACE_S - PATIENCE_S - 3), 1):
         serve(world, seconds)
         seen.append(world.ask(rid, Peek((key,))).fields)
     assert [one.versions for one in seen[1:] if isinstance(one, Peeked)] == [(IN_DOUBT,), (0,)]

@@ -2,10 +2,10 @@
 
     asked for --granted--> held --released, or the asking failed--> given up --the owner has said
                            |  ^                                                 that it is gone-->
-                           renewed, while it would last longer than LOCK_LEASE_S
+                           renewed, while it would last longer than LOCK_GRACE_S
 
 An owner keeps a lock for its whole TTL, renewed or not. Renewals are for the owner that follows a
-crash: it grants nothing for LOCK_LEASE_S, and takes back the locks that their holders renew.
+crash: it grants nothing for LOCK_GRACE_S, and takes back the locks that their holders renew.
 
 A hold has a random number, by which it can be released even if its grant was never seen. Requests
 with that number may be repeated.
@@ -22,7 +22,7 @@ from time import monotonic
 from tiercluster.cluster.client.session.operations import LockOp
 from tiercluster.cluster.client.threads import process
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.messages import CLAIM, LOCK_LEASE_S, Mode
+from tiercluster.cluster.protocol.messages import CLAIM, LOCK_GRACE_S, Mode
 
 from .steps import Script
 
@@ -153,7 +153,7 @@ class Hold:
 
     def _confirmed(self, at: float, ends: float) -> None:
         self.confirmed_at = at
-        self.sure_until = min(at + LOCK_LEASE_S, ends, self.ends)
+        self.sure_until = min(at + LOCK_GRACE_S, ends, self.ends)
 
     # --- its part of a renewal ------------------------------------------------------------------
 

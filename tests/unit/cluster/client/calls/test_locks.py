@@ -12,7 +12,7 @@ from tiercluster.cluster.client.calls import holds
 from tiercluster.cluster.client.calls.holds import RENEW_S
 from tiercluster.cluster.client.calls.locks import MIN_LOCK_S, LockState
 from tiercluster.cluster.errors import DeadlineExceeded
-from tiercluster.cluster.protocol.messages import LOCK_LEASE_S
+from tiercluster.cluster.protocol.messages import LOCK_GRACE_S
 
 from .memory import Memory, calls
 
@@ -113,7 +113,7 @@ def test_an_extension_whose_answer_was_not_seen_does_not_lose_the_lock(memory: M
     assert [held.version for held in memory.locks.values()] == [lock.version] == [first + 2]
 
 
-@pytest.mark.parametrize(("silent_s", "is_sure"), [(2 * RENEW_S, True), (LOCK_LEASE_S, False)])
+@pytest.mark.parametrize(("silent_s", "is_sure"), [(2 * RENEW_S, True), (LOCK_GRACE_S, False)])
 def test_a_lock_is_put_back_after_a_crash_and_counts_as_lost_if_that_was_late(
     memory: Memory, silent_s: float, is_sure: bool
 ) -> None:
