@@ -36,7 +36,7 @@ from tiercluster.node.cold import place
 from tiercluster.node.cold.blocks import Damaged
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
-from tiercluster.node.workers.http import HEADERS, MemberReports, StatusPage, _handler
+from tiercluster.node.workers.http import HEADERS, MemberReports, StatusPage, make_handler
 from tiercluster.tiermap import (
     TierMap,
     apply,
@@ -247,11 +247,11 @@ class _Connection:
 class _Alone(MemberReports):
     """Asks nobody."""
 
-    def ask(self, tier_map: TierMap) -> dict[str, dict[str, Any]]:
+    def collect(self, tier_map: TierMap) -> dict[str, dict[str, Any]]:
         return {}
 
 
-_HTTP = _handler(seeds.view, StatusPage(seeds.view, _Alone("n1", None)), Counter())
+_HTTP = make_handler(seeds.view, StatusPage(seeds.view, _Alone("n1", None)), Counter())
 _STATUS = (200, 400, 404, 408, 414, 431, 501, 505)  # of a node that is ready
 _HEADERS = {
     b"Server",

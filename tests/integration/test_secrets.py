@@ -24,7 +24,6 @@ from tiercluster.node.messages import UseKeys
 from tiercluster.node.security import load_node_keys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.logs import log_to_stderr
-from tiercluster.node.workers.peer_links import own_curve, server_curve
 from tiercluster.node.workers.raft_groups import raft_keys_of
 from tiercluster.tiermap import Drain, Tier
 
@@ -155,8 +154,9 @@ def test_no_secret_is_in_the_repr_of_anything_that_holds_keys(keys: Path) -> Non
         node,
         node.own,
         UseKeys(node),
-        own_curve(node),
-        server_curve(node),
+        node.for_links,
+        node.own,
+        node.server,
         raft_keys_of(node, settings.peers),
         load_client_keys(keys),
     )

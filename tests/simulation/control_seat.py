@@ -1,90 +1,67 @@
-"""The control thread of a simulated node: the real `Coordinator`, its actions carried out."""
+"""The control thread of a simulated node: the real `ControlLoop`, on a modelled consensus."""
 
 from __future__ import annotations
 
 from random import Random
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
-from tiercluster.node.control.actions import (
-    AskBarrier,
-    BecomeReady,
-    ControlEvent,
-    Finish,
-    FollowFeed,
-    LeaveFeed,
-    Log,
-    ProposeFrame,
-    StopRequested,
-    TellShard,
-    UseVoters,
-)
+from tiercluster.node.control.actions import Log
 from tiercluster.node.control.coordinator import Coordinator
+from tiercluster.node.control.loop import ControlLoop
 from tiercluster.node.messages import ShardOrder
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState
 
+from .consensus_model import Consensus
+from .loop import Loop
 
-class Outbound(Protocol):
-    """Where its actions go."""
-
-    def order(self, order: ShardOrder) -> None: ...
-
-    def propose(self, frame: bytes) -> None: ...
-
-    def barrier(self, token: str) -> None: ...
-
-    def follow(self, is_following: bool) -> None: ...
-
-    def use_voters(self, state: MapState) -> None: ...
-
-    def ended(self) -> None: ...
-
-    def decided(self, event: str, facts: tuple[tuple[str, Any], ...]) -> None: ...
+if TYPE_CHECKING:
+    from .node_model import SimNode
 
 
 class ControlSeat:
-    """One process's coordinator."""
+    """One process's coordinator. To its loop, this is both the shell and the consensus."""
 
-    def __init__(self, settings: NodeSettings, token: str, outbound: Outbound, now: float) -> None:
-        random = Random(token)
-        self._outbound = outbound
+    stalled_s = 0.0
+
+    def __init__(
+        self, settings: NodeSettings, node: SimNode, consensus: Consensus, world_loop: Loop
+    ) -> None:
+        self._node, self._name, self._token = node, node.name, node.token
+        self._consensus, self._note = consensus, world_loop.note
         self._count = 0
-        self._node, self._token = settings.id, token
-        self.coordinator = Coordinator(settings, token, self._new_id, random.random, now)
+        jitter = Random(node.token).random
+        self.coordinator = Coordinator(settings, node.token, self._new_id, jitter, node.clock())
+        both: Any = self
+        self.loop = ControlLoop(self.coordinator, both, both)
 
     def _new_id(self) -> str:
         self._count += 1
         return f"{self._token}:{self._count}"
 
-    def stop(self, now: float, wall: float) -> None:
-        """SIGTERM."""
-        self.take(StopRequested(), now, wall)
+    def tell_shard(self, order: ShardOrder) -> bool:
+        self._node.shard.order(order)
+        return True
 
-    def take(self, event: ControlEvent, now: float, wall: float) -> None:
-        self._carry_out(self.coordinator.handle(event, now, wall))
+    def become_ready(self) -> None:
+        pass
 
-    def tick(self, now: float, wall: float) -> None:
-        self._carry_out(self.coordinator.tick(now, wall))
+    def log(self, line: Log) -> None:
+        if line.event != "proposed":
+            self._note(self._name, f"{line.event} {line.facts}")
 
-    def _carry_out(self, actions: list[Any]) -> None:
-        for action in actions:
-            match action:
-                case TellShard(order):
-                    self._outbound.order(order)
-                case ProposeFrame(frame):
-                    self._outbound.propose(frame)
-                case AskBarrier(token):
-                    self._outbound.barrier(token)
-                case FollowFeed(state) if any(m.id != self._node for m in state.map.members):
-                    self._outbound.follow(True)
-                case LeaveFeed():
-                    self._outbound.follow(False)
-                case UseVoters(state):
-                    self._outbound.use_voters(state)
-                case Finish():
-                    self._outbound.ended()
-                    return
-                case Log(_, event, facts):
-                    self._outbound.decided(event, facts)
-                case BecomeReady():
-                    pass
+    def propose(self, frame: bytes) -> None:
+        self._consensus.propose(self._name, frame)
+
+    def barrier(self, token: str) -> None:
+        self._consensus.barrier(self._name, token)
+
+    def follow_feed(self, state: MapState, first: str, anew: bool) -> None:
+        if any(member.id != self._name for member in state.map.members):
+            self._consensus.follow(self._name, True)
+
+    def leave_feed(self) -> None:
+        self._consensus.follow(self._name, False)
+
+    def use_voters(self, state: MapState, is_ours: bool) -> None:
+        self._consensus.use_voters(self._name, state, self._token)

@@ -15,8 +15,9 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from tiercluster.node.control.actions import StopRequested
 from tiercluster.node.membership.serving_lease import RELINK_S
-from tiercluster.node.messages import ShardOrder, ShardReport, may_wait
+from tiercluster.node.messages import ShardReport, may_wait
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Started, TurnBegan
@@ -112,7 +113,7 @@ class SimNode:
         )
         self.core.reports.direct_port = self.direct_port
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
-        self.control = ControlSeat(settings, token, self, now)
+        self.control = ControlSeat(settings, self, self._consensus, self._loop)
         self.shard.step(TurnBegan(self.wall()))
         self.shard.step(Started())
         self._consensus.restarted(self.name)
@@ -150,10 +151,6 @@ class SimNode:
         self._checkers.process_ended(self)
         if self.shard.redis is not None:
             self.shard.redis.hang_up()
-
-    def decided(self, event: str, facts: tuple[tuple[str, Any], ...]) -> None:
-        if event != "proposed":
-            self._loop.note(self.name, f"{event} {facts}")
 
     def pause(self) -> None:
         """SIGSTOP."""
@@ -222,7 +219,9 @@ class SimNode:
             self._loop.after(0.1, self._begin_stop, boot)
             return
         assert self.control is not None
-        self.control.stop(self.clock(), self.wall())
+        self.control.loop.handle(StopRequested(), self.clock(), self.wall())
+        if self.control.loop.finish is not None:
+            self.ended()
 
     def ended(self) -> None:
         """The process is done with its clean stop."""
@@ -262,13 +261,14 @@ class SimNode:
             self._control_turn(boot)
 
     def _control_turn(self, boot: int) -> None:
-        now, wall = self.clock(), self.wall()
-        while self._to_control and self.control is not None:
-            self.control.take(self._to_control.popleft(), now, wall)
-        if self.control is not None:
-            self.control.tick(now, wall)
-        if self.control is not None:
-            self._control_at = now + self.control.coordinator.pause_s(now)
+        if self.control is None:
+            return
+        loop, now = self.control.loop, self.clock()
+        messages, self._to_control = self._to_control, deque()
+        loop.turn(messages, now, self.wall())
+        self._control_at = now + loop.pause_s(now)
+        if loop.finish is not None:
+            self.ended()
 
     # --- incoming messages ----------------------------------------------------------------------
 
@@ -286,22 +286,7 @@ class SimNode:
             self._to_control.append(event)
             self._wake_control()
 
-    # --- the actions of the control seat ----------------------------------------------------------
-
-    def order(self, order: ShardOrder) -> None:
-        self.shard.order(order)
-
-    def propose(self, frame: bytes) -> None:
-        self._consensus.propose(self.name, frame)
-
-    def barrier(self, token: str) -> None:
-        self._consensus.barrier(self.name, token)
-
-    def follow(self, is_following: bool) -> None:
-        self._consensus.follow(self.name, is_following)
-
-    def use_voters(self, state: MapState) -> None:
-        self._consensus.use_voters(self.name, state, self.token)
+    # --- what the checkers ask --------------------------------------------------------------------
 
     @property
     def is_settled_member(self) -> bool:

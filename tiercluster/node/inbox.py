@@ -39,15 +39,13 @@ class Inbox(Generic[M]):
 
     def tell(self, message: M) -> bool:
         """Enqueue a message; False when full or closed. Any thread may call this."""
-        if not self.leave(message):
+        if not self.tell_quietly(message):
             return False
-        # The reader clears the flag before it drains. So if the flag is still set here, the next
-        # drain takes this message.
         if not self._woken:
             self._wake()
         return True
 
-    def leave(self, message: M) -> bool:
+    def tell_quietly(self, message: M) -> bool:
         """Like `tell`, but without waking the reader, for messages that can wait until something
         else does."""
         if self._closed or len(self._messages) >= self._limit:
@@ -66,6 +64,10 @@ class Inbox(Generic[M]):
         this."""
         with contextlib.suppress(BlockingIOError):
             os.read(self._read_fd, 4096)
+        # The flag is cleared before the messages are taken. The other way round:
+        # 1. The reader takes the last message; the flag is still set.
+        # 2. A writer adds one, sees the flag, and writes no byte.
+        # 3. The reader clears the flag and sleeps, with that message in the inbox.
         self._woken = False
         taken: list[M] = []
         while self._messages and len(taken) < most:
@@ -74,7 +76,7 @@ class Inbox(Generic[M]):
             self._wake()
         return taken
 
-    def take(self, timeout_s: float | None = None) -> M | None:
+    def receive(self, timeout_s: float | None = None) -> M | None:
         """Take the oldest message, waiting if there is none; None after ``timeout_s``. Only the
         reader may call this."""
         deadline = None if timeout_s is None else time.monotonic() + timeout_s

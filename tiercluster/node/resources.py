@@ -1,4 +1,10 @@
-"""The limit on open files, and so on connections, of this process."""
+"""What this process takes from the system: open files, and so connections; and its heap.
+
+glibc gives each thread its own heap ("arena"). Entries are allocated in one thread and freed in
+another, so each heap keeps holes that are never reused, and the process grows for hours. So all
+threads share one. A burst, such as filling a member that was away, leaves holes below later
+allocations; glibc returns those only on request. Measured in docs/decisions/0005-threads.md.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +15,8 @@ import time
 from contextlib import suppress
 
 from tiercluster.cluster.net.listener import Places
+
+# --- open files -----------------------------------------------------------------------------------
 
 SPARE_DESCRIPTORS = 256  # for files, other sockets, and connections not yet closed
 MOST_DESCRIPTORS = 16_384  # our own upper limit; each connection may cost 33 KiB
@@ -42,13 +50,7 @@ def _limit() -> int:
     return MOST_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
 
 
-# --- Heap -----------------------------------------------------------------------------------------
-# One C library heap for all threads, whose free pages go back to the system.
-#
-# glibc gives each thread its own heap ("arena"). Entries are allocated in one thread and freed in
-# another, so each heap keeps holes that are never reused, and the process grows for hours. A burst,
-# such as filling a member that was away, leaves holes below later allocations; glibc returns those
-# only on request. Measured in docs/decisions/0005-threads.md.
+# --- the heap -------------------------------------------------------------------------------------
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # malloc.h
 

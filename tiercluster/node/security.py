@@ -1,4 +1,6 @@
-"""The keys of a node, from the directory that `tiercluster keygen` makes.
+"""Reads a node's secrets: its CURVE keys, and the password and certificate of its Redis port.
+
+The directory of keys, which `tiercluster keygen` makes:
 
     cluster.key, .key_secret        the server key that every node presents
     client.key, .key_secret         the operator's: may do everything
@@ -8,6 +10,11 @@
 A node needs cluster.*, its own nodes/ID.key_secret and the .key files of all others. Each of these
 folders may hold ``next/`` and ``old/`` with files of the same names, for a key rotation. Their
 public keys are accepted like the others, but a node itself uses only its current keys.
+
+The directory of the Redis port, with the names that Kubernetes gives to the files of a TLS secret:
+
+    password                        one line; Redis clients give it with AUTH
+    tls.crt, tls.key                the certificate with its chain, and its key, in PEM
 """
 
 from __future__ import annotations
@@ -21,6 +28,7 @@ from tiercluster.cluster.net.curve_keys import (
     CLIENT,
     GENERATIONS,
     SERVER,
+    CurveKeys,
     check_directory,
     read_pair,
     read_public,
@@ -61,6 +69,11 @@ class NodeKeys:
         """Every public key that is accepted."""
         return self.clients | self.admins | {public for _, public in self.nodes}
 
+    @property
+    def for_links(self) -> CurveKeys:
+        """The keys with which this node connects to others as their client."""
+        return CurveKeys(self.own.public, self.own.secret, self.servers[0], self.servers[1:])
+
 
 def load_node_keys(directory: Path, node: str) -> NodeKeys:
     """Load the keys of this node; ValueError says which file is missing or malformed."""
@@ -99,13 +112,7 @@ def _at_most(files: list[Path]) -> list[Path]:
     return files
 
 
-# --- Redis secrets --------------------------------------------------------------------------------
-# The secrets of the Redis port: a password, and a certificate for TLS.
-#
-#     password           one line; Redis clients give it with AUTH
-#     tls.crt, tls.key   the certificate with its chain, and its key, in PEM
-#
-# These are the names that Kubernetes gives to the files of a TLS secret.
+# --- the Redis port -------------------------------------------------------------------------------
 
 PASSWORD, CERTIFICATE, KEY = "password", "tls.crt", "tls.key"
 MAX_PASSWORD_BYTES = 4096

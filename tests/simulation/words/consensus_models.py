@@ -23,7 +23,7 @@ class VotersThatReturn(ConsensusOfGroups):
 
 
 class EtcdWithFollowers(Etcd):
-    """While it is away the nodes follow each other, as `node/workers/map_follower.py` does. They
+    """While it is away the nodes follow each other, as `node/control/following.py` does. They
     lose it all at once, so there is no newer map to pass on: only what each says of a quorum."""
 
     def __init__(self, *parts: Any) -> None:

@@ -13,7 +13,7 @@ import pytest
 from tests.harness.process import environment
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.workers import process
-from tiercluster.node.workers.process import Word
+from tiercluster.node.workers.process import MainMessage
 
 # Threads that hold blocks at the same time, while malloc_info(3) reports the heaps as XML.
 HEAPS = """
@@ -100,7 +100,7 @@ def test_the_pages_of_a_burst_go_back() -> None:
     assert took_s > 0
 
 
-class Words(Inbox[Word]):
+class EmptyInbox(Inbox[MainMessage]):
     """An inbox that is always empty for as long as one waits, until ``rounds`` are over."""
 
     def __init__(self, rounds: int) -> None:
@@ -108,24 +108,24 @@ class Words(Inbox[Word]):
         self.waited: list[float | None] = []
         self._rounds = rounds
 
-    def take(self, timeout_s: float | None = None) -> Word | None:
+    def receive(self, timeout_s: float | None = None) -> MainMessage | None:
         self.waited.append(timeout_s)
-        return None if len(self.waited) < self._rounds else Word.ENDED
+        return None if len(self.waited) < self._rounds else MainMessage.ENDED
 
 
 @dataclass
 class Waited:
-    words: Words
+    inbox: EmptyInbox
 
     def renew_redis_secrets(self) -> None:
         """There are none."""
 
 
 @pytest.mark.parametrize(("took_s", "pause_s"), [(0.002, 60.0), (0.013, 65.0), (0.2, 1000.0)])
-def test_the_longer_it_takes_the_more_seldom(
+def test_pages_are_returned_less_often_the_longer_that_takes(
     took_s: float, pause_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(process, "return_free_pages", lambda: took_s)
-    node = Waited(Words(3))
+    node = Waited(EmptyInbox(3))
     process.wait_for_end(cast(process.Node, node))
-    assert node.words.waited == [60.0, pytest.approx(pause_s), pytest.approx(pause_s)]
+    assert node.inbox.waited == [60.0, pytest.approx(pause_s), pytest.approx(pause_s)]

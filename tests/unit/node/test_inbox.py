@@ -19,22 +19,22 @@ LONG_S = 20.0
 def test_messages_come_in_their_order_up_to_the_limit() -> None:
     inbox: Inbox[int] = Inbox(3)
     assert [inbox.tell(i) for i in range(4)] == [True, True, True, False]
-    assert (inbox.take(0.0), inbox.drain(), inbox.take(0.0)) == (0, [1, 2], None)
+    assert (inbox.receive(0.0), inbox.drain(), inbox.receive(0.0)) == (0, [1, 2], None)
 
 
 def test_what_can_wait_wakes_nobody_and_comes_in_its_order() -> None:
     inbox: Inbox[int] = Inbox(2)
-    assert inbox.leave(1)
+    assert inbox.tell_quietly(1)
     assert not select.select([inbox], [], [], 0.0)[0]
     assert inbox.tell(2)
     assert select.select([inbox], [], [], 0.0)[0]
-    assert not inbox.leave(3)
+    assert not inbox.tell_quietly(3)
     assert inbox.drain() == [1, 2]
 
 
 @pytest.mark.parametrize("timeout_s", [-1.0, 0.0, 0.01])
 def test_nothing_comes_of_an_empty_inbox(timeout_s: float) -> None:
-    assert Inbox[int](1).take(timeout_s) is None
+    assert Inbox[int](1).receive(timeout_s) is None
 
 
 def test_a_closed_inbox_refuses() -> None:
@@ -49,7 +49,7 @@ def test_a_waiting_reader_is_woken_by_another_thread(timeout_s: float | None) ->
     began = time.monotonic()
     timer = threading.Timer(0.02, inbox.tell, ["now"])
     timer.start()
-    assert inbox.take(timeout_s) == "now"
+    assert inbox.receive(timeout_s) == "now"
     assert time.monotonic() - began < LONG_S / 2
     timer.join()
 
@@ -74,7 +74,7 @@ def test_a_waiting_reader_is_woken_by_a_signal_that_another_thread_took() -> Non
     timer = threading.Timer(0.05, hit_another_thread)
     with handled_by(inbox), inbox.woken_by_signals():
         timer.start()
-        assert inbox.take(LONG_S) == signal.SIGUSR1
+        assert inbox.receive(LONG_S) == signal.SIGUSR1
     assert time.monotonic() - began < LONG_S / 2
     timer.join()
 
@@ -88,5 +88,5 @@ def test_afterwards_signals_wake_who_was_woken_before() -> None:
         timer = threading.Timer(0.05, hit_another_thread)
         with handled_by(outer):
             timer.start()
-            assert outer.take(LONG_S) == signal.SIGUSR1
+            assert outer.receive(LONG_S) == signal.SIGUSR1
         timer.join()

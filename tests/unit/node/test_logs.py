@@ -34,7 +34,7 @@ def test_a_line_is_written_when_its_writer_goes_on(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(logs, "PATIENCE_S", FOREVER_S)
     disk = Disk()
     disk.works.set()
-    print("one", file=logs.Lenient(disk), flush=True)
+    print("one", file=logs.NonBlockingStream(disk), flush=True)
     assert disk.getvalue() == "one\n"
 
 
@@ -43,7 +43,7 @@ def test_lines_wait_for_a_disk_that_hangs_and_too_many_are_counted(
 ) -> None:
     monkeypatch.setattr(logs, "MAX_WAITING", 2)
     disk = Disk()
-    stream = logs.Lenient(disk)
+    stream = logs.NonBlockingStream(disk)
     for line in ("a\n", "b\n", "c\n", "d\n", "e\n"):
         stream.write(line)
         stream.flush()

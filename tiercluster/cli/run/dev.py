@@ -174,7 +174,7 @@ def _until_ready(nodes: Nodes, cluster: Sequence[NodePlan]) -> bool:
     waiting = {plan.id: plan for plan in cluster}
     deadline = time.monotonic() + READY_S
     while waiting:
-        match nodes.news.take(deadline - time.monotonic()):
+        match nodes.news.receive(deadline - time.monotonic()):
             case Ready(node):
                 waiting.pop(node, None)
             case Ended(node, code):
@@ -191,7 +191,7 @@ def _until_ready(nodes: Nodes, cluster: Sequence[NodePlan]) -> bool:
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
     alive = {plan.id: plan for plan in cluster}
     while alive:
-        match nodes.news.take():
+        match nodes.news.receive():
             case Ended(node, code):
                 plan = alive.pop(node)
                 _words(f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}")

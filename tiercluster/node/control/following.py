@@ -1,42 +1,280 @@
-"""A follower's state: the map, its events, and the outcomes of its proposals.
+"""Follows the map without a Raft worker: reads the feed of another member and proposes through it.
 
-An outcome or a barrier is delivered once the map has reached its version. A node that knew the
-outcome of its report, but not the resulting map, would grant to a member that this map excludes.
+A follower gives the events of a Raft worker (Applied, LeaderStatus, BarrierDone). It stays only
+with a voter of its own cluster that has a quorum: any other member's map may be outdated, and two
+followers that follow each other learn nothing.
+
+    choose --> connected --a map of our cluster--> ours --it reports a quorum--> confirmed
+      ^                                                                             |
+      +---------- no quorum for SILENCE_S, disconnected, or suspected by this node -+
+
+Pure; `node/workers/map_follower.py` has the thread and the connection.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 from xxhash import xxh3_64_intdigest
 
-from tiercluster.cluster.protocol.messages import MapUpdate
+from tiercluster.cluster.errors import ProtocolError
+from tiercluster.cluster.protocol.messages import (
+    Decided,
+    EventList,
+    EventsQuery,
+    Fields,
+    Kind,
+    MapUpdate,
+    Propose,
+    Reply,
+    Report,
+    Status,
+    StatusQuery,
+    Subscribe,
+)
+from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.tiermap import (
     MAX_EVENTS,
     MAX_OUTCOMES,
+    Barrier,
     Event,
     MapState,
     Member,
     NodeState,
     Outcome,
+    OutcomeCode,
+    ReportUnreachable,
     TierMap,
     are_strangers,
+    decode_command,
     decode_delta,
+    decode_event,
     decode_map,
+    encode_command,
     patch,
 )
-from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent
+from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent, LeaderStatus, Superseded
+
+RENEW_S = 1.0  # between renewals of the subscription, which also prove that the member is alive
+SILENCE_S = 2.5  # without news of a quorum: try another member
+PROPOSAL_S = 2.0  # a proposal without an answer is dropped; its proposer tries again
+OWN_BARRIER = "barrier:"  # id prefix of this node's own barriers
+# Any other status means that the command is undecided, and has to be proposed again.
+_OUTCOMES = {Status.REFUSED: OutcomeCode.REFUSED, Status.UNKNOWN_REF: OutcomeCode.UNKNOWN}
 
 _decoded = lru_cache(1)(decode_map)  # each renewal of the subscription brings the map again
 
 
+class MemberLink(Protocol):
+    """The connection to one member at a time."""
+
+    def resolve(self, address: str) -> tuple[str, ...]:
+        """The addresses that a name leads to."""
+
+    def connect(self, address: str | None) -> None:
+        """Close the connection, and open one to this address, if any."""
+
+    def send(self, kind: Kind, rid: int, fields: Fields) -> bool:
+        """False if it is not connected."""
+
+    def report_foreign(self, address: str) -> None:
+        """Tell the operator that another cluster answers there."""
+
+
+class _Proposal(NamedTuple):
+    """``barrier``: the token, if this is one of this node's own barriers."""
+
+    until: float
+    command_id: str
+    barrier: str
+    frame: bytes
+
+
+def barrier_frame(node: str, token: str) -> bytes:
+    """Proposed through a `Follower`, it ends in BarrierDone(token)."""
+    return encode_command(Barrier(id=f"{OWN_BARRIER}{token}", by=node))
+
+
+class Follower:
+    """``seed``: a member's address, empty if ``state`` names members to follow. ``first``: one to
+    try before it."""
+
+    def __init__(
+        self,
+        node: str,
+        seed: str,
+        first: str,
+        state: MapState,
+        link: MemberLink,
+        deliver: Callable[[ConsensusEvent[Any]], object],
+    ) -> None:
+        self._seed, self._first = seed, (first,) if first and first != seed else ()
+        self._link = link
+        self._deliver = deliver
+        self._followed = FollowedMap(state, deliver)
+        self._upstream = Upstream(node)
+        self._address: str | None = None  # of the member that is followed
+        self._is_ours = False  # whether that member is of our own cluster
+        self._foreign: set[str] = set()  # addresses at which another cluster answers
+        self._proposals: dict[int, _Proposal] = {}  # unanswered, by request id
+        self._last_rid = 0
+        self._renewed_at = -math.inf
+
+    def link_checked(self, is_up: bool, is_new: bool, now: float) -> None:
+        """Renew the subscription when it is due, and on each new connection."""
+        if not is_up:
+            self._upstream.disconnected()
+        if is_new or now - self._renewed_at > RENEW_S:
+            subscribe = Subscribe(self._followed.map.version, replay=True)
+            if self._send(Kind.SUBSCRIBE, subscribe) and self._send(Kind.STATUS, StatusQuery()):
+                self._renewed_at = now
+
+    def tick(self, now: float) -> None:
+        """Turn to the next member, and give up proposals, when it is time."""
+        if now > self._upstream.leave_at:
+            self._follow_next(now)
+        for rid in [rid for rid, proposal in self._proposals.items() if proposal.until < now]:
+            self._failed(self._proposals.pop(rid))
+
+    def _follow_next(self, now: float) -> None:
+        if self._address is not None:
+            self._deliver(LeaderStatus(None, False, False, 0))
+        self._address = self._upstream.choose(self._followed.map, self._seeds(), now)
+        self._link.connect(self._address)
+        self._renewed_at, self._is_ours = -math.inf, not self._followed.map.members
+
+    def _seeds(self) -> tuple[str, ...]:
+        """The seed's addresses: one name may resolve to all members, including this node."""
+        if not self._seed:
+            return self._first
+        found = self._link.resolve(self._seed)
+        return self._first + (found if len(found) > 1 else (self._seed,))
+
+    def _send(self, kind: Kind, fields: Fields) -> int:
+        """The request's id; 0 if there is no connection. A proposal to a member that is not known
+        to be ours is dropped, as if lost on the way."""
+        if self._address is None:
+            return 0
+        self._last_rid = rid = self._last_rid + 1
+        is_dropped = kind is Kind.PROPOSE and not self._is_ours
+        return rid if is_dropped or self._link.send(kind, rid, fields) else 0
+
+    # --- proposals --------------------------------------------------------------------------------
+
+    def propose(self, frame: bytes, now: float) -> None:
+        if any(proposal.frame == frame for proposal in self._proposals.values()):
+            return  # the member retries it already; our retries would multiply the load
+        command = decode_command(frame)
+        if isinstance(command, ReportUnreachable):
+            self._upstream.suspected(command.node, now)
+        _, is_own, token = command.id.partition(OWN_BARRIER)
+        barrier = token if is_own else ""  # an operator's barrier is an ordinary command
+        self._send_proposal(_Proposal(now + PROPOSAL_S, command.id, barrier, frame))
+
+    def _send_proposal(self, proposal: _Proposal) -> None:
+        if rid := self._send(Kind.PROPOSE, Propose(proposal.frame)):
+            self._proposals[rid] = proposal
+        else:
+            self._failed(proposal)
+
+    def _failed(self, proposal: _Proposal) -> None:
+        if proposal.barrier:
+            self._deliver(BarrierDone(proposal.barrier, ok=False))
+
+    def _decided(self, proposal: _Proposal, code: OutcomeCode, reason: str, version: int) -> None:
+        if proposal.barrier:
+            self._followed.barrier_decided(proposal.barrier, version)
+        else:
+            self._followed.decided(Outcome(proposal.command_id, code, reason, version))
+        self._followed.catch_up()
+
+    def _refused(self, proposal: _Proposal, reply: Reply) -> None:
+        if proposal.barrier or reply.status not in _OUTCOMES:
+            self._failed(proposal)
+            return
+        code, text = _OUTCOMES[reply.status], getattr(reply.fields, "text", "")
+        outcome = Outcome(proposal.command_id, code, text, reply.map_version)
+        self._followed.remember(outcomes=(outcome,))
+
+    # --- replies of the member --------------------------------------------------------------------
+
+    def replies_received(self, replies: Iterable[Reply], now: float) -> None:
+        """Invalid ones are ignored. If they bring a new map, its events are asked for."""
+        known = self._followed.map
+        for reply in replies:
+            with suppress(ValueError, ProtocolError):
+                self._reply_received(reply, now)
+        if self._followed.map is not known:
+            self._send(Kind.EVENTS, EventsQuery(self._followed.newest_event))
+
+    def _reply_received(self, reply: Reply, now: float) -> None:
+        match reply.fields:
+            case MapUpdate():
+                self._map_received(reply.fields)
+            case EventList(frames):
+                self._followed.remember(events=tuple(map(decode_event, frames)))
+            case Report():
+                self._status_received(decode_status(reply.fields), now)
+            case Decided(code, reason, version) if reply.rid in self._proposals:
+                outcome = OutcomeCode(code)  # if it is invalid, the proposal goes on waiting
+                self._decided(self._proposals.pop(reply.rid), outcome, reason, version)
+            case _ if reply.rid in self._proposals:
+                self._refused(self._proposals.pop(reply.rid), reply)
+
+    def _map_received(self, update: MapUpdate) -> None:
+        assert self._address is not None
+        known, was_ours = self._followed.map, self._is_ours
+        if self._followed.is_foreign(update):
+            self._found_foreign(self._address)
+            return
+        self._foreign.discard(self._address)
+        try:
+            new = self._followed.updated(update)
+        except ValueError:
+            if update.base > known.version and was_ours:
+                self._renewed_at = -math.inf  # a gap: request the missing versions at once
+            return
+        self._is_ours = not known.members or new.identity == known.identity
+        if self._is_ours and new.version > known.version:
+            self._followed.use_map(new)
+        if self._is_ours and not was_ours:  # resend proposals left unanswered
+            for rid in list(self._proposals):
+                self._send_proposal(self._proposals.pop(rid))
+        self._followed.catch_up()
+
+    def _found_foreign(self, address: str) -> None:
+        """If most of our voters belong to another cluster now, tell the node."""
+        self._is_ours = False
+        if address not in self._foreign:
+            self._link.report_foreign(address)
+        self._foreign.add(address)
+        voters = self._followed.map.voters
+        gone = tuple(m.id for m in voters if m.address in self._foreign)
+        if 2 * len(gone) > len(voters):
+            self._deliver(Superseded(gone))
+
+    def _status_received(self, status: NodeStatus, now: float) -> None:
+        if not self._is_ours:
+            return
+        # Every time: a Raft worker that fails to heal reports in between that it sees no quorum.
+        self._deliver(LeaderStatus(status.leader, False, status.quorum, 0))
+        # Only a first-hand claim counts, not `hears_quorum`:
+        # 1. etcd dies. n1 notices first and follows n2, which still sees a quorum.
+        # 2. n2 notices and follows n1, which has just heard of a quorum from n2.
+        # 3. If each repeated what it was told, they would assure each other of it for ever.
+        if status.quorum:
+            self._upstream.confirmed(status.id, now)
+
+
 class FollowedMap:
-    """``deliver`` gets each new state, and each barrier that is done."""
+    """The map, its events, and the outcomes of this node's proposals. ``deliver`` gets each new
+    state, and each barrier that is done."""
 
     def __init__(self, state: MapState, deliver: Callable[[ConsensusEvent[Any]], object]) -> None:
         self._state = state
@@ -56,8 +294,8 @@ class FollowedMap:
 
     def is_foreign(self, update: MapUpdate) -> bool:
         """Whether the update is of another cluster. ValueError if it cannot be read."""
-        told = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
-        return are_strangers(told.founded, self._state.map.founded)
+        sent = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
+        return are_strangers(sent.founded, self._state.map.founded)
 
     def updated(self, update: MapUpdate) -> TierMap:
         """The map after this update. ValueError if an earlier update is missing."""
@@ -89,6 +327,11 @@ class FollowedMap:
 
     def catch_up(self) -> None:
         """Deliver the outcomes and barriers that the map has reached."""
+        # An outcome must not overtake its map:
+        # 1. This node reports n3 as unreachable, and grants it no lease while that is undecided.
+        # 2. The report is the last one needed. Its outcome arrives, the map with n3 DOWN not yet.
+        # 3. The report is settled and n3 seems UP, so this node grants it a lease again, while
+        #    others already serve its keys.
         version = self._state.map.version
         known = tuple(o for o in self._early if o.version <= version)
         if known:
@@ -101,17 +344,12 @@ class FollowedMap:
                 self._deliver(BarrierDone(token, ok=True))
 
 
-# --- Upstream -------------------------------------------------------------------------------------
-# Chooses the member that a follower gets the map from, and when to switch. Pure.
-#
-# A follower reports and learns of failures through that member. If the member itself fails, the
-# failover waits until the follower has found another.
-
-SILENCE_S = 2.5  # without news of a quorum: try another member
-
-
 class Upstream:
-    """``node``: the follower's id. ``leave_at``: when to try the next member, monotonic seconds."""
+    """Chooses the member to follow, and when to switch (``leave_at``). ``node``: the follower's id.
+
+    A follower reports and learns of failures through that member. If the member itself fails, the
+    failover waits until the follower has found another.
+    """
 
     def __init__(self, node: str) -> None:
         self._node = node

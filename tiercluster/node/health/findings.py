@@ -165,7 +165,7 @@ class Finding:
 
 def findings(view: View) -> list[Finding]:
     """All that keeps the cluster from being entirely well, the worst first."""
-    found = [*_of_cluster(view), *_of_votes(view), *_of_replicas(view), *_of_digests(view)]
+    found = [*_of_cluster(view), *_of_votes(view), *_of_raft_members(view), *_of_digests(view)]
     for member in view.map.present:
         found += _of_member(view, member)
     for node, status in view.statuses.items():
@@ -238,7 +238,7 @@ def _of_votes(view: View) -> Iterator[Finding]:
             yield Finding(FindingKind.NO_VOTE, node, f"{node} does not vote: {status.note}", advice)
 
 
-def _of_replicas(view: View) -> Iterator[Finding]:
+def _of_raft_members(view: View) -> Iterator[Finding]:
     """The map and Raft must agree on who votes, and where."""
     for node, status in view.statuses.items():
         if status.other_voters:
@@ -246,9 +246,9 @@ def _of_replicas(view: View) -> Iterator[Finding]:
             advice = f"stop {node}, remove its DATA/raft*, and start it again with --join"
             yield Finding(FindingKind.OTHER_VOTERS, node, text, advice)
     for member in view.map.voters:
-        said = view.statuses.get(member.id, NodeStatus())
-        if said.raft and said.incarnation == member.process and said.raft != member.raft:
-            text = f"{member.id} votes at {said.raft}, but the map says {member.raft}"
+        status = view.statuses.get(member.id, NodeStatus())
+        if status.raft and status.incarnation == member.process and status.raft != member.raft:
+            text = f"{member.id} votes at {status.raft}, but the map says {member.raft}"
             advice = f"restart {member.id}: it tells its address when it joins"
             yield Finding(FindingKind.OTHER_VOTERS, member.id, text, advice)
 
@@ -303,7 +303,7 @@ def _of_role(view: View, member: Member) -> Iterator[Finding]:
     if member.fills:
         text = f"{node} is syncing{_progress(view, node)} and serves no keys yet"
         yield Finding(FindingKind.SYNCING, node, text, _HOLD_ON)
-    elif not member.has_tier and _is_put_aside(member):
+    elif not member.has_tier and _is_drained_whole(member):
         text = f"{node} is drained and serves no keys"
         advice = f"`tiercluster node restore {node}` puts it back"
         yield Finding(FindingKind.NODE_DRAINED, node, text, advice)
@@ -313,14 +313,14 @@ def _of_role(view: View, member: Member) -> Iterator[Finding]:
         yield Finding(FindingKind.NO_TIER, node, f"{node} serves no keys: {why}", advice)
 
 
-def _is_put_aside(member: Member) -> bool:
+def _is_drained_whole(member: Member) -> bool:
     return all(record.admin is not AdminState.IN for record in member.tiers)
 
 
 def _of_drains(member: Member) -> Iterator[Finding]:
     """A node that is drained as a whole is one finding, not three."""
     patience = "wait until the other nodes are complete"
-    if _is_put_aside(member):
+    if _is_drained_whole(member):
         if any(record.admin is AdminState.DRAINING for record in member.tiers):
             yield Finding(FindingKind.DRAINING, member.id, f"{member.id} is DRAINING", patience)
         return

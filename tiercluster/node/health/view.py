@@ -1,4 +1,4 @@
-"""The cluster at one moment: the tier map, and the status of each node that answered."""
+"""What health is judged from: the status that each node gives of itself, beside the tier map."""
 
 from __future__ import annotations
 
@@ -13,11 +13,17 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierMap
 
 _SILENCE = NodeStatus()
+# Why a refill waits, by the end of its counter's name; the first that applies is reported.
+WAITS = {
+    "room": "has no room until its disk is back",
+    "restart": "waits up to 90 s for a stopped node to come back",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """``statuses``: by node. The map includes the members that have LEFT."""
+    """The cluster at one moment. ``statuses``: by node, of those that answered. The map includes
+    the members that have LEFT."""
 
     map: TierMap
     statuses: Mapping[str, NodeStatus] = field(default_factory=dict)
@@ -57,8 +63,26 @@ class View:
         return RefillStatus.of(self.statuses.get(node, _SILENCE).counters)
 
 
-# --- Status ---------------------------------------------------------------------------------------
-# A node's status, from what its shard and its control worker know.
+class RefillStatus(NamedTuple):
+    """A node's incomplete slots. ``slots``: how many, owned or replicated. ``waits_for``: a key of
+    WAITS; empty while the node copies, or has nothing to copy."""
+
+    slots: int
+    waits_for: str
+
+    @classmethod
+    def of(cls, counters: Mapping[str, int]) -> RefillStatus:
+        slots = counters.get("slots_to_fill", 0)
+        reasons = (reason for reason in WAITS if counters.get(f"refill_waits_for_{reason}"))
+        return cls(slots, next(reasons, "") if slots else "")
+
+    @property
+    def text(self) -> str:
+        """The words after the node's name; empty if it is complete."""
+        if not self.slots:
+            return ""
+        slots = "1 slot" if self.slots == 1 else f"{self.slots} slots"
+        return f"lacks copies of {slots}, and {WAITS.get(self.waits_for, 'is copying')}"
 
 
 def node_status(
@@ -68,7 +92,8 @@ def node_status(
     serving: ServingChanged,
     stats: ShardStats | None,
 ) -> NodeStatus:
-    """All but the facts of the process. ``stats`` is None until the shard has reported any."""
+    """A node's status from what its shard and its control worker know: all but the facts of the
+    process. ``stats`` is None until the shard has reported any."""
     return NodeStatus(
         id=settings.id,
         cluster=tier_map.cluster,
@@ -119,35 +144,3 @@ def _tiers(stats: ShardStats, latched: tuple[Tier, ...]) -> tuple[TierReport, ..
 
 def _p95(pace: Pace) -> float | None:
     return pace.p95_s if pace.operations else None
-
-
-# --- Refill status --------------------------------------------------------------------------------
-# What a node's counters say about its incomplete slots, for commands, metrics and the page.
-
-# Why a refill waits, by the end of its counter's name; the first that applies is told.
-WAITS = {
-    "room": "has no room until its disk is back",
-    "restart": "waits up to 90 s for a stopped node to come back",
-}
-
-
-class RefillStatus(NamedTuple):
-    """``slots``: those that lack entries on this node, owned or replicated. ``waits_for``: a key of
-    WAITS; empty while the node copies, or has nothing to copy."""
-
-    slots: int
-    waits_for: str
-
-    @classmethod
-    def of(cls, counters: Mapping[str, int]) -> RefillStatus:
-        slots = counters.get("slots_to_fill", 0)
-        reasons = (reason for reason in WAITS if counters.get(f"refill_waits_for_{reason}"))
-        return cls(slots, next(reasons, "") if slots else "")
-
-    @property
-    def text(self) -> str:
-        """The words after the node's name; empty if it is complete."""
-        if not self.slots:
-            return ""
-        slots = "1 slot" if self.slots == 1 else f"{self.slots} slots"
-        return f"lacks copies of {slots}, and {WAITS.get(self.waits_for, 'is copying')}"

@@ -1,1 +1,1 @@
-"""The page that a node shows in a browser."""
+"""What a node shows over HTTP: the page for a browser, and the answers to monitors."""

@@ -19,6 +19,7 @@ from tiercluster.node.health.view import View
 from tiercluster.tiermap import MAX_EVENTS, Event, Member, TierRecord, event_to_json
 
 FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses", "reads_p95_s", "writes_p95_s")
+MAX_VERSION_CHARS = 18
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +53,12 @@ class PageState:
         """The document with the events after version ``since``."""
         events = ",".join(self.changes.after(since))
         return f'{self.head[:-1]},"events":[{events}]}}'.encode()
+
+
+def since_version(query: str) -> int:
+    """The version in ``since=VERSION``; 0 for anything else."""
+    version = query.removeprefix("since=")[:MAX_VERSION_CHARS]
+    return int(version) if version.isascii() and version.isdigit() else 0
 
 
 def snapshot(

@@ -16,21 +16,21 @@ PATIENCE_S = 0.1  # for a line to be written; after that nobody waits until the 
 MAX_WAITING = 10_000  # pieces of text; more are dropped, and the log says how many
 
 
-class Lenient:
+class NonBlockingStream:
     """A stream that holds up no worker: a disk that is full or hangs, or a pipe that nobody reads,
     costs lines. A thread of its own writes them. While it keeps up, `flush` waits for it, so that a
     process that is killed has logged what it did."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._news = threading.Condition()
+        self._changed = threading.Condition()
         self._waiting: deque[str] = deque()
         self._dropped = 0
         self._is_writing = self._is_late = False
         threading.Thread(target=self._run, name="log", daemon=True).start()
 
     def write(self, text: str) -> int:
-        with self._news:
+        with self._changed:
             if len(self._waiting) < MAX_WAITING:
                 self._waiting.append(text)
             else:
@@ -38,27 +38,27 @@ class Lenient:
         return len(text)
 
     def flush(self) -> None:
-        with self._news:
-            self._news.notify_all()
+        with self._changed:
+            self._changed.notify_all()
             if not self._is_late:
-                self._is_late = not self._news.wait_for(self._is_written, PATIENCE_S)
+                self._is_late = not self._changed.wait_for(self._is_written, PATIENCE_S)
 
     def _is_written(self) -> bool:
         return not self._waiting and not self._is_writing
 
     def _run(self) -> None:
         while True:
-            text = self._take()
+            text = self._next_text()
             with suppress(OSError, ValueError):  # ValueError: the stream is closed
                 self._stream.write(text)
                 self._stream.flush()
 
-    def _take(self) -> str:
-        with self._news:
+    def _next_text(self) -> str:
+        with self._changed:
             self._is_writing = False
             self._is_late &= bool(self._waiting)
-            self._news.notify_all()
-            self._news.wait_for(lambda: self._waiting)
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._waiting)
             text, dropped = "".join(self._waiting), self._dropped
             self._waiting.clear()
             self._is_writing, self._dropped = True, 0
@@ -71,7 +71,7 @@ def log_to_stderr() -> None:
     with suppress(OSError):  # if it is no file
         # A write that hangs would hold the lock of sys.stderr, for which the exit waits.
         own = os.fdopen(own.fileno(), "w", errors="backslashreplace", closefd=False)
-    is_terminal, stream = sys.stderr.isatty(), cast(TextIO, Lenient(own))
+    is_terminal, stream = sys.stderr.isatty(), cast(TextIO, NonBlockingStream(own))
     renderer = (
         structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer()
     )

@@ -1,10 +1,16 @@
-"""The shard's links to the other members: one DEALER socket each, for all requests between
-nodes."""
+"""The shard's links to the other members: one DEALER socket each, for all requests between nodes.
+
+`tune` sets up these sockets and the client port alike. libzmq 4.3.5 ends the process ("Assertion
+failed: !_io_error") if a connection is lost while its queue of received messages is full, and a
+heartbeat falls due or was received before the queue is read. So that queue is long, and only the
+connecting side sends heartbeats. They also tell the other side after how much silence it may
+consider the connection lost.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 import zmq
@@ -21,9 +27,19 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     WireError,
 )
-from tiercluster.node.security import NodeKeys
+from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.node.shard.events import PeerReplied
 from tiercluster.tiermap import TierMap
+
+SEND_MESSAGES = 256  # per connection; above it a send fails
+RECEIVE_MESSAGES = 10_000  # per connection; above it the sender waits
+KEEPALIVE_S = 15  # idle time before TCP checks that the peer is alive
+HEARTBEAT_MS = 500  # of ZeroMQ, in addition to our own pings
+HEARTBEAT_TIMEOUT_MS = 1000
+SILENT_MS = 5000  # after which the other side may close the connection
+HANDSHAKE_MS = 1000
+BACKLOG = 512
+RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
 
 
 class _Link(NamedTuple):
@@ -33,24 +49,20 @@ class _Link(NamedTuple):
 
 class PeerLinks:
     """Links to every other member, opened and closed as the map changes. ``on_bad_reply`` is called
-    for each malformed reply.
-
-    Another node may take over a member's address. So each node identifies itself when a peer
-    connects, and replies from the wrong node are ignored.
-    """
+    for each malformed reply."""
 
     def __init__(
         self,
         context: zmq.Context[zmq.Socket[bytes]],
         poller: zmq.Poller,
         node: str,
-        curve: Curve | None,
+        keys: NodeKeys | None,
         on_bad_reply: Callable[[], None],
     ) -> None:
         self._context = context
         self._poller = poller
         self._node = node
-        self._curve = curve
+        self._keys = keys
         self._links: dict[str, _Link] = {}
         self._by_socket: dict[zmq.Socket[bytes], str] = {}
         self._on_bad_reply = on_bad_reply
@@ -64,24 +76,26 @@ class PeerLinks:
             if node not in self._links:
                 self._connect(node, address)
 
-    def use_keys(self, curve: Curve | None) -> None:
+    def use_keys(self, keys: NodeKeys | None) -> None:
         """Use these keys from now on; an old connection is closed once its successor works."""
-        self._curve = curve
+        self._keys = keys
         for link in self._links.values():
-            link.dialer.renew(self._opener(), servers_of(curve))
+            link.dialer.renew(self._opener(), self._server_keys())
 
     def _connect(self, node: str, address: str) -> None:
         def opened(socket: zmq.Socket[bytes]) -> None:
             self._by_socket[socket] = node
             self._poller.register(socket, zmq.POLLIN)
 
-        keys = servers_of(self._curve)
-        dialer = Dialer(self._opener(), address, keys, opened, self._closing)
+        dialer = Dialer(self._opener(), address, self._server_keys(), opened, self._closing)
         self._links[node] = _Link(address, dialer)
 
     def _opener(self) -> Open:
-        context, curve = self._context, self._curve
-        return lambda way: dealer(context, curve, way)
+        return partial(_dealer, self._context, self._keys.own if self._keys else None)
+
+    def _server_keys(self) -> tuple[bytes | None, ...]:
+        """The public keys that another node may present."""
+        return self._keys.servers if self._keys else (None,)
 
     def _closing(self, socket: zmq.Socket[bytes]) -> None:
         del self._by_socket[socket]
@@ -113,6 +127,10 @@ class PeerLinks:
         node = self._by_socket[socket]
         try:
             parts = receive_parts(socket)
+            # Each node names itself when a peer connects, because addresses change hands:
+            # 1. n2 dies, and n3 is started again at the address that n2 had.
+            # 2. Our link to n2 reconnects, so our pings to both of them reach n3.
+            # 3. n3 grants the lease on both links, and one member would count as two.
             if parts[0].get("Identity") == node:
                 return PeerReplied(node, decode_reply([part.bytes for part in parts]))
         except zmq.Again:
@@ -128,52 +146,7 @@ class PeerLinks:
             self._drop(node)
 
 
-# --- Sockets --------------------------------------------------------------------------------------
-# How every ZeroMQ socket of a node is set up: queues, heartbeats, size limits, keys.
-#
-# libzmq 4.3.5 ends the process ("Assertion failed: !_io_error") if a connection is lost while its
-# queue of received messages is full, and a heartbeat falls due or was received before the queue is
-# read. So that queue is long, and only the connecting side sends heartbeats. They also tell the
-# other side after how much silence it may consider the connection lost.
-
-SEND_MESSAGES = 256  # per connection; above it a send fails
-RECEIVE_MESSAGES = 10_000  # per connection; above it the sender waits
-KEEPALIVE_S = 15  # idle time before TCP checks that the peer is alive
-HEARTBEAT_MS = 500  # of ZeroMQ, in addition to our own pings
-HEARTBEAT_TIMEOUT_MS = 1000
-SILENT_MS = 5000  # after which the other side may close the connection
-HANDSHAKE_MS = 1000
-BACKLOG = 512
-RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
-
-
-@dataclass(frozen=True, slots=True)
-class Curve:
-    """The key pair (Z85) of a socket. ``servers`` are the cluster's public keys; every node must
-    present one of them. A server socket has the cluster's key pair, all others the node's own."""
-
-    public: bytes
-    secret: bytes = field(repr=False)
-    servers: tuple[bytes, ...]
-
-
-def server_curve(keys: NodeKeys | None) -> Curve | None:
-    """The keys that this node presents to clients and nodes that connect to it."""
-    server = keys.server if keys else None
-    return Curve(server.public, server.secret, (server.public,)) if server else None
-
-
-def own_curve(keys: NodeKeys | None) -> Curve | None:
-    """The keys with which this node connects to others."""
-    return Curve(keys.own.public, keys.own.secret, keys.servers) if keys else None
-
-
-def servers_of(curve: Curve | None) -> tuple[bytes | None, ...]:
-    """The public keys that another node may present."""
-    return curve.servers if curve else (None,)
-
-
-def tune(socket: zmq.Socket[bytes], curve: Curve | None, server: bytes | None = None) -> None:
+def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None = None) -> None:
     """Limit everything that can grow, and set up CURVE if there are keys. ``server``: the key that
     the peer must present, None for a server socket."""
     socket.linger = 0
@@ -182,23 +155,23 @@ def tune(socket: zmq.Socket[bytes], curve: Curve | None, server: bytes | None = 
     socket.tcp_keepalive, socket.tcp_keepalive_idle = 1, KEEPALIVE_S
     socket.handshake_ivl = HANDSHAKE_MS
     socket.backlog = BACKLOG
-    if curve is None:
+    if pair is None:
         return
-    socket.curve_publickey = curve.public
-    socket.curve_secretkey = curve.secret
+    socket.curve_publickey = pair.public
+    socket.curve_secretkey = pair.secret
     if server is None:
         socket.curve_server = True
     else:
         socket.curve_serverkey = server
 
 
-def dealer(
-    context: zmq.Context[zmq.Socket[bytes]], curve: Curve | None, way: Way
+def _dealer(
+    context: zmq.Context[zmq.Socket[bytes]], pair: KeyPair | None, way: Way
 ) -> zmq.Socket[bytes]:
     """A socket that connects to a node. Sends fail while it is disconnected, because a message must
     not be delivered late."""
     socket = context.socket(zmq.DEALER)
-    tune(socket, curve, way.server)
+    tune(socket, pair, way.server)
     socket.ipv6 = way.endpoint.startswith("[")
     socket.rcvhwm = 0  # only replies to our requests arrive
     socket.heartbeat_ivl = HEARTBEAT_MS

@@ -36,7 +36,7 @@ from .control import ControlWorker
 from .etcd_gateway import EtcdPlace, Gateway, load_secrets
 from .http import HttpServer
 from .logs import log_to_stderr
-from .map_follower import MapFollower, curve_keys
+from .map_follower import MapFollower
 from .map_on_etcd import MapOnEtcd
 from .raft_groups import RaftWorkers, with_voters_on_disk
 from .shard import ShardWorker
@@ -49,13 +49,14 @@ GC_THRESHOLDS = (5_000, 10, 1_000_000)
 SWITCH_INTERVAL_S = 1e-4  # measured: docs/decisions/0005-threads.md
 # Free pages go back to the system this often, which takes at most 1/5000 of the time.
 RETURN_S, RETURN_TIMES = 60.0, 5000
-MAX_WORDS = 10  # messages queued for the main thread; see _obey_signals
-
+INBOX_LIMIT = 10  # messages queued for the main thread; see _handle_signals
+HELLO_S = 1.5  # for a namesake; a dead host does not even refuse the connection
+POLL_S = 0.05
 
 log = structlog.get_logger("tiercluster.node")
 
 
-class Word(Enum):
+class MainMessage(Enum):
     """A message to the main thread."""
 
     ENDED = "ended"
@@ -68,6 +69,177 @@ class StartError(Exception):
 
 class WrongSettings(StartError):
     """This node can never start with these settings."""
+
+
+def run_node(settings: NodeSettings, announce: Callable[[str], None]) -> int:
+    """Run one node until SIGTERM or SIGINT. Returns 0 after a clean stop, 1 if a worker failed.
+    Calls ``announce`` with the node's id once it is ready. StartError if it cannot start."""
+    share_one_heap()
+    raise_limit()
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
+    log_to_stderr()
+    node = Node(settings, lambda: ready())
+    supervisor = Supervisor(os.environ, node.control.life)
+
+    def ready() -> None:
+        announce(settings.id)
+        supervisor.notify("READY=1")
+
+    _handle_signals(node, settings, supervisor)
+    with node.inbox.woken_by_signals():
+        node.start()  # a StartError leaves nothing to close
+        supervisor.start()
+        try:
+            wait_for_end(node)
+        finally:
+            supervisor.end()
+            node.close()
+    finish = node.control.finish
+    if finish.refusal:
+        raise StartError(finish.refusal)
+    return 0 if finish.ok else 1
+
+
+def wait_for_end(node: Node) -> None:
+    """Runs in the main thread: renews keys and returns free heap pages until the node has ended."""
+    pause_s = RETURN_S
+    while True:
+        match node.inbox.receive(pause_s):
+            case MainMessage.ENDED:
+                return
+            case MainMessage.RENEW_KEYS:
+                node.renew_keys()
+                node.renew_redis_secrets()
+            case None:
+                node.renew_redis_secrets()
+                pause_s = max(RETURN_S, RETURN_TIMES * return_free_pages())
+
+
+def _handle_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) -> None:
+    """SIGTERM or SIGINT: the first stops cleanly, the second at once. SIGHUP reloads the keys."""
+
+    def stop(number: int, frame: object) -> None:
+        if node.control.is_stopping:
+            os._exit(128 + number)
+        supervisor.notify("STOPPING=1")
+        node.stop()
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, stop)
+
+    def renew(number: int, frame: object) -> None:
+        # A queued message is either RENEW_KEYS, which will read the newest keys, or ENDED.
+        if not node.inbox:
+            node.inbox.tell(MainMessage.RENEW_KEYS)
+
+    if settings.keys is not None or settings.redis_secrets is not None or supervisor.is_present:
+        signal.signal(signal.SIGHUP, renew)
+
+
+class Node:
+    """All workers of one node. StartError if they cannot be created."""
+
+    def __init__(self, settings: NodeSettings, on_ready: Callable[[], None]) -> None:
+        self._lock = _lock(settings.data)
+        flags = settings.peers
+        self._settings = settings = _with_stored_voters(settings)
+        keys = _load_keys(settings)
+        _check_keys(settings, keys)
+        _refuse_namesake(settings, keys)
+        token = uuid.uuid4().hex
+        self.inbox: Inbox[MainMessage] = Inbox(INBOX_LIMIT)  # for the main thread
+        self.control = ControlWorker(
+            settings,
+            token,
+            tell_shard=lambda order: self._shard.orders.tell(order),
+            make_consensus=lambda tell: _make_consensus(settings, flags, token, keys, tell),
+            on_ready=on_ready,
+            on_end=lambda: self.inbox.tell(MainMessage.ENDED),
+        )
+        self._shard = ShardWorker(settings, token, self.control.report, keys)
+        self._redis_stamp: Stamp = ()
+        self.renew_redis_secrets(is_first=True)
+        self._http: HttpServer | None = None
+        if settings.http:
+            control = self.control
+            self._http = HttpServer(settings.http, control.view, keys, control.is_alive)
+
+    def start(self) -> None:
+        """Start all workers; StartError if the client port cannot be bound."""
+        try:
+            self._shard.bind()
+        except zmq.ZMQError as error:
+            raise StartError(f"cannot listen on {self._settings.listen}: {error}") from error
+        except OSError as error:
+            raise StartError(f"cannot listen on {self._settings.redis}: {error}") from error
+        self._shard.start()
+        self.control.consensus.start()
+        self.control.start()
+        if self._http is not None:
+            self._http.start()
+
+    def renew_keys(self) -> None:
+        """Read the key directory again and use its keys. If they are unusable, log an error and
+        keep the old ones."""
+        try:
+            keys = _load_keys(self._settings)
+            _check_keys(self._settings, keys)
+        except StartError as error:
+            log.error("keys_not_renewed", error=str(error))
+            return
+        if keys is None:
+            return
+        self._shard.orders.tell(UseKeys(keys))
+        self.control.inbox.tell(UseKeys(keys))
+        if self._http is not None:
+            self._http.use_keys(keys)
+        log.info(
+            "keys_renewed",
+            own=keys.own.public.decode(),
+            shown=keys.server.public.decode(),
+            nodes=len(keys.nodes),
+            admins=len(keys.admins),
+            clients=len(keys.clients),
+        )
+
+    def renew_redis_secrets(self, is_first: bool = False) -> None:
+        """Use the password and the certificate of the Redis port if their files have changed. If
+        they are unusable, log an error and keep the old ones."""
+        settings = self._settings
+        if not settings.redis or settings.redis_secrets is None:
+            return
+        try:
+            found = stamp(settings.redis_secrets)
+            if found == self._redis_stamp and not is_first:
+                return
+            needs_tls = not is_loopback(split(settings.redis)[0]) and not settings.insecure
+            secrets = load_redis_secrets(settings.redis_secrets, needs_tls=needs_tls)
+        except (OSError, ValueError) as error:
+            if is_first:
+                raise WrongSettings(f"--redis-secrets: {error}") from error
+            log.error("redis_secrets_not_renewed", error=str(error))
+            return
+        self._redis_stamp = found
+        self._shard.orders.tell(UseRedisSecrets(secrets))
+        if not is_first:
+            log.info("redis_secrets_renewed")
+
+    def stop(self) -> None:
+        """Begin a clean stop; MainMessage.ENDED follows."""
+        self.control.stop()
+
+    def close(self) -> None:
+        """Stop the remaining workers, after MainMessage.ENDED."""
+        self.control.consensus.stop()
+        self._shard.join(2.0)
+        if self._http is not None:
+            self._http.stop()
+        os.close(self._lock)
+
+
+# --- the steps of a start -------------------------------------------------------------------------
 
 
 def _lock(data: Path) -> int:
@@ -110,108 +282,7 @@ def _map_on_etcd(
     return MapOnEtcd(settings.id, place.name, Gateway(place, settings.map_secrets), deliver)
 
 
-class Node:
-    """All workers of one node. StartError if they cannot be created."""
-
-    def __init__(self, settings: NodeSettings, on_ready: Callable[[], None]) -> None:
-        self._lock = _lock(settings.data)
-        flags = settings.peers
-        self._settings = settings = _as_disk_says(settings)
-        keys = _load_keys(settings)
-        check_keys(settings, keys)
-        _refuse_namesake(settings, keys)
-        token = uuid.uuid4().hex
-        self.words: Inbox[Word] = Inbox(MAX_WORDS)  # for the main thread
-        self.control = ControlWorker(
-            settings,
-            token,
-            tell_shard=lambda order: self._shard.orders.tell(order),
-            make_consensus=lambda tell: _make_consensus(settings, flags, token, keys, tell),
-            on_ready=on_ready,
-            on_end=lambda: self.words.tell(Word.ENDED),
-        )
-        self._shard = ShardWorker(settings, token, self.control.hear, keys)
-        self._redis_stamp: Stamp = ()
-        self.renew_redis_secrets(is_first=True)
-        self._http: HttpServer | None = None
-        if settings.http:
-            control = self.control
-            self._http = HttpServer(settings.http, control.view, keys, control.is_alive)
-
-    def start(self) -> None:
-        """Start all workers; StartError if the client port cannot be bound."""
-        try:
-            self._shard.bind()
-        except zmq.ZMQError as error:
-            raise StartError(f"cannot listen on {self._settings.listen}: {error}") from error
-        except OSError as error:
-            raise StartError(f"cannot listen on {self._settings.redis}: {error}") from error
-        self._shard.start()
-        self.control.consensus.start()
-        self.control.start()
-        if self._http is not None:
-            self._http.start()
-
-    def renew_keys(self) -> None:
-        """Read the key directory again and use its keys. If they are unusable, log an error and
-        keep the old ones."""
-        try:
-            keys = _load_keys(self._settings)
-            check_keys(self._settings, keys)
-        except StartError as error:
-            log.error("keys_not_renewed", error=str(error))
-            return
-        if keys is None:
-            return
-        self._shard.orders.tell(UseKeys(keys))
-        self.control.inbox.tell(UseKeys(keys))
-        if self._http is not None:
-            self._http.use_keys(keys)
-        log.info(
-            "keys_renewed",
-            own=keys.own.public.decode(),
-            shown=keys.server.public.decode(),
-            nodes=len(keys.nodes),
-            admins=len(keys.admins),
-            clients=len(keys.clients),
-        )
-
-    def renew_redis_secrets(self, is_first: bool = False) -> None:
-        """Use the password and the certificate of the Redis port if their files have changed. If
-        they are unusable, log an error and keep the old ones."""
-        settings = self._settings
-        if not settings.redis or settings.redis_secrets is None:
-            return
-        try:
-            found = stamp(settings.redis_secrets)
-            if found == self._redis_stamp and not is_first:
-                return
-            needs_tls = not is_loopback(split(settings.redis)[0]) and not settings.insecure
-            secrets = load_redis_secrets(settings.redis_secrets, needs_tls=needs_tls)
-        except (OSError, ValueError) as error:
-            if is_first:
-                raise WrongSettings(f"--redis-secrets: {error}") from error
-            log.error("redis_secrets_not_renewed", error=str(error))
-            return
-        self._redis_stamp = found
-        self._shard.orders.tell(UseRedisSecrets(secrets))
-        if not is_first:
-            log.info("redis_secrets_renewed")
-
-    def stop(self) -> None:
-        """Begin a clean stop; Word.ENDED follows."""
-        self.control.stop()
-
-    def close(self) -> None:
-        """Stop the remaining workers, after Word.ENDED."""
-        self.control.consensus.stop()
-        self._shard.join(2.0)
-        if self._http is not None:
-            self._http.stop()
-        os.close(self._lock)
-
-
-def _as_disk_says(settings: NodeSettings) -> NodeSettings:
+def _with_stored_voters(settings: NodeSettings) -> NodeSettings:
     """The settings, with the voters from the disk."""
     try:
         return with_voters_on_disk(settings)
@@ -219,20 +290,7 @@ def _as_disk_says(settings: NodeSettings) -> NodeSettings:
         raise StartError(str(error)) from error
 
 
-def _refuse_namesake(settings: NodeSettings, keys: NodeKeys | None) -> None:
-    """StartError if this node's id is taken. A voter is refused by the others' Raft workers."""
-    if not settings.follows:
-        return
-    shown = curve_keys(keys) if keys is not None else None
-    where = namesake_at(settings.id, settings.address, settings.follows, shown)
-    if where:
-        raise StartError(
-            f"{settings.id} is already running at {where}: stop that one first, or give this one "
-            "another --id"
-        )
-
-
-def check_keys(settings: NodeSettings, keys: NodeKeys | None) -> None:
+def _check_keys(settings: NodeSettings, keys: NodeKeys | None) -> None:
     """WrongSettings if the key of another voter is missing."""
     known = dict(keys.nodes) if keys is not None else {}
     missing = [node for node, _ in settings.peers if node not in known]
@@ -249,86 +307,27 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
         raise WrongSettings(str(error)) from error
 
 
-def run_node(settings: NodeSettings, announce: Callable[[str], None]) -> int:
-    """Run one node until SIGTERM or SIGINT. Returns 0 after a clean stop, 1 if a worker failed.
-    Calls ``announce`` with the node's id once it is ready. StartError if it cannot start."""
-    share_one_heap()
-    raise_limit()
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.freeze()
-    gc.set_threshold(*GC_THRESHOLDS)
-    log_to_stderr()
-    node = Node(settings, lambda: ready())
-    supervisor = Supervisor(os.environ, node.control.life)
-
-    def ready() -> None:
-        announce(settings.id)
-        supervisor.tell("READY=1")
-
-    _obey_signals(node, settings, supervisor)
-    with node.words.woken_by_signals():
-        node.start()  # a StartError leaves nothing to close
-        supervisor.start()
-        try:
-            wait_for_end(node)
-        finally:
-            supervisor.end()
-            node.close()
-    if node.control.refusal:
-        raise StartError(node.control.refusal)
-    return 0 if node.control.ended_well else 1
+def _refuse_namesake(settings: NodeSettings, keys: NodeKeys | None) -> None:
+    """StartError if this node's id is taken: the two processes would keep replacing each other in
+    the map. A voter is refused by the others' Raft workers."""
+    if not settings.follows:
+        return
+    where = _namesake_at(
+        settings.id, settings.address, settings.follows, keys.for_links if keys else None
+    )
+    if where:
+        raise StartError(
+            f"{settings.id} is already running at {where}: stop that one first, or give this one "
+            "another --id"
+        )
 
 
-def wait_for_end(node: Node) -> None:
-    """Runs in the main thread: renews keys and returns free heap pages until the node has ended."""
-    pause_s = RETURN_S
-    while True:
-        match node.words.take(pause_s):
-            case Word.ENDED:
-                return
-            case Word.RENEW_KEYS:
-                node.renew_keys()
-                node.renew_redis_secrets()
-            case None:
-                node.renew_redis_secrets()
-                pause_s = max(RETURN_S, RETURN_TIMES * return_free_pages())
-
-
-def _obey_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) -> None:
-    """SIGTERM or SIGINT: the first stops cleanly, the second at once. SIGHUP reloads the keys."""
-
-    def stop(number: int, frame: object) -> None:
-        if node.control.is_stopping:
-            os._exit(128 + number)
-        supervisor.tell("STOPPING=1")
-        node.stop()
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, stop)
-
-    def renew(number: int, frame: object) -> None:
-        # A queued message is either RENEW_KEYS, which will read the newest keys, or ENDED.
-        if not node.words:
-            node.words.tell(Word.RENEW_KEYS)
-
-    if settings.keys is not None or settings.redis_secrets is not None or supervisor.is_there:
-        signal.signal(signal.SIGHUP, renew)
-
-
-# --- Namesake -------------------------------------------------------------------------------------
-# Detects another running process with this node's id: the two would keep replacing each other in
-# the map.
-
-ASK_S = 1.5  # a dead host does not even refuse the connection
-LOOK_S = 0.05
-
-
-def namesake_at(node: str, address: str, seed: str, keys: CurveKeys | None) -> str:
+def _namesake_at(node: str, address: str, seed: str, keys: CurveKeys | None) -> str:
     """The address of another live process of ``node``, found through the member at ``seed``; empty
     if there is none. None can be at ``address``, as this process has that port."""
     try:
-        told = _welcome(seed, keys)
-        member = decode_map(told.map).member(node) if told is not None else None
+        welcome = _welcome(seed, keys)
+        member = decode_map(welcome.map).member(node) if welcome is not None else None
         if member is None or member.state is not NodeState.UP or member.address == address:
             return ""
         found = _welcome(member.address, keys)
@@ -340,16 +339,16 @@ def namesake_at(node: str, address: str, seed: str, keys: CurveKeys | None) -> s
 def _welcome(address: str, keys: CurveKeys | None) -> Welcome | None:
     """The Welcome of the node at this address; None on a timeout."""
     hello = Request(Kind.HELLO, 1, 0, 0, os.urandom(CLIENT_ID_BYTES), False, Hello())
-    context, until, is_asked = new_context(), time.monotonic() + ASK_S, False
+    context, until, is_sent = new_context(), time.monotonic() + HELLO_S, False
     link = Link(context, address, keys)
     try:
         while (now := time.monotonic()) < until and not link.failed_at:
             link.read_monitor(now)
-            is_asked = is_asked or link.send(encode_request(hello))
+            is_sent = is_sent or link.send(encode_request(hello))
             reply = link.receive(now)
             if reply is not None and isinstance(reply.fields, Welcome):
                 return reply.fields
-            wait_for([link], LOOK_S)
+            wait_for([link], POLL_S)
         return None
     finally:
         link.close()

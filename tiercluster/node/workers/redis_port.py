@@ -21,7 +21,6 @@ from tiercluster.node.redis.state import ServerState
 from tiercluster.node.security import NodeKeys, RedisSecrets
 from tiercluster.node.settings import NodeSettings
 
-from .map_follower import curve_keys
 from .poller import Poller
 from .tcp import TcpClient, TcpPort
 
@@ -46,7 +45,7 @@ class RedisSockets:
         self._session = Session(
             context,
             (settings.listen,),
-            curve_keys(keys) if keys else None,
+            keys.for_links if keys else None,
             opened=self._link_opened,
             closing=self._link_closing,
         )
@@ -59,7 +58,7 @@ class RedisSockets:
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Connect to other nodes with these keys from now on."""
-        self._session.use_keys(curve_keys(keys))
+        self._session.use_keys(keys.for_links)
 
     def use_secrets(self, secrets: RedisSecrets) -> None:
         """Use these secrets for new connections; open ones are kept."""

@@ -58,7 +58,7 @@ from tiercluster.tiermap import TierMap
 
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
-from .peer_links import PeerLinks, own_curve, server_curve, tune
+from .peer_links import PeerLinks, tune
 from .permissions import Access, Strangers
 from .poller import Poller
 from .redis_port import RedisSockets
@@ -97,7 +97,7 @@ class ShardWorker:
         self.tell_cold = self._cold.tell
         self._router = self._context.socket(zmq.ROUTER)
         self._port = Listener(self._router, settings.listen)
-        tune(self._router, server_curve(keys))
+        tune(self._router, keys.server if keys else None)
         self._router.routing_id = settings.id.encode()  # see PeerLinks
         self._connections = Connections(
             self._router, client_places(bool(settings.redis) + (keys is None))
@@ -116,7 +116,7 @@ class ShardWorker:
             self._context,
             self._poller,
             settings.id,
-            own_curve(keys),
+            keys,
             on_bad_reply=lambda: self._core.reports.count("bad_replies"),
         )
         self._core = ShardCore(settings, token, time.monotonic())
@@ -272,7 +272,7 @@ class ShardWorker:
     def _use_keys(self, keys: NodeKeys) -> None:
         assert self._access is not None
         self._access.use_keys(keys)
-        self._peers.use_keys(own_curve(keys))
+        self._peers.use_keys(keys)
         if self._redis is not None:
             self._redis.use_keys(keys)
         if keys.server != self._shown:

@@ -6,11 +6,13 @@ import select
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 
 from tests.harness.cluster import wait_until
+from tiercluster.node.control.coordinator import Coordinator
+from tiercluster.node.control.loop import STALLED_S
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.messages import (
     ColdReady,
@@ -24,7 +26,7 @@ from tiercluster.node.messages import (
     UseMap,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.control import STALLED_S, ControlWorker
+from tiercluster.node.workers.control import ControlWorker
 from tiercluster.tiermap import MapState, NodeState, apply, decode_command
 from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus
 
@@ -117,41 +119,41 @@ def test_a_node_joins_says_that_it_is_ready_and_stops_cleanly(bench: Bench) -> N
     bench.worker.stop()
     assert bench.worker.is_stopping
     assert bench.ended.wait(5)
-    assert bench.worker.ended_well
+    assert bench.worker.finish.ok
     assert bench.state.map.members[0].state is NodeState.DOWN
     assert not bench.worker.inbox.tell(ShardStopped("late")), "a dead worker took a message"
 
 
-def test_what_a_peer_says_with_every_ping_waits_for_the_shards_next_turn() -> None:
+def test_a_routine_ping_does_not_wake_the_control_worker() -> None:
     worker = Bench().worker
     heard = PingReceived("n2", "n2#1", 1.0, 1, "", leaving=False)
-    assert worker.hear(heard)
+    assert worker.report(heard)
     assert not select.select([worker.inbox], [], [], 0.0)[0]
-    assert worker.hear(replace(heard, leaving=True))
+    assert worker.report(replace(heard, leaving=True))
     assert select.select([worker.inbox], [], [], 0.0)[0]
 
 
-def test_a_partition_reaches_the_consensus_and_not_the_decisions(bench: Bench) -> None:
+def test_a_partition_is_passed_on_to_the_consensus(bench: Bench) -> None:
     bench.worker.inbox.tell(CutOff(5.0))
     bench.start()
     assert bench.ready.wait(5)
     assert bench.cuts == [5.0]
 
 
-def test_an_order_that_did_not_fit_is_told_again(bench: Bench) -> None:
+def test_an_order_that_did_not_fit_is_sent_again(bench: Bench) -> None:
     bench.is_full = True
     bench.start()
     assert bench.ready.wait(5)
     assert sum(isinstance(o, UseMap) for o in bench.orders) >= 1
 
 
-def test_a_bug_in_the_control_worker_ends_the_node_and_not_well(
+def test_an_exception_in_the_control_worker_ends_the_node_with_a_failure(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bench.worker._coordinator, "tick", lambda *_: 1 / 0)
+    monkeypatch.setattr(Coordinator, "tick", lambda *_: 1 / 0)
     bench.worker.start()
     assert bench.ended.wait(5)
-    assert not bench.worker.ended_well
+    assert not bench.worker.finish.ok
 
 
 def test_a_raft_worker_that_hangs_has_no_quorum_until_it_comes_round(bench: Bench) -> None:
@@ -167,12 +169,3 @@ def test_a_raft_worker_that_hangs_has_no_quorum_until_it_comes_round(bench: Benc
     wait_until(lambda: says_quorum(False), "what it said last counts no more")
     bench.raft.stalled_s = 0.0
     wait_until(lambda: says_quorum(True), "it counts again")
-
-
-def test_all_of_a_turn_is_judged_at_the_time_when_the_inbox_was_read() -> None:
-    worker = Bench().worker
-    for _ in range(3):
-        worker.inbox.tell(Applied(MapState()))
-    with patch.object(worker._coordinator, "tick", return_value=[]) as tick:
-        worker._turn()
-    assert [call.args[0] for call in tick.call_args_list] == [tick.call_args.args[0]] * 4

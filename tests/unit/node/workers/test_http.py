@@ -1,4 +1,4 @@
-"""The HTTP port: a node's metrics as a scrape sees them."""
+"""The HTTP port: its paths, and its limits on connections and requests."""
 
 from __future__ import annotations
 
@@ -10,42 +10,26 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
-from typing import Any
 
 import pytest
 
-from tests.harness.joins import joined
-from tests.unit.node.core_world import CoreWorld
-from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.latency import IDLE, Pace
-from tiercluster.node.messages import PingReceived, ServingChanged, ShardStats, TierStats
-from tiercluster.node.settings import NodeSettings
+from tests.unit.node.page.monitored import Monitored
+from tiercluster.node.messages import ServingChanged
 from tiercluster.node.workers import http
 from tiercluster.node.workers.http import MAX_CONNECTIONS, HttpServer
-from tiercluster.tiermap import MapState, apply
-from tiercluster.tiermap.raft import Applied, RaftCounters
 
 
-class Scraped:
+class Scraped(Monitored):
     """A coordinator and the port that shows its view."""
 
     def __init__(self) -> None:
-        self.node = Coordinator(NodeSettings(), "t", lambda: "id", lambda: 0.5, 0.0)
-        first, second = (joined(n, cluster="default", raft=f"{n}:2") for n in ("n1", "n2"))
-        self.state = apply(apply(MapState(), first), second)
-        self.tell(Applied(self.state))
+        super().__init__()
         self.hangs = False
         self.server = HttpServer("127.0.0.1:0", self.node.view, None, lambda: not self.hangs)
         self.server.start()
-        self.count()
 
-    def tell(self, event: object) -> None:
-        self.node.handle(event, 0.0, 0.0)  # type: ignore[arg-type]
-
-    def count(self, breaker: str = "closed", **counters: int) -> None:
-        breakers = ("closed", "closed", breaker)
-        self.tell(ShardStats((TierStats(1, 2, 3, 4, 5),) * 3, tuple(counters.items()), breakers))
+    def metrics(self) -> str:
+        return self.get("/metrics")[1]
 
     def get(self, path: str) -> tuple[int, str]:
         try:
@@ -55,66 +39,12 @@ class Scraped:
             with error:
                 return error.code, error.read().decode()
 
-    def metric(self, name: str) -> float | None:
-        found = {}
-        for line in self.get("/metrics")[1].splitlines():
-            if not line.startswith("#"):
-                series, _, value = line.rpartition(" ")
-                found[series] = float(value)
-        return found.get(f"tiercluster_{name}")
-
-    def event(self, kind: str) -> float | None:
-        return self.metric(f'node_events_total{{kind="{kind}"}}')
-
 
 @pytest.fixture
 def scraped() -> Iterator[Scraped]:
     made = Scraped()
     yield made
     made.server.stop()
-
-
-def test_the_pace_of_a_tier_is_shown_where_it_was_measured(scraped: Scraped) -> None:
-    paces = (IDLE, IDLE, (Pace(0.0125, 40), Pace()))
-    scraped.tell(ShardStats((TierStats(1, 2, 3, 4, 5),) * 3, (), ("closed",) * 3, paces))
-    assert scraped.metric('tier_p95_seconds{tier="cold",work="reads"}') == 0.0125
-    assert scraped.metric('tier_p95_seconds{tier="cold",work="writes"}') is None
-    assert scraped.metric('tier_p95_seconds{tier="hot",work="reads"}') is None
-
-
-def test_what_the_shard_and_the_control_worker_counted_is_shown(scraped: Scraped) -> None:
-    assert scraped.event("bad_replies") is None
-    scraped.count(bad_replies=3, entries=7)
-    assert (scraped.event("bad_replies"), scraped.event("entries")) == (3, 7)
-    version = scraped.state.map.version
-    scraped.tell(PingReceived("n2", "n2#1", 0.0, version, "other", False))
-    assert scraped.event("digest_mismatches") == 1
-
-
-def test_what_the_auditor_of_copies_found_is_shown_by_the_name_that_alarms_are_set_on(
-    scraped: Scraped,
-) -> None:
-    shard: Any = CoreWorld().core._engine
-    scraped.tell(shard.stats())
-    assert (scraped.event("copies_audited"), scraped.event("copies_stale")) == (0, 0)
-    shard._auditor.checked, shard._auditor.stale = 7, 2
-    scraped.tell(shard.stats())
-    assert (scraped.event("copies_audited"), scraped.event("copies_stale")) == (7, 2)
-
-
-@pytest.mark.parametrize("name", ["denied", "refused", "digest_mismatches", "failed_frames"])
-def test_what_the_consensus_counted_is_shown_and_rises(scraped: Scraped, name: str) -> None:
-    assert scraped.event(f"raft_{name}") is None, "a follower has none to show"
-    scraped.tell(RaftCounters())
-    assert scraped.event(f"raft_{name}") == 0
-    scraped.tell(RaftCounters(**{name: 2}))
-    assert scraped.event(f"raft_{name}") == 2
-
-
-def test_the_state_of_a_breaker_is_shown(scraped: Scraped) -> None:
-    scraped.count("half_open")
-    assert scraped.metric('breaker{state="half_open",tier="cold"}') == 1
-    assert scraped.metric('breaker{state="closed",tier="cold"}') is None
 
 
 def test_a_node_whose_workers_hang_is_not_alive(scraped: Scraped) -> None:
@@ -130,25 +60,7 @@ def test_only_a_serving_node_is_ready(scraped: Scraped) -> None:
     assert scraped.get("/nothing")[0] == 404
 
 
-def test_what_is_wrong_is_a_metric_also_before_the_map_says_so(scraped: Scraped) -> None:
-    failing = 'finding{kind="tier_failing",level="failure",subject="n1/cold"}'
-    assert scraped.metric(failing) is None
-    scraped.count("open")
-    assert scraped.metric(failing) == 1
-    assert 'kind="silent"' not in scraped.get("/metrics")[1], "it has not asked n2"
-
-
-@pytest.mark.parametrize(("setting", "code"), [("serve", 200), ("fence", 503)])
-def test_a_node_in_a_minority_with_a_failing_disk_is_ready_unless_it_answers_nothing(
-    scraped: Scraped, setting: str, code: int
-) -> None:
-    scraped.count("open")
-    settings = NodeSettings(on_quorum_loss=setting)
-    view = replace(scraped.node.view(), ready=True, serving=True, is_alone=True, settings=settings)
-    assert http._readiness(view)[0] == code
-
-
-def test_one_connection_too_many_is_hung_up_on_and_places_are_given_back(scraped: Scraped) -> None:
+def test_a_connection_over_the_limit_is_closed_and_the_port_recovers(scraped: Scraped) -> None:
     host, _, port = scraped.server.address.rpartition(":")
     with contextlib.ExitStack() as stack:
         for _ in range(MAX_CONNECTIONS):
@@ -182,16 +94,6 @@ def test_a_client_that_leaves_early_leaves_no_traceback(
             leaving.sendall(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n" * 20)
     assert scraped.get("/healthz")[0] == 200
     assert "Traceback" not in capfd.readouterr().err
-
-
-def test_the_slots_that_lack_copies_are_a_gauge_with_the_reason(scraped: Scraped) -> None:
-    assert scraped.metric("slots_to_fill") == 0
-    scraped.count(slots_to_fill=7, refill_waits_for_room=1, prefix_marks=2)
-    assert "# TYPE tiercluster_slots_to_fill gauge" in scraped.get("/metrics")[1]
-    assert (scraped.metric("slots_to_fill"), scraped.event("slots_to_fill")) == (7, None)
-    assert scraped.metric('refill_waits{reason="room"}') == 1
-    assert scraped.metric('refill_waits{reason="restart"}') == 0
-    assert (scraped.metric("prefix_marks"), scraped.event("prefix_marks")) == (2, None)
 
 
 def _answer_to(scraped: Scraped, pieces: Iterable[bytes], pause_s: float = 0.0) -> bytes:

@@ -22,7 +22,7 @@ class Members(MemberReports):
 
     asked = 0
 
-    def ask(self, tier_map: TierMap) -> dict[str, dict[str, object]]:
+    def collect(self, tier_map: TierMap) -> dict[str, dict[str, object]]:
         self.asked += 1
         return {}
 
@@ -49,7 +49,7 @@ def test_the_page_loads_its_own_files_and_nothing_else() -> None:
     assert seen | {"/index.html"} == set(served), "each file is used"
 
 
-def test_no_other_place_may_be_asked_and_no_script_of_others_runs(address: str) -> None:
+def test_the_content_security_policy_allows_only_this_node(address: str) -> None:
     for path in ("/", "/page.js", "/cluster.json"):
         with urllib.request.urlopen(address + path, timeout=120) as answer:
             policy = dict(
@@ -63,17 +63,18 @@ def test_no_other_place_may_be_asked_and_no_script_of_others_runs(address: str) 
 
 
 @pytest.mark.parametrize("query", ["", "?since=x", "?since=-1", "?since=" + "9" * 900, "?since=²"])
-def test_any_question_gets_the_cluster(address: str, query: str) -> None:
+def test_an_invalid_query_string_still_gets_the_document(address: str, query: str) -> None:
     quoted = urllib.request.quote(query, safe="?=-")
     with urllib.request.urlopen(f"{address}/cluster.json{quoted}", timeout=120) as answer:
         assert json.load(answer)["node"] == "n1"
 
 
-def test_members_are_asked_once_a_second_whoever_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_are_asked_once_a_second_however_many_read_the_page(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     members = Members("n1", None)
-    shown = http.StatusPage(view, members)
     monkeypatch.setattr(http, "FRESH_S", 1000.0)
-    shown._made_at = -1000.0
+    shown = http.StatusPage(view, members)
     for since in range(5):
         assert json.loads(shown.document(since))["node"] == "n1"
     assert members.asked == 1

@@ -13,17 +13,18 @@ import pytest
 
 from tests.harness.cluster import PROGRAM
 from tests.harness.ports import free_ports
-from tiercluster.node.workers.supervisor import Life, Supervisor
+from tiercluster.node.page.monitoring import Life
+from tiercluster.node.workers.supervisor import Supervisor
 
 NOW = 1000.0
 
 
 @pytest.fixture
-def heard(tmp_path: Path) -> Iterator[socket.socket]:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear:
-        ear.bind(str(tmp_path / "notify"))
-        ear.settimeout(60)
-        yield ear
+def systemd(tmp_path: Path) -> Iterator[socket.socket]:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
+        receiver.bind(str(tmp_path / "notify"))
+        receiver.settimeout(60)
+        yield receiver
 
 
 @pytest.mark.parametrize(
@@ -35,19 +36,19 @@ def heard(tmp_path: Path) -> Iterator[socket.socket]:
         ({}, 16.0, True),
     ],
 )
-def test_the_watchdog_is_told_only_while_every_worker_turns(
+def test_the_watchdog_is_fed_only_while_every_worker_runs(
     watched: dict[str, str], silent_s: float, is_alive: bool
 ) -> None:
     supervisor = Supervisor(watched, lambda: Life(NOW - silent_s, "serving"))
-    assert ("WATCHDOG=1" in supervisor.news(NOW)) is is_alive
-    assert "STATUS=serving" not in supervisor.news(NOW), "said before"
+    assert ("WATCHDOG=1" in supervisor.due_lines(NOW)) is is_alive
+    assert "STATUS=serving" not in supervisor.due_lines(NOW), "it was sent before"
 
 
 def test_a_node_says_when_it_is_ready_alive_and_stopping(
-    heard: socket.socket, tmp_path: Path
+    systemd: socket.socket, tmp_path: Path
 ) -> None:
     client, raft = free_ports(2)
-    env = os.environ | {"NOTIFY_SOCKET": heard.getsockname(), "WATCHDOG_USEC": "400000"}
+    env = os.environ | {"NOTIFY_SOCKET": systemd.getsockname(), "WATCHDOG_USEC": "400000"}
     command = [
         *PROGRAM,
         "start",
@@ -59,14 +60,14 @@ def test_a_node_says_when_it_is_ready_alive_and_stopping(
         str(tmp_path / "data"),
     ]
     with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as node:
-        said = ""
-        while "READY=1" not in said:
-            said += heard.recv(4096).decode() + "\n"
+        received = ""
+        while "READY=1" not in received:
+            received += systemd.recv(4096).decode() + "\n"
         node.send_signal(signal.SIGHUP)  # ExecReload, also without keys
-        while "STATUS=serving" not in said:
-            said += heard.recv(4096).decode() + "\n"
-        assert "WATCHDOG=1" in said
+        while "STATUS=serving" not in received:
+            received += systemd.recv(4096).decode() + "\n"
+        assert "WATCHDOG=1" in received
         node.terminate()
-        while "STOPPING=1" not in said:
-            said += heard.recv(4096).decode() + "\n"
+        while "STOPPING=1" not in received:
+            received += systemd.recv(4096).decode() + "\n"
         assert node.wait(60) == 0

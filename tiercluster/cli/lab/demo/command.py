@@ -123,7 +123,7 @@ def _start(cluster: Sequence[NodePlan], stack: ExitStack, teller: Teller) -> Nod
         teller.say(f"starting {plan.id} at {plan.listen}, process {nodes.start(plan)}")
     waiting, deadline = {plan.id: plan for plan in cluster}, time.monotonic() + READY_S
     while waiting:
-        match nodes.news.take(deadline - time.monotonic()):
+        match nodes.news.receive(deadline - time.monotonic()):
             case Ready(node):
                 waiting.pop(node, None)
             case Ended(node, code):

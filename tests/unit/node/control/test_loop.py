@@ -1,0 +1,31 @@
+"""A turn of the control thread."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+from tiercluster.node.control.loop import LATE_CHECKS, RECHECK_S, STALLED_S, ControlLoop
+from tiercluster.tiermap import MapState
+from tiercluster.tiermap.raft import Applied, Stalled
+
+
+def coordinator() -> Mock:
+    return Mock(**{"handle.return_value": [], "tick.return_value": []})
+
+
+def test_all_of_a_turn_is_judged_at_the_time_when_the_inbox_was_read() -> None:
+    core = coordinator()
+    ControlLoop(core, Mock(stalled_s=0.0), Mock()).turn([Applied(MapState())] * 3, 5.0, 9.0)
+    assert [call.args[-2:] for call in core.method_calls] == [(5.0, 9.0)] * 4
+
+
+def test_the_raft_worker_counts_as_stalled_only_after_several_late_checks() -> None:
+    core, consensus = coordinator(), Mock(stalled_s=STALLED_S + 0.1)
+    loop = ControlLoop(core, consensus, Mock())
+    for _ in range(LATE_CHECKS):
+        assert not core.handle.called
+        loop.turn([], 0.0, 0.0)
+        assert loop.pause_s(0.0) == RECHECK_S
+    consensus.stalled_s = 0.0
+    loop.turn([], 0.0, 0.0)
+    assert [call.args[0] for call in core.handle.call_args_list] == [Stalled(True), Stalled(False)]

@@ -1,0 +1,120 @@
+"""A turn of the control thread: events into the coordinator, and its actions out.
+
+Pure; `node/workers/control.py` has the thread, and the simulated worlds run the same turns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Protocol, assert_never
+
+from tiercluster.cluster.protocol.routing import prepare
+from tiercluster.node.messages import CutOff, ShardOrder, UseKeys, UseMap
+from tiercluster.tiermap.raft import Stalled
+
+from .actions import (
+    Action,
+    AskBarrier,
+    BecomeReady,
+    ControlEvent,
+    Finish,
+    FollowFeed,
+    LeaveFeed,
+    Log,
+    ProposeFrame,
+    TellShard,
+    UseVoters,
+)
+from .coordinator import Coordinator
+from .map_source import Consensus
+
+STALLED_S = 1.0  # without a turn of the Raft worker's loop, which normally waits much less
+LATE_CHECKS = 5  # in a row, until the Raft worker counts as stalled
+RECHECK_S = 0.02  # between them
+
+ControlMessage = ControlEvent | CutOff | UseKeys
+
+
+class ControlShell(Protocol):
+    def tell_shard(self, order: ShardOrder) -> bool:
+        """Only enqueues; False if there is no room."""
+
+    def become_ready(self) -> None: ...
+
+    def log(self, line: Log) -> None: ...
+
+
+class ControlLoop:
+    """``finish``: set in the turn after which the node ends."""
+
+    def __init__(self, coordinator: Coordinator, consensus: Consensus, shell: ControlShell) -> None:
+        self._coordinator = coordinator
+        self._consensus = consensus
+        self._shell = shell
+        self._late_checks = 0
+        self.finish: Finish | None = None
+
+    def pause_s(self, now: float) -> float:
+        """Seconds until the next turn, if no message arrives."""
+        return RECHECK_S if self._late_checks else self._coordinator.pause_s(now)
+
+    def turn(self, messages: Iterable[ControlMessage], now: float, wall: float) -> None:
+        """``now``: when the messages were taken from the inbox."""
+        for message in messages:
+            self.handle(message, now, wall)
+        self._check_raft_worker(now, wall)
+        # The tick gets the same time as the messages. With a fresh one:
+        # 1. The inbox is read, and the turn takes a second: the host is busy.
+        # 2. Meanwhile the shard's reports of pings from all members wait in the inbox.
+        # 3. The tick finds that nobody was heard for a second, and suspects them all.
+        # This way the next turn sees the gap, and counts it as our own stall.
+        self._carry_out(self._coordinator.tick(now, wall))
+
+    def handle(self, message: ControlMessage, now: float, wall: float) -> None:
+        match message:
+            case CutOff(until):
+                self._consensus.cut_off(until)
+            case UseKeys(keys):
+                self._consensus.use_keys(keys)
+            case _:
+                self._carry_out(self._coordinator.handle(message, now, wall))
+
+    def _check_raft_worker(self, now: float, wall: float) -> None:
+        """The Raft worker hangs when its disk does, and cannot say so itself. One late check
+        proves nothing: the whole process may have been stopped."""
+        was_stalled = self._late_checks >= LATE_CHECKS
+        self._late_checks = self._late_checks + 1 if self._consensus.stalled_s > STALLED_S else 0
+        if (is_stalled := self._late_checks >= LATE_CHECKS) != was_stalled:
+            self.handle(Stalled(is_stalled), now, wall)
+
+    def _carry_out(self, actions: list[Action]) -> None:
+        for action in actions:
+            match action:
+                case TellShard(order):
+                    self._tell_shard(order)
+                case ProposeFrame(frame):
+                    # If it is not taken, it counts as lost: the coordinator proposes it again.
+                    self._consensus.propose(frame)
+                case AskBarrier(token):
+                    self._consensus.barrier(token)
+                case FollowFeed(state, first, anew):
+                    self._consensus.follow_feed(state, first, anew)
+                case LeaveFeed():
+                    self._consensus.leave_feed()
+                case UseVoters(state, is_ours):
+                    self._consensus.use_voters(state, is_ours)
+                case BecomeReady():
+                    self._shell.become_ready()
+                case Finish():
+                    self.finish = action
+                case Log():
+                    self._shell.log(action)
+                case _:
+                    assert_never(action)
+
+    def _tell_shard(self, order: ShardOrder) -> None:
+        if isinstance(order, UseMap):
+            prepare(order.state.map)  # here, where it holds up no request
+        if not self._shell.tell_shard(order):
+            self._coordinator.order_lost()
+            self._shell.log(Log("error", "shard_inbox_full", (("order", type(order).__name__),)))

@@ -1,0 +1,202 @@
+"""What a node tells monitors: whether it is alive and ready, and its metrics for Prometheus."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from tiercluster import __version__
+from tiercluster.node.control.node_view import NodeView
+from tiercluster.node.control.slow_tiers import WORK
+from tiercluster.node.health.findings import IDLE, FindingKind
+from tiercluster.node.health.view import WAITS, RefillStatus
+from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
+
+HUNG_S = 15.0  # a worker that is stuck for this long will not recover
+
+# --- /healthz, /readyz and systemd ----------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Life:
+    """``turned_at``: a monotonic time since which every worker has done a turn. ``status``: one
+    line for `systemctl status`."""
+
+    turned_at: float
+    status: str
+
+    @classmethod
+    def of(cls, view: NodeView, control_at: float, shard_at: float, is_stopping: bool) -> Life:
+        """From the control worker's last turn and the shard's last report. The shard reports with
+        every heartbeat, but stops first."""
+        state = "serving" if view.serving else f"serves no keys: {view.serving_reason}"
+        status = f"{state} (map version {view.map.version})"
+        if is_stopping:
+            return cls(control_at, f"stopping: {status}")
+        return cls(min(control_at, shard_at), status)
+
+    def is_alive(self, now: float) -> bool:
+        return now - self.turned_at < HUNG_S
+
+
+def liveness(is_alive: bool) -> tuple[int, bytes]:
+    """The status and body of /healthz."""
+    return (200, b"alive\n") if is_alive else (503, b"a worker hangs\n")
+
+
+def readiness(view: NodeView) -> tuple[int, bytes]:
+    """The status and body of /readyz: only whether this node answers for keys. A sick tier must not
+    take the others with it."""
+    for one in view.findings():
+        if one.subject == view.node and (one.kind in IDLE or one.kind is FindingKind.NODE_DOWN):
+            return 503, f"{one.text}\n".encode()
+    return 200, f"{view.serving_reason}\n".encode()
+
+
+# --- /metrics -------------------------------------------------------------------------------------
+
+
+def metrics_text(view: NodeView, own: Counter[str]) -> bytes:
+    """The body of /metrics. ``own``: the counters of the HTTP port."""
+    return generate_latest(_Scrape(view, own))
+
+
+@dataclass(frozen=True)
+class _Scrape(Collector):
+    view: NodeView
+    own: Counter[str]
+
+    def collect(self) -> Iterator[Metric]:
+        view = self.view
+        yield _findings(view)
+        yield from _map_metrics(view)
+        if view.stats is not None:
+            yield from _tier_metrics(view)
+            yield from _levels(dict(view.stats.counters))
+            yield from _counters(view, self.own)
+
+
+def _gauge(name: str, text: str, value: float) -> Metric:
+    return GaugeMetricFamily(f"tiercluster_{name}", text, value=value)
+
+
+def _findings(view: NodeView) -> Metric:
+    found = GaugeMetricFamily(
+        "tiercluster_finding",
+        "1 for each thing that is wrong, as far as this node knows",
+        labels=("kind", "subject", "level"),
+    )
+    for labels in dict.fromkeys((f.kind, f.subject, f.level.name.lower()) for f in view.findings()):
+        found.add_metric(labels, 1)
+    return found
+
+
+def _map_metrics(view: NodeView) -> Iterator[Metric]:
+    info = GaugeMetricFamily(
+        "tiercluster_info", "1: the node behind this port", labels=("node", "cluster", "program")
+    )
+    info.add_metric((view.node, view.map.cluster, __version__), 1)
+    yield info
+    yield _gauge("map_version", "Version of the tier map this node has applied", view.map.version)
+    yield _gauge("quorum", "Whether this node sees a quorum of voters", view.leader_status.quorum)
+    yield _gauge("leader", "Whether this node leads", view.leader_status.leader == view.node)
+    yield _gauge("serving", "Whether this node answers data requests", view.serving)
+    state = GaugeMetricFamily(
+        "tiercluster_tier_state", "1 for the state each tier is in", labels=("ref", "state")
+    )
+    for member, record in ((m, record) for m in view.map.present for record in m.tiers):
+        for tier_state in TierState:
+            ref = str(TierRef(member.id, record.tier))
+            state.add_metric((ref, str(tier_state)), record.state is tier_state)
+    yield state
+    nodes = GaugeMetricFamily(
+        "tiercluster_node_state", "1 for the state each node is in", labels=("node", "state")
+    )
+    for member in view.map.present:
+        for node_state in NodeState:
+            nodes.add_metric((member.id, str(node_state)), member.state is node_state)
+    yield nodes
+
+
+_TIER_GAUGES = (
+    ("entries", "Entries held"),
+    ("bytes", "Bytes held, overhead included"),
+    ("capacity_bytes", "Limit in bytes"),
+)
+_TIER_COUNTERS = (
+    ("hits", "Reads answered by this tier"),
+    ("misses", "Reads that missed this tier"),
+)
+
+
+def _tier_metrics(view: NodeView) -> Iterator[Metric]:
+    assert view.stats is not None
+    rows = list(zip(TIERS, view.stats.tiers, strict=True))
+    for name, text in _TIER_GAUGES:
+        gauge = GaugeMetricFamily(f"tiercluster_tier_{name}", text, labels=("tier",))
+        for tier, stats in rows:
+            gauge.add_metric((str(tier),), getattr(stats, name))
+        yield gauge
+    for name, text in _TIER_COUNTERS:
+        counter = CounterMetricFamily(f"tiercluster_tier_{name}", text, labels=("tier",))
+        for tier, stats in rows:
+            counter.add_metric((str(tier),), getattr(stats, name))
+        yield counter
+    pace = GaugeMetricFamily(
+        "tiercluster_tier_p95_seconds",
+        "95th percentile of the time an operation took in the store, over the last seconds",
+        labels=("tier", "work"),
+    )
+    for tier, paces in zip(TIERS, view.stats.paces, strict=True):
+        for work, measured in zip(WORK, paces, strict=True):
+            if measured.operations:
+                pace.add_metric((str(tier), work), measured.p95_s)
+    yield pace
+    note = GaugeMetricFamily(
+        "tiercluster_tier_remedied",
+        "1 while a tier is read-only or shrunk",
+        labels=("tier", "note"),
+    )
+    for tier, stats in rows:
+        if stats.note:
+            note.add_metric((str(tier), stats.note), 1)
+    yield note
+    breaker = GaugeMetricFamily(
+        "tiercluster_breaker", "1 for the state each breaker is in", labels=("tier", "state")
+    )
+    for tier, state in zip(TIERS, view.stats.breakers, strict=True):
+        breaker.add_metric((str(tier), state), 1)
+    yield breaker
+
+
+# Among a shard's counters, but they fall as well as rise.
+_LEVELS = {"slots_to_fill", "prefix_marks", *(f"refill_waits_for_{reason}" for reason in WAITS)}
+
+
+def _levels(counters: dict[str, int]) -> Iterator[Metric]:
+    refill = RefillStatus.of(counters)
+    yield _gauge("slots_to_fill", "Slots that lack entries on this node", refill.slots)
+    waits = GaugeMetricFamily(
+        "tiercluster_refill_waits", "1 for what the copying waits for", labels=("reason",)
+    )
+    for reason in WAITS:
+        waits.add_metric((reason,), refill.waits_for == reason)
+    yield waits
+    marks = counters.get("prefix_marks", 0)
+    yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)
+
+
+def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:
+    assert view.stats is not None
+    events = CounterMetricFamily(
+        "tiercluster_node_events", "What happened on this node, by kind", labels=("kind",)
+    )
+    for name, value in (*view.stats.counters, *view.counters, *own.items()):
+        if name not in _LEVELS:
+            events.add_metric((name,), value)
+    yield events
