@@ -171,7 +171,7 @@ class NearWorld:
             return False
         writing = self.rng.choice(waiting)
         node = self.owner[writing.key]
-        node.watches.fire(writing.key, slot_of(writing.key))
+        node.watches.invalidate(writing.key, slot_of(writing.key))
         self.next_version += 1
         writing.version = self.version[writing.key] = self.next_version
         self.flush(node)
@@ -211,7 +211,7 @@ class NearWorld:
         return True
 
     def flush(self, node: Node) -> None:
-        for identity, message in node.watches.take():
+        for identity, message in node.watches.pop_recalls():
             if identity == b"%d" % node.connection:
                 keys = KEYS if message.everything else message.keys
                 node.link.append(Told(message, {key: self.version[key] for key in keys}))

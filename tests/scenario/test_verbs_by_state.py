@@ -63,7 +63,7 @@ def bring_into(world: World, tiers: tuple[Tier, ...], state: str) -> None:
     for tier in tiers:
         if state == "EMERGENCY":
             gone = Failure(FailureKind.GONE)
-            world.shard._tier_health.trip(TIERS.index(tier), gone, world.now)
+            world.shard.tier_health.trip(TIERS.index(tier), gone, world.now)
         if state in ("DRAINING", "DRAINED"):
             world.set_tier(tier, admin=AdminState.DRAINING)
         if state in ("DOWN", "RECOVERING"):
@@ -82,10 +82,10 @@ def bring_into(world: World, tiers: tuple[Tier, ...], state: str) -> None:
 def becomes_read_only(world: World) -> None:
     """By a write."""
     world.cold.failing = FailureKind.READ_ONLY
-    world.shard._queue.write(((1_000_000, b"v"),), 0, lambda answer, now: None, world.now)
+    world.shard.cold_queue.write(((1_000_000, b"v"),), 0, lambda answer, now: None, world.now)
     world.run()
     world.tick()
-    assert world.shard.stats().tiers[TIERS.index(Tier.COLD)].note == "read-only"
+    assert world.shard.stats(world.now).tiers[TIERS.index(Tier.COLD)].note == "read-only"
 
 
 def comes_back(world: World, tiers: tuple[Tier, ...], state: str) -> None:
@@ -95,7 +95,7 @@ def comes_back(world: World, tiers: tuple[Tier, ...], state: str) -> None:
         if state in ("DOWN", "RECOVERING", "READ-ONLY", "EMERGENCY"):
             world.recover(tier, keep=True)
         elif state != "UP":
-            world.shard.probe(tier, world.now)
+            world.shard.probes.probe(tier, world.now)
             world.recover(tier)
     world.run()
 
@@ -194,7 +194,7 @@ def promote(world: World, tier: Tier) -> str:
 def demote(world: World, tier: Tier) -> str:
     """More new values than the tier and those above it hold."""
     noise = random.Random(1)
-    world.shard._tiering._may_demote = 10_000  # in one turn: the next would end a drain
+    world.shard.tiering._may_demote = 10_000  # in one turn: the next would end a drain
     for number in range({Tier.HOT: 40, Tier.WARM: 75, Tier.COLD: 260}[tier]):
         world.store(f"other-{number}", noise.randbytes(30_000))
         world.run()

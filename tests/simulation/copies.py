@@ -129,13 +129,13 @@ class ReplicationReceiver:
         """The slot's replicas in the answering node's map, if they have that map too. A node with
         an older map may have been apart and rejoined since."""
         slot, version_of_map = self._slots[key], _core(node).view.map.version
-        kept_by = _core(node)._engine.replica_state.table[slot]
+        kept_by = _core(node).engine.replica_state.table[slot]
         if kept_by[:1] != (node.name,):
             return  # an answer that was given before, and is repeated
         for other in self.nodes:
             if other is node or other.name not in kept_by or other.core is None:
                 continue
-            theirs = _core(other)._engine.replica_state.table[slot]
+            theirs = _core(other).engine.replica_state.table[slot]
             if _core(other).view.map.version != version_of_map:
                 continue
             if theirs[:1] != (node.name,) or other.name not in theirs:
@@ -158,7 +158,7 @@ class ReplicationReceiver:
             self._judge_audit(node)
 
     def _judge_audit(self, node: SimNode) -> None:
-        audit = _core(node)._engine._auditor
+        audit = _core(node).engine.auditor
         if audit.stale and self._waits:
             raise Violation(OLDER, f"{node.name} has found {audit.stale} by itself")
 
@@ -187,7 +187,7 @@ class ReplicationReceiver:
             return False
         others = [node for node in self.nodes if node.boot and node.name not in victims]
         return all(
-            self._is_up_to_date(node) and _core(node)._engine.replica_state.is_whole
+            self._is_up_to_date(node) and _core(node).engine.replica_state.is_whole
             for node in others
         )
 
@@ -199,7 +199,7 @@ class ReplicationReceiver:
             if member.filling or member.apart:
                 return f"{member.id} is filling {member.filling}, apart from {member.apart}"
         for node in filter(lambda node: node.boot, self.nodes):
-            shard = _core(node)._engine
+            shard = _core(node).engine
             if not shard.replica_state.is_whole or shard.sender.is_busy:
                 return f"{node.name} misses {shard.replica_state.missing} slots, or sends"
         return ""
@@ -209,7 +209,7 @@ class ReplicationReceiver:
         is missing either, because memory has room for all."""
         by_name = {node.name: node for node in self.nodes}
         for key, slot in self._slots.items():
-            owner, *others = _core(self.nodes[0])._engine.replica_state.table[slot]
+            owner, *others = _core(self.nodes[0]).engine.replica_state.table[slot]
             owners = visible(by_name[owner], key)
             for other in others:
                 copy = visible(by_name[other], key)

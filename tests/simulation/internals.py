@@ -28,12 +28,12 @@ Judge = Callable[[int], None]  # receives the place (`node/tiers/entry.py`) that
 
 def counters(node: SimNode) -> dict[str, int]:
     """The counters of its status."""
-    return dict(_engine(node)._counters())
+    return dict(_engine(node).counters())
 
 
 def uses_all_tiers(node: SimNode) -> bool:
     """Whether it writes to each of its tiers. It may stop before any map says so."""
-    return len(_engine(node)._tier_health.writable) == len(TIERS)
+    return len(_engine(node).tier_health.writable) == len(TIERS)
 
 
 def is_sending(node: SimNode) -> bool:
@@ -43,16 +43,16 @@ def is_sending(node: SimNode) -> bool:
 
 def last_version(node: SimNode) -> int:
     """The newest version that it has given to a write."""
-    return int(_engine(node)._store.directory.version)
+    return int(_engine(node).store.directory.version)
 
 
 def visible(node: SimNode, key: bytes) -> Found | None:
     """The entry that the node would serve from its own tiers if it owned the key."""
-    store: EntryStore = _engine(node)._store
+    store: EntryStore = _engine(node).store
     slot, now = slot_of(key), node.clock()
     entry = store.directory.get(key, slot)
     if entry is not None:
-        if not store.is_visible(entry, slot, now):
+        if not store.is_visible(entry.key, slot, now):
             return None
         return Found(entry.version, entry.flags, entry.expires, entry.value, HOT)
     address, expires = store.packed.index.find(key, slot) or (0, now)
@@ -91,7 +91,7 @@ def _record_in(block: bytes, ordinal: int) -> Record | None:
 
 def _engine(node: SimNode) -> Any:
     core: Any = node.core
-    return core._engine
+    return core.engine
 
 
 # --- reads --------------------------------------------------------------------------------------
@@ -100,10 +100,9 @@ def _engine(node: SimNode) -> Any:
 def watch_reads(core: Any, judge: Judge) -> None:
     """``judge`` is called with every read whose value may be used, when it is made: a batch
     waits for its slowest key, and may answer with what it read before the map changed."""
-    shard = core._engine
-    _watch_finding(shard._store, judge)
-    _watch_bulk(shard._read, judge)
-    _watch_shortest_way(core._hot, judge)
+    shard = core.engine
+    _watch_finding(shard.store, judge)
+    _watch_bulk(shard.verbs, judge)
 
 
 def _watch_finding(store: Any, judge: Judge) -> None:
@@ -130,16 +129,3 @@ def _watch_bulk(verbs: Any, judge: Judge) -> None:
         return answered
 
     verbs.get = get
-
-
-def _watch_shortest_way(hot: Any, judge: Judge) -> None:
-    """A hit in `HotReads` is answered at once."""
-    original = hot._find
-
-    def find(*args: Any) -> Any:
-        found = original(*args)
-        if found is not None:
-            judge(HOT)
-        return found
-
-    hot._find = find

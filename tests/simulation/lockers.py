@@ -228,7 +228,7 @@ class Lockers:
     def _judge_refusal(self, name: str, began: float, own: Stay) -> None:
         is_free = all(stay is own or stay.until < began for stay in self._stays[name])
         cores: list[Any] = [node.core for node in self._nodes if node.core is not None]
-        has_doubted = any(core._engine.locks.table.refused for core in cores)
+        has_doubted = any(core.engine.locks.table.refused for core in cores)
         if self._is_planned and (is_free or has_doubted):
             raise Violation(FREE, f"{name} is refused at {self._loop.now:.4f}")
 

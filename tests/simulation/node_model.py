@@ -307,5 +307,5 @@ class SimNode:
         core: Any = self.core
         if core is None or core.view.map is not self._consensus.state.map:
             return False
-        is_served, _ = core._serving.state(self.clock())
+        is_served, _ = core.serving_state(self.clock())
         return is_served and core._ownership.is_settled

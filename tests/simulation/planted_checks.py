@@ -3,23 +3,22 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from types import SimpleNamespace
 from typing import Any
 
-from tiercluster.cluster.protocol.messages import Values
+from tiercluster.cluster.protocol.messages import Kind, Values
 from tiercluster.node.control.actions import ProposeFrame, TellShard
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.entries.store import Directory, EntryStore
-from tiercluster.node.entries.verbs import Gathering, ReadVerbs
+from tiercluster.node.entries.verbs import Gathering, Verbs
 from tiercluster.node.messages import UseMap
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.requests import Gate, HotReads
+from tiercluster.node.shard.requests import PASS, Gate
 from tiercluster.tiermap import apply, decode_command
 
 from .copies import AGREE, KEPT, OLDER
 from .planted_copies import NO_WAIT, OWNERS_GO
-from .planting import COPIES, GROW, STALE, Bug, all_of, only, set_to, wrapped
+from .planting import COPIES, GROW, STALE, Bug, all_of, only, wrapped
 
 
 def _no_floors(original: Any) -> Any:
@@ -27,11 +26,11 @@ def _no_floors(original: Any) -> Any:
 
 
 def _same_versions(original: Any) -> Any:
-    return lambda self, ring_version, owned: original(self, 0, owned)
+    return lambda self, ring_version, *rest: original(self, 0, *rest)
 
 
 NO_FLOORS = wrapped(EntryStore, "set_floors", _no_floors)
-SAME_VERSIONS = all_of(NO_FLOORS, wrapped(Directory, "set_slots", _same_versions))
+SAME_VERSIONS = all_of(NO_FLOORS, wrapped(EntryStore, "set_slots", _same_versions))
 
 
 def _taken_for_decided(original: Any) -> Any:
@@ -48,16 +47,19 @@ def _taken_for_decided(original: Any) -> Any:
 
 
 def _hasty(original: Any) -> Any:
-    """The short way of a read waits for no replica."""
+    """A read of one key waits for no replica."""
 
-    def answer(self: HotReads, *args: Any) -> Any:
-        sender, self._sender = self._sender, SimpleNamespace(is_suspended=False, is_busy=False)
-        try:
-            return original(self, *args)
-        finally:
-            self._sender = sender
+    def must_wait(self: ReplicationSender, origin: Any) -> Any:
+        return not (origin.kind is Kind.GET and len(origin.keys) == 1) and original(self, origin)
 
-    return answer
+    return must_wait
+
+
+def _open_to_one_key(original: Any) -> Any:
+    def check(self: Gate, request: Any, slots: Any, now: float) -> Any:
+        return PASS if len(slots) == 1 else original(self, request, slots, now)
+
+    return check
 
 
 def _one_version_a_turn(stack: ExitStack) -> None:
@@ -65,28 +67,28 @@ def _one_version_a_turn(stack: ExitStack) -> None:
     given: set[Directory] = set()
 
     def made(original: Any) -> Any:
-        def next_version(self: Directory) -> int:
-            version: int = self.version if self in given else original(self)
+        def next_versions(self: Directory, count: int) -> Any:
+            versions = [self.version] * count if self in given else original(self, count)
             given.add(self)
-            return version
+            return versions
 
-        return next_version
+        return next_versions
 
     def ends(original: Any) -> Any:
         def tick(self: ShardCore, now: float) -> None:
             original(self, now)
-            shard: Any = self._engine
-            given.discard(shard._store.directory)
+            shard: Any = self.engine
+            given.discard(shard.store.directory)
 
         return tick
 
-    all_of(wrapped(Directory, "next_version", made), wrapped(ShardCore, "_tick", ends))(stack)
+    all_of(wrapped(Directory, "next_versions", made), wrapped(ShardCore, "_tick", ends))(stack)
 
 
 def _cut_short(original: Any) -> Any:
-    """The shortest way of a read leaves out the last byte."""
+    """A read that is answered at once leaves out the last byte."""
 
-    def get(self: ReadVerbs, asked: Any, *args: Any) -> Any:
+    def get(self: Verbs, asked: Any, *args: Any) -> Any:
         answered = original(self, asked, *args)
         if answered is None or asked.meta or answered[1].sizes[-1] < 1:
             return answered
@@ -109,12 +111,10 @@ def _in_another_order(original: Any) -> Any:
 
 
 def _without_flags(original: Any) -> Any:
-    def put(
-        self: ReplicationSender, slot: int, key: bytes, version: int, flags: int, *rest: Any
-    ) -> None:
-        original(self, slot, key, version, 0, *rest)
+    def put_all(self: ReplicationSender, batch: Any, name: bytes) -> None:
+        original(self, batch._replace(flags=bytes(len(batch.keys))), name)
 
-    return put
+    return put_all
 
 
 CHECK_BUGS: dict[str, Bug] = {
@@ -124,19 +124,17 @@ CHECK_BUGS: dict[str, Bug] = {
     "one version for all of a turn": Bug(
         _one_version_a_turn, 1, only("one version, two values"), ("pause",), every_s=0.6
     ),
-    "a value cut short": Bug(
-        wrapped(ReadVerbs, "get", _cut_short), 1, only("a value nobody wrote")
-    ),
+    "a value cut short": Bug(wrapped(Verbs, "get", _cut_short), 1, only("a value nobody wrote")),
     "no gate for requests of one key": Bug(
-        set_to(Gate, "is_clear", lambda self, slot, request, now: True),
+        wrapped(Gate, "check", _open_to_one_key),
         2,
         only(GROW),
         ("cut", "one_way", "kill", "flap"),
         every_s=0.5,
         spikes=0.1,
     ),
-    "the shortest read waits for no replica": Bug(
-        wrapped(HotReads, "answer", _hasty),
+    "a read of one key waits for no replica": Bug(
+        wrapped(ReplicationSender, "must_wait", _hasty),
         38,
         only(STALE),
         ("isolate",),
@@ -149,7 +147,7 @@ CHECK_BUGS: dict[str, Bug] = {
         wrapped(Gathering, "answer", _in_another_order), 5, only("another key's value")
     ),
     "flags are not copied": Bug(
-        wrapped(ReplicationSender, "put", _without_flags),
+        wrapped(ReplicationSender, "put_all", _without_flags),
         0,
         only(AGREE),
         ("pause_client",),

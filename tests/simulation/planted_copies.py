@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tiercluster.node.control.replica_health import ReplicaHealth
-from tiercluster.node.entries.verbs import WriteVerbs
+from tiercluster.node.entries.verbs import Verbs
 from tiercluster.node.replication.receiver import _OLD_MAP, ReplicationReceiver, _Source
 from tiercluster.node.replication.refill import Refill
 from tiercluster.node.replication.replica_state import ReplicaState
@@ -81,7 +81,7 @@ def _as_if_nothing_was_lost(original: Any) -> Any:
 
 
 def _drops_what_is_there(original: Any) -> Any:
-    def remove(self: WriteVerbs, key: bytes, slot: int, *rest: Any) -> None:
+    def remove(self: Verbs, key: bytes, slot: int, *rest: Any) -> None:
         if not rest or rest[0]:  # all but a delete that found nothing
             original(self, key, slot, *rest)
 
@@ -126,7 +126,7 @@ COPY_BUGS: dict[str, Bug] = {
         on_quorum_loss="serve",
     ),
     "an absent key is not dropped": Bug(
-        wrapped(WriteVerbs, "_remove", _drops_what_is_there),
+        wrapped(Verbs, "_remove", _drops_what_is_there),
         6,
         only(OLDER),
         ("depose",),

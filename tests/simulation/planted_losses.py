@@ -8,7 +8,7 @@ from tiercluster.cluster.protocol.messages import OK, Flags
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.sweep import Purge
 from tiercluster.node.entries.tiering import Tiering
-from tiercluster.node.entries.verbs import WriteVerbs
+from tiercluster.node.entries.verbs import Verbs
 from tiercluster.node.entries.walk import Walk
 from tiercluster.node.near_cache import InvalidationTable
 from tiercluster.node.replication import replica_reads
@@ -65,7 +65,7 @@ def _only_in_memory(original: Any) -> Any:
 
 
 def _unknown_is_absent(original: Any) -> Any:
-    def touch(self: WriteVerbs, asked: Any, slots: Any, *rest: Any) -> Any:
+    def touch(self: Verbs, asked: Any, slots: Any, *rest: Any) -> Any:
         if self._store.completeness.incomplete.isdisjoint(slots):
             return original(self, asked, slots, *rest)
         return OK, Flags((False,) * len(slots)), b""
@@ -111,10 +111,10 @@ LOSS_BUGS: dict[str, Bug] = {
         wrapped(Tiering, "place_copy", _only_in_memory), 0, COMPLETE
     ),
     "what is unknown is called absent": _of_users(
-        wrapped(WriteVerbs, "touch", _unknown_is_absent), 2, ABSENT, LOST
+        wrapped(Verbs, "touch", _unknown_is_absent), 2, ABSENT, LOST
     ),
     "a scan lists only hot": _of_users(wrapped(Walk, "_own_keys", _lists_only_hot), 0, LOST),
     "a near cache is not told of a write": _of_users(
-        set_to(InvalidationTable, "fire", lambda self, key, slot: None), 0, STALE
+        set_to(InvalidationTable, "invalidate", lambda self, key, slot: None), 0, STALE
     )._replace(has_near_cache=True),
 }

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tiercluster.node.changes import Batch
 from tiercluster.node.entries.tiering import Tiering
 
 from .copies import ReplicationReceiver
@@ -22,7 +23,7 @@ def audited(seed: int) -> tuple[int, int]:
     """The copies audited, and those found stale, in a world in which nothing fails."""
     world = World(seed, plan=replace(plan_of(seed), nodes=3, fault_every_s=1e6, rough_s=8.0))
     world.run()
-    auditors: list[Any] = [node.core._engine._auditor for node in world.nodes if node.core]
+    auditors: list[Any] = [node.core.engine.auditor for node in world.nodes if node.core]
     return sum(a.checked for a in auditors), sum(a.stale for a in auditors)
 
 
@@ -35,10 +36,13 @@ def test_copies_are_what_their_owners_have() -> None:
 def test_a_node_that_keeps_what_it_had_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     put_in_hot = Tiering.put_in_hot
 
-    def forgets(self: Tiering, key: bytes, slot: int, *args: Any) -> int:
+    def forgets(self: Tiering, batch: Batch) -> bool:
         directory = self._store.directory
-        old = None if directory.owned[slot] else directory.get(key, slot)
-        return old.version if old else put_in_hot(self, key, slot, *args)
+        pairs = enumerate(zip(batch.keys, batch.slots, strict=True))
+        taken = [
+            at for at, (k, slot) in pairs if directory.owned[slot] or not directory.get(k, slot)
+        ]
+        return put_in_hot(self, batch.select(taken))
 
     monkeypatch.setattr(Tiering, "put_in_hot", forgets)
     # Which would find it at once.

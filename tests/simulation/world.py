@@ -284,7 +284,7 @@ class World:
             core: Any = node.core
             if core.view.map is not state.map:
                 return f"{node.name} uses map {core.view.map.version} of {state.map.version}"
-            serving, why = core._serving.state(node.clock())
+            serving, why = core.serving_state(node.clock())
             if not serving or not core._ownership.is_settled:
                 return f"{node.name} does not serve: {why}"
         if state.map.old_ring:

@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, NAME_BYTES, Kind, Replicate
 
 from .effects import Origin, SetKeys
+from .tiers.blocks import Record
 
 # --- Write names ----------------------------------------------------------------------------------
 # The name that a write carries to the replicas, so that the next owner recognizes its retry.
@@ -61,7 +62,8 @@ def sets_in(message: Replicate) -> Iterator[SetKeys]:
 
 
 class Batch(NamedTuple):
-    """The new entries of a bulk write, as columns. ``expiries`` are in monotonic seconds."""
+    """The new entries of a write, as columns; one key is a batch of one. ``expiries`` are in
+    monotonic seconds."""
 
     slots: Sequence[int]
     keys: Sequence[bytes]
@@ -70,6 +72,21 @@ class Batch(NamedTuple):
     expiries: Sequence[float]
     values: Sequence[bytes]
 
+    @staticmethod
+    def of(record: Record, slot: int, expires: float) -> Batch:
+        key, version, flags, value = record
+        return Batch((slot,), (key,), (version,), (flags,), (expires,), (value,))
+
+    def split(self, most: int) -> Sequence[Batch]:
+        """Batches of at most so many entries, in order."""
+        if len(self.keys) <= most:
+            return (self,)
+        starts = range(0, len(self.keys), most)
+        return [Batch._make([column[at : at + most] for column in self]) for at in starts]
+
+    def select(self, indices: Sequence[int]) -> Batch:
+        return Batch._make([[column[at] for at in indices] for column in self])
+
 
 class Replication(Protocol):
     """Sends changes to the replicas. ``expires`` is in monotonic seconds; ``name`` identifies the
@@ -77,17 +94,6 @@ class Replication(Protocol):
 
     @property
     def is_on(self) -> bool: ...  # some node has replicas of our slots
-
-    def put(
-        self,
-        slot: int,
-        key: bytes,
-        version: int,
-        flags: int,
-        expires: float,
-        value: bytes,
-        name: bytes = NO_NAME,
-    ) -> None: ...
 
     def put_all(self, batch: Batch, name: bytes) -> None: ...
 
@@ -109,6 +115,6 @@ class Invalidation(Protocol):
 
     count: int  # watched keys
 
-    def fire(self, key: bytes, slot: int) -> None: ...
+    def invalidate(self, key: bytes, slot: int) -> None: ...
 
-    def fire_prefix(self, prefix: bytes, slots: Sequence[int]) -> None: ...
+    def invalidate_prefix(self, prefix: bytes, slots: Sequence[int]) -> None: ...

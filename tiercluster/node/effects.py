@@ -1,8 +1,11 @@
-"""The outputs of the shard core. Its inputs are in `events`.
+"""The outputs of the shard core, and the one outbox in which they collect.
 
-    ShardEngine --EngineEffect--> RequestPipeline --Effect--> the shell
+    any part of the shard --> Outbox --the end of `ShardCore.step`--> Effect: for the shell
+                                ^                  \\--> InnerEffect: `Requests.complete`
+                                '------------------------------------------'
 
-Outbox are carried out in order. Like events, they stay within one thread and are not frozen.
+No part calls back into the request path while it is in the middle of a change: it leaves an
+`InnerEffect`. Effects are carried out in order. They stay within one thread and are not frozen.
 """
 
 from __future__ import annotations
@@ -11,13 +14,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol.messages import Fields, Invalidated, Kind, Reply, Result, Status
+from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Result, Status
 from tiercluster.tiermap import TierMap
 
 from .cold_messages import ColdCommand
 from .messages import ShardReport
 
-Answer = tuple[Status, Result, bytes]
+Answer = tuple[Status, Result, bytes]  # the last is the body
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +55,7 @@ class Origin:
 
 @dataclass(slots=True)
 class LateAnswer:
-    """The late answer to a request for which `ShardEngine.handle` returned None."""
+    """The late answer to a request for which its verb returned None."""
 
     origin: Origin
     status: Status
@@ -67,13 +70,6 @@ class Release:
     origin: Origin
     answered: Answer
     is_good: bool
-
-
-class Recall(NamedTuple):
-    """Invalidations for the near cache of the client on the connection ``identity``."""
-
-    identity: bytes
-    news: Invalidated
 
 
 @dataclass(slots=True)
@@ -104,7 +100,7 @@ class ToCold:
 
 @dataclass(slots=True)
 class ToPeer:
-    """A request to a member. `ShardEngine.peer_answer` gets the reply, or None, with the token."""
+    """A request to a member. `PeerRequests.finish` gets the reply, or None, with the token."""
 
     node: str
     kind: Kind
@@ -134,10 +130,10 @@ class LinkPeers:
 
 
 Effect = ToClient | ToCold | ToPeer | ToControl | LinkPeers
-EngineEffect = LateAnswer | Release | Recall | Remembered | SetKeys | ToCold | ToPeer | ToControl
+InnerEffect = LateAnswer | Release | Remembered | SetKeys
 
 
-class Outbox(list[EngineEffect]):
+class Outbox(list[Effect | InnerEffect]):
     """The effects of the current step. Every part of the shard appends to this one list."""
 
     __slots__ = ()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from math import inf
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 import cbor2
 
@@ -22,6 +22,7 @@ from tiercluster.cluster.protocol.messages import (
     MAX_TTL_S,
     Ack,
     Delete,
+    Fields,
     Flags,
     Kind,
     Locks,
@@ -31,16 +32,17 @@ from tiercluster.cluster.protocol.messages import (
     Peeked,
     Refusal,
     Reply,
+    Request,
     Status,
     Store,
     Stored,
 )
-from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.entries.store import Directory
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.tiermap import Member, NodeState, process_of
 
-from .effects import Answer
+from .effects import Answer, Origin
 from .map_view import MapView
 from .peer_requests import PeerRequests
 
@@ -57,9 +59,11 @@ def is_lock(key: bytes) -> bool:
     return key.startswith(LOCKS_MARK, 1) and key[0] >= len(LOCKS_MARK)
 
 
-def is_about_locks(asked: Store | Delete | Peek) -> bool:
+def is_about_locks(args: Fields) -> TypeGuard[Store | Delete | Peek]:
     """Decided by the first key: no client asks for locks and data in one request."""
-    return len(asked.keys) > 0 and is_lock(asked.keys[0])
+    if type(args) is Store or type(args) is Delete or type(args) is Peek:
+        return len(args.keys) > 0 and is_lock(args.keys[0])
+    return False
 
 
 class LockRequests:
@@ -71,15 +75,14 @@ class LockRequests:
 
     # --- requests of clients --------------------------------------------------------------------
 
-    def handle(
-        self, asked: Store | Delete | Peek, slots: Sequence[int], body: bytes, now: float
-    ) -> Answer:
-        """``slots``: those of the request's keys, if the caller has already computed them."""
+    def handle(self, request: Request, slots: Sequence[int], origin: Origin, now: float) -> Answer:
+        """As `Verbs.handle`, for a request that `is_about_locks`."""
+        asked, body = request.fields, request.body
+        assert is_about_locks(asked)
         if not all(map(is_lock, asked.keys)):
             return _MIXED
         if isinstance(asked, Store) and not _is_well_formed(asked):
             return _MALFORMED
-        slots = slots or slots_of(asked.keys)
         if not all(self.table.prepare(slot, now) for slot in slots):
             return _ASKING
         match asked:

@@ -128,14 +128,11 @@ class AdminRequested:
 
 @dataclass(frozen=True, slots=True)
 class DrainDone:
-    """These tiers are no longer read or written; the cold store is closed. ``reads`` and ``hits``
-    are this node's totals so far."""
+    """These tiers are no longer read or written; the cold store is closed."""
 
     tiers: tuple[Tier, ...]
     moved: int
     left_behind: int
-    reads: int = 0
-    hits: int = 0
 
 
 @dataclass(frozen=True, slots=True)

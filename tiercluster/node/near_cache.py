@@ -4,25 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice
-from typing import Protocol
+from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from tiercluster.cluster.protocol.messages import (
     MISS,
     Invalidated,
-    NearGrant,
-    NearLease,
-    Request,
     Result,
     Values,
     Watched,
     WatchGet,
 )
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.membership.serving_lease import ServingLease
 
-from .effects import Recall, Watching
+from .effects import Watching
 
 # How long a near copy may be served after its client asked this node. Never longer than the node's
 # own lease, so no copy is served once another node may own its key.
@@ -35,41 +31,11 @@ def first_subscription(token: str) -> int:
     return xxh3_64_intdigest(token.encode()) >> (64 - _SUBSCRIPTION_BITS) << 20
 
 
-class IsOpen(Protocol):
-    """The gate: whether data requests are served."""
+class Recall(NamedTuple):
+    """Invalidations for the near cache of the client on the connection ``identity``."""
 
-    open: bool
-
-
-class NearCacheRequests:
-    def __init__(self, table: InvalidationTable, gate: IsOpen, lease: ServingLease) -> None:
-        self._table = table
-        self._gate = gate
-        self._lease = lease
-
-    def renew(self, request: Request, identity: bytes, now: float) -> NearGrant:
-        """Renew a client's near-cache lease."""
-        assert isinstance(request.fields, NearLease)
-        watching = self._table.renew(request.client, identity, request.fields.subscription, now)
-        valid_s = self._valid_s(now) if watching.subscription else 0.0
-        return NearGrant(watching.subscription, watching.seq, int(valid_s * 1000))
-
-    def _valid_s(self, now: float) -> float:
-        """How long near copies may be served; 0 if this node serves without a lease (its quorum is
-        lost)."""
-        if not self._gate.open:
-            return 0.0
-        return max(0.0, min(NEAR_LEASE_S, self._lease.held_until - now))
-
-    def watch(self, asked: WatchGet, slots: Sequence[int]) -> Watching:
-        """Watch the keys; call this before they are read."""
-        return self._table.watch(asked.watcher, asked.keys, slots)
-
-    def found(self, asked: WatchGet, watching: Watching, fields: Result) -> None:
-        """Stop watching keys that were not found; only for an answer that goes out at once."""
-        if watching.added and isinstance(fields, Values) and MISS in fields.sizes:
-            missing = [k for k, size in zip(asked.keys, fields.sizes, strict=True) if size == MISS]
-            self._table.unwatch(asked.watcher, [k for k in missing if k in watching.added])
+    identity: bytes
+    news: Invalidated
 
 
 def watched(fields: Result, watching: Watching) -> Result:
@@ -131,7 +97,7 @@ def _remove(watcher: Watcher, key: bytes, bucket: _Bucket) -> None:
 
 class InvalidationTable:
     """The watches of all clients. ``count``: current watches; ``told``: keys reported to clients;
-    ``has_news``: whether `take` has something to return."""
+    ``has_news``: whether `pop_recalls` has something to return."""
 
     def __init__(self, subscription: int = 0) -> None:
         """``subscription`` is the base for subscription numbers; it should differ per process."""
@@ -214,8 +180,14 @@ class InvalidationTable:
         self.count += 1
         return True
 
+    def unwatch_missing(self, args: WatchGet, watching: Watching, result: Result) -> None:
+        """Undo the watches that a read has added for keys that it did not find: the client has
+        nothing to cache. Only if it was answered at once: else a later read may need them."""
+        if watching.added and isinstance(result, Values) and MISS in result.sizes:
+            missing = [k for k, size in zip(args.keys, result.sizes, strict=True) if size == MISS]
+            self.unwatch(args.watcher, [key for key in missing if key in watching.added])
+
     def unwatch(self, client: bytes, keys: Sequence[bytes]) -> None:
-        """Stop watching keys that were not found: the client has nothing to cache."""
         watcher = self._watchers.get(client)
         for key in keys:
             if watcher is not None and key in watcher.keys:
@@ -241,7 +213,7 @@ class InvalidationTable:
 
     # --- changes --------------------------------------------------------------------------------
 
-    def fire(self, key: bytes, slot: int) -> None:
+    def invalidate(self, key: bytes, slot: int) -> None:
         """The key is being written or deleted: tell each client that watches it, once."""
         held = self._buckets[slot].pop(key, None)
         if held is None:
@@ -256,7 +228,7 @@ class InvalidationTable:
                 self._seal(watcher)
             self.has_news = True
 
-    def fire_prefix(self, prefix: bytes, slots: Sequence[int]) -> None:
+    def invalidate_prefix(self, prefix: bytes, slots: Sequence[int]) -> None:
         """Report all watched keys with this prefix in these slots, whether or not they still have
         an entry."""
         buckets = self._buckets
@@ -267,7 +239,7 @@ class InvalidationTable:
             self.drop_all()
             return
         for key, slot in watched:
-            self.fire(key, slot)
+            self.invalidate(key, slot)
 
     def drop_all(self) -> None:
         """Key owners have changed: tell all clients to drop everything, and forget their
@@ -282,7 +254,7 @@ class InvalidationTable:
 
     # --- messages -------------------------------------------------------------------------------
 
-    def take(self) -> list[Recall]:
+    def pop_recalls(self) -> list[Recall]:
         """The messages since the last call, in order, each with the connection it goes to."""
         for watcher in tuple(self._open):
             self._seal(watcher)

@@ -61,7 +61,7 @@ class EtcdWithFollowers(Etcd):
         if others:
             node: Any = self.seats[others[0]].voter
             core, now = node.core, node.clock()
-            report = core.reports.report(core._engine.stats(), core._serving.report(now), now)
+            report = core.status(now)
             status = decode_status(report)
             leader, quorum = status.leader, status.quorum
         seat.voter.on_consensus_event(LeaderStatus(leader, False, quorum, 0))

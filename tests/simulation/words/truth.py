@@ -139,7 +139,7 @@ class Truth:
                 continue
             if spares_diskless and not _uses(node, Tier.COLD):
                 continue
-            if member.filling or member.apart or not node.core._engine.replica_state.is_whole:
+            if member.filling or member.apart or not node.core.engine.replica_state.is_whole:
                 yield f"{member.id} lacks copies"
 
     def _votes(self, wanted: dict[str, bool]) -> Untrue:
@@ -156,13 +156,13 @@ def is_broken(node: SimNode, tier: Tier) -> bool:
     core: Any = node.core
     if core is None:
         return False
-    store = core._engine._store
+    store = core.engine.store
     return bool((store.hot if tier is Tier.HOT else store.packed.warm).faults.is_on)
 
 
 def _tier(node: SimNode, tier: Tier) -> Any:
     core: Any = node.core
-    return core._engine._tier_health.tiers[TIERS.index(tier)]
+    return core.engine.tier_health.tiers[TIERS.index(tier)]
 
 
 def _uses(node: SimNode, tier: Tier) -> bool:

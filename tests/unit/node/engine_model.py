@@ -188,7 +188,7 @@ class ShardAgainstHistories(KeyHistories):
     def cold_sheds(self, count: int) -> None:
         """The worker's inbox is full."""
         for _ in range(min(count, len(self.world.cold_waiting))):
-            self.world.shard.cold_shed(self.world.cold_waiting.popleft(), self.world.now)
+            self.world.shard.cold_queue.not_sent(self.world.cold_waiting.popleft(), self.world.now)
         self.world.run()
         self.settle_answers()
 
@@ -233,7 +233,7 @@ class ShardAgainstHistories(KeyHistories):
         record = self.world.map.member(ME).tier(tier)
         if record.admin is AdminState.DRAINING:
             self.world.set_tier(tier, admin=AdminState.OUT)
-            self.world.shard.probe(tier, self.world.now)
+            self.world.shard.probes.probe(tier, self.world.now)
             self.world.recover(tier)
             self.settle_answers()
 
@@ -241,18 +241,20 @@ class ShardAgainstHistories(KeyHistories):
     def slots_were_away(self) -> None:
         """Another node owned all keys for a while."""
         self.ring += 1
-        self.world.shard.set_slots(self.ring, [self.ring] * SLOTS, self.ring, bytes((1,)) * SLOTS)
+        self.world.shard.store.set_slots(
+            self.ring, [self.ring] * SLOTS, self.ring, bytes((1,)) * SLOTS
+        )
         for history in self.history.values():
             history.append(Was(None))
 
     @invariant()
     def books_balance(self) -> None:
-        store = self.world.shard._store
+        store = self.world.shard.store
         hot, packed = store.hot, store.packed
         entries = [entry for slot in range(SLOTS) for entry in store.directory.entries(slot)]
         assert sum(entry.cost for entry in entries) == hot.size_bytes <= hot.capacity
         assert len(entries) == store.directory.count
-        lent = MOST_LENT_BYTES if self.world.shard._tiering.was_full else 0
+        lent = MOST_LENT_BYTES if self.world.shard.tiering.was_full else 0
         if COLD not in store.tier_health.writable and store.count(COLD):
             lent = max(lent, LENT_WHILE_OUT_BYTES)
         assert packed.warm.size_bytes <= packed.warm.capacity + lent
@@ -279,14 +281,14 @@ class ShardAgainstHistories(KeyHistories):
         self.settle_answers()
         world.shard.begin_stop(world.now, 5.0)
         world.tick(0.01, 1000)
-        assert world.shard.is_stopped
+        assert world.shard.shutdown.is_over
         if world.cold.marker is None or world.cold.failing is not None:
             return
         world.shard = world.start("boot-2")
         world.shard.use_map(MapState(world.map), world.now)
         opened = world.cold.opened()
-        world.shard.use_wall(1_000_000.0)
-        world.shard.adopt_cold(opened, lambda _: True, world.now)
+        world.shard.wall.offset_s = 1_000_000.0
+        world.shard.startup.adopt(opened, lambda _: True, world.now)
         self.get(list(range(KEYS)))
         world.tick(0.3, 3)
         self.settle_answers()

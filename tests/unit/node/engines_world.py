@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from tests.unit.node.fake_cold import FakeCold, value_in
-from tests.unit.node.shard_world import CLIENT, KINDS, key, noise, put, settings
+from tests.unit.node.shard_world import CLIENT, KINDS, drain, handle, key, noise, put, settings
 from tiercluster.cluster.protocol.messages import (
     Confirmed,
     Fields,
@@ -39,7 +39,7 @@ class Node:
         self.reports: list[ShardReport] = []
 
     def counter(self, name: str) -> int:
-        return dict(self.shard.stats().counters)[name]
+        return dict(self.shard.counters())[name]
 
 
 class Cluster:
@@ -105,7 +105,7 @@ class Cluster:
 
     def _step(self, node: Node) -> bool:
         node.shard.sender.flush(self.now)
-        effects = node.shard.take_effects()
+        effects = drain(node.shard, self.now)
         for effect in effects:
             match effect:
                 case LateAnswer(origin, status, fields, body):
@@ -129,7 +129,7 @@ class Cluster:
         request = Request(message.kind, 0, version, 0, CLIENT, False, message.fields, message.body)
 
         def arrive() -> None:
-            if answered := self[message.node].shard.handle(request, origin, self.now):
+            if answered := handle(self[message.node].shard, request, origin, self.now):
                 self._reply(self[message.node], origin, answered)
 
         self.held.append(arrive) if self.holds(message) else arrive()
@@ -145,7 +145,7 @@ class Cluster:
             if isinstance(reply.fields, Confirmed):
                 asker.sender.confirmed(node.name, reply.fields, self.now)
             else:
-                asker.peer_answer(reply.rid, reply, self.now)
+                asker.peers.finish(reply.rid, reply, self.now)
 
         self.held.append(arrive) if self.holds_reply(reply) else arrive()
 
@@ -185,7 +185,7 @@ class Cluster:
         kind: Kind = KINDS[type(fields).__name__]
         request = Request(kind, self._rid, self.map.version, 0, CLIENT, False, fields, body)
         origin = Origin(CLIENT, self._rid, kind, self.now + 10)
-        if answered := self[node].shard.handle(request, origin, self.now):
+        if answered := handle(self[node].shard, request, origin, self.now):
             self.answers[self._rid] = answered
         self.run()
         return self._rid

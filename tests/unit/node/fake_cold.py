@@ -122,7 +122,7 @@ def is_routine(command: ColdCommand) -> bool:
 
 def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> bytes | None:
     """This shard's value of the key, in memory or on disk."""
-    store, slot = shard._store, slot_of(name)
+    store, slot = shard.store, slot_of(name)
     sight = store.find(name, slot, now, {})
     if isinstance(sight, NeedsFetch):
         serial, ordinal = store.packed.locate(sight.address)[1], sight.address % MOST_ENTRIES

@@ -76,7 +76,7 @@ class Replicas(ReplicationSender):
 
     def _change(self, key: bytes) -> None:
         self._answers.queued((key,))
-        self._answers.arrived((key,))
+        self._answers.confirmed((key,))
 
     def put_all(self, batch: Batch, name: bytes) -> None:
         for row in zip(*batch, strict=True):
@@ -109,7 +109,7 @@ class Replicas(ReplicationSender):
             self.peer.rows[key] = *row[:2], expires, row[3]
 
     def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
-        self._spoil(prefix)
+        self._strike(prefix)
         if self.peer is not None:
             self.peer.rows = {
                 k: row for k, row in self.peer.rows.items() if not k.startswith(prefix)

@@ -24,15 +24,27 @@ from tiercluster.cluster.protocol.messages import (
     Values,
     wire_key,
 )
-from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.cold_messages import (
     ColdCommand,
 )
-from tiercluster.node.effects import LateAnswer, Origin, Recall, ToCold, ToControl, ToPeer
+from tiercluster.node.effects import (
+    Answer,
+    Effect,
+    InnerEffect,
+    LateAnswer,
+    Origin,
+    ToCold,
+    ToControl,
+    ToPeer,
+)
 from tiercluster.node.entries.store import LACKING, OUT, Found, NeedsFetch
+from tiercluster.node.locks import is_about_locks
 from tiercluster.node.messages import ShardReport
+from tiercluster.node.near_cache import Recall
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
+from tiercluster.node.shard.requests import DATA, keys_of
 from tiercluster.tiermap import (
     TIERS,
     AdminState,
@@ -76,6 +88,22 @@ def settings(hot: int = MiB, warm: int = MiB, cold: int = 4 * MiB, **more: objec
     )
 
 
+def handle(shard: ShardEngine, request: Request, origin: Origin, now: float) -> Answer | None:
+    """Give a request to the part that answers it, without the gate."""
+    if request.kind not in DATA:
+        return shard.handle(request, origin, now)
+    verbs = shard.locks if is_about_locks(request.fields) else shard.verbs
+    return verbs.handle(request, slots_of(keys_of(request)), origin, now)
+
+
+def drain(shard: ShardEngine, now: float) -> list[Effect | InnerEffect | Recall]:
+    """Empty the outbox of an engine that has no core."""
+    shard.cold_queue.flush(now)
+    effects = [*shard.invalidations.pop_recalls(), *shard.outbox]
+    shard.outbox.clear()
+    return effects
+
+
 class World:
     """`run` carries out effects until there are none; with ``hold_cold`` or ``hold_peers`` they
     wait in `cold_waiting` and `peers_waiting` to be released one by one. ``is_alone``: no other
@@ -97,9 +125,9 @@ class World:
         self.rid = 0
         self.incarnation = 1
         self.map = TierMap("c", 1, 1, (Member(ME, "a:1"), Member(OTHER, "a:2")), "")
-        self.shard.use_wall(1_000_000.0)
+        self.shard.wall.offset_s = 1_000_000.0
         self.use_map()
-        self.shard.set_slots(1, [1] * SLOTS, 1, bytes((1,)) * SLOTS)
+        self.shard.store.set_slots(1, [1] * SLOTS, 1, bytes((1,)) * SLOTS)
 
     def start(self, token: str) -> ShardEngine:
         with patch("tiercluster.node.shard.engine.ReplicationSender", Replicas):
@@ -151,7 +179,7 @@ class World:
 
     def run(self) -> None:
         while True:
-            effects = self.shard.take_effects()
+            effects = drain(self.shard, self.now)
             can_release = (self.cold_waiting and not self.hold_cold) or (
                 self.peers_waiting and not self.hold_peers
             )
@@ -184,7 +212,7 @@ class World:
 
     def _release_peer(self) -> None:
         effect = self.peers_waiting.popleft()
-        self.shard.peer_answer(effect.token, self.peer.do(effect, self.now), self.now)
+        self.shard.peers.finish(effect.token, self.peer.do(effect, self.now), self.now)
 
     def release_cold(self, count: int = 1) -> None:
         for _ in range(min(count, len(self.cold_waiting))):
@@ -209,7 +237,7 @@ class World:
         self.rid += 1
         kind = KINDS[type(fields).__name__]
         request = Request(kind, self.rid, self.map.version, 0, CLIENT, False, fields, body)
-        answered = self.shard.handle(request, Origin(b"me", self.rid, kind, deadline), self.now)
+        answered = handle(self.shard, request, Origin(b"me", self.rid, kind, deadline), self.now)
         if answered is not None:
             self.answers[self.rid] = answered
         self.run()
@@ -248,7 +276,7 @@ class World:
 
     def place(self, name: str | int) -> str | None:
         """Where the entry is."""
-        store, slot = self.shard._store, slot_of(key(name))
+        store, slot = self.shard.store, slot_of(key(name))
         sight = store.find(key(name), slot, self.now, {})
         if isinstance(sight, Found | NeedsFetch):
             return "cold" if isinstance(sight, NeedsFetch) else str(TIERS[sight.place])
@@ -302,7 +330,7 @@ def alone() -> World:
 
 
 def counter(world: World, name: str) -> int:
-    return dict(world.shard.stats().counters)[name]
+    return dict(world.shard.counters())[name]
 
 
 def put(name: bytes, value: bytes = b"v", mode: Mode = Mode.SET, *version: int) -> Store:

@@ -162,9 +162,7 @@ class TierFailover:
         self.prober.denied(report.tier, report.wait_s, now)
 
     def drained(self, report: DrainDone) -> None:
-        facts = evidence(
-            moved=report.moved, left_behind=report.left_behind, reads=report.reads, hits=report.hits
-        )
+        facts = evidence(moved=report.moved, left_behind=report.left_behind)
         self._drained.update(dict.fromkeys(report.tiers, facts))
 
     def settled(self, command: Command, outcome: Outcome) -> None:

@@ -100,7 +100,7 @@ class ColdQueue:
         self._shed_at = 0.0
         self.sheds = 0
 
-    # --- asking ---------------------------------------------------------------------------------
+    # --- asking -----------------------------------------------------------------------------------
 
     def read(
         self,
@@ -192,7 +192,7 @@ class ColdQueue:
             start, end = end, end + len(wanted.numbers)
             wanted.take(answer if isinstance(answer, Failure) else answer.blocks[start:end], now)
 
-    # --- answers --------------------------------------------------------------------------------
+    # --- answers ----------------------------------------------------------------------------------
 
     def answered(self, answer: ColdAnswer, now: float) -> None:
         """Handle an answer of the process; one that comes after its deadline changes nothing."""
@@ -245,7 +245,7 @@ class ColdQueue:
         if token is not None:
             self._end(token, SHED, now)
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------
 
     def held_up(self, seconds: float) -> None:
         """Extend all deadlines: the shard stalled for this long, which is not the disk's fault."""

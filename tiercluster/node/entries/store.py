@@ -7,13 +7,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from tiercluster.cluster.protocol.messages import MISS
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.changes import Invalidation
+from tiercluster.node.changes import Batch, Invalidation
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, WARM, Entry
+from tiercluster.node.tiers.eviction import MOST_FREQ
 from tiercluster.node.tiers.hot import HotTier
 
 from .clears import Clears
@@ -75,6 +77,7 @@ class EntryStore:
         self, settings: NodeSettings, tier_health: TierHealth, invalidation: Invalidation
     ) -> None:
         self.tier_health = tier_health
+        self._hot_breaker = tier_health.tiers[HOT].breaker
         self.invalidation = invalidation  # notified of every write before its value can be read
         self.hot = HotTier(settings.hot)
         self.directory = Directory(self.hot)
@@ -85,32 +88,110 @@ class EntryStore:
         self.unpacked_bytes = 0
         self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place, when last looked at
 
-    # --- finding --------------------------------------------------------------------------------
+    # --- what may be read -------------------------------------------------------------------------
+
+    def current_rows(
+        self, keys: Sequence[bytes], slots: Sequence[int], at: float, generation: int
+    ) -> list[int]:
+        """Each key's row in hot; 0 unless it is alive ``at`` that time, of this generation of the
+        tier, and from after its slot's last gap. Every judgement of a hot entry begins here."""
+        by_slot, floors = self.directory.rows, self.directory.floors
+        stamps, expires = self.hot.stamps, self.hot.expires
+        rows: list[int] = []
+        for key in keys:
+            slot = slots[len(rows)]
+            row = by_slot[slot].get(key, 0)
+            born, stored_in = stamps[row]
+            # The floor keeps invariant I3. Without it:
+            # 1. This node holds x = 1, is frozen, and is voted out.
+            # 2. The next owner acknowledges x = 2.
+            # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
+            #    has told it of the write, so it would serve x = 1.
+            is_current = born >= floors[slot] and stored_in == generation and expires[row] > at
+            rows.append(row if is_current else 0)
+        return rows
+
+    def visible_rows(self, keys: Sequence[bytes], slots: Sequence[int], now: float) -> list[int]:
+        """Each key's row in hot; 0 unless it may be read now."""
+        rows = self.current_rows(keys, slots, now, self.tier_health.live[HOT])
+        if self.clears.count and self.clears.may_hide(keys):
+            for at, row in enumerate(rows):
+                if self.is_cleared(keys[at], slots[at], self.hot.versions[row]):
+                    rows[at] = 0
+        return rows
+
+    def is_visible(self, key: bytes, slot: int, now: float) -> bool:
+        return self.visible_rows((key,), (slot,), now)[0] > 0
+
+    def is_garbage(self, key: bytes, slot: int, now: float) -> bool:
+        """Whether the key's entry in hot can never be read again."""
+        generation = self.tier_health.generation(HOT)
+        (row,) = self.current_rows((key,), (slot,), self.expired_before(slot, now), generation)
+        return not row or self.is_cleared(key, slot, self.hot.versions[row])
+
+    def is_cleared(self, key: bytes, slot: int, version: int) -> bool:
+        return bool(self.clears.count and self.clears.hiding(key, slot, version))
+
+    def expired_before(self, slot: int, now: float) -> float:
+        """Entries that expired by this time may be removed."""
+        return now if self.directory.owned[slot] else now - GRACE_S
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def read_hot(
+        self, keys: Sequence[bytes], slots: Sequence[int], now: float
+    ) -> tuple[list[int], list[int], list[bytes]]:
+        """The size, flags and value of each key, counted as a hit. MISS, 0 and b"" for a key that
+        is left to `find`: one that is not visible in hot, or any while a fault is injected."""
+        hot, freq = self.hot, self.hot.policy.freq
+        sizes, flags, values = [], [], []
+        rows = [0] * len(keys) if hot.faults.is_on else self.visible_rows(keys, slots, now)
+        for row in rows:
+            if row and freq[row] < MOST_FREQ:
+                freq[row] += 1
+            values.append(value := hot.values[row])
+            flags.append(hot.flags[row])
+            sizes.append(len(value) if row else MISS)
+        if any(rows):
+            self._hot_breaker.record_success(now)
+        return sizes, flags, values
+
+    @property
+    def is_all_in_hot(self) -> bool:
+        """Whether a key that `read_hot` misses is absent."""
+        is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
+        return is_hot_well and not (self.packed.index.count or self.completeness.incomplete)
+
+    def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
+        """The key's entry, if `read_hot` would find it. This does not count as a read."""
+        is_there = not self.hot.faults.is_on and self.is_visible(key, slot, now)
+        return self.directory.get(key, slot) if is_there else None
 
     def find(
         self, key: bytes, slot: int, now: float, seen: Fetched, may_unpack: bool = True
     ) -> LookupResult:
-        """The key's entry, if it may be read. A NeedsFetch must be read first (`block_reads`), and
-        the result added to ``seen``. With ``may_unpack``, that is only so for entries on disk."""
-        entry = self.directory.get(key, slot)
-        if entry is None:
-            row = self.packed.index.find(key, slot)
-            if row is not None and row[1] > now:
-                return self._find_packed(key, slot, *row, now, seen, may_unpack)
-        elif self.is_visible(entry, slot, now):
-            return self._read_hot(entry, slot, now)
-        elif entry.expires > now and not self.is_garbage(entry, slot, now):
+        """The key's entry in any tier, if it may be read. A NeedsFetch must be read first
+        (`block_reads`), and the result added to ``seen``. With ``may_unpack``, that is only so for
+        entries on disk."""
+        row = self.directory.rows[slot].get(key)
+        if row is None:
+            packed = self.packed.index.find(key, slot)
+            if packed is not None and packed[1] > now:
+                return self._find_packed(key, slot, *packed, now, seen, may_unpack)
+        elif self.is_visible(key, slot, now):
+            return self._find_in_hot(self.hot.entry(row), slot, now)
+        elif self.hot.expires[row] > now and not self.is_garbage(key, slot, now):
             return OUT
         return self._absent(slot)
 
     def _absent(self, slot: int) -> Unknown | None:
         return LACKING if slot in self.completeness.incomplete else None
 
-    def _read_hot(self, entry: Entry, slot: int, now: float) -> LookupResult:
+    def _find_in_hot(self, entry: Entry, slot: int, now: float) -> LookupResult:
         value = self.hot.read(entry)
         if not isinstance(value, Failure):
-            self.tier_health.succeeded(HOT, now)
-            return Found(entry.version, entry.flags, entry.expires, value, HOT)
+            self._hot_breaker.record_success(now)
+            return _new(Found, (entry.version, entry.flags, entry.expires, value, HOT, 0))
         self.tier_health.failed(HOT, value, now)
         if value.kind is not FailureKind.CORRUPT:
             return FAILED
@@ -160,35 +241,10 @@ class EntryStore:
 
     def place_of(self, key: bytes, slot: int, now: float) -> int:
         """The tier that has an entry of the key, in service or not; GONE if none. Reads nothing."""
-        if entry := self.directory.get(key, slot):
-            return GONE if self.is_garbage(entry, slot, now) else HOT
+        if key in self.directory.rows[slot]:
+            return GONE if self.is_garbage(key, slot, now) else HOT
         row = self.packed.index.find(key, slot)
         return self.packed.locate(row[0])[0] if row and row[1] > now else GONE
-
-    def is_cleared(self, key: bytes, slot: int, version: int) -> bool:
-        return bool(self.clears.count and self.clears.hiding(key, slot, version))
-
-    def is_visible(self, entry: Entry, slot: int, now: float) -> bool:
-        """Whether an entry of the directory may be read: alive, kept, and hot in service."""
-        return (
-            entry.expires > now
-            and entry.generation == self.tier_health.live[HOT]
-            and entry.born >= self.directory.floors[slot]
-            and not (self.clears.count and self.clears.hiding(entry.key, slot, entry.version))
-        )
-
-    def is_garbage(self, entry: Entry, slot: int, now: float) -> bool:
-        """Whether an entry of the directory can never be read again."""
-        return (
-            entry.expires <= self.expired_before(slot, now)
-            or entry.generation != self.tier_health.generation(HOT)
-            or entry.born < self.directory.floors[slot]
-            or self.is_cleared(entry.key, slot, entry.version)
-        )
-
-    def expired_before(self, slot: int, now: float) -> float:
-        """Entries that expired by this time may be removed."""
-        return now if self.directory.owned[slot] else now - GRACE_S
 
     def count(self, place: int) -> int:
         """How many entries a tier has."""
@@ -198,23 +254,43 @@ class EntryStore:
     def held(self) -> int:
         return sum(map(self.count, (HOT, WARM, COLD)))
 
-    # --- changes --------------------------------------------------------------------------------
+    # --- changes ----------------------------------------------------------------------------------
+
+    def set_slots(self, ring_version: int, floors: Sequence[int], era: int, owned: bytes) -> None:
+        """Take the slots that this node keeps and owns in a new ring; see `Directory`."""
+        self.directory.owned = owned
+        # New versions are above those that any owner gave out under an earlier ring.
+        self.directory.version = max(self.directory.version, ring_version << VERSION_SHIFT)
+        self.set_floors(floors, era)
 
     def set_floors(self, floors: Sequence[int], era: int) -> None:
+        """Hide the entries that were stored in an era before ``floors[slot]``."""
         hidden = self.directory.set_floors(floors, era)
         self.packed.forget_slots(hidden)
         self.clears.forget_slots(hidden)
 
-    def put_hot(
-        self, record: Record, slot: int, expires: float, proven: bool = False
-    ) -> Failure | None:
-        """Store an entry, whose key is not in the directory, in hot."""
-        key, version, flags, value = record
-        stamp = self.directory.era, self.tier_health.generation(HOT)
-        row = self.hot.store(Entry(key, version, flags, expires, value, *stamp), proven)
-        if isinstance(row, Failure):
-            return row
-        self.directory.rows[slot][key] = row
+    def put_hot(self, batch: Batch, is_promotion: bool = False) -> Failure | None:
+        """Store all of these entries in hot, or none. Each replaces its key's entry in any tier;
+        one in hot keeps its rank. A promotion changes no value, so near caches keep theirs."""
+        hot, packed, directory = self.hot, self.packed, self.directory
+        slots, keys, versions, flags, expiries, values = batch
+        if failure := hot.check_write(values):
+            return failure
+        stamp = hot.stamp(directory.era, self.tier_health.generation(HOT))
+        is_watched = self.invalidation.count and not is_promotion
+        for at, key in enumerate(keys):
+            slot = slots[at]
+            rows = directory.rows[slot]
+            if is_watched:
+                self.invalidation.invalidate(key, slot)
+            old = rows.get(key, 0)
+            row = hot.put(
+                old, key, versions[at], flags[at], expiries[at], values[at], stamp, is_promotion
+            )
+            if not old:
+                rows[key] = row
+                if packed.index.count:
+                    packed.forget(key, slot)
         return None
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
@@ -229,17 +305,17 @@ class EntryStore:
         self.directory.remove(key, slot)
         self.packed.forget(key, slot)
 
-    def clean(self, entry: Entry, slot: int, now: float) -> bool:
-        """Remove an entry of the directory if it is garbage; return whether it was."""
-        if not self.is_garbage(entry, slot, now):
+    def clean(self, key: bytes, slot: int, now: float) -> bool:
+        """Remove the key's entry in hot if it is garbage; return whether it was."""
+        if not self.is_garbage(key, slot, now):
             return False
-        if mark := self.clears.hiding(entry.key, slot, entry.version):
-            is_live = entry.generation == self.tier_health.live[HOT] and entry.expires > now
-            mark.count += is_live and entry.born >= self.directory.floors[slot]
-        self.directory.remove(entry.key, slot)
+        (row,) = self.current_rows((key,), (slot,), now, self.tier_health.live[HOT])
+        if row and (mark := self.clears.hiding(key, slot, self.hot.versions[row])):
+            mark.count += 1  # only the prefix delete has ended it
+        self.directory.remove(key, slot)
         return True
 
-    # --- losses ---------------------------------------------------------------------------------
+    # --- losses -----------------------------------------------------------------------------------
 
     def lose(self, slots: Iterable[int] | None, reason: str, count: int = 1) -> None:
         """Entries of these slots, or of any (None), have left although they were alive."""
@@ -310,11 +386,6 @@ class Directory:
     def count(self) -> int:
         return self._hot.policy.count
 
-    def set_slots(self, ring_version: int, owned: bytes) -> None:
-        """New versions are above those of earlier rings."""
-        self.version = max(self.version, ring_version << VERSION_SHIFT)
-        self.owned = owned
-
     def set_floors(self, floors: Sequence[int], era: int) -> list[int]:
         """``floors``: for each slot the era since which this node has kept it, or NOBODYS. Return
         the slots whose earlier entries have become invisible."""
@@ -323,15 +394,13 @@ class Directory:
         pairs = zip(before, self.floors, strict=True)
         return [slot for slot, (was, floor) in enumerate(pairs) if floor > was]
 
-    def next_version(self) -> int:
-        """A version higher than any before."""
-        self.version += 1
-        return self.version
-
     def next_versions(self, count: int) -> range:
-        """`next_version` for each of so many entries."""
+        """So many versions, each higher than any before."""
         self.version += count
         return range(self.version - count + 1, self.version + 1)
+
+    def next_version(self) -> int:
+        return self.next_versions(1)[0]
 
     def get(self, key: bytes, slot: int) -> Entry | None:
         row = self.rows[slot].get(key)

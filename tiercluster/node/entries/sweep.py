@@ -50,19 +50,14 @@ class ExpirySweep:
         """Sweep the next slot of hot, or a part of a large one; return how many keys that were."""
         store = self._store
         slot = self._slot = (self._slot + (not self._unswept)) % SLOTS
-        hot, rows = store.hot, store.directory.rows[slot]
+        rows = store.directory.rows[slot]
         self._unswept = self._unswept or list(rows)
         keys, self._unswept[-SWEPT_KEYS:] = self._unswept[-SWEPT_KEYS:], ()
-        generation, floor = store.tier_health.generation(HOT), store.directory.floors[slot]
-        doubtful = [
-            hot.entry(row)
-            for row in filter(None, map(rows.get, keys))
-            if hot.expires[row] <= now
-            or hot.stamps[row][0] < floor
-            or hot.stamps[row][1] != generation
-        ]
-        for entry in doubtful:
-            self.swept += store.clean(entry, slot, now)
+        generation = store.tier_health.generation(HOT)
+        current = store.current_rows(keys, [slot] * len(keys), now, generation)
+        for key, row in zip(keys, current, strict=True):
+            if not row and key in rows:
+                self.swept += store.clean(key, slot, now)
         return len(keys)
 
     def _release(self) -> int:
@@ -186,10 +181,8 @@ class Purge:
     def _remove(self, namespace: bytes, listing: Listing, now: float) -> None:
         store, job = self._store, self._jobs[namespace]
         for slot, entry in listing.hot:
-            if store.clears.hiding(entry.key, slot, entry.version) and (
-                current := store.directory.get(entry.key, slot)
-            ):
-                store.clean(current, slot, now)
+            if store.is_cleared(entry.key, slot, entry.version):
+                store.clean(entry.key, slot, now)
         for slot, address in listing.below:
             record = listing.seen[address]
             if isinstance(record, Record):

@@ -88,9 +88,9 @@ class Tiering:
 
     def tick(self, now: float) -> None:
         self._may_demote = MOST_DEMOTED
-        self.go_on(now)
+        self.rebalance(now)
 
-    def go_on(self, now: float) -> None:
+    def rebalance(self, now: float) -> None:
         self.retention.tick()
         self._charge_index()
         self.make_room(now)
@@ -99,15 +99,19 @@ class Tiering:
     # --- new entries
     # --------------------------------------------------------------------------------
 
-    def place(self, record: Record, slot: int, expires: float, now: float) -> int:
-        """Store an entry, as its owner or as a replica. Return its place, GONE if it has none."""
-        key, version, flags, value = record
-        if self.put_in_hot(key, slot, value, flags, expires, version):
-            return HOT
+    def put_in_hot(self, batch: Batch) -> bool:
+        """Store all of these entries in hot; False, with nothing changed, if each needs `place`."""
         store = self._store
-        if store.invalidation.count:
-            store.invalidation.fire(key, slot)
-        store.forget(key, slot)
+        is_hot_well = HOT in self._tier_health.writable and not store.hot.faults.is_on
+        return is_hot_well and store.put_hot(batch) is None
+
+    def place(self, record: Record, slot: int, expires: float, now: float) -> int:
+        """Store an entry in the best tier that takes it. Return its place, GONE if it has none. The
+        key's old value is gone either way."""
+        if self.put_in_hot(Batch.of(record, slot, expires)):
+            return HOT
+        self._store.invalidation.invalidate(record.key, slot)
+        self._store.forget(record.key, slot)
         return self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
 
     def place_own(self, record: Record, slot: int, expires: float, now: float) -> int:
@@ -129,54 +133,7 @@ class Tiering:
         if self.place(record, slot, expires, now) == GONE:
             self._store.drop(slot, now)
 
-    def put_in_hot(
-        self, key: bytes, slot: int, value: bytes, flags: int, expires: float, version: int = 0
-    ) -> int:
-        """The fast path of most writes. Return the version stored (``version``; 0: a new one); 0,
-        with nothing changed, if this write needs `place`. A value in hot is overwritten, which
-        keeps the entry's rank."""
-        store = self._store
-        hot, directory, live = store.hot, store.directory, store.tier_health.live
-        if hot.faults.is_on or HOT not in store.tier_health.writable or len(value) > hot.largest:
-            return 0
-        rows = directory.rows[slot]
-        row = rows.get(key)
-        if store.invalidation.count:
-            store.invalidation.fire(key, slot)
-        version = version or directory.next_version()
-        stamp = hot.stamp(directory.era, live[HOT])
-        if row is not None:
-            hot.put(row, key, version, flags, expires, value, stamp)
-            return version
-        if store.packed.index.count:
-            store.packed.forget(key, slot)
-        rows[key] = hot.put(0, key, version, flags, expires, value, stamp)
-        return version
-
-    def takes_in_hot(self, values: Sequence[bytes]) -> bool:
-        """Whether `put_all_in_hot` may be called with these values."""
-        hot = self._store.hot
-        is_open = HOT in self._store.tier_health.writable and not hot.faults.is_on
-        return is_open and max(map(len, values)) <= hot.largest
-
-    def put_all_in_hot(self, batch: Batch) -> None:
-        """`put_in_hot` for a bulk write."""
-        store = self._store
-        hot, by_slot, packed = store.hot, store.directory.rows, store.packed
-        if store.invalidation.count:
-            for key, slot in zip(batch.keys, batch.slots, strict=True):
-                store.invalidation.fire(key, slot)
-        put, stamp = hot.put, hot.stamp(store.directory.era, store.tier_health.live[HOT])
-        for slot, key, version, flags, expires, value in zip(*batch, strict=True):
-            rows = by_slot[slot]
-            if row := rows.get(key):
-                put(row, key, version, flags, expires, value, stamp)
-                continue
-            if packed.index.count:
-                packed.forget(key, slot)
-            rows[key] = put(0, key, version, flags, expires, value, stamp)
-
-    # --- down -----------------------------------------------------------------------------------
+    # --- down -------------------------------------------------------------------------------------
 
     def make_room(self, now: float) -> bool:
         """Bring every memory tier below its limit, or have the disk do so. Returns `is_full`."""
@@ -228,7 +185,7 @@ class Tiering:
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry out of hot; False if it is lost."""
         store = self._store
-        if not store.is_visible(entry, slot, now) and store.clean(entry, slot, now):
+        if not store.is_visible(entry.key, slot, now) and store.clean(entry.key, slot, now):
             return True
         store.directory.remove(entry.key, slot)
         value = store.hot.read(entry)
@@ -243,7 +200,9 @@ class Tiering:
 
     def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
         """Evict an entry that was not admitted. Only the owner sees reads, so only it decides."""
-        if not self._store.directory.owned[slot] or not self._store.is_visible(entry, slot, now):
+        if not self._store.directory.owned[slot] or not self._store.is_visible(
+            entry.key, slot, now
+        ):
             self.demote(entry, slot, now)
             return
         self._store.directory.remove(entry.key, slot)
@@ -271,20 +230,24 @@ class Tiering:
         return GONE
 
     def _put(self, place: int, record: Record, slot: int, expires: float, now: float) -> bool:
-        packed = self._packed
         if place == COLD:
+            packed = self._packed
             has_room = packed.leaving.size_bytes < MOST_LENT_BYTES
             is_taken = has_room and len(record.value) <= packed.disk.largest
             return is_taken and not packed.add(record, slot, expires, is_for_disk=True)
-        store = self._store.put_hot if place == HOT else packed.add
-        failure = store(record, slot, expires)
+        failure = self._try(place, record, slot, expires)
         # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
         while failure and (
             self._recovery.failed(place, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE
         ):
-            if not (failure := store(record, slot, expires)):
+            if not (failure := self._try(place, record, slot, expires)):
                 self._recovery.succeeded(place, True, now)
         return failure is None
+
+    def _try(self, place: int, record: Record, slot: int, expires: float) -> Failure | None:
+        if place == HOT:
+            return self._store.put_hot(Batch.of(record, slot, expires))
+        return self._packed.add(record, slot, expires)
 
     # --- writers that are faster than the disk ----------------------------------------------------
 
@@ -323,7 +286,7 @@ class Tiering:
         in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
         return in_hot or (WARM in writable and self._above(2) < 0 and size_bytes <= warm.largest)
 
-    # --- up -------------------------------------------------------------------------------------
+    # --- up ---------------------------------------------------------------------------------------
 
     def promote(self, key: bytes, slot: int, found: Found, now: float) -> None:
         """Move an entry up to hot, if hot takes it and there is room for what it displaces."""
@@ -331,12 +294,12 @@ class Tiering:
         has_room = not self.is_full and (COLD in writable or self._has_room(hot.largest))
         if HOT not in writable or len(found.value) > hot.largest or not has_room:
             return
-        if (entry := store.directory.get(key, slot)) and not store.clean(entry, slot, now):
+        if key in store.directory.rows[slot] and not store.clean(key, slot, now):
             return
-        if failure := store.put_hot(found.record(key), slot, found.expires, proven=True):
+        batch = Batch.of(found.record(key), slot, found.expires)
+        if failure := store.put_hot(batch, is_promotion=True):
             self._recovery.failed(HOT, failure, now, MEMORY_WRITE)
             return
-        self._packed.forget(key, slot)
         self.promoted += 1
         self.make_room(now)
 

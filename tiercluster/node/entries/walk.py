@@ -150,9 +150,12 @@ class Walk:
         is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
         if not listing.gives_up and (is_hot_out or OUT in listing.seen.values()):
             return None
-        for slot, entry in listing.hot:
-            if not is_hot_out:
-                keys += [entry.key] * store.is_visible(entry, slot, now)
+        slots, hot_keys = [slot for slot, _ in listing.hot], [one.key for _, one in listing.hot]
+        rows = store.visible_rows(hot_keys, slots, now)
+        for (slot, entry), row in zip(listing.hot, rows, strict=True):
+            if not is_hot_out:  # without a row, it may have been demoted while the page was read
+                if row or (entry.expires > now and self._exists(entry.record, slot, now)):
+                    keys.append(entry.key)
             elif store.place_of(entry.key, slot, now) == HOT:
                 store.directory.remove(entry.key, slot)
                 store.lose((slot,), "unreadable")
@@ -162,8 +165,10 @@ class Walk:
                 store.discard(slot, address)
             elif record is None or isinstance(record, Unknown):
                 return None
-            elif record.key.startswith(listing.prefix):
-                is_cleared = store.is_cleared(record.key, slot, record.version)
-                if not is_cleared and store.place_of(record.key, slot, now) != GONE:
-                    keys.append(record.key)
+            elif record.key.startswith(listing.prefix) and self._exists(record, slot, now):
+                keys.append(record.key)
         return keys
+
+    def _exists(self, record: Record, slot: int, now: float) -> bool:
+        is_cleared = self._store.is_cleared(record.key, slot, record.version)
+        return not is_cleared and self._store.place_of(record.key, slot, now) != GONE

@@ -30,7 +30,7 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import Probed, ProbeDenied
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Packer, Record, record_at
-from tiercluster.node.tiers.entry import COLD, HOT, NEVER, Entry
+from tiercluster.node.tiers.entry import COLD, HOT, NEVER
 from tiercluster.node.tiers.hot import HotTier
 from tiercluster.node.tiers.warm import WarmTier
 from tiercluster.tiermap import TIERS, Tier
@@ -159,9 +159,9 @@ def probe_memory(store: EntryStore, place: int) -> Failure | None:
 
 
 def _probe_hot(tier: HotTier) -> Failure | None:
-    row = tier.store(Entry(PROBE_KEY, 1, 0, NEVER, PROBE_VALUE, born=0, generation=0))
-    if isinstance(row, Failure):
-        return row
+    if failure := tier.check_write((PROBE_VALUE,)):
+        return failure
+    row = tier.put(0, PROBE_KEY, 1, 0, NEVER, PROBE_VALUE, stamp=(0, 0))
     found = tier.read(tier.entry(row))
     tier.drop(row)
     if isinstance(found, Failure):

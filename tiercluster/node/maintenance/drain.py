@@ -58,7 +58,7 @@ class _Drain:
 
 
 class Drains:
-    """``count`` returns this node's total reads and hits."""
+    """The drains of this node's tiers, at most one for each."""
 
     def __init__(
         self,
@@ -69,7 +69,6 @@ class Drains:
         queue: ColdQueue,
         replicas: ReplicationSender,
         outbox: Outbox,
-        count: Callable[[], tuple[int, int]],
     ) -> None:
         self._view = view
         self._store = store
@@ -79,7 +78,6 @@ class Drains:
         self._queue = queue
         self._replicas = replicas
         self._outbox = outbox
-        self._count = count
         self._drains: dict[int, _Drain] = {}
         self._closed_with = 0  # entries, in all tiers that were let go
         self._lost_told: int | None = None  # `_lost` before the drains, and what they have told
@@ -158,7 +156,7 @@ class Drains:
         is_readable = self._tier_health.tiers[drain.place].is_draining
         return drain.work is None or drain.work.is_done or not is_readable
 
-    # --- letting go -----------------------------------------------------------------------------
+    # --- letting go -------------------------------------------------------------------------------
 
     @property
     def is_letting_go(self) -> bool:
@@ -212,7 +210,7 @@ class Drains:
         cold = self._drains.get(COLD, drain)  # tells the losses, if it is still to close
         if self._lost_told is not None and (cold is drain or cold.done):
             left, self._lost_told = left + self._lost - self._lost_told, self._lost
-        drain.done = DrainDone((TIERS[drain.place],), moved, left, *self._count())
+        drain.done = DrainDone((TIERS[drain.place],), moved, left)
         self._let_go(drain.place, partial(self._tell, drain), now)
 
     def _let_go(self, place: int, then: Callable[[float], None], now: float) -> None:
@@ -314,7 +312,7 @@ class HotEvacuation:
                 self._order = None
             elif entry := self._store.directory.get(key, slot := slot_of(key)):  # else it has left
                 allowance -= entry.cost
-                if not self._store.clean(entry, slot, now):
+                if not self._store.clean(entry.key, slot, now):
                     self._moved += self._tiering.demote(entry, slot, now)
         self._tiering.make_room(now)
 

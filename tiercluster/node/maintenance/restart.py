@@ -1,10 +1,12 @@
-"""A clean stop: move the entries in memory to cold, then close the store with a marker.
+"""A clean restart: one process saves its entries and locks on disk, and the next one adopts them.
 
-    begin --> sweeping --> moving --all moved, or the grace is over--> settling --> closing --> over
+    Shutdown: sweeping --> moving --all moved, or the grace is over--> settling --> closing --> over
+    Startup:  opening --> waiting to be in the map --the marker is our predecessor's--> adopted
+                                                   --there is none, or another's--> wiped
 
-The marker says that the index beside it is valid. Replicas of other nodes' entries are left out:
-their owners may still change them, and this node confirms no writes once it begins to close its
-store.
+The store is closed with a marker, which says that the index beside it is valid. Replicas of other
+nodes' entries are left out: their owners may still change them, and this node confirms no writes
+once it begins to close its store.
 
 Only the last node's disk is used again, so only that node goes on for as long as entries move. Any
 other would just keep its keys from their next owners.
@@ -13,6 +15,7 @@ other would just keep its keys from their next owners.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 from io import BytesIO
 from typing import Any
@@ -20,7 +23,8 @@ from typing import Any
 import cbor2
 
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.cold_messages import ColdClose, ColdOpen, ColdOpened
+from tiercluster.node.cold_messages import ColdClose, ColdFailed, ColdOpen, ColdOpened
+from tiercluster.node.effects import Outbox
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.clears import Mark
 from tiercluster.node.entries.cold_queue import (
@@ -34,12 +38,25 @@ from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.sweep import ExpirySweep
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failures import Failure
+from tiercluster.node.locks import LockRequests
+from tiercluster.node.map_view import MapView
+from tiercluster.node.membership.slots import SlotOwnership
+from tiercluster.node.messages import ColdReady
 from tiercluster.node.tiers.entry import COLD
+from tiercluster.tiermap import Tier
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
 
 SWEEP_A_TICK = 128  # slots
 STOP_STEP_BYTES = 4 * 2**20  # per tick
+OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
+
+
+@dataclass(slots=True)
+class WallClock:
+    """The wall clock minus the monotonic one, for expiry times that outlive the process."""
+
+    offset_s: float = 0.0
 
 
 class _Phase(Enum):
@@ -55,7 +72,7 @@ _SERVING, _CLOSING, _OVER = _Phase.SERVING, _Phase.CLOSING, _Phase.OVER  # asked
 
 
 class Shutdown:
-    """``wall_offset_s``: the wall clock minus the monotonic one. ``unsaved``: the entries that the
+    """Moves the entries in memory to cold, and closes the store. ``unsaved``: the entries that the
     next process will lack, if this node owned keys to the end."""
 
     def __init__(
@@ -66,7 +83,8 @@ class Shutdown:
         queue: ColdQueue,
         sweep: ExpirySweep,
         incarnation: str,
-        saved_locks: Callable[[float, float], bytes],
+        locks: LockRequests,
+        wall: WallClock,
     ) -> None:
         self._store = store
         self._tiering = tiering
@@ -74,13 +92,13 @@ class Shutdown:
         self._queue = queue
         self._sweep = sweep
         self._incarnation = incarnation
-        self._saved_locks = saved_locks
+        self._locks = locks
+        self._wall = wall
         self._phase = _Phase.SERVING
         self._deadline = self._grace_s = 0.0
         self._is_last = False
         self._swept = self._moved = self._left_before = self.unsaved = 0
         self._work: list[Evacuation] = []
-        self.wall_offset_s = 0.0
 
     @property
     def is_begun(self) -> bool:
@@ -153,7 +171,7 @@ class Shutdown:
             self.unsaved = store.held + store.left.total() - self._left_before
         if self._cold_is_usable:  # the index does not know the blocks of a write under way
             marker = (self._incarnation, store.tier_health.generation(COLD))
-            index = saved(store, self.wall_offset_s, self._saved_locks(now, self.wall_offset_s))
+            index = saved(store, self._wall.offset_s, self._locks.saved(now, self._wall.offset_s))
 
         def closed(outcome: ColdResult, now: float) -> None:
             self._phase = _Phase.OVER
@@ -164,8 +182,81 @@ class Shutdown:
         self._queue.serve(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
 
 
-# --- Saved index ----------------------------------------------------------------------------------
-# Saves the index of the packed entries at a clean stop, and restores it at the next start.
+class Startup:
+    """Opens the cold store, and adopts its entries if they are known to be fresh."""
+
+    def __init__(
+        self,
+        view: MapView,
+        store: EntryStore,
+        queue: ColdQueue,
+        locks: LockRequests,
+        wall: WallClock,
+        outbox: Outbox,
+    ) -> None:
+        self._view = view
+        self._store = store
+        self._queue = queue
+        self._locks = locks
+        self._wall = wall
+        self._outbox = outbox
+        self._opened: ColdOpened | None = None  # until it is adopted or wiped
+
+    def begin(self) -> None:
+        self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False))
+
+    def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
+        """Handle the answer to `begin`. Its locks count, whatever becomes of its entries."""
+        if isinstance(answer, ColdFailed):
+            self._outbox.control(ColdReady(False, "", 0, answer.failure))
+            self._store.tier_health.trip(COLD, answer.failure, now)
+            return
+        self._opened = answer
+        if locks := locks_in(answer.index):
+            self._locks.restore(locks, now, self._wall.offset_s)
+        incarnation, generation = answer.marker or ("", 0)
+        self._outbox.control(ColdReady(answer.marker is not None, incarnation, generation, None))
+
+    def adopt_or_wipe(self, ownership: SlotOwnership, now: float) -> None:
+        """Decide, once the store is open and this incarnation is in the map. The entries are
+        adopted if this node's previous process left them and the map still has their generation."""
+        opened, me = self._opened, self._view.me
+        if opened is None or me is None or me.incarnation != ownership.incarnation:
+            return
+        self._opened = None
+        # The generation alone proves nothing: a new cluster starts with the same numbers.
+        if opened.marker == (self._view.predecessor, me.tier(Tier.COLD).generation):
+            self.adopt(opened, ownership.is_mine, now)
+        else:
+            self.wipe(now)
+
+    def adopt(self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float) -> None:
+        """Restore the index of the entries on disk, except those in other nodes' slots. Call this
+        before anything is stored."""
+        if restore(self._store, opened.index, is_mine, self._wall.offset_s):
+            self._close_if_drained(now)
+        else:
+            self.wipe(now)
+
+    def wipe(self, now: float) -> None:
+        if self._store.count(COLD):
+            self._store.abandon(COLD)
+        self._queue.serve(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
+
+    def _wiped(self, outcome: ColdResult, now: float) -> None:
+        if isinstance(outcome, Failure):
+            self._store.tier_health.failed(COLD, outcome, now, is_write=True)
+        self._close_if_drained(now)
+
+    def _close_if_drained(self, now: float) -> None:
+        """Close the tier if an operator had drained it before this start: its disk may be removed,
+        as if this process had drained it."""
+        if self._store.tier_health.is_drained(COLD):
+            self._store.tier_health.close(COLD)
+            self._queue.close_store(now)
+
+
+# --- the saved index ------------------------------------------------------------------------------
 
 _ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares"
 _COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
@@ -240,40 +331,3 @@ def _part(plain: list[Any]) -> Part:
     part.locations.frombytes(locations)
     part.expiries.frombytes(expiries)
     return part
-
-
-# --- Cold adoption --------------------------------------------------------------------------------
-# Takes over the cold store of a clean stop at the next start; any other store is wiped.
-
-
-class ColdAdoption:
-    def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
-        self._store = store
-        self._queue = queue
-
-    def adopt(
-        self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float, wall_offset_s: float
-    ) -> None:
-        """Restore the index of the entries on disk, except those in other nodes' slots. Call this
-        before anything is stored."""
-        if restore(self._store, opened.index, is_mine, wall_offset_s):
-            self._close_if_drained(now)
-        else:
-            self.wipe(now)
-
-    def wipe(self, now: float) -> None:
-        if self._store.count(COLD):
-            self._store.abandon(COLD)
-        self._queue.serve(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
-
-    def _wiped(self, outcome: ColdResult, now: float) -> None:
-        if isinstance(outcome, Failure):
-            self._store.tier_health.failed(COLD, outcome, now, is_write=True)
-        self._close_if_drained(now)
-
-    def _close_if_drained(self, now: float) -> None:
-        """Close the tier if an operator had drained it before this start: its disk may be removed,
-        as if this process had drained it."""
-        if self._store.tier_health.is_drained(COLD):
-            self._store.tier_health.close(COLD)
-            self._queue.close_store(now)

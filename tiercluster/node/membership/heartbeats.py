@@ -27,7 +27,7 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Status,
 )
-from tiercluster.node.effects import Effect, ToControl, ToPeer
+from tiercluster.node.effects import Outbox, ToControl, ToPeer
 from tiercluster.node.latency import Pace
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import Overruled, PeerLatency, PingReceived, RivalMet, ShardStats
@@ -56,7 +56,7 @@ class Heartbeats:
         self,
         settings: NodeSettings,
         view: MapView,
-        outbox: list[Effect],
+        outbox: Outbox,
         lease: ServingLease,
         ownership: SlotOwnership,
         sender: ReplicationSender,

@@ -59,7 +59,7 @@ class Auditor:
             self._slot = (self._slot + 1) % SLOTS
             slot = self._slot
             for entry in () if directory.owned[slot] else directory.entries(slot):
-                if self._store.is_visible(entry, slot, now):
+                if self._store.is_visible(entry.key, slot, now):
                     found[owner_of(slot)].append(entry)
                     count += 1
                     if count >= KEYS:
@@ -87,7 +87,7 @@ class Auditor:
             slot = slot_of(entry.key)
             if self._store.directory.get(entry.key, slot) != entry:
                 continue
-            if not self._store.is_visible(entry, slot, now):
+            if not self._store.is_visible(entry.key, slot, now):
                 continue
             self.checked += 1
             self.stale += entry.version < owners

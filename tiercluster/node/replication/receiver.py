@@ -229,15 +229,12 @@ class ReplicationReceiver:
             expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.ttls]
         columns = Batch(slots, message.keys, message.versions, message.flags, expiries, values)
         self._applied_ops += len(slots)
-        if len(slots) > 1 and not any(message.kinds) and tiering.takes_in_hot(values):  # only PUTs
-            tiering.put_all_in_hot(columns)
-        else:
+        if any(message.kinds) or not tiering.put_in_hot(columns):  # PUT is kind 0
             for kind, slot, key, version, flags, expires, value in zip(
                 message.kinds, *columns, strict=True
             ):
                 if kind == _PUT:
-                    if not tiering.put_in_hot(key, slot, value, flags, expires, version):
-                        tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
+                    tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
                 elif kind == _DROP:
                     self._store.forget(key, slot)
                 else:

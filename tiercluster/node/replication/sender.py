@@ -274,7 +274,11 @@ class ReplicationSender:
         self._queue(_op((_PUT, slot, key, version, flags, expires, value, name)))
 
     def put_all(self, batch: Batch, name: bytes) -> None:
-        """Replicate the new values of a bulk write: one part of it to each replica."""
+        """Replicate the new values of a write: one part of it to each replica."""
+        if len(batch.keys) == 1:  # there is nothing to sort
+            (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
+            self.put(slot, key, version, flags, expires, value, name)
+            return
         replicas, parts = self.owned.replicas, defaultdict[tuple[str, ...], list[Op]](list)
         for op in map(_op, zip(repeat(_PUT), *batch, repeat(name))):
             parts[replicas.get(op.slot, ())].append(op)

@@ -1,8 +1,10 @@
 """All decisions of the shard thread: ``step(event, now) -> effects``.
 
-`RequestPipeline` takes data requests to the `ShardEngine`, `Heartbeats` deals with other members,
-and `Startup` with the cold store of an earlier process. The core reads no clock and sends nothing,
-so the simulation runs it unchanged."""
+An event goes to the part that it concerns: a data request to `Requests`, a ping to `Heartbeats`, a
+peer's request or the disk's answer to the parts of `ShardEngine`. Whatever they want done, they put
+into the one outbox, which is drained at the end of the step. The core reads no clock and sends
+nothing, so the simulation runs it unchanged.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +23,19 @@ from tiercluster.cluster.protocol.messages import (
     Replicate,
     Reply,
     Request,
+    Result,
     Route,
     Status,
 )
-from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdFailed, ColdOpen, ColdOpened
+from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdFailed, ColdOpened
 from tiercluster.node.effects import Effect, LinkPeers, Origin, ToClient, ToCold, ToControl, ToPeer
+from tiercluster.node.maintenance.restart import OPEN_TOKEN
 from tiercluster.node.membership.heartbeats import Heartbeats, Pulse
 from tiercluster.node.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.membership.slots import SlotOwnership
 from tiercluster.node.messages import (
     AdminAnswer,
     AdminRequested,
-    ColdReady,
     ConsensusReport,
     HandOver,
     RunProbe,
@@ -45,19 +48,22 @@ from tiercluster.node.messages import (
     Withhold,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, Tier, TierMap
+from tiercluster.tiermap import MapState, TierMap
 
 from . import events
 from .engine import ShardEngine
 from .events import Event, NotSent
-from .replies import Replies
-from .requests import DATA, Gate, HotReads, RequestPipeline, keys_of
+from .requests import DATA, Gate, Replies, Requests, keys_of
 from .status import StatusReports
+from .subscribers import Subscribers
 
 STATS_PERIOD_S = 1.0
 TICK_S = 0.01  # while the shard has work under way
 TIDY_S = 0.25  # otherwise, for expiries
 LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of the disk
+ADMIN_PATIENCE_S = 10.0  # by then the caller of an admin request has given up
+MOST_ADMIN_REQUESTS = 256  # waiting at one time
+
 _GET = Kind.GET
 
 
@@ -67,41 +73,41 @@ class ShardCore:
     def __init__(self, settings: NodeSettings, token: str, now: float) -> None:
         self._settings = settings
         detector = settings.detector
-        self._outbox = outbox = list[Effect]()
-        self._engine = engine = ShardEngine(settings, token, now)
+        self.engine = engine = ShardEngine(settings, token, now)
+        self._outbox = outbox = engine.outbox
         self.view = view = engine.view
         self._lease = lease = ServingLease(detector, is_voter=not settings.follows)
         self._ownership = ownership = SlotOwnership(settings.id, token, detector.down_after_s)
         self._sender = engine.sender
         self._gate = gate = Gate(view, ownership, lease, settings.on_quorum_loss)
         self.reports = StatusReports(settings, token, view, now)
-        self._replies = Replies(view, outbox)
+        self._replies = replies = Replies(view, outbox)
+        self._subscribers = Subscribers(view, replies)
         self._heartbeats = Heartbeats(
             settings, view, outbox, lease, ownership, self._sender, engine.replica_state
         )
-        self._serving = Serving(settings, engine, outbox, gate, lease, ownership, self._heartbeats)
-        self._pipeline = RequestPipeline(engine, gate, lease, self._replies, self.reports, outbox)
-        self._hot = HotReads(engine, gate, self._replies)
-        self._startup = Startup(engine, ownership, outbox)
+        self._requests = Requests(engine, gate, lease, replies, self.reports)
         self._pending_admin = PendingAdmin()
         self._last_moment = now
         self._stall_s = detector.stall_s
         self._pulse = Pulse(detector, now)
         self._next_stats = self._next_tidy = self._ticked_at = 0.0
+        self._reported_serving: tuple[bool, str] | None = None
+        self._reported_turn: object = None
         self._has_new_ring = False
-        self.has_work = False  # more than reads from hot happened in this turn, so it needs its end
+        self.has_work = False  # more than plain reads happened in this turn, so it needs its end
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
 
     @property
     def is_stopped(self) -> bool:
         """True once a requested stop is complete."""
-        return self._heartbeats.is_leaving and self._engine.is_stopped
+        return self._heartbeats.is_leaving and self.engine.shutdown.is_over
 
     @property
     def unsaved(self) -> int:
         """How many entries the stop could not save or hand over."""
-        return self._engine.unsaved
+        return self.engine.shutdown.unsaved
 
     def step(self, event: events.Event, now: float) -> list[Effect]:
         """Handle one event. Its effects must be carried out in order, before the next event."""
@@ -114,23 +120,46 @@ class ShardCore:
             if now >= self.due or self.has_work:
                 self._end_turn(now, event.is_answered)
         elif type(event) is events.TurnBegan:
-            self._engine.use_wall(event.wall - now)
+            self.engine.wall.offset_s = event.wall - now
         else:
             self.has_work = True
             self._handle(event, now)
-        effects = self._outbox.copy()
-        self._outbox.clear()
+        return self._drain(now)
+
+    def _drain(self, now: float) -> list[Effect]:
+        """Empty the outbox. The reads from disk and the recalls of one step are sent in batches."""
+        engine, outbox = self.engine, self._outbox
+        if engine.cold_queue.waiting:
+            engine.cold_queue.flush(now)
+        if engine.invalidations.has_news:
+            self._send_recalls_first(now)
+        effects = []
+        for effect in outbox:  # which grows meanwhile
+            if isinstance(effect, Effect):
+                effects.append(effect)
+            else:
+                self._requests.complete(effect, now)
+        outbox.clear()
         return effects
 
-    # --- time -----------------------------------------------------------------------------------
+    def _send_recalls_first(self, now: float) -> None:
+        """A near cache hears of a change before its writer is answered, and before a lease whose
+        number covers that recall."""
+        later = self._outbox.copy()
+        self._outbox.clear()
+        for identity, news in self.engine.invalidations.pop_recalls():
+            self._replies.send(Origin(identity, 0, Kind.INVALIDATE), Status.OK, news, b"", now)
+        self._outbox += later
+
+    # --- time -------------------------------------------------------------------------------------
 
     def _was_suspended(self, gap_s: float, now: float) -> None:
         """This process was paused for ``gap_s``: do not blame the disk or peers for the silence."""
-        self._engine.held_up(gap_s - LONG_TURN_S)
+        self.engine.held_up(gap_s - LONG_TURN_S)
         if gap_s > self._stall_s:
             self._lease.stalled(now)
             self._sender.stalled(now)
-            self._engine.locks.table.held_up(now - gap_s, now)
+            self.engine.locks.table.held_up(now - gap_s, now)
 
     def _end_turn(self, now: float, is_answered: bool) -> None:
         """Answers may let background work continue; requests alone leave little to do."""
@@ -139,48 +168,48 @@ class ShardCore:
             self._tick(now)
         else:
             self._flush(now)
-        self._is_working = self._engine.is_working
+        self._is_working = self.engine.is_working
         is_busy = self._is_working or self._sender.is_busy
         self.due = self._ticked_at + TICK_S if is_busy else self._pulse.due
-        if self._is_working and self._engine.is_ready(now):
+        if self._is_working and self.engine.is_ready(now):
             self.due = now
 
     def _tick(self, now: float) -> None:
         """Run everything that is due: pings, expiries, reports, the shard's background work."""
         if not self._gate.takes_writes(now):
-            self._engine.locks.table.held_up(self._ticked_at, now)
+            self.engine.locks.table.held_up(self._ticked_at, now)
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)
-            self._heartbeats.ping_due(now, self._pulse.due, self._engine.is_whole)
+            self._heartbeats.ping_due(now, self._pulse.due, self.engine.is_whole)
             self._check_replication(now)
             self._ownership.tick(now)
             if self._ownership.is_settled:
-                self._engine.locks.table.settled(now)
-            self._serving.tell(now)
+                self.engine.locks.table.settled(now)
+            self._report_serving(now)
         if now >= self._next_stats:
             self._next_stats = now + STATS_PERIOD_S
             self._count_caps()
-            stats = self.reports.counted(self._engine.stats())
+            stats = self.reports.counted(self.engine.stats(now))
             self._outbox.append(ToControl(stats))
             self._heartbeats.send_latencies(stats)
         is_untidy = now >= self._next_tidy
         if is_untidy:
             self._next_tidy = now + TIDY_S
-            self._pipeline.expire(now)
-            self._replies.subscribers.expire(now)
+            self._requests.expire(now)
+            self._subscribers.expire(now)
             self._pending_admin.expire(now)
-        if is_untidy or self._engine.is_working:
-            self._engine.tick(now)
+        if is_untidy or self.engine.is_working:
+            self.engine.tick(now)
         else:
             self._sender.tick(now)
         self._flush(now)
 
     def _count_caps(self) -> None:
-        near = self._engine.invalidations
+        near = self.engine.invalidations
         self.reports.counters |= Counter(
-            writes_forgotten=self._pipeline.forgotten,
-            subscribers_refused=self._replies.subscribers.refused,
+            writes_forgotten=self._requests.forgotten,
+            subscribers_refused=self._subscribers.refused,
             near_clients_refused=near.refused,
             near_caches_emptied=near.emptied,
         )
@@ -190,69 +219,57 @@ class ShardCore:
         confirm it to the other members; one ping covers all maps of the turn."""
         if self._has_new_ring:
             self._has_new_ring = False
-            self._heartbeats.ping_all(now, self._engine.is_whole)
+            self._heartbeats.ping_all(now, self.engine.is_whole)
         self._sender.flush(now)
-        self._pipeline.carry_out(now)
 
     def _check_replication(self, now: float) -> None:
         state = self._lease.state(now)
-        if state is LeaseState.HELD:
-            self._pipeline.resume(now)
+        if state is LeaseState.HELD and self._sender.is_suspended:
+            self._requests.resume_replication(now)
         elif state is LeaseState.MINORITY and self._settings.on_quorum_loss == "serve":
-            self._engine.suspend(self._serving.unreachable(now))
-        self._serving.tell_turn(now)
+            self.engine.suspend(self._unreachable(now))
+        self._report_turn(now)
 
-    # --- requests -------------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------
 
     def _request(self, identity: bytes, request: Request, now: float, has_room: bool) -> None:
-        is_get = request.kind is _GET
-        if is_get and has_room and self._hot.answer(identity, request, now):
-            self._pulse.hurried_at = now
-            return
-        is_data = request.kind in DATA
-        origin = Origin(
-            identity,
-            request.rid,
-            request.kind,
-            request.deadline_ms / 1000,
-            None,
-            keys_of(request) if is_data else (),
-            None,
-            self.view.version,
-        )
+        kind, deadline = request.kind, request.deadline_ms / 1000
+        is_data = kind in DATA
+        keys = keys_of(request) if is_data else ()
+        origin = Origin(identity, request.rid, kind, deadline, None, keys, None, self.view.version)
         if is_data:
             self._pulse.hurried_at = now
-            self._pipeline.serve(origin, request, now, has_room)
-            if is_get and self._engine.is_still:
-                return
+            self._requests.serve(origin, request, now, has_room)
         else:
             self._serve_other(origin, request, now, has_room)
-        self.has_work = True
+        # A read that has led to nothing but its answer leaves nothing to do at the end of the turn.
+        is_plain_read = (
+            kind is _GET and len(self._outbox) == 1 and type(self._outbox[0]) is ToClient
+        )
+        if not is_plain_read or self.engine.tiering.was_full:
+            self.has_work = True
 
     def _serve_other(self, origin: Origin, request: Request, now: float, has_room: bool) -> None:
         match KINDS[request.kind].route:
             case Route.ENGINE:
-                answer = self._engine.handle(request, origin, now)
-                if answer is not None:
+                if answer := self.engine.handle(request, origin, now):
                     self._replies.send(origin, *answer, now)
-                self._pipeline.carry_out(now)
             case Route.HEARTBEATS:
-                self._hear_peer(origin, request, now)
+                self._answer_peer(origin, request, now)
             case Route.SUBSCRIBERS:
-                self._replies.subscribe(origin, request, now)
+                self._subscribers.subscribe(origin, request, now)
             case Route.NEAR_CACHE if request.kind is Kind.NEAR_LEASE:
-                self._pipeline.renew_near(origin, request, now)
+                self._requests.renew_near(origin, request, now)
             case Route.NEAR_CACHE:
-                self._pipeline.serve_watched(origin, request, now, has_room)
+                self._requests.serve_watched(origin, request, now, has_room)
             case Route.CONTROL:
-                self._ask_control(origin, request, now)
+                self._pass_to_control(origin, request, now)
             case _ if request.kind is Kind.STATUS:
-                report = self.reports.report(self._engine.stats(), self._serving.report(now), now)
-                self._replies.send(origin, Status.OK, report, b"", now)
+                self._replies.send(origin, Status.OK, self.status(now), b"", now)
             case _:
                 self._replies.send(origin, *self.reports.answer(request), b"", now)
 
-    def _hear_peer(self, origin: Origin, request: Request, now: float) -> None:
+    def _answer_peer(self, origin: Origin, request: Request, now: float) -> None:
         match request.fields:
             case Ping() as ping:
                 self._replies.send(
@@ -260,13 +277,13 @@ class ShardCore:
                 )
                 self._pulse.join(now)
                 self.due = min(self.due, self._pulse.due)
-            case Recovered() as told:
-                self._heartbeats.compare_history(told)
+            case Recovered() as theirs:
+                self._heartbeats.compare_history(theirs)
                 self._replies.send(origin, Status.OK, self._heartbeats.history(), b"", now)
             case Paced() as paced:
                 self._replies.send(origin, *self._heartbeats.latency_received(paced), b"", now)
 
-    def _ask_control(self, origin: Origin, request: Request, now: float) -> None:
+    def _pass_to_control(self, origin: Origin, request: Request, now: float) -> None:
         token = self._pending_admin.begin(origin, now)
         if token:
             self._outbox.append(ToControl(AdminRequested(token, request)))
@@ -274,42 +291,39 @@ class ShardCore:
             text = "too many admin requests are waiting"
             self._replies.refuse(origin, Status.SHED, text, now)
 
-    # --- all other events -----------------------------------------------------------------------
+    # --- all other events -------------------------------------------------------------------------
 
     def _handle(self, event: events.Event, now: float) -> None:
         match event:
             case events.PeerReplied():
                 self._peer_replied(event.node, event.reply, now)
+            case ColdOpened(token=token) | ColdFailed(token=token) if token == OPEN_TOKEN:
+                self.engine.startup.store_opened(event, now)
+                self.engine.startup.adopt_or_wipe(self._ownership, now)
             case _ if isinstance(event, ColdAnswer):
-                if self._startup.takes(event, now):
-                    self._startup.decide(now)
-                else:
-                    self._engine.cold_answer(event, now)
-                self._pipeline.carry_out(now)
+                self.engine.cold_answer(event, now)
             case events.NotSent(effect):
                 self._not_sent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
-                self._replies.say(identity, rid, kind, status, fields, b"", now)
+                self._replies.send(Origin(identity, rid, kind), status, fields, b"", now)
             case events.Revoked(identity):
-                self._replies.subscribers.drop(identity)
+                self._subscribers.drop(identity)
             case events.Started():
-                self._startup.ask()
+                self.engine.startup.begin()
             case _:
                 assert isinstance(event, ShardOrder)
-                self._obey(event, now)
+                self._handle_order(event, now)
 
     def _peer_replied(self, node: str, reply: Reply, now: float) -> None:
         match reply.fields:
             case Pong() as pong:
                 self._heartbeats.pong_received(node, pong, reply.clock_ms, now)
-                return
-            case Recovered() as told:
-                self._heartbeats.compare_history(told)
+            case Recovered() as theirs:
+                self._heartbeats.compare_history(theirs)
             case Confirmed() as confirmed:
                 self._sender.confirmed(node, confirmed, now)
             case _:
-                self._engine.peer_answer(reply.rid, reply, now)
-        self._pipeline.carry_out(now)
+                self.engine.peers.finish(reply.rid, reply, now)
 
     def _not_sent(self, effect: Effect, now: float) -> None:
         match effect:
@@ -324,24 +338,22 @@ class ShardCore:
             case ToPeer(node, _, Replicate(seq=seq)):
                 self._sender.not_sent(node, seq, now)
             case ToPeer(token=token):
-                self._engine.peer_answer(token, None, now)
+                self.engine.peers.finish(token, None, now)
             case ToCold(command):
                 self.reports.count("cold_shed")
-                self._engine.cold_shed(command, now)
-        self._pipeline.carry_out(now)
+                self.engine.cold_queue.not_sent(command, now)
 
-    def _obey(self, order: ShardOrder, now: float) -> None:
+    def _handle_order(self, order: ShardOrder, now: float) -> None:
         match order:
             case UseMap(state) if state.map.version >= self.view.version:
                 self._use_map(state, now)
             case Withhold(nodes, ready, patience):
                 self._heartbeats.withheld, self._heartbeats.may_grant = nodes, ready
                 self._heartbeats.set_patience(patience)
-                self._serving.tell_turn(now)
-                self._serving.open_gate()
+                self._report_turn(now)
+                self._update_gate()
             case RunProbe(tier):
-                self._engine.probe(tier, now)
-                self._pipeline.carry_out(now)
+                self.engine.probes.probe(tier, now)
             case AdminAnswer(token, status, fields):
                 origin = self._pending_admin.end(token)
                 if origin is not None:
@@ -356,49 +368,101 @@ class ShardCore:
 
     def _stop(self, grace_s: float, is_last: bool, now: float) -> None:
         self._heartbeats.is_leaving = True
-        self._serving.open_gate()  # shuts it, so no lock is granted after the report
-        self._engine.locks.table.stop(now)
-        self._heartbeats.broadcast(Kind.LOCKS_REPORT, self._engine.locks.table.report(now))
-        self._engine.begin_stop(now, grace_s, is_last)
-        self._heartbeats.ping_all(now, self._engine.is_whole)
+        self._update_gate()  # shuts it, so no lock is granted after the report
+        self.engine.locks.table.stop(now)
+        self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
+        self.engine.begin_stop(now, grace_s, is_last)
+        self._heartbeats.ping_all(now, self.engine.is_whole)
 
     def _use_map(self, state: MapState, now: float) -> None:
         """Tiers, members, slots; then everything that follows from a change of slots."""
         old, new = self.view.map, state.map
         self._outbox.append(LinkPeers(new))
-        self._engine.use_map(state, now)
+        self.engine.use_map(state, now)
         self._heartbeats.update_members(now)
         changed = self._ownership.use_map(new, now)
-        self._engine.use_ownership(self._ownership.incarnation, changed, now)
+        self.engine.use_ownership(self._ownership.incarnation, changed, now)
         if changed:
-            self._engine.invalidations.drop_all()
-            if self._engine.locks.table.use_map(self._ownership, now):
-                self._heartbeats.broadcast(Kind.LOCKS_REPORT, self._engine.locks.table.report(now))
-        for node, report in self._engine.locks.table.to_pass_on():
+            self.engine.invalidations.drop_all()
+            if self.engine.locks.table.use_map(self._ownership, now):
+                self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
+        for node, report in self.engine.locks.table.to_pass_on():
             self._outbox.append(ToPeer(node, Kind.LOCKS_REPORT, report, b"", 0))
-        self._serving.open_gate()
-        self._startup.decide(now)
-        self._pipeline.carry_out(now)
+        self._update_gate()
+        self.engine.startup.adopt_or_wipe(self._ownership, now)
         if new.version != old.version:
-            self._replies.push(now)
+            self._subscribers.push_change(now)
             self._has_new_ring |= new.ring_version != old.ring_version
 
+    # --- whether this node serves -----------------------------------------------------------------
 
-# --- Pending admin --------------------------------------------------------------------------------
-# Admin requests that wait for a decision of the control worker, and their callers.
+    def _update_gate(self) -> None:
+        """Open the gate if this node may serve, else shut it."""
+        may_serve = self._heartbeats.may_grant and bool(self._ownership.incarnation)
+        self._gate.open = may_serve and not self._heartbeats.is_leaving
 
-LONGEST_S = 10.0  # by then the caller has given up
-MOST = 256  # requests waiting at one time
+    def serving_state(self, now: float) -> tuple[bool, str]:
+        """Whether this node serves, and the reason in words."""
+        me = self.view.me
+        if self._gate.open and me is not None and not me.serves:
+            what = "syncing: receiving the keys that it will own" if me.filling else "drained"
+            return False, what
+        if not self._gate.open:
+            return False, "stopping" if self._heartbeats.is_leaving else self._awaited()
+        state = self._lease.state(now)
+        settling = "" if self._ownership.is_settled else ", settling"
+        return state is not LeaseState.WAITING, f"lease {state.value}{settling}"
+
+    def _serving_report(self, now: float) -> ServingChanged:
+        is_alone = self._gate.open and self._lease.state(now) is LeaseState.MINORITY
+        return ServingChanged(*self.serving_state(now), self.view.version, is_alone)
+
+    def status(self, now: float) -> Result:
+        """The answer to STATUS."""
+        return self.reports.report(self.engine.stats(now), self._serving_report(now), now)
+
+    def _awaited(self) -> str:
+        """The reason for waiting, until this node is in the map and has the newest version."""
+        if source := self._settings.follows or self._settings.map:
+            return f"waiting for the tier map, from {source}"
+        others = ", ".join(node for node, _ in self._settings.peers)
+        return f"waiting for the other voters: {others}" if others else "reading the tier map"
+
+    def _report_serving(self, now: float) -> None:
+        """Tell the control worker if the state has changed."""
+        serving = self.serving_state(now)
+        if self._reported_serving != serving:
+            self._reported_serving = serving
+            self._outbox.append(ToControl(self._serving_report(now)))
+
+    def _unreachable(self, now: float) -> frozenset[str]:
+        """The members that this node has waited for long enough."""
+        after_s = self._settings.detector.down_after_s * self._lease.patience
+        return self._sender.unreachable(now, after_s)
+
+    def _report_turn(self, now: float) -> None:
+        """Tell the control worker that the shard runs, and the state of its replication."""
+        facts = (
+            self._heartbeats.withheld,
+            self.view.version,
+            self.engine.is_whole,
+            self._unreachable(now),
+        )
+        is_full = self.engine.receiver.waits_for_room
+        is_news, self._reported_turn = (facts, is_full) != self._reported_turn, (facts, is_full)
+        self._outbox.append(ToControl(ShardTurn(now, *facts, is_news, is_full)))
 
 
 class PendingAdmin:
+    """Admin requests that wait for a decision of the control worker, and their callers."""
+
     def __init__(self) -> None:
         self._waiting: dict[int, tuple[float, Origin]] = {}  # oldest first
         self._last = 0
 
     def begin(self, origin: Origin, now: float) -> int:
         """Add a request and return its token; 0 if too many are waiting."""
-        if len(self._waiting) >= MOST:
+        if len(self._waiting) >= MOST_ADMIN_REQUESTS:
             return 0
         self._last += 1
         self._waiting[self._last] = now, origin
@@ -412,143 +476,12 @@ class PendingAdmin:
         """Drop old requests: a full inbox may have lost the request or its answer."""
         while self._waiting:
             token = next(iter(self._waiting))
-            if now < self._waiting[token][0] + LONGEST_S:
+            if now < self._waiting[token][0] + ADMIN_PATIENCE_S:
                 return
             del self._waiting[token]
 
 
-# --- Serving --------------------------------------------------------------------------------------
-# Whether this node serves, and if not, what it waits for.
-
-
-class Serving:
-    """Opens and shuts the gate, and reports every change to the control worker."""
-
-    def __init__(
-        self,
-        settings: NodeSettings,
-        engine: ShardEngine,
-        outbox: list[Effect],
-        gate: Gate,
-        lease: ServingLease,
-        ownership: SlotOwnership,
-        heartbeats: Heartbeats,
-    ) -> None:
-        self._settings = settings
-        self._outbox = outbox
-        self._gate = gate
-        self._lease = lease
-        self._ownership = ownership
-        self._heartbeats = heartbeats
-        self._engine = engine
-        self._view = engine.view
-        self._told: tuple[bool, str] | None = None
-        self._told_turn: object = None
-
-    def open_gate(self) -> None:
-        """Open the gate if this node may serve, else shut it."""
-        may_serve = self._heartbeats.may_grant and bool(self._ownership.incarnation)
-        self._gate.open = may_serve and not self._heartbeats.is_leaving
-
-    def state(self, now: float) -> tuple[bool, str]:
-        """Whether this node serves, and the reason in words."""
-        me = self._view.me
-        if self._gate.open and me is not None and not me.serves:
-            what = "syncing: receiving the keys that it will own" if me.filling else "drained"
-            return False, what
-        if not self._gate.open:
-            return False, "stopping" if self._heartbeats.is_leaving else self._awaited()
-        state = self._lease.state(now)
-        settling = "" if self._ownership.is_settled else ", settling"
-        return state is not LeaseState.WAITING, f"lease {state.value}{settling}"
-
-    def report(self, now: float) -> ServingChanged:
-        is_alone = self._gate.open and self._lease.state(now) is LeaseState.MINORITY
-        return ServingChanged(*self.state(now), self._view.version, is_alone)
-
-    def _awaited(self) -> str:
-        """The reason for waiting, until this node is in the map and has the newest version."""
-        if source := self._settings.follows or self._settings.map:
-            return f"waiting for the tier map, from {source}"
-        others = ", ".join(node for node, _ in self._settings.peers)
-        return f"waiting for the other voters: {others}" if others else "reading the tier map"
-
-    def tell(self, now: float) -> None:
-        """Tell the control worker if the state has changed."""
-        serving = self.state(now)
-        if self._told != serving:
-            self._told = serving
-            self._outbox.append(ToControl(self.report(now)))
-
-    def unreachable(self, now: float) -> frozenset[str]:
-        """The members that this node has waited for long enough."""
-        after_s = self._settings.detector.down_after_s * self._lease.patience
-        return self._engine.sender.unreachable(now, after_s)
-
-    def tell_turn(self, now: float) -> None:
-        """Tell the control worker that the shard runs, and the state of its replication."""
-        facts = (
-            self._heartbeats.withheld,
-            self._view.version,
-            self._engine.is_whole,
-            self.unreachable(now),
-        )
-        is_full = self._engine.waits_for_room
-        is_news, self._told_turn = (facts, is_full) != self._told_turn, (facts, is_full)
-        self._outbox.append(ToControl(ShardTurn(now, *facts, is_news, is_full)))
-
-
-# --- Startup --------------------------------------------------------------------------------------
-# The entries that a clean stop left in cold: adopted if known to be fresh, else wiped.
-
-OPEN_TOKEN = 0  # of the first ColdOpen; the engine's own tokens begin at 1
-
-
-class Startup:
-    """Opens the cold store and decides whether to keep its entries."""
-
-    def __init__(self, engine: ShardEngine, ownership: SlotOwnership, outbox: list[Effect]) -> None:
-        self._view = engine.view
-        self._engine = engine
-        self._ownership = ownership
-        self._outbox = outbox
-        self._opened: ColdOpened | None = None
-
-    def ask(self) -> None:
-        """Open the cold store, which returns its marker and saved index."""
-        self._outbox.append(ToCold(ColdOpen(OPEN_TOKEN, wipe=False)))
-
-    def takes(self, answer: ColdAnswer, now: float) -> bool:
-        """Handle the answer to `ask`; False if ``answer`` belongs to another command."""
-        if isinstance(answer, ColdOpened) and answer.token == OPEN_TOKEN:
-            self._opened = answer
-            self._engine.adopt_locks(answer, now)
-            incarnation, generation = answer.marker or ("", 0)
-            keepable = answer.marker is not None
-            self._outbox.append(ToControl(ColdReady(keepable, incarnation, generation, None)))
-        elif isinstance(answer, ColdFailed) and answer.token == OPEN_TOKEN:
-            self._outbox.append(ToControl(ColdReady(False, "", 0, answer.failure)))
-            self._engine.cold_is_missing(answer.failure, now)
-        else:
-            return False
-        return True
-
-    def decide(self, now: float) -> None:
-        """Adopt or wipe the entries, once this incarnation is in the map. They are adopted if this
-        node's previous process left them and the map still has their generation."""
-        opened, me = self._opened, self._view.me
-        if opened is None or me is None or me.incarnation != self._ownership.incarnation:
-            return
-        self._opened = None
-        # The generation alone proves nothing: a new cluster starts with the same numbers.
-        if opened.marker == (self._view.predecessor, me.tier(Tier.COLD).generation):
-            self._engine.adopt_cold(opened, self._ownership.is_mine, now)
-        else:
-            self._engine.wipe_cold(now)
-
-
-# --- Driver ---------------------------------------------------------------------------------------
-# Steps a `ShardCore` and carries out its effects, for the shard thread and the simulation.
+# --- the shell ------------------------------------------------------------------------------------
 
 
 class Outbound(Protocol):

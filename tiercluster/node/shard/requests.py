@@ -1,185 +1,78 @@
-"""The path of a data request: deduplicated, checked, handled, and answered once it is replicated.
+"""A data request from its arrival to its answer.
 
-A request passes `RequestDedup`, the gate and the replication streams before the engine handles it.
-Its answer may wait there for the replicas, and is remembered by `RequestDedup` for a retry."""
+    arrived --its id is known--> the answer that was saved for it (`retries`)
+            --the gate refuses it--> refused, and nothing has been applied
+            --> its verb (`entries/verbs.py`, `locks`) --needs a disk or a replica--> LateAnswer
+                   |                                                                     |
+                   v                                                                     |
+                answered <---------------------------------------------------------------'
+                   |--a replica lacks a change of its keys--> held (`sender`) --> Release
+                   v                                                                 |
+                the answer is saved for a retry, and sent <--------------------------'
+
+An answer that has waited is sent only if its keys have kept their owner meanwhile.
+"""
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
-    OK,
     Get,
     Incr,
     Kind,
+    MapUpdate,
+    NearGrant,
+    NearLease,
     Refusal,
+    Reply,
     Request,
     Result,
     Route,
     Status,
     Store,
     Stored,
-    Values,
     WatchGet,
     kinds_for,
 )
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
 from tiercluster.node.effects import (
     Answer,
-    Effect,
-    EngineEffect,
+    InnerEffect,
     LateAnswer,
     Origin,
-    Recall,
+    Outbox,
     Release,
     Remembered,
     SetKeys,
-    ToCold,
-    ToControl,
-    ToPeer,
+    ToClient,
 )
+from tiercluster.node.locks import is_about_locks
 from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
-from tiercluster.node.near_cache import NearCacheRequests, watched
+from tiercluster.node.near_cache import NEAR_LEASE_S, watched
 
 from .engine import ShardEngine
-from .replies import Replies
 from .retries import RequestDedup, SavedAnswer, SetRetries, is_set, rest_of, whole
 from .status import LONGEST_CALL_S, StatusReports
-
-# --- Gate -----------------------------------------------------------------------------------------
-# Decides whether a data request may be handled now: deadline, lease, map version and ownership.
 
 WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
 DATA = WRITES | kinds_for(Route.READ, Route.READ_ALL)
 WHOLE_NODE = kinds_for(Route.READ_ALL, Route.WRITE_ALL)
 
-
-def is_repeatable(request: Request) -> bool:
-    """True if applying the write twice has the same effect as applying it once."""
-    fields = request.fields
-    return not isinstance(fields, Incr) and not (isinstance(fields, Store) and fields.mode)
-
-
-@dataclass(frozen=True, slots=True)
-class Admission:
-    status: Status
-    text: str
-
-
-_SERVED = int(max(SlotState))
-
-PASS = Admission(Status.OK, "")
-_LATE = Admission(Status.DEADLINE, "the request came after its deadline")
-_CLOSED = Admission(Status.RETRY, "this node is not serving (starting, stopping, or voted out)")
-_NO_LEASE = Admission(Status.RETRY, "this node has no lease from its peers at the moment")
-_BEHIND = Admission(Status.RETRY, "this node has not applied that map yet")
-_SETTLING = Admission(Status.RETRY, "this node is taking over these keys and awaits its peers")
-_STALE = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
-_FENCED = Admission(Status.RETRY, "quorum is lost and on_quorum_loss is fence")
-_READ_ONLY = Admission(Status.READ_ONLY, "quorum is lost and on_quorum_loss is read_only")
-
-
-class Gate:
-    """Checks each data request once; a batch passes as a whole or not at all."""
-
-    def __init__(
-        self, view: MapView, ownership: SlotOwnership, lease: ServingLease, on_quorum_loss: str
-    ) -> None:
-        self._view = view
-        self._ownership = ownership
-        self._lease = lease
-        self._on_quorum_loss = on_quorum_loss
-        self.open = False  # set by `Serving` when this incarnation may serve
-
-    def is_clear(self, slot: int, request: Request, now: float) -> bool:
-        """The fast check for a request with one key in this slot. If it is False, `check` gives the
-        full verdict."""
-        version, ownership = request.map_version, self._ownership
-        return (
-            self.open
-            and now < self._lease.held_until
-            and ownership.newest_gain <= version <= self._view.version
-            and ownership.slots[slot] == _SERVED
-            and (not request.deadline_ms or now * 1000 <= request.deadline_ms)
-        )
-
-    def check(self, request: Request, slots: Sequence[int], now: float) -> Admission:
-        """Return PASS, or the status to refuse with, before anything is applied. ``slots``: the
-        slots of the request's keys."""
-        if len(slots) == 1 and self.is_clear(slots[0], request, now):
-            return PASS
-        if request.deadline_ms and now * 1000 > request.deadline_ms:
-            return _LATE
-        if not self.open:
-            return _CLOSED
-        if now >= self._lease.held_until:
-            refusal = self._without_lease(request, now)
-            if refusal is not None:
-                return refusal
-        if request.map_version > self._view.version:
-            return _BEHIND
-        if request.kind in WHOLE_NODE:
-            if request.map_version < self._ownership.ring_version:
-                return _STALE  # a client that asks every member must know them all
-            return PASS if self._ownership.is_settled else _SETTLING
-        return self._check_slots(slots, request.map_version)
-
-    def takes_writes(self, now: float) -> bool:
-        """Whether a write of a served slot would pass."""
-        if not self.open or now < self._lease.held_until:
-            return self.open
-        return self._on_quorum_loss == "serve" and self._lease.state(now) is LeaseState.MINORITY
-
-    def has_gained(self, slots: Sequence[int], version: int) -> bool:
-        """True if this node gained one of these slots after the map of that version."""
-        gained = self._ownership.gained
-        return any(gained[slot] > version for slot in slots)
-
-    def _without_lease(self, request: Request, now: float) -> Admission | None:
-        if self._lease.state(now) is not LeaseState.MINORITY:
-            return _NO_LEASE
-        if self._on_quorum_loss == "fence":
-            return _FENCED
-        if self._on_quorum_loss == "read_only" and request.kind in WRITES:
-            return _READ_ONLY
-        return None
-
-    def _check_slots(self, asked: Sequence[int], version: int) -> Admission:
-        slots, gained = self._ownership.slots, self._ownership.gained
-        # A request sent before this incarnation began may be a write from before an outage.
-        checks_gain = version < self._ownership.newest_gain
-        if not checks_gain and set(map(slots.__getitem__, asked)) <= {_SERVED}:
-            return PASS
-        for slot in asked:
-            state = slots[slot]
-            if state == SlotState.SERVED:
-                if checks_gain and version < gained[slot]:
-                    return _STALE
-            elif state == SlotState.SETTLING:
-                return _SETTLING
-            else:
-                return _STALE
-        return PASS
-
-
-# --- Pipeline -------------------------------------------------------------------------------------
-
 CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
-_FOR_THE_SHELL = ToPeer, ToCold, ToControl
 _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _NOT_KNOWN = "the keys have another owner, or their replication was interrupted"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
-_NO_ROOM = Admission(Status.SHED, "it has as many connections as its limit of open files allows")
 _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a copy of this request was refused"), b"")
+_SERVED = int(SlotState.SERVED)
 
 
-class RequestPipeline:
-    """Takes data requests to the shard engine, and carries out the engine's effects."""
+class Requests:
+    """The data requests of clients, and the writes that are remembered for their retries."""
 
     def __init__(
         self,
@@ -188,18 +81,16 @@ class RequestPipeline:
         lease: ServingLease,
         replies: Replies,
         reports: StatusReports,
-        outbox: list[Effect],
     ) -> None:
         self._engine = engine
+        self._verbs = engine.verbs
         self._sender = engine.sender
         self._gate = gate
         self._lease = lease
         self._invalidations = engine.invalidations
-        self._near = NearCacheRequests(engine.invalidations, gate, lease)
         self._view = engine.view
         self._replies = replies
         self._reports = reports
-        self._outbox = outbox
         self._writes = RequestDedup()
         self._sets = SetRetries(engine)
         self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
@@ -215,7 +106,7 @@ class RequestPipeline:
         self._again = {name: o for name, o in self._again.items() if self._writes.knows(*name)}
         self._invalidations.expire(now)
 
-    # --- requests -------------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------
 
     def serve(self, origin: Origin, request: Request, now: float, has_room: bool = True) -> None:
         """Handle a data request, whose keys are in ``origin``."""
@@ -229,7 +120,10 @@ class RequestPipeline:
             return
         deadline = origin.deadline or now + LONGEST_CALL_S
         if is_write and request.retry and self._may_have_forgotten(request, deadline):
-            # Before the gate, because its refusal would say that nothing has been applied.
+            # This comes before the gate:
+            # 1. An INCR is applied, its answer is lost, and its record is dropped for lack of room.
+            # 2. Its retry arrives while the lease has lapsed, and the gate refuses it.
+            # 3. A refusal says that nothing was applied, so the client counts again under a new id.
             text = "too many writes to remember"
             self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, text, now)
             return
@@ -239,8 +133,8 @@ class RequestPipeline:
             self._reports.count_refused(admission.status)
             self._turn_down(origin, request, admission.status, admission.text, now)
             return
-        self.resume(now)
-        if self._sender.is_suspended and request.kind is Kind.PEEK and request.client == _NOBODY:
+        is_in_minority = self._sender.is_suspended and not self.resume_replication(now)
+        if is_in_minority and request.kind is Kind.PEEK and request.client == _NOBODY:
             # A replica audits its entries, but it may be one that this node has given up.
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
@@ -263,13 +157,9 @@ class RequestPipeline:
                 return
             self._writes.begin(request.client, request.rid, deadline, now)
             origin.deadline, origin.client = deadline, request.client
-        answer = self._engine.handle(request, origin, now, slots)
-        if self._invalidations.has_news:
-            self.carry_out(now)  # the recalls go before the answer
-        if answer is not None:
+        verbs = self._engine.locks if is_about_locks(request.fields) else self._verbs
+        if answer := verbs.handle(request, slots, origin, now):
             self._answer(origin, answer, now)
-            return  # other effects can wait for the end of the turn
-        self.carry_out(now)
 
     def _is_answered(
         self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
@@ -325,7 +215,7 @@ class RequestPipeline:
             self._writes.begin(request.client, request.rid, deadline, now, answer)
         self._replies.refuse(origin, status, text, now)
 
-    # --- near cache -----------------------------------------------------------------------------
+    # --- near cache -------------------------------------------------------------------------------
 
     def serve_watched(self, origin: Origin, request: Request, now: float, has_room: bool) -> None:
         """Handle a GET of a client with a near cache, which will be told when the keys change."""
@@ -337,37 +227,74 @@ class RequestPipeline:
             self._reports.count_refused(admission.status)
             self._replies.refuse(origin, admission.status, admission.text, now)
             return
-        watching = self._near.watch(asked, slots)
+        # The watch comes first. A read from disk takes time, and a write in that time must find it.
+        watching = self._invalidations.watch(asked.watcher, asked.keys, slots)
         origin.keys, origin.watching = asked.keys, watching
-        read = replace(request, kind=Kind.GET, fields=Get(asked.keys, True))
-        answer = self._engine.handle(read, origin, now, slots)
-        if answer is not None:
-            self._near.found(asked, watching, answer[1])
+        if answer := self._verbs.get(Get(asked.keys, True), slots, origin, now):
+            self._invalidations.unwatch_missing(asked, watching, answer[1])
             self._answer(origin, answer, now)
-        self.carry_out(now)
 
     def renew_near(self, origin: Origin, request: Request, now: float) -> None:
-        grant = self._near.renew(request, origin.identity, now)
-        self.carry_out(now)  # first send the invalidations that the grant's number covers
+        """Let a client serve its near copies a little longer, but not beyond this node's lease."""
+        assert isinstance(request.fields, NearLease)
+        subscription = request.fields.subscription
+        watching = self._invalidations.renew(request.client, origin.identity, subscription, now)
+        valid_s = max(0.0, min(NEAR_LEASE_S, self._lease.held_until - now))
+        valid_ms = int(valid_s * 1000) if watching.subscription and self._gate.open else 0
+        grant = NearGrant(watching.subscription, watching.seq, valid_ms)
         self._replies.send(origin, Status.OK, grant, b"", now)
 
-    # --- answers --------------------------------------------------------------------------------
+    # --- answers ----------------------------------------------------------------------------------
 
-    def resume(self, now: float) -> None:
-        """Replicate again after a minority, in which answers did not wait for the replicas."""
-        if self._sender.is_suspended and now < self._lease.held_until:
-            self._sender.resume(now)
-            self._sender.flush(now)  # a read may wait for these, and no other flush is due
+    def resume_replication(self, now: float) -> bool:
+        """End a minority, in which answers did not wait for the replicas; False if it lasts."""
+        if now >= self._lease.held_until:
+            return False
+        self._sender.resume(now)
+        self._sender.flush(now)  # a read may wait for these, and no other flush is due
+        return True
 
-    def _answer(self, origin: Origin, answered: Answer, now: float) -> None:
+    def _answer(self, origin: Origin, answer: Answer, now: float) -> None:
         """Answer once the replicas have the data, so that the answer holds if this node dies."""
+        status, fields, body = answer
         if origin.done:
-            answered = answered[0], whole(answered[1], origin.done), answered[2]
-        self.resume(now)
+            fields = whole(fields, origin.done)
+        if self._sender.is_suspended:
+            self.resume_replication(now)
+        # Reads wait, too:
+        # 1. Client A writes x = 2. The change is on its way to the replica, and A's answer is held.
+        # 2. Client B reads x, and gets 2 at once.
+        # 3. This node dies before the change arrives. The replica takes over, and B reads x = 1.
         if self._sender.must_wait(origin):
-            self._sender.hold(origin, answered)
+            self._sender.hold(origin, (status, fields, body))
         else:
-            self._finish(origin, *answered, now)
+            self._finish(origin, status, fields, body, now)
+
+    def complete(self, effect: InnerEffect, now: float) -> None:
+        """Go on with a request that has waited, or remember a write of another owner."""
+        era = self._engine.replica_state.era
+        match effect:
+            case Release(origin, answer, True):
+                self._finish(origin, *answer, now)
+            case Release(origin, answer) if origin.client:
+                self._say_moved(origin, answer[1], now)
+            case Release(origin):
+                self._replies.refuse(origin, Status.RETRY, _NOT_KNOWN, now)
+            case Remembered():
+                saved = SavedAnswer(*effect.answered, effect.slot, era)
+                self._writes.begin(effect.client, effect.rid, now + effect.left_s, now, saved)
+            case SetKeys():
+                self._sets.remember(effect, era, now)
+            case LateAnswer(origin, status, fields, body):
+                # The gate was passed before the wait:
+                # 1. A write is stored, and its answer waits for the disk.
+                # 2. The slot moves, before the next owner has confirmed the write. The stream
+                #    forgets the change, so nothing would hold the answer back.
+                # 3. The client would hear that its write is done, and read the older value there.
+                if status is Status.OK and self._has_moved(origin):
+                    self._say_moved(origin, whole(fields, origin.done), now)
+                else:
+                    self._answer(origin, (status, fields, body), now)
 
     def _has_moved(self, origin: Origin) -> bool:
         """True if the keys changed owner while the request waited for the disk or a replica. The
@@ -405,179 +332,130 @@ class RequestPipeline:
             fields = watched(fields, origin.watching)
         self._replies.send(origin, status, fields, body, now)
 
-    # --- the engine's effects -------------------------------------------------------------------
-
-    def carry_out(self, now: float) -> None:
-        """Turn the engine's effects into those of the core, until it has none left."""
-        while effects := self._engine.take_effects():
-            for effect in effects:
-                if isinstance(effect, _FOR_THE_SHELL):
-                    self._outbox.append(effect)
-                else:
-                    self._carry_out_one(effect, now)
-
-    def _carry_out_one(self, effect: EngineEffect, now: float) -> None:
-        match effect:
-            case Release():
-                self._release(effect, now)
-            case Remembered():
-                answered = SavedAnswer(
-                    *effect.answered, effect.slot, self._engine.replica_state.era
-                )
-                self._writes.begin(effect.client, effect.rid, now + effect.left_s, now, answered)
-            case SetKeys():
-                self._sets.remember(effect, self._engine.replica_state.era, now)
-            case Recall(identity, news):
-                self._replies.recall(identity, news, now)
-            case LateAnswer(origin, status, fields, body):
-                if status is Status.OK and self._has_moved(origin):
-                    self._say_moved(origin, whole(fields, origin.done), now)
-                else:
-                    self._answer(origin, (status, fields, body), now)
-
-    def _release(self, release: Release, now: float) -> None:
-        if release.is_good:
-            self._finish(release.origin, *release.answered, now)
-        elif release.origin.client:
-            self._say_moved(release.origin, release.answered[1], now)
-        else:
-            self._replies.refuse(release.origin, Status.RETRY, _NOT_KNOWN, now)
-
 
 def keys_of(request: Request) -> Sequence[bytes]:
     """The keys of a data request; none if it concerns the whole node."""
-    fields = request.fields
     if request.kind in WHOLE_NODE:
         return ()
+    fields = request.fields
     return (fields.key,) if type(fields) is Incr else fields.keys  # type: ignore[attr-defined]
 
 
-# --- Hot reads ------------------------------------------------------------------------------------
-# The fast path of most reads: one key, whose value is in hot, and nothing to wait for.
-#
-# All preconditions are checked here at once. If any fails, the request takes the slow path
-# (`pipeline`).
+def is_repeatable(request: Request) -> bool:
+    """True if applying the write twice has the same effect as applying it once."""
+    fields = request.fields
+    return not isinstance(fields, Incr) and not (isinstance(fields, Store) and fields.mode)
 
 
-class HotReads:
-    def __init__(self, engine: ShardEngine, gate: Gate, replies: Replies) -> None:
-        self._find = engine.in_hot
-        self._sender = engine.sender
-        self._gate = gate
-        self._replies = replies
-
-    def answer(self, identity: bytes, request: Request, now: float) -> bool:
-        """Answer a GET; False, with no side effects, if it needs the slow path."""
-        asked, sender = request.fields, self._sender
-        assert type(asked) is Get
-        if len(asked.keys) != 1 or asked.meta or sender.is_suspended or sender.is_busy:
-            return False
-        key = asked.keys[0]
-        slot = slot_of(key)
-        entry = self._find(key, slot, now) if self._gate.is_clear(slot, request, now) else None
-        if entry is None:
-            return False
-        value = entry.value
-        values = Values((len(value),), bytes((entry.flags,)))
-        self._replies.say(identity, request.rid, request.kind, OK, values, value, now)
-        return True
+# --- the gate -------------------------------------------------------------------------------------
 
 
-# --- Backlog --------------------------------------------------------------------------------------
-# Defers requests to a later turn: bulk requests, and reads whose client does not read.
-#
-# Sixteen requests of 2,000 keys take a second. A ping behind them would get this node voted out.
-# And a read of thirty bytes can have an answer of megabytes, which must not be built while earlier
-# ones are still here. To the protocol the delay looks like a slow network: deadline, lease and
-# owner are checked afterwards.
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The verdict of the gate."""
 
-TURN_S = 0.01  # after this much of a turn, bulk requests wait
-BULK_KEYS, BULK_BYTES = 64, 2**18  # a request with more is a bulk request
-MOST_BYTES = 256 * 2**20  # of bulk requests; above it, a new one is served at once
-MOST_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
-KEY_BYTES, REQUEST_BYTES = 100, 500  # memory overhead of a decoded key, and of a request
-_READS = frozenset({Kind.GET, Kind.WATCH_GET, Kind.REPLICA_GET, Kind.PEEK, Kind.SCAN})
-_OF_CLIENTS = DATA | {Kind.WATCH_GET}
+    status: Status
+    text: str
 
 
-class Backlog:
-    """``serve`` gets the id of a connection, its request, and the time from ``clock``.
-    ``is_clogged``: whether a connection has too many unread answers; ``shed`` refuses a read."""
+PASS = Admission(Status.OK, "")
+_LATE = Admission(Status.DEADLINE, "the request came after its deadline")
+_CLOSED = Admission(Status.RETRY, "this node is not serving (starting, stopping, or voted out)")
+_NO_LEASE = Admission(Status.RETRY, "this node has no lease from its peers at the moment")
+_BEHIND = Admission(Status.RETRY, "this node has not applied that map yet")
+_SETTLING = Admission(Status.RETRY, "this node is taking over these keys and awaits its peers")
+_STALE = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
+_FENCED = Admission(Status.RETRY, "quorum is lost and on_quorum_loss is fence")
+_READ_ONLY = Admission(Status.READ_ONLY, "quorum is lost and on_quorum_loss is read_only")
+_NO_ROOM = Admission(Status.SHED, "it has as many connections as its limit of open files allows")
+
+
+class Gate:
+    """Decides whether a data request may be handled now. A batch passes as a whole or not at all.
+    ``open``: this incarnation is in the map, has caught up with it, and is not stopping."""
 
     def __init__(
-        self,
-        serve: Callable[[bytes, Request, float], None],
-        clock: Callable[[], float],
-        is_clogged: Callable[[bytes], bool],
-        shed: Callable[[bytes, Request], None],
+        self, view: MapView, ownership: SlotOwnership, lease: ServingLease, on_quorum_loss: str
     ) -> None:
-        self._serve = serve
-        self._clock = clock
-        self._is_clogged = is_clogged
-        self._shed = shed
-        self._size_bytes = self._held_bytes = 0
-        self.waiting: OrderedDict[tuple[bytes, bytes, int], Request] = OrderedDict()
-        self.held: dict[bytes, OrderedDict[tuple[bytes, int], Request]] = {}  # by connection
+        self._view = view
+        self._ownership = ownership
+        self._lease = lease
+        self._on_quorum_loss = on_quorum_loss
+        self.open = False
 
-    def takes(self, identity: bytes, request: Request) -> bool:
-        """Queue a bulk request if there is room; False for any other. A duplicate of a queued
-        request is dropped, as one answer serves both."""
-        if not _is_bulk(request):
-            return False
-        name, size = (identity, request.client, request.rid), _size_of(request)
-        if name not in self.waiting and self._size_bytes + size <= MOST_BYTES:
-            self.waiting[name] = request
-            self._size_bytes += size
-        return name in self.waiting
+    def check(self, request: Request, slots: Sequence[int], now: float) -> Admission:
+        """Return PASS, or the status to refuse with. ``slots``: those of the request's keys."""
+        # 1. A client sends x = 1. The message is stuck in a connection, and the call times out.
+        # 2. The client writes x = 2 over another connection, and that is acknowledged.
+        # 3. The first message arrives. Applied now, it would bring the older value back.
+        if request.deadline_ms and now * 1000 > request.deadline_ms:
+            return _LATE
+        if not self.open:
+            return _CLOSED
+        if now >= self._lease.held_until and (refusal := self._without_lease(request, now)):
+            return refusal
+        if request.map_version > self._view.version:
+            return _BEHIND
+        if request.kind not in WHOLE_NODE:
+            return self._check_slots(slots, request.map_version)
+        if request.map_version < self._ownership.ring_version:
+            return _STALE  # a client that asks every member must know them all
+        return PASS if self._ownership.is_settled else _SETTLING
 
-    def holds(self, identity: bytes, request: Request) -> bool:
-        """Queue or refuse a read of a clogged connection; False for any other request."""
-        if request.kind not in _READS or not (identity in self.held or self._is_clogged(identity)):
-            return False
-        name, size = (request.client, request.rid), _size_of(request)
-        if self._held_bytes + size > MOST_HELD_BYTES:
-            self._shed(identity, request)
-        elif self.held.setdefault(identity, OrderedDict()).setdefault(name, request) is request:
-            self._held_bytes += size
-        return True
+    def _check_slots(self, slots: Sequence[int], version: int) -> Admission:
+        states, gained = self._ownership.slots, self._ownership.gained
+        for slot in slots:
+            if states[slot] != _SERVED:
+                return _SETTLING if states[slot] == SlotState.SETTLING else _STALE
+            # It is not enough that the slot is ours now:
+            # 1. A client sends x = 1 to this node, which is cut off and voted out.
+            # 2. The client tries the next owner, which applies it. Later x = 2 is acknowledged.
+            # 3. This node returns and owns the slot again. Now the first message arrives, within
+            #    its deadline and under an id that this node has never seen. It would undo x = 2.
+            if version < gained[slot]:
+                return _STALE
+        return PASS
 
-    def serve_some(self) -> None:
-        """Serve requests for about TURN_S, of both kinds alternately."""
-        until = self._clock() + TURN_S
-        free = [identity for identity in self.held if not self._is_clogged(identity)]
-        while (self.waiting or free) and self._clock() < until:
-            if self.waiting:
-                self._serve_oldest()
-            if free and self._serve_held(identity := free.pop(0)):
-                free.append(identity)
+    def takes_writes(self, now: float) -> bool:
+        """Whether a write of a served slot would pass."""
+        if not self.open or now < self._lease.held_until:
+            return self.open
+        return self._on_quorum_loss == "serve" and self._lease.state(now) is LeaseState.MINORITY
 
-    def _serve_oldest(self) -> None:
-        (identity, _, _), request = self.waiting.popitem(last=False)
-        self._size_bytes -= _size_of(request)
-        if not self.holds(identity, request):
-            self._serve(identity, request, self._clock())
+    def has_gained(self, slots: Sequence[int], version: int) -> bool:
+        """True if this node gained one of these slots after the map of that version."""
+        gained = self._ownership.gained
+        return any(gained[slot] > version for slot in slots)
 
-    def _serve_held(self, identity: bytes) -> bool:
-        """Serve a connection's oldest read, and move it to the end; True if it may have more."""
-        if self._is_clogged(identity):
-            return False
-        reads = self.held.pop(identity)
-        _, request = reads.popitem(last=False)
-        self._held_bytes -= _size_of(request)
-        if reads:
-            self.held[identity] = reads
-        self._serve(identity, request, self._clock())
-        return bool(reads)
-
-
-def _is_bulk(request: Request) -> bool:
-    return request.kind in _OF_CLIENTS and (
-        request.kind in WHOLE_NODE
-        or len(keys_of(request)) > BULK_KEYS
-        or len(request.body) > BULK_BYTES
-    )
+    def _without_lease(self, request: Request, now: float) -> Admission | None:
+        if self._lease.state(now) is not LeaseState.MINORITY:
+            return _NO_LEASE
+        if self._on_quorum_loss == "fence":
+            return _FENCED
+        if self._on_quorum_loss == "read_only" and request.kind in WRITES:
+            return _READ_ONLY
+        return None
 
 
-def _size_of(request: Request) -> int:
-    keys = keys_of(request)
-    return REQUEST_BYTES + len(request.body) + sum(map(len, keys)) + KEY_BYTES * len(keys)
+# --- replies --------------------------------------------------------------------------------------
+
+
+class Replies:
+    """Everything that the shard sends to a connection carries its map version and its clock."""
+
+    def __init__(self, view: MapView, outbox: Outbox) -> None:
+        self._view = view
+        self._outbox = outbox
+
+    def send(self, origin: Origin, status: Status, fields: Result, body: bytes, now: float) -> None:
+        version, clock_ms = self._view.version, int(now * 1000)
+        reply = Reply(origin.kind, origin.rid, version, clock_ms, status, fields, body)
+        self._outbox.append(ToClient(origin.identity, reply))
+
+    def refuse(self, origin: Origin, status: Status, text: str, now: float) -> None:
+        """Send a refusal: STALE_MAP with the newer map, any other status with a text."""
+        fields = self.whole_map() if status is Status.STALE_MAP else Refusal(text)
+        self.send(origin, status, fields, b"", now)
+
+    def whole_map(self) -> MapUpdate:
+        return MapUpdate(0, self._view.encoded)

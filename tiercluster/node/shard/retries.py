@@ -248,7 +248,7 @@ class SetRetries:
         kept = [version for version, era in eras.items() if era >= self._state.since[slot]]
         if kept:
             return min(kept)
-        entry = self._engine.in_hot(key, slot, now)
+        entry = self._engine.store.hot_entry(key, slot, now)
         if entry is None:
             return None
         if entry.version not in eras:

@@ -22,16 +22,13 @@ ORPHAN = REMOTE
 
 class Entry(NamedTuple):
     """A copy of one row of the hot tier. ``version`` changes with each write, and uniquely
-    identifies a value of the key. ``born`` is the era in which the entry was stored here
-    (`replica_state`), ``generation`` that of the hot tier. ``expires`` is in monotonic seconds."""
+    identifies a value of the key. ``expires`` is in monotonic seconds."""
 
     key: bytes
     version: int
     flags: int
     expires: float
     value: bytes
-    born: int
-    generation: int
 
     @property
     def record(self) -> Record:

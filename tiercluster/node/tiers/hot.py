@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from tiercluster.node.failures import Failure, FailureKind
@@ -28,7 +28,8 @@ _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
 class HotTier:
     """The fields of `Entry` by row. ``policy`` has the keys and hands out the rows. A stamp is
-    (born, generation), one pair that many rows share."""
+    (born, generation): the era (`replica_state`) and the tier's generation in which the entry was
+    stored. Many rows share one such pair. Row 0 stands for no entry."""
 
     __slots__ = (
         "_stamp",
@@ -52,6 +53,7 @@ class HotTier:
         self.versions, self.flags, self.expires = array("Q"), bytearray(), array("d")
         self.stamps: list[Stamp] = []
         self._stamp = 0, 0  # the latest
+        self._grow(1)
 
     @property
     def size_bytes(self) -> int:
@@ -63,27 +65,16 @@ class HotTier:
         return max(0, len(self.values) - self.policy.count - FREE_ROWS) * ROW_BYTES
 
     def entry(self, row: int) -> Entry:
-        born, generation = self.stamps[row]
-        return tuple.__new__(
-            Entry,
-            (
-                self.policy.keys[row],
-                self.versions[row],
-                self.flags[row],
-                self.expires[row],
-                self.values[row],
-                born,
-                generation,
-            ),
-        )
+        key, version = self.policy.keys[row], self.versions[row]
+        fields = key, version, self.flags[row], self.expires[row], self.values[row]
+        return tuple.__new__(Entry, fields)  # half the time of a named tuple's own constructor
 
-    def store(self, entry: Entry, proven: bool = False) -> int | Failure:
-        """Take in an entry; return its row. ``proven``: as in `S3Fifo.add`."""
-        if len(entry.value) > self.largest:
-            return _TOO_LARGE
-        failure = self.faults.on_write() if self.faults.is_on else None
-        stamp = self.stamp(entry.born, entry.generation)
-        return failure or self.put(0, *entry[:5], stamp, proven)
+    def check_write(self, values: Iterable[bytes]) -> Failure | None:
+        """Why these values cannot be `put`; None if they can."""
+        for value in values:
+            if len(value) > self.largest:
+                return _TOO_LARGE
+        return self.faults.on_write() if self.faults.is_on else None
 
     def stamp(self, born: int, generation: int) -> Stamp:
         """The pair for new entries, shared with the latest ones if it is theirs."""
@@ -102,7 +93,8 @@ class HotTier:
         stamp: Stamp,
         proven: bool = False,
     ) -> int:
-        """Overwrite the key's row, or fill a new one if ``row`` is 0; return it."""
+        """Overwrite the key's row, or fill a new one if ``row`` is 0; return it. ``proven``: as in
+        `S3Fifo.add`."""
         values = self.values
         if not row:
             row = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, proven)

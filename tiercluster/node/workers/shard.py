@@ -43,6 +43,7 @@ from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.resources import REMEDY, client_places, tcp_places
 from tiercluster.node.security import NodeKeys
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.shard.backlog import TURN_S, Backlog
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import (
     Event,
@@ -53,7 +54,6 @@ from tiercluster.node.shard.events import (
     TurnBegan,
     TurnEnded,
 )
-from tiercluster.node.shard.requests import TURN_S, Backlog
 from tiercluster.tiermap import TierMap
 
 from .cold import ColdProcess

@@ -32,7 +32,7 @@ def test_a_bulk_write_of_several_parts_equals_its_single_writes() -> None:
     assert store_all(bulk, writes) == versions
     for name in {name for name, *_ in writes}:
         assert bulk.get_meta(name, meta=True) == single.get_meta(name, meta=True)
-    assert bulk.shard._store.hot.size_bytes == single.shard._store.hot.size_bytes
+    assert bulk.shard.store.hot.size_bytes == single.shard.store.hot.size_bytes
 
 
 def test_a_bulk_write_replaces_values_below_hot() -> None:
@@ -41,4 +41,4 @@ def test_a_bulk_write_replaces_values_below_hot() -> None:
     store_all(world, [(name, b"old", 1, None) for name in range(3)])
     world.recover(Tier.HOT)
     store_all(world, [(name, b"new", 1, None) for name in range(3)])
-    assert world.shard._store.packed.index.count == 0
+    assert world.shard.store.packed.index.count == 0

@@ -32,7 +32,7 @@ def on_disk(count: int) -> World:
 
 def tally(world: World) -> list[int]:
     """Failures and calls of reads."""
-    counted: list[int] = world.shard._tier_health.tiers[COLD].breaker._tally()[0]
+    counted: list[int] = world.shard.tier_health.tiers[COLD].breaker._tally()[0]
     return counted
 
 
@@ -115,7 +115,7 @@ def test_what_waits_too_long_for_the_window_is_shed_and_does_not_count() -> None
     assert len(late) == BATCH
     world.cold_waiting.clear()
     world.tick(0.06)
-    assert world.shard.stats().paces[2][0].operations == WINDOW
+    assert world.shard.stats(world.now).paces[2][0].operations == WINDOW
 
 
 def test_a_value_that_only_a_failing_disk_took_is_not_stored_and_the_old_one_is_gone() -> None:
@@ -135,7 +135,7 @@ def test_a_full_inbox_of_the_process_counts_for_nothing() -> None:
     world.hold_cold = True
     rids = [world.send(Get((key(number),))) for number in range(30)]
     while world.cold_waiting:
-        world.shard.cold_shed(world.cold_waiting.popleft(), world.now)
+        world.shard.cold_queue.not_sent(world.cold_waiting.popleft(), world.now)
         world.run()
     assert all(world.answers[rid][0] is Status.RETRY for rid in rids)
     assert tally(world)[0] == 0
@@ -160,13 +160,13 @@ def test_how_long_the_store_takes_is_measured_and_forgotten_while_it_is_out() ->
     for number in range(20):
         world.store(number, b"v")
         assert world.get(number) == b"v"
-    _, _, (reads, writes) = world.shard.stats().paces
+    _, _, (reads, writes) = world.shard.stats(world.now).paces
     assert (reads.operations, writes.operations) == (20, 20)
     assert 0.001 <= reads.p95_s <= 0.00125
     world.fail(Tier.COLD)
     world.tick()
     world.recover(Tier.COLD, keep=True)
-    assert world.shard.stats().paces[2] == IDLE
+    assert world.shard.stats(world.now).paces[2] == IDLE
 
 
 def test_a_deadline_that_was_missed_counts_as_that_long() -> None:
@@ -174,7 +174,7 @@ def test_a_deadline_that_was_missed_counts_as_that_long() -> None:
     world.hold_cold = True
     world.send(Get((key(0),)))
     world.tick(0.3)
-    assert world.shard.stats().paces[2][0].p95_s >= 0.25
+    assert world.shard.stats(world.now).paces[2][0].p95_s >= 0.25
 
 
 def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() -> None:
@@ -228,7 +228,7 @@ def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> Non
     world.hold_cold = False
     world.run()
     assert all(rid in world.answers for rid in rids)
-    assert world.shard._store.packed.warm.size_bytes <= MiB
+    assert world.shard.store.packed.warm.size_bytes <= MiB
     assert all(world.get(number) == noise(number) for number in range(1000, 1800))
 
 
@@ -238,7 +238,7 @@ def test_writers_that_wait_no_longer_are_refused_before_anything_is_dropped(
 ) -> None:
     monkeypatch.setattr(tiering, "MOST_LENT_BYTES", 32 * MiB)
     world = only(Tier.HOT, *below, config=node_settings(cold=64 * MiB))
-    world.hold_cold, packed = True, world.shard._store.packed
+    world.hold_cold, packed = True, world.shard.store.packed
     rids = []
     for number in range(10):
         rids += burst(world, 1, 100 * number)
@@ -284,7 +284,7 @@ def test_no_more_is_lent_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None
     world = World()
     world.hold_cold = True
     burst(world, 1)
-    assert MiB < world.shard._store.packed.warm.size_bytes <= 1.5 * MiB
+    assert MiB < world.shard.store.packed.warm.size_bytes <= 1.5 * MiB
     assert counter(world, "dropped_disk_too_slow")
     assert counter(world, "slots_to_fill")
 

@@ -18,7 +18,7 @@ def test_expired_entries_are_swept() -> None:
     world.now += 0.001
     assert world.get("k") is None
     world.tick(0.02, 300)
-    assert world.shard._store.directory.count == 0
+    assert world.shard.store.directory.count == 0
 
 
 def test_blocks_whose_entries_have_all_expired_are_never_written() -> None:
@@ -37,10 +37,10 @@ def test_what_ticks_have_missed_is_swept_by_the_next_but_never_all_at_once() -> 
     for number in range(500):
         world.store(number, b"v", ttl=1.0)
     world.tick(2.0)
-    swept = world.shard._sweep.swept
+    swept = world.shard.sweep.swept
     assert 0 < swept < 100
     world.tick(0.1, 60)
-    assert world.shard._sweep.swept == 500
+    assert world.shard.sweep.swept == 500
 
 
 def test_a_large_slot_is_swept_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,9 +48,9 @@ def test_a_large_slot_is_swept_in_parts(monkeypatch: pytest.MonkeyPatch) -> None
     world = World()
     for number in range(10):
         world.store(f"{{tag}}{number}", b"v", ttl=1.0)
-    sizes = [world.shard._sweep.sweep_slot(world.now + 2) for _ in range(1100)]
+    sizes = [world.shard.sweep.sweep_slot(world.now + 2) for _ in range(1100)]
     assert [size for size in sizes if size] == [4, 4, 2]
-    assert world.shard._sweep.swept == 10
+    assert world.shard.sweep.swept == 10
 
 
 def touched_in_warm(later: int) -> World:
@@ -67,7 +67,7 @@ def touched_in_warm(later: int) -> World:
 @pytest.mark.parametrize("later", [0, 20], ids=["open block", "sealed block"])
 def test_a_touched_entry_outlives_the_expiry_of_its_block(later: int) -> None:
     world = touched_in_warm(later)
-    world.shard._store.packed.warm.blocks.seal()
+    world.shard.store.packed.warm.blocks.seal()
     fill(world, 60)
     world.tick(times=2)
     assert world.place("kept") == "cold"

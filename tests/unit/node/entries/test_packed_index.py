@@ -84,13 +84,13 @@ def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> No
 @pytest.mark.parametrize(("index_mib", "excess_mib"), [(0.5, 0), (1.2, 0), (2.0, 0.75)])
 def test_the_index_takes_its_room_from_the_tiers(index_mib: float, excess_mib: float) -> None:
     world = World()  # a MiB of hot, and one of warm
-    store = world.shard._store
+    store = world.shard.store
     store.packed.index.count = int(FREE_INDEX_BYTES + index_mib * MiB) // ROW_BYTES
     world.tick()
     fill(world, 100)
     held_mib = (store.hot.size_bytes + store.packed.warm.size_bytes) / MiB
     assert 1.7 < held_mib + index_mib - excess_mib <= 2
-    excess = dict(world.shard.stats().counters)["index_excess_bytes"]
+    excess = dict(world.shard.counters())["index_excess_bytes"]
     assert excess / MiB == pytest.approx(excess_mib, abs=0.05)
     assert all(world.get(number) == noise(number) for number in range(100))
 
@@ -101,14 +101,14 @@ def test_the_index_forgets_what_no_tier_has_any_more(tiers: tuple[Tier, ...]) ->
     fill(world, 200)
     world.tick(0.25, times=SLOTS // 10)
     there = sum(world.get(number) is not None for number in range(200))
-    assert 30 < there == world.shard._store.packed.index.count < 100
+    assert 30 < there == world.shard.store.packed.index.count < 100
 
 
 def test_a_namespace_without_entries_takes_no_memory() -> None:
     world = only(Tier.WARM)
     keys = tuple(b"\3%03dkey" % number for number in range(100))
     world.ask(Store(0, keys, (0,) * 100, bytes(100), (None,)))
-    packed = world.shard._store.packed
+    packed = world.shard.store.packed
     assert packed.index.count == 100
     world.ask(Delete(keys))
     world.tick(0.25, times=2)

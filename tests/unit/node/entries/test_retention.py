@@ -59,7 +59,7 @@ def test_replicas_do_not_keep_what_their_owner_leaves_out() -> None:
 def test_only_an_owner_leaves_entries_out() -> None:
     world = selective(World())
     before = counter(world, "not_admitted")
-    world.shard.set_slots(2, [1] * SLOTS, 1, bytes(SLOTS))
+    world.shard.store.set_slots(2, [1] * SLOTS, 1, bytes(SLOTS))
     read_through(world, range(5000, 5100))
     assert counter(world, "not_admitted") == before > 0
 
@@ -162,7 +162,7 @@ def being_read() -> World:
 
 def retime(world: World) -> None:
     """As a replica does for a touch."""
-    world.shard._store.retime(key("last"), slot_of(key("last")), world.now + 1)
+    world.shard.store.retime(key("last"), slot_of(key("last")), world.now + 1)
 
 
 def write_to_warm(world: World) -> None:
@@ -178,10 +178,10 @@ def lose_disk(world: World) -> None:
 MEANWHILE: dict[str, tuple[Callable[[World], object], bytes | None]] = {
     "nothing": (lambda world: None, noise(0)),
     "a write to warm": (write_to_warm, b"new"),
-    "a delete": (lambda world: world.shard._store.forget(key("last"), slot_of(key("last"))), None),
+    "a delete": (lambda world: world.shard.store.forget(key("last"), slot_of(key("last"))), None),
     "a clear": (lambda world: world.ask(DeletePrefix(key("la"), 0)), None),
     "a shorter time to live": (retime, None),
-    "a gap": (lambda w: w.shard.set_slots(2, [2] * SLOTS, 2, b"\1" * SLOTS), None),
+    "a gap": (lambda w: w.shard.store.set_slots(2, [2] * SLOTS, 2, b"\1" * SLOTS), None),
 }
 
 

@@ -74,7 +74,7 @@ def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
 ) -> None:
     monkeypatch.setattr(walk, "word_of", word_of := Mock(wraps=vars(walk)["word_of"]))
     world = World()
-    store, slot = world.shard._store, slot_of(key("{tag}"))
+    store, slot = world.shard.store, slot_of(key("{tag}"))
     for name in crowd:
         world.store(name, b"v")
     keys, cursor, random = list[bytes](), 0, Random(1)
@@ -86,7 +86,7 @@ def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
         keys, cursor = keys + list(page.keys), page.cursor
         for name in random.sample(crowd, 10):  # down, or up again
             if entry := store.directory.get(key(name), slot):
-                world.shard._tiering.demote(entry, slot, world.now)
+                world.shard.tiering.demote(entry, slot, world.now)
             else:
                 world.store(name, b"v")
     assert sorted(keys) == sorted(map(key, crowd))
@@ -97,11 +97,11 @@ def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: li
     for name in crowd:
         world.store(name, b"v")
     world.tick()
-    rows = world.shard._store.directory.rows[slot_of(key("{tag}"))]
+    rows = world.shard.store.directory.rows[slot_of(key("{tag}"))]
     assert isinstance(rows, hot.CrowdedRows)
     world.ask(DeletePrefix(key("{tag}1"), 0))
     world.tick(hot.KEPT_S, times=3)
-    assert not world.shard._store.clears.count
+    assert not world.shard.store.clears.count
     assert rows.keys() == {key(name) for name in crowd if name[5] != "1"}
     assert not rows._parts
 
@@ -220,4 +220,4 @@ def test_deleting_a_prefix_counts_what_could_be_read() -> None:
         assert isinstance(counted, Count)
         count, cursor = count + counted.count, counted.cursor
     assert count == 200
-    assert world.shard._store.directory.count == 0
+    assert world.shard.store.directory.count == 0

@@ -4,7 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.shard_world import CLIENT, NOISE, World, counter, fill, key, noise, only, put
+from tests.unit.node.shard_world import (
+    CLIENT,
+    NOISE,
+    World,
+    counter,
+    fill,
+    handle,
+    key,
+    noise,
+    only,
+    put,
+)
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.protocol.messages import Get, Kind, Mode, Request, Status
 from tiercluster.cluster.protocol.routing import SLOTS
@@ -19,7 +30,7 @@ from tiercluster.tiermap import Tier
 
 def take_away(world: World, ring: int) -> None:
     """Another node owned all keys for a while."""
-    world.shard.set_slots(ring, [ring] * SLOTS, ring, bytes((1,)) * SLOTS)
+    world.shard.store.set_slots(ring, [ring] * SLOTS, ring, bytes((1,)) * SLOTS)
 
 
 def test_what_hot_gives_up_is_read_from_warm_and_what_warm_gives_up_from_cold() -> None:
@@ -117,9 +128,9 @@ def test_what_was_written_before_another_node_owned_the_slot_is_gone_in_every_ti
     assert [world.get(number) for number in range(100)] == [None] * 100
     assert world.store("n", b"v") >> VERSION_SHIFT == 5
     world.tick(0.02, 600)
-    assert world.shard._store.directory.count == 1
-    assert world.shard._store.packed.index.count == 0
-    assert world.shard._store.packed.warm.size_bytes == 0
+    assert world.shard.store.directory.count == 1
+    assert world.shard.store.packed.index.count == 0
+    assert world.shard.store.packed.warm.size_bytes == 0
     assert world.get("n") == b"v"
 
 
@@ -143,9 +154,9 @@ def test_large_values_count_as_many_and_answers_of_the_disk_do_not_lengthen_a_tu
     world.hold_cold = True
     fill(world, 65)
     monkeypatch.setattr(tiering, "MOST_DEMOTED", 8)
-    world.shard._store.hot.capacity //= 2
+    world.shard.store.hot.capacity //= 2
     before = counter(world, "demoted")
-    world.shard._tiering.tick(world.now)
+    world.shard.tiering.tick(world.now)
     assert counter(world, "demoted") == before + 2
     world._release_cold()
     assert counter(world, "demoted") == before + 2
@@ -161,8 +172,8 @@ def test_a_value_that_displaces_thousands_does_so_over_several_turns(
     world.tick()
     before, value = counter(world, "demoted"), noise(0, 60_000)
     request = Request(Kind.STORE, 0, 1, 0, CLIENT, False, put(key("large"), value), value)
-    assert world.shard.handle(request, Origin(b"me", 0, Kind.STORE), world.now) is None
+    assert handle(world.shard, request, Origin(b"me", 0, Kind.STORE), world.now) is None
     assert counter(world, "demoted") == before + 50
     world.run()
     assert world.answers[0][0] is Status.OK
-    assert world.shard._store.hot.size_bytes <= MiB
+    assert world.shard.store.hot.size_bytes <= MiB

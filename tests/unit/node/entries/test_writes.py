@@ -209,17 +209,12 @@ def test_an_answer_never_has_a_body_above_the_limit() -> None:
     assert values.sizes == (len(huge),) * 2 + (LEFT_OUT,) * 7  # type: ignore[union-attr]
 
 
-def test_nothing_to_do_costs_no_list() -> None:
-    world = World()
-    assert world.shard.take_effects() is world.shard.take_effects()
-
-
 def test_figures_are_counted() -> None:
     world = World()
     world.store("k", b"v")
     world.get("k")
     world.get("none")
-    stats = world.shard.stats()
+    stats = world.shard.stats(world.now)
     assert (stats.tiers[0].hits, stats.tiers[0].misses, stats.tiers[0].entries) == (1, 1, 1)
     assert dict(stats.counters)["misses"] == 1
     assert stats.breakers == ("closed",) * 3

@@ -47,7 +47,7 @@ def test_a_tier_whose_drain_has_ended_stays_closed_until_its_next_generation() -
 
 
 def test_a_failure_that_does_not_count_calls_off_no_probe() -> None:
-    health = alone().shard._tier_health
+    health = alone().shard.tier_health
     harmless = next(one for kind in FailureKind if not (one := Failure(kind, "")).counts)
     for failure in (Failure(FailureKind.IO_ERROR, ""), harmless):
         health.failed(0, failure, 1.0)
@@ -58,7 +58,7 @@ def test_a_failure_that_does_not_count_calls_off_no_probe() -> None:
 def test_a_drain_that_has_ended_here_is_called_off_if_the_map_has_the_tier_in(
     admin: AdminState,
 ) -> None:
-    health = alone().shard._tier_health
+    health = alone().shard.tier_health
     health.close(0)
     health.tiers[0].use(replace(health.tiers[0].record, admin=admin), 1.0)
     assert health.is_called_off(0) is (admin is AdminState.IN)

@@ -54,7 +54,7 @@ def cold_with(count: int) -> World:
 
 
 def cold_stats(world: World) -> tuple[int, int, str]:
-    stats = world.shard.stats().tiers[COLD]
+    stats = world.shard.stats(world.now).tiers[COLD]
     return stats.bytes, stats.capacity_bytes, stats.note
 
 
@@ -152,7 +152,7 @@ def test_a_memory_tier_without_space_gives_up_entries_and_stores_in_the_same_bre
     world.store("j", b"v")
     assert world.store("k", b"new")
     assert world.get("k") == b"new"
-    assert world.shard.stats().tiers[place].note == "shrunk"
+    assert world.shard.stats(world.now).tiers[place].note == "shrunk"
     assert ("reallocate", True) in told(world)
 
 
@@ -179,8 +179,8 @@ def test_a_read_only_tier_is_read_and_takes_nothing_new_and_does_not_trip() -> N
     assert world.get("k") == b"v"
     assert not trips(world)
     assert told(world) == [("degrade", True)]
-    assert world.shard.stats().tiers[COLD].note == "read-only"
-    assert world.shard.stats().breakers[COLD] == "closed"
+    assert world.shard.stats(world.now).tiers[COLD].note == "read-only"
+    assert world.shard.stats(world.now).breakers[COLD] == "closed"
     assert counter(world, "degradations") == 1
 
 
@@ -235,7 +235,7 @@ def test_a_probe_that_writes_ends_it() -> None:
     world.cold.failing = None
     world.tick(0.1, 10)
     assert is_stored(world, set_(world, "x"))
-    assert world.shard.stats().tiers[COLD].note == ""
+    assert world.shard.stats(world.now).tiers[COLD].note == ""
     assert told(world) == [("degrade", True)] * 2
 
 
@@ -243,7 +243,7 @@ def test_the_map_ends_it_too() -> None:
     world = read_only()
     world.use_map()
     world.set_tier(Tier.COLD, node=OTHER, suspect=True)
-    assert world.shard.stats().tiers[COLD].note == "read-only"
+    assert world.shard.stats(world.now).tiers[COLD].note == "read-only"
     world.cold.failing = None
     world.fail(Tier.COLD)
     world.recover(Tier.COLD)
@@ -301,7 +301,7 @@ def test_what_waits_for_the_last_tier_is_answered_when_that_goes() -> None:
     world.set_tier(Tier.COLD, node=OTHER, health=Health.DOWN)
     world.hold_cold = True
     read, written = world.send(Get((key("k"),))), set_(world, "n")
-    world.shard.cold_is_missing(Failure(K.GONE), world.now)
+    world.shard.tier_health.trip(COLD, Failure(K.GONE), world.now)
     world.tick(0.001)
     assert world.answers[read][1].sizes == (-1,)  # type: ignore[union-attr]
     assert not is_stored(world, written)

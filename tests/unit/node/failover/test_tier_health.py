@@ -67,7 +67,7 @@ def test_a_drain_after_the_trip_does_not_bring_the_tier_back() -> None:
 def test_a_damaged_block_in_warm_is_a_miss() -> None:
     world = only(Tier.WARM)
     world.store("k", b"a" * 10_000)
-    (block,) = world.shard._store.packed.warm.blocks.by_number.values()
+    (block,) = world.shard.store.packed.warm.blocks.by_number.values()
     block.data = block.data[:-1] + b"x"
     assert world.get("k") is None
     assert world.store("k", b"new")
@@ -89,9 +89,9 @@ def test_a_probe_of_a_memory_tier_goes_through_its_faults(
 ) -> None:
     world = World()
     inject(world, tier, kind)
-    world.shard.probe(tier, world.now)
+    world.shard.probes.probe(tier, world.now)
     inject(world, tier, "")
-    world.shard.probe(tier, world.now)
+    world.shard.probes.probe(tier, world.now)
     world.run()
     first, second = world.reported(Probed)
     assert isinstance(first, Probed)
@@ -103,10 +103,10 @@ def test_a_probe_of_a_memory_tier_goes_through_its_faults(
 
 def test_a_probe_of_cold_ends_also_when_nobody_answers() -> None:
     world = World()
-    world.shard.probe(Tier.COLD, world.now)
+    world.shard.probes.probe(Tier.COLD, world.now)
     world.run()
     world.cold.silent = True
-    world.shard.probe(Tier.COLD, world.now)
+    world.shard.probes.probe(Tier.COLD, world.now)
     world.run()
     world.tick(0.3 + SYNC_S)
     first, second = world.reported(Probed)
@@ -153,12 +153,12 @@ def trip_cold(world: World) -> None:
 
 
 def probe(world: World, tier: Tier = Tier.COLD) -> None:
-    world.shard.probe(tier, world.now)
+    world.shard.probes.probe(tier, world.now)
     world.run()
 
 
 def breaker(world: World, tier: Tier = Tier.COLD) -> str:
-    return world.shard.stats().breakers[TIERS.index(tier)]
+    return world.shard.stats(world.now).breakers[TIERS.index(tier)]
 
 
 def sent(world: World) -> int:
@@ -204,7 +204,7 @@ def test_it_stays_half_open_through_all_probes_until_the_map_closes_it() -> None
         probe(world)
         world.tick(0.5)
         assert breaker(world) == "half_open"
-        assert not world.shard._tier_health.tiers[2].is_readable
+        assert not world.shard.tier_health.tiers[2].is_readable
     assert len(world.reported(Probed)) == 3
     world.recover(Tier.COLD)
     assert breaker(world) == "closed"
@@ -253,4 +253,4 @@ def test_a_tier_that_is_down_in_the_map_and_not_tripped_here_is_probed_at_once()
     assert [(r.tier, r.failure) for r in world.reported(Probed)] == [  # type: ignore[union-attr]
         (tier, None) for tier in TIERS
     ]
-    assert world.shard.stats().breakers == ("closed",) * 3
+    assert world.shard.stats(world.now).breakers == ("closed",) * 3

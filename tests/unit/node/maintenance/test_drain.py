@@ -74,12 +74,12 @@ def test_a_probe_of_a_drained_cold_tier_leaves_its_store_closed() -> None:
     world.tick(0.1, 3)
     world.set_tier(Tier.COLD, admin=AdminState.OUT)
     assert world.cold.closed
-    world.shard.probe(Tier.COLD, world.now)
+    world.shard.probes.probe(Tier.COLD, world.now)
     world.run()
     assert [r.failure for r in world.reported(Probed)] == [None]  # type: ignore[union-attr]
     assert world.cold.closed, "the disk cannot be taken out any more"
     world.recover(Tier.COLD)
-    world.shard.probe(Tier.COLD, world.now)
+    world.shard.probes.probe(Tier.COLD, world.now)
     world.run()
     assert not world.cold.closed
 
@@ -89,7 +89,7 @@ def test_a_tier_is_not_probed_while_its_drain_closes_it() -> None:
     world.hold_cold = True
     world.set_tier(Tier.COLD, admin=AdminState.DRAINING)
     world.tick()
-    world.shard.probe(Tier.COLD, world.now)
+    world.shard.probes.probe(Tier.COLD, world.now)
     world.run()
     assert [type(c) for c in world.cold_waiting] == [ColdOpen, ColdClose]
     assert world.reported(ProbeDenied)
@@ -98,11 +98,11 @@ def test_a_tier_is_not_probed_while_its_drain_closes_it() -> None:
 def test_a_node_that_starts_while_its_cold_tier_is_drained_closes_the_store() -> None:
     world = World()
     world.set_tier(Tier.COLD, admin=AdminState.OUT)
-    world.shard.wipe_cold(world.now)
+    world.shard.startup.wipe(world.now)
     world.run()
     assert world.cold.closed, "the disk cannot be taken out"
     world.recover(Tier.COLD)
-    world.shard.probe(Tier.COLD, world.now)
+    world.shard.probes.probe(Tier.COLD, world.now)
     world.run()
     world.store("k", b"v")
     for tier in (Tier.HOT, Tier.WARM):
@@ -169,6 +169,6 @@ def test_a_drain_that_is_called_off_after_its_end_here_gives_the_tier_back(
     world.set_tier(tier, admin=AdminState.IN)
     world.tick(0.1, 5)
     world.set_tier(tier, health=Health.UP)
-    assert world.shard._store.tier_health.tiers[TIERS.index(tier)].is_usable
+    assert world.shard.store.tier_health.tiers[TIERS.index(tier)].is_usable
     assert world.store("after", b"w")
     assert world.get("after") == b"w"

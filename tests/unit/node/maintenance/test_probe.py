@@ -21,7 +21,7 @@ def probe(world: World, times: int = 1) -> Probed:
     """One each second; the result of the last."""
     for _ in range(times):
         world.now += 1.0
-        world.shard.probe(Tier.COLD, world.now)
+        world.shard.probes.probe(Tier.COLD, world.now)
         world.run()
     return [report for report in world.reports if isinstance(report, Probed)][-1]
 
@@ -56,7 +56,7 @@ def test_later_it_gives_back_what_is_needed_and_counts_that_as_a_loss() -> None:
     world.cold.room_bytes = 0.75 * world.cold.size_bytes
     assert not probe(world, int(GIVE_BACK_AFTER_S) + 10).failure
     world.recover(Tier.COLD, keep=True)
-    assert world.shard._store.completeness.incomplete
+    assert world.shard.store.completeness.incomplete
     assert 65 <= kept(world) == ENTRIES - counter(world, "tier_lost") < 75
 
 
@@ -84,5 +84,5 @@ def test_a_disk_that_comes_back_empty_leaves_its_slots_incomplete() -> None:
     world.cold.blocks.clear()
     assert probe(world).is_emptied
     world.recover(Tier.COLD, keep=True)
-    assert world.shard._store.completeness.incomplete
+    assert world.shard.store.completeness.incomplete
     assert counter(world, "tier_lost") == ENTRIES

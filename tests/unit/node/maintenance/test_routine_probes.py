@@ -34,7 +34,7 @@ def test_a_tier_that_works_is_probed_once_in_each_interval() -> None:
     idle(world, 3.5 * EACH_S)
     assert (probes(world), trips(world)) == (3, [])
     assert not world.shard.is_working
-    assert world.shard._store.held == 0
+    assert world.shard.store.held == 0
 
 
 @pytest.mark.parametrize("kind", [K.IO_ERROR, K.CORRUPT, K.NO_SPACE, K.GONE, K.TIMEOUT])
@@ -86,7 +86,7 @@ def test_probes_are_held_to_the_rate_of_the_breaker(rate: float, is_out: bool) -
 def test_a_failed_probe_that_an_operator_asked_for_starts_them_too() -> None:
     world = World()
     world.cold.failing = K.IO_ERROR
-    world.shard.probe(Tier.COLD, world.now)
+    world.shard.probes.probe(Tier.COLD, world.now)
     idle(world, 2)
     assert trips(world) == [(Tier.COLD, K.IO_ERROR)]
 
@@ -96,7 +96,7 @@ def test_a_disk_that_is_read_only_goes_on_serving_until_it_fails_altogether() ->
     world.store("k", noise(1))
     world.cold.failing = K.READ_ONLY
     idle(world, 3 * EACH_S)
-    assert (world.shard.stats().tiers[COLD].note, trips(world)) == ("read-only", [])
+    assert (world.shard.stats(world.now).tiers[COLD].note, trips(world)) == ("read-only", [])
     assert world.get("k") == noise(1)
     world.cold.failing = K.IO_ERROR
     idle(world, EACH_S + 2)
@@ -106,7 +106,7 @@ def test_a_disk_that_is_read_only_goes_on_serving_until_it_fails_altogether() ->
 def test_a_store_that_did_not_open_is_out_again_as_soon_as_its_node_has_joined() -> None:
     world = World()
     world.cold.closed = True
-    world.shard.cold_is_missing(Failure(K.GONE), world.now)
+    world.shard.tier_health.trip(COLD, Failure(K.GONE), world.now)
     world.set_tier(Tier.COLD, generation=2)
     idle(world, 3 * PAUSE_S)
     assert trips(world) == [(Tier.COLD, K.GONE)] * 2
@@ -124,5 +124,5 @@ def test_the_store_that_a_stop_has_closed_is_not_probed() -> None:
     world = World()
     world.shard.begin_stop(world.now, 1.0)
     idle(world, 2 * EACH_S)
-    assert world.shard.is_stopped
+    assert world.shard.shutdown.is_over
     assert (probes(world), trips(world)) == (0, [])

@@ -21,7 +21,7 @@ WALL = 1_000_000.0  # the wall clock is so far ahead of the first process's cloc
 def stop(world: World) -> None:
     world.shard.begin_stop(world.now, 5.0)
     world.tick(0.01, 200)
-    assert world.shard.is_stopped
+    assert world.shard.shutdown.is_over
 
 
 def restarted(world: World, wall_offset: float = WALL) -> World:
@@ -29,8 +29,8 @@ def restarted(world: World, wall_offset: float = WALL) -> World:
     world.shard = world.start("boot-2")
     world.shard.use_map(MapState(world.map), world.now)
     wall = world.now + wall_offset
-    world.shard.use_wall(wall - world.now)
-    world.shard.adopt_cold(world.cold.opened(), lambda _: True, world.now)
+    world.shard.wall.offset_s = wall - world.now
+    world.shard.startup.adopt(world.cold.opened(), lambda _: True, world.now)
     return world
 
 
@@ -38,7 +38,7 @@ def test_a_clean_stop_saves_everything_and_a_start_takes_it_over() -> None:
     world = World(is_alone=True)
     fill(world, 50)
     world.store("zip", b"a" * 10_000, flags=9, ttl=60.0)
-    newest = world.shard._store.directory.version
+    newest = world.shard.store.directory.version
     stop(world)
     assert world.cold.marker == ("boot-1", 1)
     restarted(world)
@@ -83,8 +83,8 @@ def test_only_slots_that_are_still_this_node_s_are_taken_over() -> None:
     world.shard = world.start("boot-2")
     world.shard.use_map(MapState(world.map), world.now)
     opened = world.cold.opened()
-    world.shard.use_wall(WALL)
-    world.shard.adopt_cold(opened, lambda slot: slot % 2 == 0, world.now)
+    world.shard.wall.offset_s = WALL
+    world.shard.startup.adopt(opened, lambda slot: slot % 2 == 0, world.now)
     found = sum(world.get(number) == noise(number) for number in range(50))
     assert 10 < found < 40
 
@@ -97,7 +97,7 @@ def test_what_the_disk_did_not_take_in_time_is_a_miss_after_a_restart() -> None:
     world.tick(0.1, 5)
     world.cold.failing = None
     world.tick(0.1, 100)
-    assert world.shard.is_stopped
+    assert world.shard.shutdown.is_over
     restarted(world)
     found = [world.get(number) for number in range(60)]
     assert all(value in (None, noise(number)) for number, value in enumerate(found))
@@ -105,10 +105,10 @@ def test_what_the_disk_did_not_take_in_time_is_a_miss_after_a_restart() -> None:
 
 def test_a_store_that_cannot_be_opened_is_out_at_once() -> None:
     world = World()
-    world.shard.cold_is_missing(Failure(FailureKind.GONE), world.now)
+    world.shard.tier_health.trip(COLD, Failure(FailureKind.GONE), world.now)
     world.run()
     assert [r.tier for r in world.reported(TierTripped)] == [Tier.COLD]
-    world.shard.wipe_cold(world.now)
+    world.shard.startup.wipe(world.now)
     world.run()
     assert ColdOpen(1, wipe=True) in world.cold.log
 
@@ -122,8 +122,8 @@ def test_a_stop_whose_grace_ends_amid_a_write_keeps_what_is_on_the_disk() -> Non
     world.tick(0.01, 35)
     world.hold_cold = False
     world.run()
-    assert world.shard.is_stopped
-    assert world.shard.unsaved == 100 - len(on_disk)
+    assert world.shard.shutdown.is_over
+    assert world.shard.shutdown.unsaved == 100 - len(on_disk)
     restarted(world)
     assert [number for number in range(100) if world.get(number) == noise(number)] == on_disk != []
 
@@ -138,29 +138,29 @@ def stop_on_a_slow_disk(is_last: bool) -> World:
         world.tick(0.01, 10)
         world.release_cold()
     world.hold_cold = False
-    assert world.shard.is_stopped
+    assert world.shard.shutdown.is_over
     return world
 
 
 def test_the_last_node_goes_on_beyond_its_grace_while_entries_move() -> None:
     world = stop_on_a_slow_disk(is_last=True)
-    assert world.shard.unsaved == 0
+    assert world.shard.shutdown.unsaved == 0
     restarted(world)
     assert all(world.get(number) == noise(number) for number in range(100))
 
 
 def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over() -> None:
     world = stop_on_a_slow_disk(is_last=False)
-    assert 0 < world.shard._store.count(COLD) < 100, "the others were kept waiting"
-    assert world.shard.unsaved == 100
+    assert 0 < world.shard.store.count(COLD) < 100, "the others were kept waiting"
+    assert world.shard.shutdown.unsaved == 100
 
 
 def test_what_a_full_disk_evicts_during_a_stop_is_not_saved() -> None:
     world = World(settings(cold=MiB), is_alone=True)
     fill(world, 100)
-    held = world.shard._store.held
+    held = world.shard.store.held
     stop(world)
-    unsaved = world.shard.unsaved
+    unsaved = world.shard.shutdown.unsaved
     restarted(world)
     assert unsaved == held - sum(world.get(number) is not None for number in range(100)) > 0
 
@@ -172,9 +172,9 @@ def test_a_large_index_gets_the_time_to_be_written(monkeypatch: pytest.MonkeyPat
     world.hold_cold = True
     world.shard.begin_stop(world.now, 5.0)
     world.tick(0.5, int(8 * SERVICE_DEADLINE_S))
-    assert not world.shard.is_stopped
+    assert not world.shard.shutdown.is_over
     world.release_cold()
-    assert (world.shard.is_stopped, world.shard.unsaved) == (True, 0)
+    assert (world.shard.shutdown.is_over, world.shard.shutdown.unsaved) == (True, 0)
 
 
 def test_a_stop_whose_store_fails_to_close_says_that_nothing_is_saved() -> None:
@@ -182,4 +182,4 @@ def test_a_stop_whose_store_fails_to_close_says_that_nothing_is_saved() -> None:
     fill(world, 10)
     world.cold.failing = FailureKind.NO_SPACE
     stop(world)
-    assert world.shard.unsaved == 10
+    assert world.shard.shutdown.unsaved == 10

@@ -29,7 +29,7 @@ class NearCopiesAgainstHistories(ShardAgainstHistories):
 
     @property
     def watches(self) -> InvalidationTable:
-        return self.world.shard._store.invalidation
+        return self.world.shard.store.invalidation
 
     @rule(chosen=several)
     def get_near(self, chosen: list[int]) -> None:

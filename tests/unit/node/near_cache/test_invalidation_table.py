@@ -27,13 +27,13 @@ class Node:
 
     def fire(self, *keys: bytes) -> None:
         for key in keys:
-            self.watches.fire(key, slot_of(key))
+            self.watches.invalidate(key, slot_of(key))
 
     def told(self) -> list[tuple[bytes, int, tuple[bytes, ...] | str]]:
         """The recipient, the number and the contents of each message."""
         return [
             (identity, m.seq, "everything" if m.everything else m.keys)
-            for identity, m in self.watches.take()
+            for identity, m in self.watches.pop_recalls()
         ]
 
 
@@ -133,7 +133,7 @@ def test_a_prefix_fires_its_keys_whether_they_have_entries_or_not() -> None:
     node = Node(b"a")
     node.watch(b"a", b"\0x1", b"\0x2", b"\0y")
     for key in (b"\0x1", b"\0x2", b"\0y"):
-        node.watches.fire_prefix(b"\0x", (slot_of(key),))
+        node.watches.invalidate_prefix(b"\0x", (slot_of(key),))
     (_, first, keys), *more = node.told()
     assert (first, set(keys), more) == (1, {b"\0x1", b"\0x2"}, [])
     assert node.watches.count == 1
@@ -198,7 +198,7 @@ def test_a_prefix_with_very_many_watches_makes_all_drop_everything(
     monkeypatch.setattr(module, "MAX_FIRED", 2)
     node = Node(b"a")
     node.watch(b"a", K, L, M)
-    node.watches.fire_prefix(b"\0", list({slot_of(K), slot_of(L), slot_of(M)}))
+    node.watches.invalidate_prefix(b"\0", list({slot_of(K), slot_of(L), slot_of(M)}))
     assert node.told() == [(b"a", 1, "everything")]
     assert node.watches.emptied == 1
 
@@ -223,4 +223,6 @@ def test_the_message_names_its_subscription() -> None:
     node = Node(b"a")
     node.watch(b"a", K)
     node.fire(K)
-    assert node.watches.take() == [(b"a", Invalidated(node.subscriptions[b"a"], 1, (K,), False))]
+    assert node.watches.pop_recalls() == [
+        (b"a", Invalidated(node.subscriptions[b"a"], 1, (K,), False))
+    ]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from tests.unit.node.core_world import WITH_N2, CoreWorld
+from tests.unit.node.core_world import ALONE, WITH_N2, CoreWorld
 from tests.unit.node.shard_world import CLIENT, key
 from tiercluster.cluster.protocol.messages import (
     MISS,
@@ -29,18 +30,12 @@ from tiercluster.cluster.protocol.messages import (
     WatchGet,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.map_view import MapView
-from tiercluster.node.membership.serving_lease import ServingLease
-from tiercluster.node.membership.slots import SlotOwnership
+from tiercluster.node.messages import Withhold
 from tiercluster.node.near_cache import (
     NEAR_LEASE_S,
-    InvalidationTable,
-    NearCacheRequests,
     first_subscription,
 )
-from tiercluster.node.settings import DetectorSettings
 from tiercluster.node.shard.events import Requested
-from tiercluster.node.shard.requests import Gate
 from tiercluster.tiermap import Member, TierMap
 
 NEAR = b"nearfeed"
@@ -48,9 +43,9 @@ FEED = b"feed"  # the connection that hears
 
 
 class NearWorld(CoreWorld):
-    def __init__(self, tier_map: TierMap = WITH_N2) -> None:
+    def __init__(self, tier_map: TierMap = WITH_N2, **more: Any) -> None:
         self.sent: list[tuple[bytes, Reply]] = []
-        super().__init__(tier_map)
+        super().__init__(tier_map, **more)
         self.subscription = self.lease().subscription
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
@@ -133,7 +128,7 @@ def test_a_write_is_told_when_the_entry_was_evicted_since(fields: Fields) -> Non
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
-    store = world.core._engine._store
+    store = world.core.engine.store
     entry = store.directory.get(key("k"), slot_of(key("k")))
     assert entry is not None
     store.directory.remove(entry.key, slot_of(key("k")))
@@ -191,22 +186,17 @@ def test_copies_live_no_longer_than_the_lease_of_the_node() -> None:
 
 
 def test_a_node_alone_grants_the_longest_lease_and_no_more() -> None:
-    lease = ServingLease(DetectorSettings())
-    lease.use_map(1, [], 0.0)
-    requests = NearCacheRequests(
-        InvalidationTable(),
-        Gate(MapView("n1", "boot"), SlotOwnership("n1", "boot", 0.5), lease, "serve"),
-        lease,
-    )
-    asked = Request(Kind.NEAR_LEASE, 1, 0, 0, NEAR, False, NearLease(0))
-    assert requests.renew(asked, FEED, 0.0).valid_ms == 0
-    requests._gate.open = True
-    assert requests.renew(asked, FEED, 0.0).valid_ms == int(NEAR_LEASE_S * 1000)
+    world = NearWorld(ALONE, peers=())
+    world.step(Withhold(frozenset(), False))
+    assert world.lease().valid_ms == 0
+    world.step(Withhold(frozenset(), True))
+    world.pass_by(10.0)
+    assert world.lease().valid_ms == int(NEAR_LEASE_S * 1000)
 
 
 def test_a_node_that_is_closed_lets_no_copy_live() -> None:
     world = NearWorld()
-    world.core._gate.open = False
+    world.step(Withhold(frozenset(), False))
     assert world.lease(world.subscription).valid_ms == 0
 
 
@@ -226,7 +216,7 @@ def test_what_is_told_goes_out_before_the_lease_that_counts_it() -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
-    watches = world.core._engine._store.invalidation
+    watches = world.core.engine.store.invalidation
     watches.drop_all()  # by another client that watches too much
     world.sent.clear()
     assert world.lease(world.subscription).seq == 1

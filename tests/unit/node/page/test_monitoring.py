@@ -41,11 +41,11 @@ def test_the_counters_of_the_shard_and_the_control_worker_are_shown(scraped: Mon
 def test_the_auditors_counters_have_the_names_that_alerts_use(
     scraped: Monitored,
 ) -> None:
-    shard: Any = CoreWorld().core._engine
-    scraped.tell(shard.stats())
+    shard: Any = CoreWorld().core.engine
+    scraped.tell(shard.stats(0.0))
     assert (scraped.event("copies_audited"), scraped.event("copies_stale")) == (0, 0)
-    shard._auditor.checked, shard._auditor.stale = 7, 2
-    scraped.tell(shard.stats())
+    shard.auditor.checked, shard._auditor.stale = 7, 2
+    scraped.tell(shard.stats(0.0))
     assert (scraped.event("copies_audited"), scraped.event("copies_stale")) == (7, 2)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.node.fake_cold import FakeCold, value_in
 from tests.unit.node.maps import map_of
-from tests.unit.node.shard_world import CLIENT, key, settings
+from tests.unit.node.shard_world import CLIENT, drain, handle, key, settings
 from tiercluster.cluster.protocol.messages import (
     NAME_BYTES,
     Ack,
@@ -91,7 +91,7 @@ class World:
         version = self.map.version if version is None else version
         body = value * count if size else b""
         request = Request(Kind.REPLICATE, 1, version, 0, CLIENT, False, message, body)
-        answered = self.shard.handle(request, Origin(b"", 1, Kind.REPLICATE), self.now)
+        answered = handle(self.shard, request, Origin(b"", 1, Kind.REPLICATE), self.now)
         assert answered is not None
         assert isinstance(answered[1], Confirmed)
         return answered[1]
@@ -100,7 +100,7 @@ class World:
         return value_in(self.shard, FakeCold(), name, self.now)
 
     def asked(self) -> list[Fill]:
-        effects = self.shard.take_effects()
+        effects = drain(self.shard, self.now)
         return [e.fields for e in effects if isinstance(e, ToPeer) and isinstance(e.fields, Fill)]
 
     def tick(self, seconds: float) -> list[Fill]:
@@ -142,7 +142,7 @@ def test_a_clear_takes_what_the_owner_has_and_nothing_of_others() -> None:
     world = World()
     mine, theirs = world.key_of("n1", "n3"), world.key_of("n3", "n1")
     world.take(1, [mine])
-    assert world.shard._store.directory.get(mine, slot_of(mine)) is not None
+    assert world.shard.store.directory.get(mine, slot_of(mine)) is not None
     world.take(2, prefix=b"\0k", cleared=(slot_of(mine),), cleared_version=2)
     assert world.value(mine) is None
     world.take(3, [mine])
@@ -263,14 +263,14 @@ def test_the_names_of_writes_are_remembered_with_what_they_were_answered() -> No
     world.take(2, [name], b"5", names=name_of(8, counts=True))
     world.take(3, [name], kind=OpKind.DROP, flags=b"\1", names=name_of(9))
     world.take(4, [name], names=bytes(NAME_BYTES))
-    found = world.shard.take_effects()
+    found = drain(world.shard, world.now)
     assert [(r.client, r.rid, r.left_s) for r in found] == [(CLIENT, i, 0.5) for i in (7, 8, 9)]
     assert [r.answered[1] for r in found] == [
         Stored((1,)),
         Counter(True, True, 5, 2),
         Flags((True,)),
     ]
-    assert world.shard.take_effects() == []
+    assert drain(world.shard, world.now) == []
 
 
 @pytest.mark.parametrize("value", [b"", b"x", b"9" * 5000, b"99999999999999999999", b"1_0", b" 1"])
@@ -278,7 +278,7 @@ def test_a_count_that_is_no_number_is_kept_and_its_name_is_not(value: bytes) -> 
     world = World()
     name = world.key_of("n1", "n3")
     assert world.take(1, [name], value, names=name_of(8, counts=True)).applied == 1
-    assert world.shard.take_effects() == []
+    assert drain(world.shard, world.now) == []
     assert world.value(name) == value
 
 
@@ -303,7 +303,7 @@ def test_the_owners_are_asked_for_what_is_missing_until_they_have_sent_it() -> N
 def fill(world: World, *slots: int, **fields: object) -> object:
     asked = replace(Fill("n1", "i1", "boot#1", slots), **fields)  # type: ignore[arg-type]
     request = Request(Kind.FILL, 1, world.map.version, 0, CLIENT, False, asked)
-    answered = world.shard.handle(request, Origin(b"", 1, Kind.FILL), world.now)
+    answered = handle(world.shard, request, Origin(b"", 1, Kind.FILL), world.now)
     assert answered is not None
     return answered[1]
 
@@ -313,9 +313,9 @@ def test_only_replicas_are_sent_the_entries() -> None:
     mine = slot_of(world.key_of("n3", "n1"))
     others = [slot_of(world.key_of("n3", "n2")), slot_of(world.key_of("n1", "n3")), -1, 99999]
     assert isinstance(fill(world, *others), Ack)
-    assert dict(world.shard.stats().counters)["slots_being_filled"] == 0
+    assert dict(world.shard.counters())["slots_being_filled"] == 0
     assert isinstance(fill(world, mine, mine), Ack)
-    assert dict(world.shard.stats().counters)["slots_being_filled"] == 1
+    assert dict(world.shard.counters())["slots_being_filled"] == 1
 
 
 @pytest.mark.parametrize("fields", [{"to": "boot#0"}, {"incarnation": "i0"}, {"node": "n9"}])

@@ -91,7 +91,7 @@ def test_a_refill_waits_for_the_receiver_s_disk_and_drops_nothing() -> None:
     cluster.recover("n2", Tier.COLD)
     cluster["n2"].holds_cold = True
     cluster.settle()
-    assert cluster["n2"].shard._store.packed.warm.size_bytes <= 2 * MOST_SENT_BYTES
+    assert cluster["n2"].shard.store.packed.warm.size_bytes <= 2 * MOST_SENT_BYTES
     assert list(cluster.incomplete) == ["n2"]
     cluster["n2"].holds_cold = False
     cluster.settle()
@@ -164,7 +164,7 @@ def test_reads_push_nothing_out_of_memory_while_the_disk_fails(is_noticed: bool)
     cluster.tick()
     assert cluster["n1"].counter("remote_hits")
     assert cluster["n1"].counter("dropped") == 0
-    assert cluster["n1"].shard._store.packed.warm.size_bytes <= MiB
+    assert cluster["n1"].shard.store.packed.warm.size_bytes <= MiB
 
 
 @pytest.mark.parametrize(("lent", "drops"), [(tiering.LENT_WHILE_OUT_BYTES, False), (MiB, True)])

@@ -119,7 +119,7 @@ def test_what_a_replica_said_before_a_change_is_not_taken(what: str, when: str) 
 
     def change_and_lose() -> None:
         change(cluster, name)
-        cluster["n1"].shard._store.forget(name, slot_of(name))
+        cluster["n1"].shard.store.forget(name, slot_of(name))
 
     cluster.holds_reply = lambda reply: reply.kind is Kind.REPLICA_GET
     if when == "unconfirmed at the question":
@@ -161,7 +161,7 @@ def test_a_key_that_a_change_found_absent_is_gone_from_the_replicas_too(verb: st
     cluster = Cluster()
     (name,) = cluster.keys_of("n1", "n2")
     cluster.store(name, b"1")
-    cluster["n1"].shard._store.forget(name, slot_of(name))  # as by an eviction
+    cluster["n1"].shard.store.forget(name, slot_of(name))  # as by an eviction
     assert cluster.ask("n1", dependent(name)[verb])[0] is Status.OK
     cluster.change("n1", state=NodeState.DOWN)
     assert cluster.get(name) is None
@@ -215,7 +215,7 @@ def test_a_slot_that_becomes_complete_while_its_page_is_read_is_listed_whole() -
     rid = cluster.send("n1", Scan(b"\0", 0, 1000))
     cluster.release()
     cluster.tick()
-    cluster["n1"].shard._store.completeness.complete(range(SLOTS))  # as that refill ends
+    cluster["n1"].shard.store.completeness.complete(range(SLOTS))  # as that refill ends
     cluster["n1"].holds_cold = False
     cluster.run()
     page = cluster.answers[rid][1]

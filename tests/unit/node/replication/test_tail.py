@@ -50,7 +50,7 @@ def dies(cluster: Cluster, node: str) -> None:
 
 
 def entry(cluster: Cluster, node: str, name: bytes) -> tuple[bytes, float] | None:
-    found = cluster[node].shard.in_hot(name, slot_of(name), cluster.now)
+    found = cluster[node].shard.store.hot_entry(name, slot_of(name), cluster.now)
     return found and (found.value, found.expires)
 
 

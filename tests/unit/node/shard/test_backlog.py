@@ -7,8 +7,8 @@ from collections.abc import Container
 import pytest
 
 from tiercluster.cluster.protocol.messages import Get, Kind, Request, Store
-from tiercluster.node.shard import requests
-from tiercluster.node.shard.requests import BULK_BYTES, BULK_KEYS, TURN_S, Backlog
+from tiercluster.node.shard import backlog as backlog_module
+from tiercluster.node.shard.backlog import BULK_BYTES, BULK_KEYS, TURN_S, Backlog
 
 
 def get(rid: int, keys: int = BULK_KEYS + 1, kind: Kind = Kind.GET) -> Request:
@@ -51,7 +51,7 @@ def test_above_the_limit_a_request_is_left_to_be_served_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Making room for a large one could mean serving thousands in one turn."""
-    monkeypatch.setattr(requests, "MOST_BYTES", 5 * BULK_BYTES)
+    monkeypatch.setattr(backlog_module, "MOST_BYTES", 5 * BULK_BYTES)
     served: list[int] = []
     waiting = backlog_of(served)
     taken = [waiting.takes(b"a", store(rid, 2 * BULK_BYTES)) for rid in (1, 2, 3, 1)]
@@ -74,7 +74,7 @@ def test_reads_wait_while_their_connection_is_clogged() -> None:
 
 
 def test_above_their_limit_such_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "MOST_HELD_BYTES", 1000)
+    monkeypatch.setattr(backlog_module, "MOST_HELD_BYTES", 1000)
     served: list[int] = []
     waiting = backlog_of(served, {b"a"})
     assert all(waiting.holds(b"a", get(rid, 1)) for rid in (1, 2, 3))

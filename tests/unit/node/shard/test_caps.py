@@ -22,7 +22,6 @@ from tiercluster.node.membership.heartbeats import Grants
 from tiercluster.node.messages import ShardStats
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.node.shard.events import NotSent, Requested
-from tiercluster.node.shard.replies import Subscribers
 from tiercluster.node.shard.retries import RequestDedup
 
 
@@ -46,19 +45,19 @@ def test_near_caches_beyond_their_limits(world: CoreWorld, monkeypatch: pytest.M
     monkeypatch.setattr(near_cache, "MAX_WATCHES", 1)
     for client in (CLIENT, b"another-"):
         send(world, Kind.NEAR_LEASE, NearLease(0), client)
-    world.core._engine.invalidations.watch(CLIENT, [b"\0a"], [slot_of(b"\0a")])
+    world.core.engine.invalidations.watch(CLIENT, [b"\0a"], [slot_of(b"\0a")])
     send(world, Kind.WATCH_GET, WatchGet((b"\0b",), CLIENT))
     assert (counted(world, "near_clients_refused"), counted(world, "near_caches_emptied")) == (1, 1)
 
 
 def test_a_subscriber_too_many(world: CoreWorld) -> None:
-    world.core._replies.subscribers = Subscribers(0)
+    world.core._subscribers._limit = 0
     send(world, Kind.SUBSCRIBE, Subscribe(0))
     assert counted(world, "subscribers_refused") == 1
 
 
 def test_a_write_that_is_forgotten_early(world: CoreWorld) -> None:
-    world.core._pipeline._writes = writes = RequestDedup(limit=1)
+    world.core._requests._writes = writes = RequestDedup(limit=1)
     for rid in range(3):
         writes.begin(CLIENT, rid, world.now + 5, world.now)
     assert counted(world, "writes_forgotten") == 2

@@ -107,7 +107,7 @@ def test_a_version_that_the_owner_has_evicted_is_deleted_where_it_is_kept() -> N
     reply = stored()
     assert reply is not None
     assert isinstance(reply.fields, Stored)
-    store = world.core._engine._store
+    store = world.core.engine.store
     entry = store.directory.get(name, slot_of(name))
     assert entry is not None
     store.directory.remove(entry.key, slot_of(name))  # as eviction does
@@ -213,7 +213,7 @@ def test_the_control_worker_hears_of_a_replica_that_confirms_nothing() -> None:
 def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_ping() -> None:
     world = World()
     heartbeat_s = settings().detector.heartbeat_s
-    replica_state = world.core._engine.replica_state
+    replica_state = world.core.engine.replica_state
     for owner, slots in replica_state.wanted().items():
         replica_state.filled(owner, tuple(slots))
     world.now += heartbeat_s
@@ -229,7 +229,7 @@ def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_pin
 
 def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
     world = World()
-    engine = world.core._engine
+    engine = world.core.engine
     for owner, slots in engine.replica_state.wanted().items():
         engine.replica_state.filled(owner, tuple(slots))
     world.pass_by(TIDY_S)

@@ -62,7 +62,7 @@ def test_what_waits_is_answered_where_it_was_asked_last_too() -> None:
     assert (b"by another", 1) not in world.replies
     world.confirm()
     assert world.replies[b"by another", 1].fields == world.replies[b"me", 1].fields
-    assert not world.core._pipeline._again
+    assert not world.core._requests._again
 
 
 def test_a_whole_clear_that_has_moved_is_done_when_it_is_asked_again() -> None:

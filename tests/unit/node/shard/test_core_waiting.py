@@ -157,7 +157,7 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
     parts = Packer().cut([data for _, data in asked.blocks], read.ordinals)
     world.step(ColdBlocks(read.token, parts, 0.001))
     world.confirm()
-    assert world.core._engine._store.directory.count == 0
+    assert world.core.engine.store.directory.count == 0
     assert status(waits) is answer
 
 
@@ -171,7 +171,7 @@ def test_the_disk_is_late_only_by_the_time_in_which_the_shard_listened(
         world.now += 0.28 / turns
         world.tick()
     assert (
-        world.core._engine._writer.blocks_under_way == 0 or len(world.writes()) > 1
+        world.core.engine.writer.blocks_under_way == 0 or len(world.writes()) > 1
     ) is is_given_up
 
 

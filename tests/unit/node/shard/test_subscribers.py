@@ -1,29 +1,96 @@
-"""The subscribers to map changes, and when they expire."""
+"""The subscribers to map changes: what they are sent, and when they expire."""
 
 from __future__ import annotations
 
-from tiercluster.node.shard.replies import EXPIRY_S, Subscribers
+import pytest
+
+from tiercluster.cluster.client.session.members import MapFeed
+from tiercluster.cluster.protocol.messages import Kind, Request, Subscribe
+from tiercluster.node.effects import Origin, Outbox
+from tiercluster.node.map_view import MapView
+from tiercluster.node.shard.requests import Replies
+from tiercluster.node.shard.subscribers import (
+    EXPIRY_S,
+    KEPT_CHANGES,
+    LIMIT,
+    REPLAYED_CHANGES,
+    Subscribers,
+)
+from tiercluster.tiermap import MapState, TierMap, decode_map
+
+NEWEST = KEPT_CHANGES + 10
 
 
-def test_a_client_that_does_not_renew_is_told_no_more() -> None:
-    subscribers = Subscribers()
-    subscribers.add(b"a", 1.0)
-    subscribers.add(b"b", 1.0)
-    subscribers.add(b"b", 10.0)
-    subscribers.expire(1.5 + EXPIRY_S)
-    assert subscribers.identities() == (b"b",)
+class World:
+    def __init__(self, limit: int = LIMIT) -> None:
+        self.view, self.outbox = MapView("n1", "boot"), Outbox()
+        self.subscribers = Subscribers(self.view, Replies(self.view, self.outbox), limit)
+
+    def subscribe(self, identity: bytes, now: float, args: Subscribe | None = None) -> None:
+        request = Request(Kind.SUBSCRIBE, 1, 0, 0, bytes(8), False, args or Subscribe(0))
+        self.subscribers.subscribe(Origin(identity, 1, Kind.SUBSCRIBE), request, now)
+
+    def change_map(self, recovered_in: int = 0) -> list[bytes]:
+        """The connections that are told of the change."""
+        self.outbox.clear()
+        tier_map = TierMap("c", self.view.version + 1, recovered_in=recovered_in)
+        self.view.advance(MapState(tier_map), 0.0)
+        self.subscribers.push_change(0.0)
+        return [sent.identity for sent in self.outbox]
 
 
-def test_a_client_that_is_dropped_is_told_nothing_from_then_on() -> None:
-    subscribers = Subscribers()
-    subscribers.add(b"a", 1.0)
-    subscribers.drop(b"a")
-    subscribers.drop(b"unknown")
-    assert subscribers.identities() == ()
+@pytest.mark.parametrize(
+    ("args", "recovered_in", "bases"),
+    [
+        (Subscribe(NEWEST - 3, replay=True), NEWEST, [NEWEST - 3, NEWEST - 2, NEWEST - 1, 0]),
+        (Subscribe(10, replay=True), 10, [*range(10, 10 + REPLAYED_CHANGES), NEWEST - 1]),
+        (Subscribe(10, replay=True), NEWEST, [0]),
+        (Subscribe(9, replay=True), 0, [0]),
+        (Subscribe(0, replay=True), 0, [0]),
+        (Subscribe(NEWEST, replay=True), 0, [0]),
+        (Subscribe(NEWEST - 3), 0, [0]),
+    ],
+)
+def test_missed_changes_come_in_order_before_the_whole_map(
+    args: Subscribe, recovered_in: int, bases: list[int]
+) -> None:
+    world = World()
+    for _ in range(NEWEST):
+        world.change_map(recovered_in)
+    world.subscribe(b"follower", 0.0, args)
+    assert bases == [sent.reply.fields.base for sent in world.outbox]
 
 
-def test_where_too_many_are_told_one_more_must_ask_but_those_renew() -> None:
-    subscribers = Subscribers(limit=1)
-    assert subscribers.add(b"a", 1.0)
-    assert not subscribers.add(b"b", 1.0)
-    assert subscribers.add(b"a", 2.0)
+def test_a_client_that_subscribed_before_the_first_map_can_read_it() -> None:
+    world, feed = World(), MapFeed()
+    world.subscribe(b"client", 0.0)
+    world.change_map()
+    (sent,) = world.outbox
+    feed.apply(sent.reply.fields, 1)
+    assert decode_map(sent.reply.fields.data) == world.view.map
+
+
+def test_a_subscription_that_is_not_renewed_expires() -> None:
+    world = World()
+    world.subscribe(b"a", 1.0)
+    world.subscribe(b"b", 1.0)
+    world.subscribe(b"b", 10.0)
+    world.subscribers.expire(1.5 + EXPIRY_S)
+    assert world.change_map() == [b"b"]
+
+
+def test_a_dropped_subscriber_gets_no_more_changes() -> None:
+    world = World()
+    world.subscribe(b"a", 1.0)
+    world.subscribers.drop(b"a")
+    world.subscribers.drop(b"unknown")
+    assert world.change_map() == []
+
+
+def test_at_the_limit_new_subscribers_are_refused_and_old_ones_can_renew() -> None:
+    world = World(limit=1)
+    world.subscribe(b"a", 1.0)
+    world.subscribe(b"b", 1.0)
+    world.subscribe(b"a", 2.0)
+    world.subscribers.expire(1.5 + EXPIRY_S)
+    assert (world.change_map(), world.subscribers.refused) == ([b"a"], 1)

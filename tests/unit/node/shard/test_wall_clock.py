@@ -105,7 +105,7 @@ def test_a_time_to_live_is_what_it_was(tier: Tier, wall: float) -> None:
     world = only(tier)
     world.send(Store(0, (key("k"),), (1,), b"\0", (10.0,)), b"v")
     world.tick()
-    world.shard.use_wall(wall - world.now)
+    world.shard.wall.offset_s = wall - world.now
     world.tick(9.0)
     assert world.get("k") == b"v"
     world.tick(1.1)

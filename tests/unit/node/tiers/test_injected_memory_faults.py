@@ -38,7 +38,7 @@ def test_a_fault_of_cold_is_passed_on_and_nonsense_is_refused() -> None:
 def test_a_fault_in_memory_with_a_time_is_over_by_itself() -> None:
     world = World()
     world.ask(Fault("hot", "eio", 0.0, 1.0, 500.0))
-    hot = world.shard._store.hot.faults
+    hot = world.shard.store.hot.faults
     world.shard.tick(world.now + 0.4)
     assert hot.is_on
     world.shard.tick(world.now + 0.5)

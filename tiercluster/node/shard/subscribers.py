@@ -1,0 +1,87 @@
+"""The connections that subscribed to the map: each gets it whole, and then every change."""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import dropwhile
+
+from tiercluster.cluster.protocol.messages import (
+    Kind,
+    MapUpdate,
+    Request,
+    Status,
+    Subscribe,
+)
+from tiercluster.node.effects import Origin
+from tiercluster.node.map_view import MapView
+from tiercluster.tiermap import diff, encode_delta
+
+from .requests import Replies
+
+EXPIRY_S = 15.0  # a subscriber renews every few seconds
+LIMIT = 10_000  # beyond it a client is not told of changes, and polls instead
+KEPT_CHANGES = 1024  # map versions; a node's death adds one per report, from half the members
+REPLAYED_CHANGES = 64  # for one request; they must fit into the connection's send queue
+
+
+class Subscribers:
+    """``refused`` counts the subscriptions beyond the limit."""
+
+    def __init__(self, view: MapView, replies: Replies, limit: int = LIMIT) -> None:
+        self._view = view
+        self._replies = replies
+        self._limit = limit
+        self._until: dict[bytes, float] = {}  # by connection: when its subscription ends
+        self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
+        self.refused = 0
+
+    def subscribe(self, origin: Origin, request: Request, now: float) -> None:
+        """Send the map to this connection, and every change from now on. A follower first gets the
+        changes that it has missed: a node that skips a map must drop its replicas. If they are too
+        many, the answer is the newest change, which shows the follower that it must ask again."""
+        args = request.fields
+        assert isinstance(args, Subscribe)
+        missed = self._changes_since(args.version) if args.replay else []
+        for change in missed[:REPLAYED_CHANGES]:
+            self._push(origin.identity, change, now)
+        self._add(origin.identity, now)
+        answer = missed[-1] if len(missed) > REPLAYED_CHANGES else self._replies.whole_map()
+        self._replies.send(origin, Status.OK, answer, b"", now)
+
+    def _changes_since(self, version: int) -> list[MapUpdate]:
+        """The map changes after ``version``; empty if the first one is no longer kept."""
+        if not 0 < version < self._view.version:
+            return []
+        missed = list(dropwhile(lambda change: change.base != version, self._changes))
+        # A map of a rival history has a version of ours, but no change fits it. Its node would ask
+        # again for ever, so it must get the whole map.
+        may_be_rival = version < self._view.map.recovered_in
+        return [] if may_be_rival and len(missed) > REPLAYED_CHANGES else missed
+
+    def push_change(self, now: float) -> None:
+        """Send the newest change of the map to all subscribers."""
+        old = self._view.previous
+        if old.version:
+            update = MapUpdate(old.version, encode_delta(diff(old, self._view.map)))
+        else:  # a base of 0 stands for a whole map
+            update = self._replies.whole_map()
+        self._changes.append(update)
+        for identity in self._until:
+            self._push(identity, update, now)
+
+    def _push(self, identity: bytes, update: MapUpdate, now: float) -> None:
+        self._replies.send(Origin(identity, 0, Kind.MAP_PUSH), Status.OK, update, b"", now)
+
+    def _add(self, identity: bytes, now: float) -> None:
+        if identity in self._until or len(self._until) < self._limit:
+            self._until[identity] = now + EXPIRY_S
+        else:
+            self.refused += 1
+
+    def drop(self, identity: bytes) -> None:
+        self._until.pop(identity, None)
+
+    def expire(self, now: float) -> None:
+        gone = [identity for identity, until in self._until.items() if until < now]
+        for identity in gone:
+            del self._until[identity]
