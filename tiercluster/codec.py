@@ -5,10 +5,10 @@
         term: Annotated[int, Range(0, 2**62)]
         voters: Annotated[tuple[str, ...], Size(7), _are_sorted]
 
-                 form_of(Vote).pack                          dumps
-    Vote(3, ("a", "b"))  ------->  [3, ("a", "b")]  ------->  CBOR
-                         <-------                   <-------
-                form_of(Vote).unpack                     loads, parse
+                          to_plain                     dumps
+    Vote(3, ("a", "b"))  ---------->  [3, ("a", "b")]  ------>  CBOR
+                         <----------                   <------
+                         from_plain                  loads, parse
 
 | annotation              | plain value          | refused, besides every other type             |
 | ----------------------- | -------------------- | --------------------------------------------- |
@@ -39,7 +39,17 @@ from functools import cache
 from math import inf
 from operator import attrgetter, call
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints, is_typeddict
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
 
 import cbor2
 
@@ -47,6 +57,7 @@ PROTOCOL: Final = 1  # begins every frame: docs/decisions/0008-versions-on-the-w
 MAX_DEPTH: Final = 8  # the deepest is a state: map, members, member, tiers, record, evidence, fact
 MAX_ITEMS: Final = 2**20
 
+T = TypeVar("T")
 Convert = Callable[[Any], Any]
 
 
@@ -106,6 +117,19 @@ def form_of(annotation: Any) -> Form:
     for check in notes:
         form = _with_check(form, check)
     return form
+
+
+def to_plain(value: object) -> Any:
+    """An object in the form of its class."""
+    cls: type = type(value)
+    return form_of(cls).plain(value)
+
+
+def from_plain(cls: type[T], plain: Any) -> T:
+    """The object of this class; ValueError unless all its fields are valid."""
+    key: type = cls
+    value: T = form_of(key).unpack(plain)
+    return value
 
 
 def _derived(kind: Any, limit: Range | Size | None) -> Form:

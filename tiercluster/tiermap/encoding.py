@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final, TypeVar, get_args
 
-from tiercluster.codec import PROTOCOL, dumps, form_of, loads, other_protocol
+from tiercluster.codec import PROTOCOL, dumps, from_plain, loads, other_protocol, to_plain
 
 from .commands import Command
 from .delta import MapDelta
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 # A command's kind is the name of its class: NodeJoined is "node_joined". Logs on disk hold it.
 _KIND_OF = {cls: re.sub(r"\B([A-Z])", r"_\1", cls.__name__).lower() for cls in get_args(Command)}
-_COMMANDS = {kind: cls for cls, kind in _KIND_OF.items()}
+_COMMANDS: dict[str, type[Command]] = {kind: cls for cls, kind in _KIND_OF.items()}
 
 
 def encode_command(command: Command) -> bytes:
@@ -38,8 +38,7 @@ def decode_command(frame: bytes) -> Command:
     kind, fields = _open(frame, MAX_COMMAND_BYTES)
     if kind not in _COMMANDS:
         raise ValueError(f"unknown command {kind[:40]!r}")
-    command: Command = form_of(_COMMANDS[kind]).unpack(fields)
-    return command
+    return from_plain(_COMMANDS[kind], fields)
 
 
 def encode_state(state: MapState) -> bytes:
@@ -91,9 +90,8 @@ def event_to_json(event: Event) -> dict[str, object]:
 
 
 def _encode(kind: str, value: object, max_bytes: int) -> bytes:
-    cls: type = type(value)
-    fields = form_of(cls).plain(value)
-    form_of(cls).unpack(fields)  # for its checks
+    fields = to_plain(value)
+    from_plain(type(value), fields)  # for its checks
     frame = dumps([PROTOCOL, kind, *fields])
     if len(frame) > max_bytes:
         raise ValueError(f"{kind} of {len(frame)} bytes; the limit is {max_bytes}")
@@ -104,8 +102,7 @@ def _decode(expected: str, cls: type[T], frame: bytes, max_bytes: int) -> T:
     kind, fields = _open(frame, max_bytes)
     if kind != expected:
         raise ValueError(f"a frame of kind {kind[:40]!r} where {expected!r} was expected")
-    value: T = form_of(cls).unpack(fields)  # type: ignore[arg-type]
-    return value
+    return from_plain(cls, fields)
 
 
 def _open(frame: bytes, max_bytes: int) -> tuple[str, list[Any]]:

@@ -16,7 +16,7 @@ from typing import Any, get_args
 
 import cbor2
 
-from tiercluster.codec import Convert, form_of
+from tiercluster.codec import Convert, from_plain, to_plain
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdNote
 
 LENGTH = struct.Struct("=Q")
@@ -37,8 +37,7 @@ def encode(message: Message) -> bytes:
         body.append(string)
         return LENGTH.pack(len(string))
 
-    cls: type = type(message)
-    header = cbor2.dumps((_NUMBERS[cls], _with_strings(to_header, form_of(cls).plain(message))))
+    header = cbor2.dumps((_NUMBERS[type(message)], _with_strings(to_header, to_plain(message))))
     return b"".join((LENGTH.pack(len(header)), header, *body))
 
 
@@ -54,7 +53,7 @@ def decode(frame: bytes | bytearray) -> Any:
         return view[start:at].tobytes()
 
     number, fields = cbor2.loads(view[LENGTH.size : at])
-    return form_of(_CLASSES[number]).unpack(_with_strings(from_header, fields))
+    return from_plain(_CLASSES[number], _with_strings(from_header, fields))
 
 
 def _with_strings(convert: Convert, items: Iterable[Any]) -> list[Any]:

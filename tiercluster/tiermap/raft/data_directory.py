@@ -12,8 +12,6 @@ import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tiercluster import codec
-
 from .files import (
     REJOIN,
     DamagedError,
@@ -21,8 +19,8 @@ from .files import (
     lock_directory,
     read_file,
     replace_durably,
-    seal,
-    unseal_plain,
+    seal_record,
+    unseal_record,
 )
 
 MAGIC = b"tcM1"
@@ -100,9 +98,7 @@ class DataDirectory:
         self._marker = current
 
     def _write(self, marker: Marker) -> None:
-        peers = [list(peer) for peer in marker.peers]
-        body = codec.dumps([marker.cluster, marker.node, marker.group, peers, marker.admitted])
-        replace_durably(self.path / "member", seal(MAGIC, body), self._fsync)
+        replace_durably(self.path / "member", seal_record(MAGIC, marker), self._fsync)
         self._marker = marker
 
 
@@ -110,21 +106,7 @@ def read_marker(directory: Path) -> Marker | None:
     """None if there is not a valid marker; DamagedError if it cannot be read."""
     path = directory / "member"
     data = read_file(path, MAX_BYTES)
-    if data is None:
-        return None
-    match unseal_plain(path, MAGIC, data, MAX_BYTES):
-        case [str(cluster), str(node), int(group), list(peers), bool(admitted)]:
-            return Marker(cluster, node, group, tuple(map(_peer, peers)), admitted)
-        case _:
-            raise DamagedError(f"{path} is not a valid marker; {REJOIN}")
-
-
-def _peer(plain: object) -> tuple[str, str]:
-    match plain:
-        case [str(node), str(address)]:
-            return node, address
-        case _:
-            raise DamagedError(f"{plain!r} is not a valid voter; {REJOIN}")
+    return None if data is None else unseal_record(Marker, path, MAGIC, data, MAX_BYTES)
 
 
 def _lock(path: Path) -> int:

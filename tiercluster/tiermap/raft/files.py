@@ -18,9 +18,9 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
-from tiercluster import codec
+from tiercluster.codec import dumps, from_plain, loads, to_plain
 from tiercluster.files import sync_directory, write_all
 
 RESERVE_FILE = "reserve"
@@ -32,6 +32,8 @@ REJOIN = (
     "rejoins without a vote until it has caught up"
 )
 _SEAL = struct.Struct("<4sI")
+
+T = TypeVar("T")
 
 
 class JournalError(Exception):
@@ -82,10 +84,15 @@ def unseal(path: Path, magic: bytes, data: bytes) -> bytes:
     return body
 
 
-def unseal_plain(path: Path, magic: bytes, data: bytes, most: int) -> Any:
-    """The plain values in a sealed file; DamagedError if it cannot be read."""
+def seal_record(magic: bytes, record: object) -> bytes:
+    """A dataclass as a sealed file."""
+    return seal(magic, dumps(to_plain(record)))
+
+
+def unseal_record(cls: type[T], path: Path, magic: bytes, data: bytes, most: int) -> T:
+    """The inverse of `seal_record`; DamagedError if the file holds anything else."""
     try:
-        return codec.loads(unseal(path, magic, data), most)
+        return from_plain(cls, loads(unseal(path, magic, data), most))
     except ValueError as error:
         raise DamagedError(f"{path}: {error}; {REJOIN}") from error
 

@@ -32,7 +32,6 @@ from typing import overload
 
 from pysyncobj.journal import Journal as JournalInterface
 
-from tiercluster import codec
 from tiercluster.files import sync_directory, write_all
 
 from .files import (
@@ -43,8 +42,8 @@ from .files import (
     read_file,
     refill_reserve,
     replace_durably,
-    seal,
-    unseal_plain,
+    seal_record,
+    unseal_record,
     with_reserve,
 )
 
@@ -370,16 +369,9 @@ def _refuse_if_durable(path: Path, data: bytes, bad: int) -> None:
 def read_vote(path: Path) -> Vote | None:
     """None when there is no such file; DamagedError when it cannot be trusted."""
     data = read_file(path, MAX_VOTE_BYTES)
-    if data is None:
-        return None
-    match unseal_plain(path, VOTE_MAGIC, data, MAX_VOTE_BYTES):
-        case [int(term), (str() | None) as voted_for, int(commit)]:
-            return Vote(term, voted_for, commit)
-        case _:
-            raise DamagedError(f"{path} holds no vote; {REJOIN}")
+    return None if data is None else unseal_record(Vote, path, VOTE_MAGIC, data, MAX_VOTE_BYTES)
 
 
 def write_vote(path: Path, vote: Vote, fsync: bool) -> None:
     """JournalError if it could not be made durable."""
-    body = codec.dumps([vote.term, vote.voted_for, vote.commit])
-    replace_durably(path, seal(VOTE_MAGIC, body), fsync)
+    replace_durably(path, seal_record(VOTE_MAGIC, vote), fsync)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Annotated, Any, TypedDict
 
-from tiercluster.codec import PROTOCOL, Size, Unsigned, dumps, form_of, loads
+from tiercluster.codec import PROTOCOL, Size, Unsigned, dumps, form_of, from_plain, loads, to_plain
 
 from .settings import MAX_MESSAGE_BYTES
 
@@ -155,7 +155,7 @@ _KIND_OF = {
 
 
 def encode_hello(hello: PeerHello) -> bytes:
-    return dumps([PROTOCOL, "hello", *form_of(PeerHello).plain(hello)])
+    return dumps([PROTOCOL, "hello", *to_plain(hello)])
 
 
 def encode_raft(session: int, to_session: int, body: Body) -> bytes:
@@ -171,11 +171,10 @@ def decode(data: bytes) -> PeerHello | Raft:
         case [int(version), str(_), *_] if version != PROTOCOL:
             raise OtherRaftProtocol(version)
         case [int(_), "hello", *fields]:
-            hello: PeerHello = form_of(PeerHello).unpack(fields)
-            return hello
+            return from_plain(PeerHello, fields)
         case [int(_), "raft", session, to_session, str(kind), *fields] if kind in _KINDS:
             library_type, cls = _KINDS[kind]
             session, to_session = map(form_of(Unsigned).unpack, (session, to_session))
-            return Raft(session, to_session, {"type": library_type, **form_of(cls).unpack(fields)})
+            return Raft(session, to_session, {"type": library_type, **from_plain(cls, fields)})
         case _:
             raise ValueError("not a message of this protocol")

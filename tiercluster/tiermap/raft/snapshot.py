@@ -9,9 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tiercluster import codec
-
-from .files import DamagedError, read_file, replace_durably, seal, unseal_plain
+from .files import DamagedError, read_file, replace_durably, seal_record, unseal_record
 from .journal import Entry
 from .settings import MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES
 
@@ -35,21 +33,15 @@ class Snapshot:
 
 
 def encode(snapshot: Snapshot) -> bytes:
-    body = codec.dumps([snapshot.state, list(snapshot.last), list(snapshot.previous)])
-    return seal(MAGIC, body)
+    return seal_record(MAGIC, snapshot)
 
 
 def decode(path: Path, data: bytes) -> Snapshot:
     """DamagedError for anything but the output of ``encode``."""
-    match unseal_plain(path, MAGIC, data, MAX_SNAPSHOT_BYTES):
-        case [
-            bytes(state),
-            [bytes(last), int(index), int(term)],
-            [bytes(before), int(index_before), int(term_before)],
-        ] if index == index_before + 1:
-            return Snapshot(state, (last, index, term), (before, index_before, term_before))
-        case _:
-            raise DamagedError(f"{path} holds no snapshot")
+    snapshot = unseal_record(Snapshot, path, MAGIC, data, MAX_SNAPSHOT_BYTES)
+    if snapshot.index != snapshot.previous[1] + 1:
+        raise DamagedError(f"{path} holds no snapshot")
+    return snapshot
 
 
 @dataclass(slots=True)
