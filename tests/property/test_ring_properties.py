@@ -8,7 +8,7 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.cluster.protocol.routing import SLOTS, Ring, ring_of, route
+from tiercluster.cluster.protocol.routing import SLOTS, Ring, Router
 from tiercluster.tiermap import (
     TIERS,
     AdminState,
@@ -37,7 +37,7 @@ def test_no_node_has_much_more_than_its_share(some: dict[str, float]) -> None:
 
 @settings(max_examples=40)
 @given(nodes, weights)
-def test_a_node_that_comes_moves_little_between_the_others(
+def test_a_node_that_joins_moves_few_slots_between_the_others(
     some: dict[str, float], weight: float
 ) -> None:
     before, after = Ring(some.items()), Ring([*some.items(), ("new", weight)])
@@ -81,8 +81,8 @@ def is_readable(tier_map: TierMap, ref: TierRef) -> bool:
 
 @settings(max_examples=150)
 @given(tier_maps(), st.integers(0, SLOTS - 1))
-def test_no_route_names_what_may_not_be_used(tier_map: TierMap, slot: int) -> None:
-    found = route(ring_of(tier_map), tier_map, slot)
+def test_no_route_names_a_tier_that_may_not_be_used(tier_map: TierMap, slot: int) -> None:
+    found = Router(tier_map).route(slot)
     own = [TierRef(found.owner, tier) for tier in TIERS] if found.owner else []
     has_usable = any(is_usable(tier_map, ref) for ref in own)
     for ref in filter(None, found.tiers.values()):
@@ -97,7 +97,7 @@ def test_no_route_names_what_may_not_be_used(tier_map: TierMap, slot: int) -> No
 @settings(max_examples=100)
 @given(tier_maps(), st.integers(0, SLOTS - 1))
 def test_there_is_an_owner_exactly_if_a_member_serves(tier_map: TierMap, slot: int) -> None:
-    found = route(ring_of(tier_map), tier_map, slot)
+    found = Router(tier_map).route(slot)
     assert (found.owner is not None) == any(m.serves for m in tier_map.members)
     if found.owner:
         before = found.preference[: found.preference.index(found.owner)]

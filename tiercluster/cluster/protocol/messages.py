@@ -28,7 +28,6 @@ MAX_REQUEST_KEYS = 1000
 MAX_READ_BYTES = 16 * 2**20  # of values in the answer to a GET; the others are LEFT_OUT
 MAX_KEY_BYTES = 1024  # the user's key, in UTF-8
 MAX_NAMESPACE_BYTES = 200
-MAX_WIRE_KEY_BYTES = 1 + MAX_NAMESPACE_BYTES + MAX_KEY_BYTES
 MAX_VALUE_BYTES = 8 * 2**20
 MAX_TTL_S = 10**15  # 30 million years
 MAX_SCAN_PAGE = 1000

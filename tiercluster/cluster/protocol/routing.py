@@ -1,9 +1,15 @@
-"""Routing: where a key lives now and where a failed tier's work goes, from ring and map alone.
+"""Routing: which nodes hold a key now, and where a failed tier's work goes, from the map alone.
 
-The owner of a slot is the first serving node on its preference list. If a tier is not usable, its
-work goes to the next lower usable tier of the owner; if there is no such tier, only the replicas
-have its entries. While all remaining tiers of an owner are draining, they keep their work: it stays
-the owner until they are drained.
+    key --slot_of--> slot --Ring--> preference list --holders--> owner, replicas --Router--> tiers
+
+The preference list of a slot depends on which nodes exist, never on which of them are up. Its
+owner is the first node on it that serves. So after a failure a slot moves only to its next choice,
+which has a replica. When a node joins or leaves for good, a few slots also move between the other
+nodes: `TierMap.old_ring` says until when the old order holds.
+
+If a tier is not usable, its work goes to the next lower usable tier of the owner; if there is no
+such tier, only the replicas have its entries. While all remaining tiers of an owner are draining,
+they keep their work: it stays the owner until they are drained.
 """
 
 from __future__ import annotations
@@ -31,166 +37,6 @@ from tiercluster.tiermap import (
     TierRef,
 )
 
-_FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
-
-
-@dataclass(frozen=True, slots=True)
-class SlotRoute:
-    """The routing of one slot. ``tiers``: where the work of each of the owner's tiers goes; None:
-    nowhere. ``skipped``: the nodes (``n1``) and tiers (``n2/cold``) that were passed over, with the
-    reason in words."""
-
-    owner: str | None
-    preference: tuple[str, ...]
-    tiers: Mapping[Tier, TierRef | None]
-    skipped: Mapping[str, str]
-    version: int
-
-
-def owner(ring: Ring, tier_map: TierMap, slot: int) -> str | None:
-    """The node that owns the slot; None if no member serves. For many slots, see Router."""
-    serving = serving_nodes(tier_map)
-    return next((node for node in ring.preference(slot) if node in serving), None)
-
-
-def serving_nodes(tier_map: TierMap) -> frozenset[str]:
-    """The members that may own keys."""
-    return frozenset(m.id for m in tier_map.serving)
-
-
-def route(ring: Ring, tier_map: TierMap, slot: int) -> SlotRoute:
-    """The complete routing of one slot, with the reasons."""
-    preference = ring.preference(slot)
-    node = owner(ring, tier_map, slot)
-    member = tier_map.member(node) if node else None
-    if member is None:
-        skipped = {other: _why_not_owner(tier_map, other) for other in preference}
-        tiers: dict[Tier, TierRef | None] = dict.fromkeys(TIERS)
-    else:
-        skipped = _skipped(tier_map, preference, member)
-        tiers = _placement(member)
-    return SlotRoute(
-        node, preference, MappingProxyType(tiers), MappingProxyType(skipped), tier_map.version
-    )
-
-
-def placeable(member: Member) -> tuple[Tier, ...]:
-    """The tiers of a serving member that take new work: the usable ones or, if there are none,
-    those that are draining."""
-    usable = tuple(r.tier for r in member.tiers if r.is_usable)
-    return usable or tuple(r.tier for r in member.tiers if r.is_readable)
-
-
-def _placement(member: Member) -> dict[Tier, TierRef | None]:
-    open_tiers = placeable(member)
-
-    def place(tier: Tier) -> TierRef | None:
-        below = TIERS[TIERS.index(tier) :]
-        found = next((t for t in below if t in open_tiers), None)
-        return TierRef(member.id, found) if found else None
-
-    return {tier: place(tier) for tier in TIERS}
-
-
-def _skipped(tier_map: TierMap, preference: tuple[str, ...], member: Member) -> dict[str, str]:
-    nodes = preference[: preference.index(member.id)]
-    skipped = {node: _why_not_owner(tier_map, node) for node in nodes}
-    open_tiers = placeable(member)
-    for record in member.tiers:
-        if record.tier not in open_tiers:
-            skipped[str(TierRef(member.id, record.tier))] = _why_not_tier(record)
-    return skipped
-
-
-def _why_not_owner(tier_map: TierMap, node: str) -> str:
-    member = tier_map.member(node)
-    if member is None:
-        return "not in the map"
-    if member.fills:
-        return "still copying the entries it will own"
-    if member.state is NodeState.UP:
-        return "none of its tiers is readable"
-    return _worded(member.state, member.reason)
-
-
-def _why_not_tier(record: TierRecord) -> str:
-    return _worded(record.state, record.reason)
-
-
-def _worded(state: str, reason: str) -> str:
-    return f"{state}: {reason}" if reason else str(state)
-
-
-class Router:
-    """The routing of one map, prepared for many keys. Immutable, so safe to share between
-    threads."""
-
-    __slots__ = ("_owners", "_serving", "ring", "tier_map", "version")
-
-    def __init__(self, tier_map: TierMap) -> None:
-        self.tier_map = tier_map
-        self.version = tier_map.version
-        self.ring: Ring = ring_of(tier_map)
-        self._serving = serving_nodes(tier_map)
-        self._owners = self.ring.owners(self._serving)
-
-    def __repr__(self) -> str:
-        return f"Router(version={self.version}, serving={sorted(self._serving)})"
-
-    @property
-    def members(self) -> tuple[Member, ...]:
-        """The members that have not left. If all have, all of them: the last one to leave must be
-        reachable in order to be restored."""
-        return self.tier_map.present or self.tier_map.members
-
-    def owner_of(self, key: bytes) -> str | None:
-        """The node that owns the key; None if no member serves."""
-        return self._owners[slot_of(key)]
-
-    def sole_owner(self, keys: Sequence[bytes]) -> str | None:
-        """The node that owns all these keys; None if there are several, or none."""
-        if len(keys) == 1:
-            return self._owners[slot_of(keys[0])]
-        if len(self._serving) == 1:
-            return next(iter(self._serving))
-        found = set(map(self.owner_of, keys[:_FIRST_KEYS]))
-        if len(found) == 1:
-            found.update(map(self._owners.__getitem__, slots_of(keys[_FIRST_KEYS:])))
-        return found.pop() if len(found) == 1 else None
-
-    def by_owner(self, keys: Sequence[bytes], part: Sequence[int]) -> dict[str | None, list[int]]:
-        """Group the ascending indices in ``part`` by the owner of their key."""
-        owners, found = self._owners, defaultdict[str | None, list[int]](list)
-        some = keys if len(part) == len(keys) else [keys[index] for index in part]
-        for index, slot in zip(part, slots_of(some), strict=True):
-            found[owners[slot]].append(index)
-        return dict(found)
-
-    def owner(self, slot: int) -> str | None:
-        """The node that owns the slot; None if no member serves."""
-        return self._owners[slot]
-
-    def route(self, slot: int) -> SlotRoute:
-        """The complete routing of one slot, with the reasons."""
-        return route(self.ring, self.tier_map, slot)
-
-
-# --- Ring -----------------------------------------------------------------------------------------
-# The ring: the order in which a key prefers nodes, by rendezvous hashing with bounded loads.
-#
-# A key hashes to one of SLOTS slots. Each node scores ``-weight / ln(u)`` for a slot, where u is
-# drawn from the hash of node and slot; the best scores are preferred (Thaler and Ravishankar 1998,
-# weights as in Schindelhauer and Schomaker 2005). Once a node is the first choice of 1.05 times its
-# fair share of all slots, it is passed over in the others. The same holds for second and third
-# choices (Mirrokni, Thorup and Zadimoghaddam 2018).
-#
-# The order of a slot depends on which nodes exist, never on which of them are up. So after a
-# failure slots move only to their next choice, which has a replica. When a node joins or leaves for
-# good, a few slots also move between the other nodes: `TierMap.old_ring` says until when the old
-# order holds.
-#
-# docs/decisions/0013-placement.md has the figures.
-
 SLOTS = 1024
 SLOT_MASK = SLOTS - 1
 NEIGHBOURS = 4  # bits: 16 neighbours of Redis Cluster's 16,384 hash slots form one slot here
@@ -199,9 +45,14 @@ SPARE = 1.05  # maximum load of a node, as a multiple of its fair share
 CACHED = 64  # tables: if members keep leaving and returning, the same few are needed again
 CACHED_RINGS = 4  # each with the order of all slots; 8 MiB with 1,000 nodes
 _BRACE = ord("{")  # searching bytes for an int is five times as fast as for a bytes object
+_FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
 
 Nodes = tuple[tuple[str, float], ...]  # (id, weight), in the order of ids
 Choices = tuple[tuple[str, ...], ...]  # for every slot some nodes, best first
+Apart = tuple[tuple[str, tuple[str, ...]], ...]  # members, and the owners they are apart from
+
+
+# --- From a key to its slot -----------------------------------------------------------------------
 
 
 def slot_of(key: bytes) -> int:
@@ -230,9 +81,20 @@ def _tag_of(key: bytes) -> bytes:
     return key[start + 1 : end] if 0 <= start < end - 1 else key
 
 
+# --- From a slot to its preference list -----------------------------------------------------------
+
+
 class Ring:
-    """The nodes with their weights. Equal rings give equal answers in every process. They also
-    share their computed tables, in all threads."""
+    """The order in which each slot prefers the nodes, by rendezvous hashing with bounded loads.
+
+    Each node scores ``-weight / ln(u)`` for a slot, where u is drawn from the hash of node and
+    slot; the best scores are preferred (Thaler and Ravishankar 1998, weights as in Schindelhauer
+    and Schomaker 2005). Once a node is the first choice of 1.05 times its fair share of all slots,
+    it is passed over in the others. The same holds for second and third choices (Mirrokni, Thorup
+    and Zadimoghaddam 2018). docs/decisions/0013-placement.md has the figures.
+
+    Equal rings give equal answers in every process. They also share their computed tables, in all
+    threads."""
 
     __slots__ = ("nodes",)
 
@@ -327,18 +189,12 @@ def _owners(nodes: Nodes, serving: frozenset[str]) -> tuple[str | None, ...]:
     return tuple([best[0] if best else None for best in _best(nodes, serving, 1)])
 
 
-# --- Replica sets ---------------------------------------------------------------------------------
-# Which nodes hold each slot: its owner and its replicas. Pure, from the map alone.
-#
-#     serving, R best of the preference list ----------------------> owner, then replicas
-#     not yet among the R best, but once all members are filled ---> one more replica, until then
-#
-# The second kind are filling members and, while nodes join or leave for good, also serving ones. A
-# member that fills during such a change first serves by the old order and later by the new one, so
-# it takes copies for both. A member that an owner cannot reach (``Member.apart``) holds no replicas
-# for that owner; the next node on the list does.
+# --- From a preference list to the owner and its replicas -----------------------------------------
 
-Apart = tuple[tuple[str, tuple[str, ...]], ...]  # members, and the owners they are apart from
+
+def serving_nodes(tier_map: TierMap) -> frozenset[str]:
+    """The members that may own keys."""
+    return frozenset(m.id for m in tier_map.serving)
 
 
 def filling_nodes(tier_map: TierMap) -> frozenset[str]:
@@ -347,7 +203,15 @@ def filling_nodes(tier_map: TierMap) -> frozenset[str]:
 
 
 def holders(tier_map: TierMap) -> Choices:
-    """For every slot its owner, then its replicas; () if no member serves."""
+    """For every slot its owner, then its replicas; () if no member serves.
+
+        serving, R best of the preference list ----------------------> owner, then replicas
+        not yet among the R best, but once all members are filled ---> one more replica, until then
+
+    The second kind are filling members and, while nodes join or leave for good, also serving ones.
+    A member that fills during such a change first serves by the old order and later by the new one,
+    so it takes copies for both. A member that an owner cannot reach (``Member.apart``) holds no
+    replicas for that owner; the next node on the list does."""
     ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
     if copies == 1:
         return ring.best(serving, 1)
@@ -356,13 +220,6 @@ def holders(tier_map: TierMap) -> Choices:
     if not apart and not filling and upcoming == ring:
         return ring.best(serving, copies)
     return _holders(ring, upcoming, serving, filling, apart, copies)
-
-
-def prepare(tier_map: TierMap) -> None:
-    """Compute the tables of all slots now, so that the next thread to use them is not blocked: a
-    new ring takes 0.05 s with 100 members."""
-    ring_of(tier_map).owners(serving_nodes(tier_map))
-    holders(tier_map)
 
 
 @lru_cache(CACHED)
@@ -398,3 +255,137 @@ def _by_owner(apart: Apart) -> dict[str, set[str]]:
         for owner in owners:
             unreached.setdefault(owner, set()).add(node)
     return unreached
+
+
+def prepare(tier_map: TierMap) -> None:
+    """Compute the tables of all slots now, so that the next thread to use them is not blocked: a
+    new ring takes 0.05 s with 100 members."""
+    ring_of(tier_map).owners(serving_nodes(tier_map))
+    holders(tier_map)
+
+
+# --- The routes of one map ------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class SlotRoute:
+    """The routing of one slot. ``tiers``: where the work of each of the owner's tiers goes; None:
+    nowhere. ``skipped``: the nodes (``n1``) and tiers (``n2/cold``) that were passed over, with the
+    reason in words."""
+
+    owner: str | None
+    preference: tuple[str, ...]
+    tiers: Mapping[Tier, TierRef | None]
+    skipped: Mapping[str, str]
+    version: int
+
+
+class Router:
+    """The routing of one map, prepared for many keys. Immutable, so safe to share between
+    threads."""
+
+    __slots__ = ("_owners", "_serving", "ring", "tier_map", "version")
+
+    def __init__(self, tier_map: TierMap) -> None:
+        self.tier_map = tier_map
+        self.version = tier_map.version
+        self.ring: Ring = ring_of(tier_map)
+        self._serving = serving_nodes(tier_map)
+        self._owners = self.ring.owners(self._serving)
+
+    def __repr__(self) -> str:
+        return f"Router(version={self.version}, serving={sorted(self._serving)})"
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The members that have not left. If all have, all of them: the last one to leave must be
+        reachable in order to be restored."""
+        return self.tier_map.present or self.tier_map.members
+
+    def owner_of(self, key: bytes) -> str | None:
+        """The node that owns the key; None if no member serves."""
+        return self._owners[slot_of(key)]
+
+    def sole_owner(self, keys: Sequence[bytes]) -> str | None:
+        """The node that owns all these keys; None if there are several, or none."""
+        if len(keys) == 1:
+            return self._owners[slot_of(keys[0])]
+        if len(self._serving) == 1:
+            return next(iter(self._serving))
+        found = set(map(self.owner_of, keys[:_FIRST_KEYS]))
+        if len(found) == 1:
+            found.update(map(self._owners.__getitem__, slots_of(keys[_FIRST_KEYS:])))
+        return found.pop() if len(found) == 1 else None
+
+    def by_owner(self, keys: Sequence[bytes], part: Sequence[int]) -> dict[str | None, list[int]]:
+        """Group the ascending indices in ``part`` by the owner of their key."""
+        owners, found = self._owners, defaultdict[str | None, list[int]](list)
+        some = keys if len(part) == len(keys) else [keys[index] for index in part]
+        for index, slot in zip(part, slots_of(some), strict=True):
+            found[owners[slot]].append(index)
+        return dict(found)
+
+    def owner(self, slot: int) -> str | None:
+        """The node that owns the slot; None if no member serves."""
+        return self._owners[slot]
+
+    def route(self, slot: int) -> SlotRoute:
+        """The complete routing of one slot, with the reasons."""
+        tier_map, node, preference = self.tier_map, self.owner(slot), self.ring.preference(slot)
+        member = tier_map.member(node) if node else None
+        if member is None:
+            skipped = {other: _why_not_owner(tier_map, other) for other in preference}
+            tiers: dict[Tier, TierRef | None] = dict.fromkeys(TIERS)
+        else:
+            skipped = _skipped(tier_map, preference, member)
+            tiers = _placement(member)
+        return SlotRoute(
+            node, preference, MappingProxyType(tiers), MappingProxyType(skipped), self.version
+        )
+
+
+def _open_tiers(member: Member) -> tuple[Tier, ...]:
+    """The tiers of a serving member that take new work: the usable ones or, if there are none,
+    those that are draining."""
+    usable = tuple(r.tier for r in member.tiers if r.is_usable)
+    return usable or tuple(r.tier for r in member.tiers if r.is_readable)
+
+
+def _placement(member: Member) -> dict[Tier, TierRef | None]:
+    open_tiers = _open_tiers(member)
+
+    def place(tier: Tier) -> TierRef | None:
+        below = TIERS[TIERS.index(tier) :]
+        found = next((t for t in below if t in open_tiers), None)
+        return TierRef(member.id, found) if found else None
+
+    return {tier: place(tier) for tier in TIERS}
+
+
+def _skipped(tier_map: TierMap, preference: tuple[str, ...], member: Member) -> dict[str, str]:
+    nodes = preference[: preference.index(member.id)]
+    skipped = {node: _why_not_owner(tier_map, node) for node in nodes}
+    open_tiers = _open_tiers(member)
+    for record in member.tiers:
+        if record.tier not in open_tiers:
+            skipped[str(TierRef(member.id, record.tier))] = _why_not_tier(record)
+    return skipped
+
+
+def _why_not_owner(tier_map: TierMap, node: str) -> str:
+    member = tier_map.member(node)
+    if member is None:
+        return "not in the map"
+    if member.fills:
+        return "still copying the entries it will own"
+    if member.state is NodeState.UP:
+        return "none of its tiers is readable"
+    return _worded(member.state, member.reason)
+
+
+def _why_not_tier(record: TierRecord) -> str:
+    return _worded(record.state, record.reason)
+
+
+def _worded(state: str, reason: str) -> str:
+    return f"{state}: {reason}" if reason else str(state)

@@ -3,6 +3,13 @@
 Integers of up to 64 bits are stored as ASCII decimals under INT, whatever the serializer, so that
 the owner can increment them. The stored flag, not the reader's own serializer, decides how a value
 is read. Pickle is read only by clients that were created with it.
+
+A value that has tags, or took time to compute, is stored in an envelope:
+
+    flags of the value | number of tags | seconds to make it | tag, token | ... | value
+
+The flags byte of such an entry is `ENVELOPE`. Only `client.calls` opens envelopes; other code, such
+as the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
 """
 
 from __future__ import annotations
@@ -47,6 +54,19 @@ class Default(Enum):
 DEFAULT: Final = Default.DEFAULT
 
 
+def seconds(ttl: TTL) -> float | None:
+    """Convert a TTL to seconds, as on the wire; None: it never expires."""
+    if ttl is None:
+        return None
+    if isinstance(ttl, timedelta):
+        return ttl.total_seconds()
+    if not isinstance(ttl, int | float) or isinstance(ttl, bool):
+        raise TypeError(f"a TTL must be a number of seconds, a timedelta or None, not {ttl!r}")
+    if ttl != ttl:
+        raise ValueError("a TTL cannot be NaN")
+    return None if ttl == math.inf else float(max(min(ttl, MAX_TTL_S), -1))
+
+
 class Encoding(IntEnum):
     """The flags byte of an entry. INT is 0, which is also the flag of counters created by a
     node."""
@@ -57,7 +77,7 @@ class Encoding(IntEnum):
     JSON = 3
     PICKLE = 4
     CUSTOM = 5
-    ENVELOPE = 6  # another encoding, wrapped with metadata: see `envelopes`
+    ENVELOPE = 6  # another encoding, wrapped with metadata
 
 
 # As plain integers, for the fast path.
@@ -65,6 +85,9 @@ INT: Final = int(Encoding.INT)
 RAW: Final = int(Encoding.RAW)
 ENVELOPE: Final = int(Encoding.ENVELOPE)
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
+
+
+# --- Serializers ----------------------------------------------------------------------------------
 
 
 class Serializer(Protocol):
@@ -101,7 +124,7 @@ MAX_BIG_INT_BYTES: Final = 1024
 _LONG_INT_HEADS = (b"\xc2\x59", b"\xc3\x59", b"\xc2\x5a", b"\xc3\x5a")  # of 256 bytes or more
 
 
-def _never(item: Any, immutable: bool) -> Any:
+def _refuse_tag(item: Any, immutable: bool) -> Any:
     raise ValueError("references, regular expressions and mails are not allowed in a value")
 
 
@@ -126,7 +149,7 @@ _DECODERS: dict[int, Callable[[Any, bool], Any]] = {
     3: _negative_big_int,
     30: _fraction,
     shapes.NAMED: shapes.read_named,
-    **dict.fromkeys((25, 28, 29, 35, 36, 256), _never),
+    **dict.fromkeys((25, 28, 29, 35, 36, 256), _refuse_tag),
 }
 
 
@@ -282,26 +305,7 @@ class ValueCodec:
             raise failed
 
 
-def seconds(ttl: TTL) -> float | None:
-    """Convert a TTL to seconds, as on the wire; None: it never expires."""
-    if ttl is None:
-        return None
-    if isinstance(ttl, timedelta):
-        return ttl.total_seconds()
-    if not isinstance(ttl, int | float) or isinstance(ttl, bool):
-        raise TypeError(f"a TTL must be a number of seconds, a timedelta or None, not {ttl!r}")
-    if ttl != ttl:
-        raise ValueError("a TTL cannot be NaN")
-    return None if ttl == math.inf else float(max(min(ttl, MAX_TTL_S), -1))
-
-
 # --- Envelopes ------------------------------------------------------------------------------------
-# A stored value wrapped with its metadata: its tags and the time it took to compute.
-#
-#     flags of the value | number of tags | seconds to make it | tag, token | ... | value
-#
-# The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code, such as
-# the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
 
 MAX_TAGS = 32  # of one entry
 TOKEN_BYTES = 8

@@ -119,7 +119,7 @@ def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
         check_json(item, levels - 1)
 
 
-# --- Python's own types -------------------------------------------------------------------------
+# --- Python's own types ---------------------------------------------------------------------------
 
 
 def _flat(mapping: Mapping[Any, Any]) -> list[Any]:
@@ -197,7 +197,7 @@ _SHAPES: dict[type, Shape] = {
 }
 _BY_NAME = {kind.__name__: kind for kind in _SHAPES}
 
-# --- the application's classes ------------------------------------------------------------------
+# --- The application's classes --------------------------------------------------------------------
 
 
 @lru_cache(MAX_CLASSES)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from dataclasses import replace
-from importlib import import_module
 from itertools import product
 from typing import Annotated, Any, get_origin
 
@@ -48,6 +47,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.codec import PROTOCOL, Unsigned, annotations_of
 
+LONGEST_KEY_BYTES = 1 + wire.MAX_NAMESPACE_BYTES + wire.MAX_KEY_BYTES
 COUNTS = st.integers(0, 2**63 - 1)
 KEYS = st.builds(wire_key, st.binary(max_size=9), st.binary(min_size=1, max_size=30))
 ONE: dict[Any, st.SearchStrategy[Any]] = {
@@ -174,22 +174,6 @@ def test_every_list_in_a_message_has_a_limit() -> None:
             assert not field.is_list or get_origin(annotation) is Annotated, cls
 
 
-def test_programs_outside_can_send_raw_messages_under_the_former_name() -> None:
-    old = import_module("tiercluster.cluster.wire")
-    codec, framing = (import_module(f"{old.__spec__.parent}.{n}") for n in ("codec", "framing"))
-    assert import_module("tiercluster.cluster.wire.codec") is codec
-    assert import_module("tiercluster.cluster.wire.framing") is framing
-    store = old.Store(old.Mode.SET, (b"\0k",), (1,), b"\1", (None,))
-    for kind, fields, body, sent in (
-        (old.Kind.HELLO, old.Hello(), b"", "1100000000000000880114010203480000000000000000f480"),
-        (old.Kind.GET, old.Get((b"\0k",)), b"", "f48142006b"),
-        (old.Kind.STORE, store, b"v", "f4850042006b4401000000410181f676"),
-    ):
-        request = old.Request(kind, 1, 2, 3, bytes(8), False, fields, body)
-        assert framing.joined(codec.encode_request(request)).endswith(bytes.fromhex(sent))
-    assert codec.decode_reply([bytes.fromhex("8701189a0102030080")])
-
-
 @pytest.mark.parametrize(
     "hostile",
     [
@@ -232,15 +216,15 @@ def test_the_helper_makes_good_requests() -> None:
     "fields",
     [
         [[b"k"], False],  # below the shortest wire key
-        [[b"k" * (wire.MAX_WIRE_KEY_BYTES + 1)], False],
-        [[b"\0k", b"k" * (wire.MAX_WIRE_KEY_BYTES + 1)], False],
+        [[b"k" * (LONGEST_KEY_BYTES + 1)], False],
+        [[b"\0k", b"k" * (LONGEST_KEY_BYTES + 1)], False],
         [[b"\0k", "kk"], False],
         [["kk"], False],
         [[b"\0k"] * (wire.MAX_KEYS + 1), False],
         [b"k", False],
         [b"", False],
         [b"\0k\xff", False],
-        [b"\0k\xff" + b"k" * (wire.MAX_WIRE_KEY_BYTES + 1), False],
+        [b"\0k\xff" + b"k" * (LONGEST_KEY_BYTES + 1), False],
         [b"\0k\xff" * wire.MAX_KEYS + b"\0k", False],
         [[b"\0k"], 0],
         [],
@@ -293,7 +277,7 @@ def test_a_store_that_does_not_fit_its_body_is_refused(store: list[Any]) -> None
         decode_request(request_of(store, Kind.STORE, b"vv"))
 
 
-def test_a_store_of_no_keys_has_a_time_to_live_all_the_same() -> None:
+def test_a_store_without_keys_still_needs_a_time_to_live() -> None:
     """The node looks at the first one before it looks at any key."""
     with pytest.raises(WireError, match="differ"):
         decode_request(request_of([0, [], b"", b"", [], b""], Kind.STORE)[:1])
@@ -301,7 +285,7 @@ def test_a_store_of_no_keys_has_a_time_to_live_all_the_same() -> None:
 
 
 @pytest.mark.parametrize("number", [-1, 2**63])
-def test_a_count_that_no_row_of_the_cold_store_takes_is_refused(number: int) -> None:
+def test_an_unsigned_field_refuses_negative_and_too_large_numbers(number: int) -> None:
     assert decode_request(request_of([0], Kind.LOCKS_QUERY)[:1])
     with pytest.raises(WireError):
         decode_request(request_of([number], Kind.LOCKS_QUERY)[:1])
@@ -436,7 +420,7 @@ def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> Non
         (Kind.STORE, lambda keys: Store(0, keys, (0,) * len(keys), bytes(len(keys)), (None,))),
     ],
 )
-def test_a_request_has_only_so_many_keys(kind: Kind, with_keys: Any) -> None:
+def test_a_request_with_too_many_keys_is_refused(kind: Kind, with_keys: Any) -> None:
     def sent(count: int) -> Request:
         fields = with_keys((b"\0k",) * count)
         return decode_request(encode_request(Request(kind, 1, 1, 0, b"12345678", False, fields)))

@@ -23,7 +23,7 @@ def test_a_status_comes_back_as_it_was() -> None:
     assert decode_status(encode_status(status)) == status
 
 
-def test_a_status_that_says_nothing_claims_nothing() -> None:
+def test_missing_fields_of_a_status_never_claim_that_something_works() -> None:
     status = decode_status(Report(cbor2.dumps({"unknown": 1})))
     assert not any((status.quorum, status.hears_quorum, status.voting, status.serving))
 

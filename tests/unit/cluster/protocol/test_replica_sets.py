@@ -60,7 +60,7 @@ maps = st.builds(
 
 @settings(max_examples=40)
 @given(maps)
-def test_the_table_says_of_each_slot_what_the_rule_says(tier_map: TierMap) -> None:
+def test_the_table_of_holders_agrees_with_the_rule_for_each_slot(tier_map: TierMap) -> None:
     ring = ring_of(tier_map)
     table = holders(tier_map)
     assert len(table) == SLOTS
@@ -95,7 +95,7 @@ def test_the_replicas_of_a_slot(tier_map: TierMap) -> None:
     st.sets(st.integers(0, 20)),
     st.integers(1, 4),
 )
-def test_leaders_are_the_first_of_the_preference_among_those(
+def test_the_best_nodes_of_a_slot_are_the_first_given_ones_in_its_preference(
     weights: list[float], among: set[int], count: int
 ) -> None:
     ring = Ring((f"n{i}", weight) for i, weight in enumerate(weights))
@@ -106,7 +106,7 @@ def test_leaders_are_the_first_of_the_preference_among_those(
         assert table[slot] == tuple([n for n in ring.preference(slot) if n in names][:count])
 
 
-def test_a_member_that_fills_keeps_what_it_will_keep_beside_those_that_do_now() -> None:
+def test_a_filling_member_is_one_more_replica_of_its_future_slots() -> None:
     one, two, three, four = plain(4)
     after = map_of(one, two, three, four)
     filling = map_of(one, two, three, replace(four, filling=True))
@@ -117,9 +117,7 @@ def test_a_member_that_fills_keeps_what_it_will_keep_beside_those_that_do_now() 
         assert now[slot] == (*without[slot], *more)
 
 
-def test_a_node_that_fills_while_another_joins_keeps_what_it_will_own_by_the_old_order_too() -> (
-    None
-):
+def test_a_node_that_fills_while_another_joins_also_holds_its_slots_of_the_old_ring() -> None:
     old = plain(3)
     joining = Member("n4", "a:1", incarnation="i", filling=True)
     before = map_of(old[0], old[1], old[2])
@@ -130,7 +128,7 @@ def test_a_node_that_fills_while_another_joins_keeps_what_it_will_own_by_the_old
         assert set(soon) <= set(now)
 
 
-def test_until_all_have_what_the_new_ring_gives_them_the_old_one_holds() -> None:
+def test_the_old_ring_holds_until_all_members_have_their_entries_of_the_new_one() -> None:
     """n5 is new. Keys move to it, and a few between the others, which also replicate them first."""
     members = [*plain(4), replace(plain(5)[4], filling=True)]
     before, after = map_of(*plain(4)), map_of(*plain(5))
@@ -151,7 +149,7 @@ def test_when_the_owner_goes_its_replica_owns_the_slot() -> None:
     assert all(after[s][0] == before[s][1] for s in moved)
 
 
-def test_a_node_apart_from_an_owner_keeps_nothing_of_it_and_all_of_the_others() -> None:
+def test_a_node_apart_from_one_owner_still_replicates_for_the_other_owners() -> None:
     one, two, three, four = plain(4)
     tier_map = map_of(one, replace(two, apart=("n1",)), three, four)
     table = holders(tier_map)
@@ -166,7 +164,7 @@ def test_with_two_members_only_the_owner_keeps_a_key() -> None:
     assert {len(k) for k in holders(tier_map)} == {1}
 
 
-def test_nobody_serves_nobody_keeps() -> None:
+def test_without_a_serving_member_no_slot_has_holders() -> None:
     out = [replace(m, state=NodeState.DOWN) for m in plain(3)]
     tier_map = map_of(*out)
     assert set(holders(tier_map)) == {()}

@@ -17,7 +17,7 @@ THREE = Ring([("n1", 1.0), ("n2", 1.0), ("n3", 1.0)])
 UNEQUAL = Ring([("n1", 1.0), ("n2", 1.0), ("n3", 2.0)])
 
 
-def test_slots_are_what_they_were_yesterday() -> None:
+def test_the_slots_of_known_keys_never_change() -> None:
     # Clients of another release must compute the same; a change here strands every key.
     assert [slot_of(key) for key in (b"", b"\x00user:1", b"\x01auser:2")] == [0, 673, 365]
 
@@ -39,7 +39,7 @@ def test_braces_in_a_namespace_are_no_tag() -> None:
     assert slot_of(space.wire("{a}1")) == slot_of(space.wire("{a}2"))
 
 
-def test_preferences_are_what_they_were_yesterday() -> None:
+def test_the_preferences_of_known_slots_never_change() -> None:
     slots = (0, 1, 2, SLOTS - 1)
     assert [" ".join(THREE.preference(s)) for s in slots] == [
         "n2 n3 n1",

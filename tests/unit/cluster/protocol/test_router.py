@@ -10,9 +10,7 @@ from tiercluster.cluster.protocol.routing import (
     SLOTS,
     Router,
     SlotRoute,
-    owner,
     ring_of,
-    route,
     slot_of,
 )
 from tiercluster.tiermap import (
@@ -55,7 +53,7 @@ SLOT = slot_preferring("n1", "n2", "n3")
 
 def routed(*members: Member) -> SlotRoute:
     tier_map = TierMap(version=9, members=members)
-    return route(ring_of(tier_map), tier_map, SLOT)
+    return Router(tier_map).route(SLOT)
 
 
 # The tiers of the owner n1 (n2 and n3 are whole): where work for hot, warm and cold goes, and in
@@ -88,13 +86,13 @@ def test_the_work_of_a_tier_goes_down_within_its_node(tiers: str, places: str, r
     assert " ".join(f"n1/{r.tier}" for r in node("n1", tiers).tiers if r.is_readable) == reads
 
 
-def test_a_whole_route_skips_nothing() -> None:
+def test_the_route_of_a_healthy_owner_skips_nothing() -> None:
     found = routed(node("n1"), node("n2"), node("n3"))
     assert (found.preference, dict(found.skipped)) == (("n1", "n2", "n3"), {})
     assert found.version == 9
 
 
-def test_what_was_passed_over_is_named_with_the_reason() -> None:
+def test_a_route_names_each_skipped_node_and_tier_with_the_reason() -> None:
     found = routed(
         node("n1", state=NodeState.DOWN), node("n2", "up draining down"), node("n3", "up up out")
     )
@@ -131,11 +129,11 @@ def test_a_node_that_left_is_not_on_the_list() -> None:
     assert routed(node("n1", state=NodeState.LEFT), node("n2")).preference == ("n2",)
 
 
-def test_a_ring_that_is_behind_its_map_names_no_stranger() -> None:
-    ring = ring_of(TierMap(members=(node("n1"), node("n2"), node("n3"))))
-    tier_map = TierMap(members=(node("n2"),))
-    assert owner(ring, tier_map, SLOT) == "n2"
-    assert route(ring, tier_map, SLOT).skipped["n1"] == "not in the map"
+def test_a_node_of_the_old_ring_that_is_not_in_the_map_is_skipped() -> None:
+    ring = (("n1", 1.0), ("n2", 1.0), ("n3", 1.0))
+    router = Router(TierMap(members=(node("n2"),), old_ring=ring))
+    assert router.owner(SLOT) == "n2"
+    assert router.route(SLOT).skipped["n1"] == "not in the map"
 
 
 THREE = TierMap(version=1, members=(node("n1"), node("n2"), node("n3")))
@@ -144,24 +142,26 @@ TIER_DOWN = replace(THREE, version=3, members=(node("n1", "up up down"), *THREE.
 
 
 @pytest.mark.parametrize("tier_map", [THREE, ONE_DOWN, TIER_DOWN])
-def test_a_router_says_what_the_function_says(tier_map: TierMap) -> None:
-    router, ring = Router(tier_map), ring_of(tier_map)
+def test_the_owner_is_the_first_node_of_the_preference_that_serves(tier_map: TierMap) -> None:
+    router, serving = Router(tier_map), {member.id for member in tier_map.serving}
+
+    def owner(slot: int) -> str:
+        return next(node for node in ring_of(tier_map).preference(slot) if node in serving)
+
     for slot in range(0, SLOTS, 101):
-        assert router.owner(slot) == owner(ring, tier_map, slot)
-        assert router.owner(slot) == owner(ring, tier_map, slot)  # remembered
-        assert router.route(slot) == route(ring, tier_map, slot)
+        assert router.owner(slot) == router.route(slot).owner == owner(slot)
     for key in (b"a", b"user:1", b"\xff" * 100):
-        assert router.owner_of(key) == owner(ring, tier_map, slot_of(key))
+        assert router.owner_of(key) == owner(slot_of(key))
 
 
-def test_what_is_the_same_in_two_maps_is_computed_once() -> None:
-    first, later = Router(THREE), Router(TIER_DOWN)
-    assert later._owners is first._owners
+def test_maps_with_the_same_serving_nodes_share_their_table_of_owners() -> None:
+    first, later, nodes = Router(THREE), Router(TIER_DOWN), ("n1", "n2", "n3")
+    assert later.ring.owners(nodes) is first.ring.owners(nodes)
     assert (Router(ONE_DOWN).owner(SLOT), first.owner(SLOT)) == ("n2", "n1")
 
 
 @pytest.mark.parametrize("place", range(10))
-def test_one_key_of_another_owner_is_seen_wherever_it_stands(place: int) -> None:
+def test_one_key_of_another_owner_is_found_at_any_position_in_a_batch(place: int) -> None:
     router = Router(TierMap(members=(node("n1"), node("n2"))))
     key_of = {router.owner_of(key): key for key in (b"\0key%d" % i for i in range(50))}
     keys = [key_of["n1"]] * 10

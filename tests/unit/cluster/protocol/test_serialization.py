@@ -63,7 +63,7 @@ def test_integers_are_decimals_under_every_serializer(value: int, name: str) -> 
 
 
 @pytest.mark.parametrize("value", [True, False, MAX_INT + 1, MIN_INT - 1])
-def test_what_incr_could_not_count_is_no_integer(value: int) -> None:
+def test_a_value_that_incr_cannot_count_is_not_stored_as_an_integer(value: int) -> None:
     data, flags = ValueCodec("cbor").encode(value)
     assert flags == Encoding.CBOR
     assert (
@@ -80,7 +80,7 @@ def test_bytes_are_stored_as_they_are() -> None:
 @pytest.mark.parametrize(
     ("name", "value"), [("json", b"bytes"), ("bytes", "text"), ("cbor", object()), ("json", {1})]
 )
-def test_what_a_serializer_cannot_write_is_an_error(name: str, value: Any) -> None:
+def test_a_value_that_the_serializer_cannot_write_is_an_error(name: str, value: Any) -> None:
     with pytest.raises(SerializationError, match="cannot write"):
         ValueCodec(name).encode(value)
 
@@ -97,7 +97,7 @@ class Upper:
         return data.decode().lower()
 
 
-def test_a_serializer_of_ones_own() -> None:
+def test_a_custom_serializer_writes_and_reads_values() -> None:
     values = ValueCodec(Upper())
     data, flags = values.encode("abc")
     assert (data, flags) == (b"ABC", Encoding.CUSTOM)
@@ -217,7 +217,7 @@ _WAYS: list[Callable[[Any], Any]] = [
 
 
 @pytest.mark.parametrize("way", _WAYS)
-def test_what_is_nested_too_deep_to_be_read_is_not_written(way: Callable[[Any], Any]) -> None:
+def test_a_value_nested_too_deeply_to_be_read_is_not_written(way: Callable[[Any], Any]) -> None:
     values, value = ValueCodec("cbor"), way(1)
     for _ in range(MAX_DEPTH - 1):
         value = way(value)

@@ -95,7 +95,7 @@ def there_and_back(value: Any) -> Any:
     ],
     ids=repr,
 )
-def test_a_value_comes_back_as_what_it_was(value: Any) -> None:
+def test_a_value_comes_back_equal_and_of_its_type(value: Any) -> None:
     found = there_and_back(value)
     assert found == value
     assert type(found) is type(value)
@@ -111,7 +111,7 @@ class Text(str):
 @pytest.mark.parametrize(
     "value", [OrderedDict(a=1), defaultdict(int, a=1), Counter("aab"), bytearray(b"x"), Access.READ]
 )
-def test_what_is_equal_to_something_plain_does_not_come_back_plain(value: Any) -> None:
+def test_a_value_that_equals_a_plain_one_keeps_its_own_type(value: Any) -> None:
     assert repr(there_and_back([value])) == repr([value])
 
 
@@ -149,7 +149,7 @@ def local_class() -> Any:
         (local_class, "looked up by name"),
     ],
 )
-def test_what_would_come_back_as_something_else_is_refused_when_written(
+def test_a_value_that_would_come_back_changed_is_refused_when_written(
     make: Callable[[], Any], why: str
 ) -> None:
     for value in (make(), {"in": [make()]}):
@@ -158,7 +158,7 @@ def test_what_would_come_back_as_something_else_is_refused_when_written(
 
 
 @pytest.mark.parametrize("way", [lambda v: (v,), lambda v: frozenset([v]), lambda v: Money(v)])
-def test_what_is_deep_can_be_read_or_is_not_written(way: Callable[[Any], Any]) -> None:
+def test_a_deep_value_can_be_read_or_is_not_written(way: Callable[[Any], Any]) -> None:
     value = way(1)
     for _ in range(MAX_DEPTH - 1):
         value = way(value)
@@ -208,7 +208,7 @@ def test_a_class_that_has_changed_or_is_not_loaded_is_an_error(
         [f"{__name__}:test_what_is_deep_can_be_read", 1],
     ],
 )
-def test_a_name_makes_nothing_but_what_is_written_under_it(item: Any) -> None:
+def test_a_forged_name_cannot_make_an_object_of_another_kind(item: Any) -> None:
     with pytest.raises(SerializationError):
         CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, item)), int(Encoding.CBOR))
 
@@ -219,7 +219,7 @@ def test_no_code_of_a_class_runs_when_it_is_read() -> None:
     assert found.name == "hostile"
 
 
-def test_what_was_written_before_there_were_shapes_is_read() -> None:
+def test_plain_cbor_without_named_types_is_read() -> None:
     assert CBOR.decode(cbor2.dumps((1, [2])), int(Encoding.CBOR)) == [1, [2]]
 
 
@@ -233,7 +233,7 @@ def test_what_was_written_before_there_were_shapes_is_read() -> None:
         [f"{__name__}:Money", "cents", 1, "__class__", 2, "cents"],
     ],
 )
-def test_parts_that_we_do_not_write_make_nothing(item: Any) -> None:
+def test_a_named_type_with_invalid_parts_is_refused(item: Any) -> None:
     with pytest.raises(SerializationError):
         CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, item)), int(Encoding.CBOR))
 
