@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
 from tiercluster.codec import Unsigned
-from tiercluster.node.cold import place
+from tiercluster.node.cold.marker import MARKER_NAME
 from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.messages import ConsensusReport, ShardStats, TierStats
@@ -308,7 +308,7 @@ def cold_markers() -> tuple[bytes, ...]:
         store.open(wipe=True)
         store.write([(number, b"value" * number) for number in range(20)], 2**20)
         store.close(("i1", 1), b"index")
-        return ((Path(directory) / place.MARKER_NAME).read_bytes(),)
+        return ((Path(directory) / MARKER_NAME).read_bytes(),)
 
 
 def blocks() -> tuple[bytes, ...]:

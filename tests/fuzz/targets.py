@@ -32,8 +32,8 @@ from tiercluster.cluster.protocol.keys import decode_text, encode_text
 from tiercluster.cluster.protocol.messages import MapUpdate, Report, WireError
 from tiercluster.cluster.protocol.node_status import decode_status, encode_status
 from tiercluster.cluster.protocol.serialization import ValueCodec
-from tiercluster.node.cold import place
-from tiercluster.node.cold.blocks import Damaged
+from tiercluster.node.cold import marker
+from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
 from tiercluster.node.workers.http import HEADERS, MemberReports, StatusPage, make_handler
@@ -46,6 +46,7 @@ from tiercluster.tiermap import (
     decode_map,
     decode_state,
     encode_command,
+    encode_delta,
     encode_event,
     encode_map,
     encode_state,
@@ -82,16 +83,26 @@ def packed(frames: list[bytes]) -> bytes:
     return bytes((len(frames),)) + b"".join(len(f).to_bytes(2, "big") + f for f in frames)
 
 
+def _round_trip(
+    decoder: Callable[[Any], Any],
+    encoder: Callable[[Any], Any],
+    data: object,
+    refusal: type[Exception] = ValueError,
+) -> None:
+    """Input is refused, or gives a value that can be encoded and comes back equal."""
+    try:
+        decoded = decoder(data)
+    except refusal:
+        return
+    assert decoder(encoder(decoded)) == decoded
+
+
 def request(data: bytes) -> None:
-    with contextlib.suppress(WireError):
-        message = decode_request(frames_of(data))
-        assert decode_request(encode_request(message)) == message
+    _round_trip(decode_request, encode_request, frames_of(data), WireError)
 
 
 def reply(data: bytes) -> None:
-    with contextlib.suppress(WireError):
-        message = decode_reply(frames_of(data))
-        assert decode_reply(encode_reply(message)) == message
+    _round_trip(decode_reply, encode_reply, frames_of(data), WireError)
 
 
 def plain(data: bytes) -> None:
@@ -99,12 +110,11 @@ def plain(data: bytes) -> None:
         decode_plain(data)
     with contextlib.suppress(ProtocolError):
         report_of(Report(data))
-    with contextlib.suppress(ProtocolError):
-        status = decode_status(Report(data))
-        assert decode_status(encode_status(status)) == status
+    _round_trip(decode_status, encode_status, Report(data), ProtocolError)
 
 
 def command(data: bytes) -> None:
+    _round_trip(decode_command, encode_command, data)
     with contextlib.suppress(ValueError):
         decoded = decode_command(data)
         state = apply(seeds.state(), decoded)
@@ -113,18 +123,15 @@ def command(data: bytes) -> None:
 
 
 def state(data: bytes) -> None:
-    with contextlib.suppress(ValueError):
-        decoded = decode_state(data)
-        assert decode_state(encode_state(decoded)) == decoded
+    _round_trip(decode_state, encode_state, data)
 
 
 def tier_map(data: bytes) -> None:
-    with contextlib.suppress(ValueError):
-        decoded = decode_map(data)
-        assert decode_map(encode_map(decoded)) == decoded
+    _round_trip(decode_map, encode_map, data)
 
 
 def delta(data: bytes) -> None:
+    _round_trip(decode_delta, encode_delta, data)
     with contextlib.suppress(ValueError):
         patch(seeds.state().map, decode_delta(data))
 
@@ -141,9 +148,7 @@ def feed(data: bytes) -> None:
 
 
 def event(data: bytes) -> None:
-    with contextlib.suppress(ValueError):
-        decoded = decode_event(data)
-        assert decode_event(encode_event(decoded)) == decoded
+    _round_trip(decode_event, encode_event, data)
 
 
 def raft_message(data: bytes) -> None:
@@ -204,14 +209,14 @@ def key_file(data: bytes) -> None:
 
 def cold_marker(data: bytes) -> None:
     """The cold store's clean marker, as given and with a correct checksum."""
-    head, rest = place.HEAD, data[place.HEAD.size :]
+    head, rest = marker.HEAD, data[marker.HEAD.size :]
     split = int.from_bytes(data[16:18], "little") % (len(rest) + 1)
-    total = place.checksum(rest[:split], rest[split:])
+    total = marker.checksum(rest[:split], rest[split:])
     with tempfile.TemporaryDirectory(dir=_directory()) as directory:
-        for whole in (data, head.pack(place.MARKER_MAGIC, total, split, len(rest) - split) + rest):
-            (Path(directory) / place.MARKER_NAME).write_bytes(whole)
+        for whole in (data, head.pack(marker.MARKER_MAGIC, total, split, len(rest) - split) + rest):
+            (Path(directory) / marker.MARKER_NAME).write_bytes(whole)
             with contextlib.suppress(Damaged):
-                place.load(directory)
+                marker.read_marker(directory)
 
 
 _PACKER = Packer()

@@ -18,13 +18,13 @@ MIB = 2**20
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_what_is_good_and_what_once_was_bad_is_decoded_or_refused(name: str) -> None:
+def test_seeds_and_corpus_inputs_are_decoded_or_refused(name: str) -> None:
     for data in TARGETS[name].seeds:
         TARGETS[name].run(data)
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_no_bytes_raise_anything_else_than_a_refusal(name: str) -> None:
+def test_mutated_inputs_raise_nothing_but_a_refusal(name: str) -> None:
     target, rng = TARGETS[name], random.Random(f"short/{name}")
     for _ in range(SLOW_RUNS if target.slow else RUNS):
         data = mutated(rng, target.seeds)

@@ -116,7 +116,7 @@ class World:
             act()
         except Killed:
             self.deaths += 1
-            self.store._release()  # as the system closes a dead process's files
+            self.store.release()  # as the system closes a dead process's files
             self.start()
         self.check_blocks()
 
@@ -146,11 +146,11 @@ class World:
 
 
 @pytest.mark.parametrize("seed", seeds(5, 500))
-def test_a_store_never_tells_a_lie(
+def test_a_store_returns_no_wrong_block_whenever_it_crashes(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = World(seed, tmp_path / "cold", monkeypatch)
     for _ in range(200):
         world.step()
-    world.store._release()
+    world.store.release()
     assert world.deaths + world.returns

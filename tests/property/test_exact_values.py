@@ -167,7 +167,7 @@ ANY = values(LEAVES | st.sampled_from(UNSTORABLE), [*WRAPPINGS, lambda x: Rows([
 
 @given(STORABLE)
 @settings(max_examples=200)
-def test_what_the_docs_list_comes_back_as_it_was(value: Any) -> None:
+def test_every_type_that_the_docs_list_comes_back_as_it_was(value: Any) -> None:
     codec = ValueCodec("cbor")
     assert seen(codec.decode(*codec.encode(value))) == seen(value)
 

@@ -40,7 +40,7 @@ several = settings(max_examples=40)
 
 @several
 @given(STARTS, plans)
-def test_what_holds_after_every_command(state: MapState, plan: Plan) -> None:
+def test_the_invariants_of_the_map_hold_after_every_command(state: MapState, plan: Plan) -> None:
     check_all(state, history(state, plan))
 
 

@@ -23,7 +23,7 @@ Tables = list[Choices]
 
 @settings(max_examples=25)
 @given(st.integers(1, 3), st.lists(st.tuples(STEPS, st.booleans()), min_size=8, max_size=14))
-def test_what_was_kept_without_a_gap_was_kept_in_every_map(
+def test_a_slot_that_counts_as_held_without_a_gap_was_held_in_every_map(
     replicas: int, plan: list[tuple[Step, bool]]
 ) -> None:
     history = begun(replicas)

@@ -78,7 +78,7 @@ class Cluster:
 
 
 @given(st.integers(1, len(NODES)), seconds)
-def test_at_most_one_goes_at_a_time_and_two_are_left(
+def test_slow_tiers_are_taken_out_one_at_a_time_and_two_are_left(
     count: int, told: list[tuple[Pace, ...]]
 ) -> None:
     cluster = Cluster(count)
@@ -91,7 +91,7 @@ def test_at_most_one_goes_at_a_time_and_two_are_left(
 
 
 @given(st.integers(1, len(NODES)), paces, st.integers(1, 60))
-def test_nobody_goes_where_all_are_alike(count: int, pace: Pace, long: int) -> None:
+def test_no_tier_is_taken_out_if_all_are_equally_slow(count: int, pace: Pace, long: int) -> None:
     cluster = Cluster(count)
     for _ in range(long):
         cluster.second((pace,) * count)

@@ -181,7 +181,7 @@ ColdAnswer = ColdDone | ColdWritten | ColdBlocks | ColdOpened | ColdFailed | Col
 
 @dataclass(frozen=True, slots=True)
 class ColdNote:
-    """A line for the node's log, from its cold process."""
+    """A line for the node's log. It answers no command, and never reaches the shard's core."""
 
     level: str
     event: str

@@ -18,7 +18,7 @@ from tiercluster.node.workers.process import MainMessage
 # Threads that hold blocks at the same time, while malloc_info(3) reports the heaps as XML.
 HEAPS = """
 import ctypes, sys, threading
-from tiercluster.node.resources import share_one_heap
+from tiercluster.node.heap import share_one_heap
 
 if sys.argv[1] == "shared":
     share_one_heap()
@@ -45,7 +45,7 @@ barrier.wait()
 # 40 MB in blocks of 8 kB, all freed but the last, which lies on top of them.
 BURST = """
 import os
-from tiercluster.node.resources import return_free_pages, share_one_heap
+from tiercluster.node.heap import return_free_pages, share_one_heap
 
 def resident():
     return int(open("/proc/self/statm").read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -45,7 +45,7 @@ def test_a_delta_fits_the_map_it_starts_from_and_no_other(other: TierMap) -> Non
         patch(other, diff(OLD, NEW))
 
 
-def test_a_delta_crosses_as_a_frame() -> None:
+def test_a_delta_is_encoded_and_decoded_unchanged() -> None:
     assert decode_delta(encode_delta(diff(OLD, NEW))) == diff(OLD, NEW)
 
 

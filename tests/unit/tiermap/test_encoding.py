@@ -55,7 +55,7 @@ FAILED = TierFailed(
 )
 
 
-def test_the_frame_of_a_command_is_what_it_was_yesterday() -> None:
+def test_the_frame_of_a_known_command_never_changes() -> None:
     assert cbor2.loads(encode_command(FAILED)) == [
         1,
         "tier_failed",
@@ -99,7 +99,7 @@ facts = st.tuples(
 
 @settings(max_examples=200)
 @given(texts, texts, st.floats(0, 1e10), st.integers(0, MAX_COUNT), st.lists(facts, max_size=5))
-def test_whatever_is_within_the_limits_comes_back_as_it_was(
+def test_a_command_within_the_limits_comes_back_as_it_was(
     by: str, reason: str, time: float, generation: int, found: list[tuple[str, object]]
 ) -> None:
     command = TierFailed(
@@ -157,7 +157,7 @@ STRANGE = {
 
 
 @pytest.mark.parametrize("name", STRANGE)
-def test_a_strange_frame_is_a_value_error(name: str) -> None:
+def test_a_malformed_frame_is_a_value_error(name: str) -> None:
     for decode in (decode_command, decode_map, decode_state):
         with pytest.raises(ValueError):
             decode(STRANGE[name])
@@ -175,7 +175,7 @@ def test_a_strange_frame_is_a_value_error(name: str) -> None:
         (frame(1, "barrier", "b"), "Barrier has 3 fields"),
     ],
 )
-def test_what_is_wrong_is_found_before_anything_is_made(strange: bytes, words: str) -> None:
+def test_the_error_of_a_malformed_frame_names_its_fault(strange: bytes, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         decode_command(strange)
 
@@ -237,7 +237,7 @@ def join(**fields: object) -> NodeJoined:
     ],
     ids=repr,
 )
-def test_what_could_not_be_decoded_is_not_encoded(command: NodeJoined) -> None:
+def test_a_command_that_could_not_be_decoded_is_not_encoded(command: NodeJoined) -> None:
     with pytest.raises(ValueError):
         encode_command(command)
 

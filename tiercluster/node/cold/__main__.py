@@ -10,7 +10,7 @@ import signal
 import sys
 from socket import socket
 
-from tiercluster.node.resources import keep_free_pages
+from tiercluster.node.heap import keep_free_pages
 
 from .process import ColdWorker
 

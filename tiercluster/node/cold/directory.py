@@ -12,14 +12,11 @@ import os
 import struct
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-
-import xxhash
 
 from tiercluster.files import sync_directory, write_all
 
-from .blocks import Damaged, Segment
-from .disk import forget
+from .disk import Damaged, drop_cached
+from .marker import MARKER_NAME
 
 NAME = "store"
 MAGIC = 0x31_45_52_4F_54_53  # "STORE1"
@@ -44,8 +41,14 @@ class ColdDirectory:
         path = os.path.join(directory, NAME)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
+            # Without the lock:
+            # 1. The cold process hangs in a call to the disk, and its node is killed.
+            # 2. The node starts again. Its new cold process empties the store, and numbers its
+            #    segment files from 1 again.
+            # 3. The disk answers. The old process finishes its command, and truncates or deletes
+            #    files by their names, which are now those of its successor.
             _lock(self._fd, path)
-            self._inodes = self._look()
+            self._inodes = self._inodes_now()
         except BaseException:
             self.close()
             raise
@@ -56,18 +59,16 @@ class ColdDirectory:
     def check(self) -> None:
         """FileNotFoundError if the directory is no longer the one that was opened: unmounted, moved
         away or emptied."""
-        if self._look() != self._inodes:
+        if self._inodes_now() != self._inodes:
             raise gone(f"{self._directory} is not the directory that was opened")
 
-    def _look(self) -> tuple[Inode, Inode]:
+    def _inodes_now(self) -> tuple[Inode, Inode]:
         directory, file = os.stat(self._directory), os.stat(os.path.join(self._directory, NAME))
         return (directory.st_dev, directory.st_ino), (file.st_dev, file.st_ino)
 
-    # --- which store this is --------------------------------------------------------------------
-
-    def identity(self) -> tuple[int, int]:
+    def read_identity(self) -> tuple[int, int]:
         """Store and session ids, read past the page cache; zeros for a new directory."""
-        forget(self._fd)
+        drop_cached(self._fd)
         data = os.pread(self._fd, IDENTITY.size, 0)
         if not data:
             return 0, 0
@@ -76,7 +77,7 @@ class ColdDirectory:
         _, store, session = IDENTITY.unpack(data)
         return store, session
 
-    def name(self, store: int, session: int) -> None:
+    def write_identity(self, store: int, session: int) -> None:
         """Write the store and session ids durably."""
         write_all(self._fd, IDENTITY.pack(MAGIC, store, session), 0)
         os.fsync(self._fd)
@@ -144,8 +145,8 @@ def set_aside(directory: str, name: str) -> str:
     return aside
 
 
-def _unlink(directory: str, is_one: Callable[[str], bool]) -> None:
-    for name in filter(is_one, list(_names(directory))):
+def _unlink(directory: str, should_go: Callable[[str], bool]) -> None:
+    for name in filter(should_go, list(_names(directory))):
         os.unlink(os.path.join(directory, name))
 
 
@@ -153,105 +154,3 @@ def _names(directory: str) -> Iterator[str]:
     with os.scandir(directory) as entries:
         for entry in entries:
             yield entry.name
-
-
-# --- Clean ----------------------------------------------------------------------------------------
-# The marker of a clean close: a file with the log's table and the node's own index.
-
-MARKER_NAME = "clean"
-MARKER_MAGIC = 0x33_4E_41_45_4C_43  # "CLEAN3"; does not match with a different byte order
-HEAD = struct.Struct("=QQQQ")  # magic, checksum of the rest, table size, index size
-FACTS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
-SEGMENT = struct.Struct("=QQQI")  # serial, first number, end, blocks
-COLUMN_BYTES = 4
-
-
-@dataclass(frozen=True, slots=True)
-class CleanClose:
-    """The saved state of a cleanly closed store. ``store`` identifies the store; ``session``
-    changes each time it is opened."""
-
-    store: int
-    session: int
-    marker: tuple[str, int]  # incarnation and generation
-    segments: tuple[Segment, ...]
-    index: bytes
-
-
-def save(directory: str, clean: CleanClose) -> None:
-    """Write the file atomically and durably. OSError if the disk fails."""
-    table = _pack(clean)
-    head = HEAD.pack(MARKER_MAGIC, checksum(table, clean.index), len(table), len(clean.index))
-    path = os.path.join(directory, MARKER_NAME)
-    with open(path + ".new", "wb", buffering=0) as file:
-        write_all(file.fileno(), head + table, 0)
-        write_all(file.fileno(), clean.index, HEAD.size + len(table))
-        os.fsync(file.fileno())
-    os.replace(path + ".new", path)
-    sync_directory(directory)
-
-
-def load(directory: str) -> CleanClose | None:
-    """The state saved by the last close; None if it was unclean, Damaged if it is corrupt."""
-    try:
-        file = open(os.path.join(directory, MARKER_NAME), "rb", buffering=0)  # noqa: SIM115
-    except FileNotFoundError:
-        return None
-    with file:
-        size = os.fstat(file.fileno()).st_size
-        head = file.read(HEAD.size)
-        if len(head) < HEAD.size:
-            raise Damaged("the marker is truncated")
-        magic, total, table_bytes, index_bytes = HEAD.unpack(head)
-        if magic != MARKER_MAGIC or HEAD.size + table_bytes + index_bytes != size:
-            raise Damaged("the marker is malformed")
-        table, index = _read(file.fileno(), table_bytes), _read(file.fileno(), index_bytes)
-    if checksum(table, index) != total:
-        raise Damaged("the marker is corrupt: its checksum does not match")
-    try:
-        return _unpack(table, index)
-    except (struct.error, ValueError) as error:
-        raise Damaged(f"the marker is malformed: {error}") from error
-
-
-def _read(fd: int, size: int) -> bytes:
-    parts = []
-    while size and (part := os.read(fd, size)):
-        parts.append(part)
-        size -= len(part)
-    return parts[0] if len(parts) == 1 else b"".join(parts)
-
-
-def checksum(table: bytes, index: bytes) -> int:
-    """The checksum of everything after the header."""
-    total = xxhash.xxh3_64(table)
-    total.update(index)
-    return total.intdigest()
-
-
-def _pack(clean: CleanClose) -> bytes:
-    incarnation, generation = clean.marker
-    name = incarnation.encode()
-    parts = [FACTS.pack(clean.store, clean.session, generation, len(name), len(clean.segments))]
-    parts.append(name)
-    for segment in clean.segments:
-        parts.append(SEGMENT.pack(segment.serial, segment.first, segment.end, len(segment)))
-        parts += [column.tobytes() for column in segment.columns]
-    return b"".join(parts)
-
-
-def _unpack(table: bytes, index: bytes) -> CleanClose:
-    store, session, generation, name_bytes, count = FACTS.unpack_from(table)
-    start = FACTS.size + name_bytes
-    name = table[FACTS.size : start].decode()
-    segments = tuple(_segments(table, start, count))
-    return CleanClose(store, session, (name, generation), segments, index)
-
-
-def _segments(table: bytes, at: int, count: int) -> Iterator[Segment]:
-    for _ in range(count):
-        serial, first, end, blocks = SEGMENT.unpack_from(table, at)
-        at += SEGMENT.size
-        middle, after = at + COLUMN_BYTES * blocks, at + 2 * COLUMN_BYTES * blocks
-        yield Segment(serial, first, end, table[at:middle], table[middle:after])
-        at = after

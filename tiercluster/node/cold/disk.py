@@ -1,4 +1,7 @@
-"""Disk operations shared by the parts of the store. All raise OSError."""
+"""What the store needs of a disk beyond reads and writes: the page cache, and flushing in a thread.
+
+All of it raises OSError.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,12 @@ import threading
 from collections import deque
 from dataclasses import dataclass
 
+UNSYNCED_LIMIT = 32 * 2**20  # writes block while more bytes than this wait to be flushed
 _WAIT_WRITE_WAIT = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER
+
+
+class Damaged(Exception):
+    """Data on the disk is corrupt."""
 
 
 def write_back(fd: int, start: int, size: int) -> None:
@@ -26,7 +34,7 @@ def write_back(fd: int, start: int, size: int) -> None:
         os.fsync(fd)
 
 
-def forget(fd: int) -> None:
+def drop_cached(fd: int) -> None:
     """Drop this synced file from the page cache, so that the next read hits the disk."""
     if sys.platform == "linux":
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -47,13 +55,6 @@ def read_cached(fd: int, start: int, size: int) -> memoryview | None:
     return None
 
 
-# --- Flusher --------------------------------------------------------------------------------------
-# Flushes appended data to disk in a thread, so that closing the store is quick.
-
-# Writes block while more than this many bytes are waiting to be flushed.
-UNSYNCED_LIMIT = 32 * 2**20
-
-
 @dataclass(frozen=True, slots=True)
 class _Part:
     """A newly written range of a file. Flushing the last one also syncs the file's metadata."""
@@ -65,7 +66,8 @@ class _Part:
 
 
 class Flusher:
-    """`check` and `finish` raise the OSError of an earlier flush that failed."""
+    """Flushes appended data to disk in a thread, so that closing the store is quick. `check` and
+    `finish` raise the OSError of an earlier flush that failed."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -88,6 +90,11 @@ class Flusher:
     def add(self, fd: int, start: int, size: int, *, is_last: bool) -> None:
         """Queue this range of a file for flushing; blocks while too much is unsynced."""
         with self._changed:
+            # The thread gets a descriptor of its own. If it shared the caller's:
+            # 1. The log queues a range of a segment.
+            # 2. It evicts that segment, or has too many files open, and closes the descriptor.
+            # 3. The thread flushes a closed descriptor and reports a disk error where there is
+            #    none; or the number is in use again, and it flushes another file.
             self._waiting.append(_Part(os.dup(fd), start, size, is_last))
             self._unsynced += size
             if not self._is_running:
@@ -108,7 +115,7 @@ class Flusher:
     def _run(self) -> None:
         """Flush until the queue is empty."""
         while (part := self._next()) is not None:
-            error = _written(part)
+            error = _flush(part)
             with self._changed:
                 self._error = self._error or error
                 self._unsynced -= part.size
@@ -123,7 +130,7 @@ class Flusher:
             return None
 
 
-def _written(part: _Part) -> OSError | None:
+def _flush(part: _Part) -> OSError | None:
     try:
         if part.is_last:
             os.fsync(part.fd)

@@ -1,5 +1,7 @@
 """The log: blocks appended to segment files; the oldest files are deleted to make room.
 
+    a stored block:  magic | length | number | checksum | content
+
 A block exists only if it is in the in-memory table. So a failed or short write leaves nothing
 behind but bytes that the next one overwrites.
 """
@@ -7,16 +9,19 @@ behind but bytes that the next one overwrites.
 from __future__ import annotations
 
 import os
-from bisect import bisect_right
+import struct
+from array import array
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from operator import attrgetter
+
+import xxhash
 
 from tiercluster.files import write_all
 from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults
 
-from .blocks import Block, Damaged, Segment, seal, stored_bytes, unseal
-from .disk import Flusher, read_cached
+from .disk import Damaged, Flusher, read_cached
 
 SUFFIX = ".blocks"
 SEGMENTS = 64  # approximate number in a full store
@@ -24,6 +29,102 @@ MIN_SEGMENT_BYTES = 64 * 2**10
 MAX_SEGMENT_BYTES = 64 * 2**20
 MAX_OPEN = 256  # files
 SYNC_BYTES = 2**20  # bytes per flush; on a slow disk, a write waits for about this much
+MAGIC = 0x434F4C44
+HEADER = struct.Struct("=IIQQ")  # magic, length, number, checksum
+MAX_OFFSET = 2**32 - 1  # a segment's table has four bytes for it
+NOWHERE = 2**64  # above every number
+
+Block = tuple[int, bytes]  # number and content
+
+
+def stored_bytes(blocks: Sequence[Block]) -> int:
+    """The size of these blocks on disk."""
+    return sum(HEADER.size + len(content) for _, content in blocks)
+
+
+def _with_headers(blocks: Sequence[Block], seed: int) -> bytes:
+    """The blocks in their on-disk format. Each store has its own ``seed``, so blocks left by an
+    earlier store fail their checksum."""
+    parts = []
+    for number, content in blocks:
+        total = _checksum(number, content, seed)
+        parts += [HEADER.pack(MAGIC, len(content), number, total), content]
+    return b"".join(parts)
+
+
+def _content_of(stored: Buffer, number: int, seed: int) -> Buffer:
+    """The content of block ``number``; Damaged if it is corrupt."""
+    if len(stored) < HEADER.size:
+        raise Damaged("truncated")
+    magic, length, found, total = HEADER.unpack_from(stored)
+    if magic != MAGIC or found != number or length != len(stored) - HEADER.size:
+        raise Damaged("its header does not match")
+    content = stored[HEADER.size :]
+    if _checksum(number, content, seed) != total:
+        raise Damaged("its checksum does not match")
+    return content
+
+
+def _checksum(number: int, content: Buffer, seed: int) -> int:
+    return xxhash.xxh3_64_intdigest(content, (seed ^ number) % 2**64)
+
+
+class Segment:
+    """The numbers and offsets of the blocks in one file: eight bytes of memory per block."""
+
+    __slots__ = ("_deltas", "_offsets", "end", "first", "serial")
+
+    def __init__(
+        self,
+        serial: int,
+        first: int = NOWHERE,
+        end: int = 0,
+        deltas: bytes = b"",
+        offsets: bytes = b"",
+    ) -> None:
+        self.serial = serial  # of the file
+        self.first = first  # number of the first block
+        self.end = end  # where the next block goes
+        self._deltas = array("I", deltas)  # block numbers, relative to the first
+        self._offsets = array("I", offsets)
+        if len(self._deltas) != len(self._offsets):
+            raise Damaged("a table whose columns differ in length")
+
+    def __len__(self) -> int:
+        return len(self._deltas)
+
+    @property
+    def last(self) -> int:
+        """The number of the newest block."""
+        return self.first + self._deltas[-1]
+
+    @property
+    def columns(self) -> tuple[array[int], array[int]]:
+        """The deltas and offsets, from which the segment can be rebuilt."""
+        return self._deltas, self._offsets
+
+    def fits(self, number: int, size: int) -> bool:
+        """Whether this block number and size fit the table's four-byte columns."""
+        return self.end + size <= MAX_OFFSET and (not self or number - self.first < 2**32)
+
+    def add(self, blocks: Sequence[Block]) -> None:
+        """Record blocks that were written consecutively, starting at ``end``."""
+        if not self:
+            self.first = blocks[0][0]
+        for number, content in blocks:
+            self._deltas.append(number - self.first)
+            self._offsets.append(self.end)
+            self.end += HEADER.size + len(content)
+
+    def find(self, number: int) -> tuple[int, int] | None:
+        """Offset and size of a block as it is stored; None if it is not here."""
+        deltas, offsets, delta = self._deltas, self._offsets, number - self.first
+        at = bisect_left(deltas, delta)
+        if at == len(deltas) or deltas[at] != delta:
+            return None
+        after = offsets[at + 1] if at + 1 < len(offsets) else self.end
+        return offsets[at], after - offsets[at]
+
 
 Located = tuple[Segment, int, int]  # segment, offset and size
 _first = attrgetter("first")
@@ -86,13 +187,13 @@ class BlockLog:
         if size > capacity_bytes:
             raise ValueError(f"{size} bytes at once, for a store of {capacity_bytes}")
         _check_order(blocks)
-        blocks = [block for block in blocks if not self._is_there(*block)]
+        blocks = [block for block in blocks if not self._is_stored(*block)]
         size = stored_bytes(blocks)
         self._flusher.check()
         self._evict(capacity_bytes - size)
         if blocks:
             segment = self._segment_for(blocks, size, capacity_bytes)
-            write_all(self._fd(segment), seal(blocks, self._seed), segment.end)
+            write_all(self._fd(segment), _with_headers(blocks, self._seed), segment.end)
             is_new = not segment
             segment.add(blocks)
             if is_new:
@@ -105,11 +206,11 @@ class BlockLog:
             if self._unsynced >= SYNC_BYTES:
                 self._sync(segment, is_last=False)
 
-    def _is_there(self, number: int, content: bytes) -> bool:
-        place = self.find(number)
-        if place is not None and self._read(number, place, None) != content:
+    def _is_stored(self, number: int, content: bytes) -> bool:
+        location = self.find(number)
+        if location is not None and self._read(number, location, None) != content:
             raise Damaged(f"block {number} already exists with different content")
-        return place is not None
+        return location is not None
 
     def _evict(self, room_bytes: int) -> None:
         while self._size > room_bytes:
@@ -156,24 +257,24 @@ class BlockLog:
     # --- reading --------------------------------------------------------------------------------
 
     def read(
-        self, numbers: Sequence[int], look: Callable[[], object] = lambda: None
+        self, numbers: Sequence[int], check_disk: Callable[[], object] = lambda: None
     ) -> tuple[list[Buffer | None], str]:
         """The blocks (None if missing or damaged), and the error of the first damaged one. After an
-        I/O error ``look`` is called, which raises if the whole disk is unreadable."""
-        places = [self.find(number) for number in numbers]
+        I/O error ``check_disk`` is called, which raises if the whole disk is unreadable."""
+        locations = [self.find(number) for number in numbers]
         cached = (
-            [self._read_cached(place) for place in places]
+            [self._read_cached(location) for location in locations]
             if len(numbers) > 1
             else [None] * len(numbers)
         )
         found: list[Buffer | None] = []
         damage = ""
-        for number, place, stored in zip(numbers, places, cached, strict=True):
+        for number, location, stored in zip(numbers, locations, cached, strict=True):
             try:
-                found.append(self._read(number, place, stored) if place else None)
+                found.append(self._read(number, location, stored) if location else None)
             except (Damaged, OSError) as error:
                 if isinstance(error, OSError):
-                    look()
+                    check_disk()
                 found.append(None)
                 damage = damage or f"block {number}: {error}"
         return found, damage
@@ -186,29 +287,29 @@ class BlockLog:
         # own segment, whose range overlaps another's.
         for at in range(bisect_right(self._firsts, number) - 1, -1, -1):
             segment = self._by_number[at]
-            if place := segment.find(number):
-                return segment, *place
+            if location := segment.find(number):
+                return segment, *location
         return None
 
-    def _read_cached(self, place: Located | None) -> Buffer | None:
+    def _read_cached(self, location: Located | None) -> Buffer | None:
         """A stored block, if it is in the page cache. Otherwise readahead starts, so that the disk
         fetches all blocks of one command concurrently."""
-        if place is None:
+        if location is None:
             return None
-        segment, start, size = place
+        segment, start, size = location
         try:
             return read_cached(self._fd(segment), start, size)
         except OSError:
             return None  # the real read reports the error
 
-    def _read(self, number: int, place: Located, stored: Buffer | None) -> Buffer:
-        segment, start, size = place
+    def _read(self, number: int, location: Located, stored: Buffer | None) -> Buffer:
+        segment, start, size = location
         if stored is None:
             try:
                 stored = os.pread(self._fd(segment), size, start)
             except FileNotFoundError:
                 raise Damaged(f"{self.path(segment)} is not there") from None
-        return unseal(self._faults.after_read(stored), number, self._seed)
+        return _content_of(self._faults.after_read(stored), number, self._seed)
 
     # --- files ----------------------------------------------------------------------------------
 

@@ -50,8 +50,8 @@ class ColdWorker:
         self._socket = commands
         self._commands = ColdFrameReader(commands)
         self._fault_socket = faults
-        self._fault_orders = ColdFrameReader(faults)
-        self._faults = Faults(self._hold_up)
+        self._fault_frames = ColdFrameReader(faults)
+        self._faults = Faults(self._delay)
         self._store = ColdStore(directory, self._faults)
         self._packer = Packer()
         self._gone: Failure | None = None
@@ -66,16 +66,20 @@ class ColdWorker:
         except EOFError:
             return
         except Exception as error:
-            self._tell(ColdDied(f"{type(error).__name__}: {error}"))
+            self._send(ColdDied(f"{type(error).__name__}: {error}"))
             raise
 
     def _turn(self) -> bool:
         has_command = self._wait(self._socket, CHECK_S)
-        self._check_place()
+        self._check_directory()
         frame = self._commands.next() if has_command else None
         if frame is None:
             return True
-        self._take_faults()  # those that were sent before this command
+        # The two sockets have no order between them, and we have waited only for commands:
+        # 1. The node sends a fault, and tells the operator that it is in force.
+        # 2. It sends a write, which wakes us.
+        # 3. The write succeeds, unless the fault is read first.
+        self._receive_faults()
         command: ColdCommand = decode(frame)
         if isinstance(command, ColdStop):
             return False
@@ -93,15 +97,15 @@ class ColdWorker:
 
     # --- faults ---------------------------------------------------------------------------------
 
-    def _take_faults(self) -> None:
-        while frame := self._fault_orders.next():
+    def _receive_faults(self) -> None:
+        while frame := self._fault_frames.next():
             self._use_fault(decode(frame))
 
     def _use_fault(self, fault: ColdFault) -> None:
         try:
             plan = _plan_of(fault)
         except ValueError as error:
-            self._tell(ColdNote("warning", "cold_fault_rejected", (("error", str(error)),)))
+            self._send(ColdNote("warning", "cold_fault_rejected", (("error", str(error)),)))
             return
         self._faults.use(plan)
         fields = (
@@ -110,14 +114,14 @@ class ColdWorker:
             ("rate", fault.rate),
             ("for_ms", fault.for_ms),
         )
-        self._tell(ColdNote("warning", "cold_fault", fields))
+        self._send(ColdNote("warning", "cold_fault", fields))
 
-    def _hold_up(self, seconds: float) -> None:
+    def _delay(self, seconds: float) -> None:
         """An injected delay. It ends early when its plan is over or replaced."""
         plan, until = self._faults.plan, time.monotonic() + seconds
         while self._faults.plan is plan and (left := until - time.monotonic()) > 0:
             if self._wait(self._fault_socket, min(left, NAP_S)):
-                self._take_faults()
+                self._receive_faults()
 
     # --- commands -------------------------------------------------------------------------------
 
@@ -147,30 +151,30 @@ class ColdWorker:
         failure = self._gone or self._store.write(command.blocks, command.capacity_bytes)
         took_s = time.monotonic() - started
         if failure is not None:
-            self._tell(ColdFailed(command.token, failure, took_s))
+            self._send(ColdFailed(command.token, failure, took_s))
             return
         oldest, size_bytes = self._store.oldest, self._store.size_bytes
-        self._tell(ColdWritten(command.token, oldest, size_bytes, took_s))
+        self._send(ColdWritten(command.token, oldest, size_bytes, took_s))
 
     def _read(self, command: ColdRead, started: float) -> None:
         distinct = tuple(dict.fromkeys(command.numbers))
         found = self._gone or self._store.read(distinct)
         took_s = time.monotonic() - started
         if isinstance(found, Failure):
-            self._tell(ColdFailed(command.token, found, took_s))
+            self._send(ColdFailed(command.token, found, took_s))
             return
         blocks, damaged = found
         by_number = dict(zip(distinct, blocks, strict=True))
         wanted = map(by_number.get, command.numbers)
         parts = self._packer.cut(wanted, command.ordinals, command.heads)
-        self._tell(ColdBlocks(command.token, parts, took_s, damaged))
+        self._send(ColdBlocks(command.token, parts, took_s, damaged))
 
     def _probe(self, token: int, started: float) -> None:
         failure, self._next_check = self._store.probe(), 0.0
         if failure is not None:
             self._finish(token, failure, started)
         else:
-            self._tell(ColdDone(token, self._store.probed_s, not self._store.size_bytes))
+            self._send(ColdDone(token, self._store.probed_s, not self._store.size_bytes))
 
     def _open(self, command: ColdOpen, started: float) -> None:
         opened = self._store.open(wipe=command.wipe)
@@ -179,22 +183,15 @@ class ColdWorker:
             self._finish(command.token, opened, started)
             return
         if opened.note:
-            self._tell(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
-        self._tell(
-            ColdOpened(
-                command.token,
-                opened.marker,
-                opened.index,
-                self._store.oldest,
-                self._store.size_bytes,
-            )
-        )
+            self._send(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
+        oldest, size_bytes = self._store.oldest, self._store.size_bytes
+        self._send(ColdOpened(command.token, opened.marker, opened.index, oldest, size_bytes))
 
     def _finish(self, token: int, failure: Failure | None, started: float) -> None:
         took_s = time.monotonic() - started
-        self._tell(ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s))
+        self._send(ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s))
 
-    def _tell(self, message: Message) -> None:
+    def _send(self, message: Message) -> None:
         frame = encode(message)
         try:
             # Send length and frame in one call: dying between the two would lose the answer.
@@ -205,7 +202,7 @@ class ColdWorker:
 
     # --- the directory --------------------------------------------------------------------------
 
-    def _check_place(self) -> None:
+    def _check_directory(self) -> None:
         """Notice a directory that was unmounted or moved away: writes to it would be lost."""
         now = time.monotonic()
         if now < self._next_check:
@@ -213,8 +210,8 @@ class ColdWorker:
         self._next_check = now + CHECK_S
         was_gone, self._gone = self._gone, self._store.check()
         if self._gone is not None and was_gone is None:
-            self._tell(ColdNote("error", "cold_store_gone", (("error", self._gone.detail),)))
-            self._tell(ColdFailed(UNASKED, self._gone, 0.0))
+            self._send(ColdNote("error", "cold_store_gone", (("error", self._gone.detail),)))
+            self._send(ColdFailed(UNASKED, self._gone, 0.0))
 
 
 def _plan_of(fault: ColdFault) -> FaultPlan | None:

@@ -18,12 +18,10 @@ from tiercluster.node.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults
 
-from . import place
-from . import place as clean
-from .blocks import Block, Damaged, Segment, stored_bytes
-from .disk import Flusher, forget
-from .log import BlockLog, check_files
-from .place import CleanClose, ColdDirectory
+from .directory import ColdDirectory, gone, remove_files, remove_marker, set_aside
+from .disk import Damaged, Flusher, drop_cached
+from .log import Block, BlockLog, Segment, check_files, stored_bytes
+from .marker import MARKER_NAME, CleanClose, read_marker, write_marker
 
 PROBE = "block.probe"
 PROBE_BYTES = bytes(range(256)) * 16
@@ -45,12 +43,12 @@ class ColdStore:
     """One store below ``directory``, used by one thread. Disk errors are returned, never raised."""
 
     def __init__(self, directory: str, faults: Faults) -> None:
-        self._directory = directory
+        self._path = directory
         self._faults = faults
-        self._place: ColdDirectory | None = None
+        self._directory: ColdDirectory | None = None
         self._identity = (0, 0)
         self._log: BlockLog | None = None  # kept after a close, for reopening
-        self._flusher = Flusher()
+        self.flusher = Flusher()
         self.probed_s = 0.0  # how long the last probe took to write and to read
 
     @property
@@ -66,71 +64,79 @@ class ColdStore:
 
     def open(self, *, wipe: bool) -> Opened | Failure:
         """Open the store and remove its marker. Without a marker, or with ``wipe``, it is empty."""
-        self._release()
+        self.release()
         self._log = None
         result = self._io(lambda: self._open(wipe), writes=True)
         if isinstance(result, Failure):
-            self._release()
+            self.release()
         return result
 
     def _open(self, wipe: bool) -> Opened:
-        self._place = there = ColdDirectory(self._directory)
-        last, note = (None, "") if wipe else self._last_close(there)
+        self._directory = directory = ColdDirectory(self._path)
+        last, note = (None, "") if wipe else self._last_close(directory)
         if last is None:
-            self._start_empty(there)
+            self._start_empty(directory)
             return Opened(note=note)
-        place.remove_marker(self._directory)
-        self._start(there, last.store, last.segments)
+        # A marker is good for one start. The disk is never told of a write or a delete; only the
+        # node's index knows which entries are still valid. If the marker stayed good:
+        # 1. A node stops cleanly. Its index, in the marker, says that key k is in block 7.
+        # 2. It starts again, and k is overwritten in memory.
+        # 3. It crashes, and so writes no new marker.
+        # 4. It starts once more, restores the index of step 1, and serves the old value of k.
+        # So the marker is removed durably before anything is served. `_start` also writes a new
+        # session, which that marker would not match.
+        remove_marker(self._path)
+        self._start(directory, last.store, last.segments)
         return Opened(last.marker, last.index)
 
-    def _last_close(self, there: ColdDirectory) -> tuple[CleanClose | None, str]:
+    def _last_close(self, directory: ColdDirectory) -> tuple[CleanClose | None, str]:
         """The state saved by the last clean close if it is intact, and a note on any damage."""
         try:
-            last = clean.load(self._directory)
+            last = read_marker(self._path)
             if last is None:
                 return None, ""
-            if there.identity() != (last.store, last.session):
+            if directory.read_identity() != (last.store, last.session):
                 raise Damaged("the marker belongs to another store")
-            check_files(self._directory, last.segments)
+            check_files(self._path, last.segments)
         except Damaged as damage:
-            return None, f"{place.set_aside(self._directory, clean.MARKER_NAME)}: {damage}"
+            return None, f"{set_aside(self._path, MARKER_NAME)}: {damage}"
         return last, ""
 
-    def _start_empty(self, there: ColdDirectory) -> None:
+    def _start_empty(self, directory: ColdDirectory) -> None:
         self._log = None
-        place.remove_files(self._directory)
-        self._start(there, _random(), ())
+        remove_files(self._path)
+        self._start(directory, _random(), ())
 
-    def _start(self, there: ColdDirectory, store: int, segments: Sequence[Segment]) -> None:
+    def _start(self, directory: ColdDirectory, store: int, segments: Sequence[Segment]) -> None:
         self._identity = store, _random()
-        there.name(*self._identity)
+        directory.write_identity(*self._identity)
         with suppress(OSError):  # of a store that is no more
-            self._flusher.check()
-        self._log = BlockLog(self._directory, store, self._faults, segments, self._flusher)
+            self.flusher.check()
+        self._log = BlockLog(self._path, store, self._faults, segments, self.flusher)
 
     def close(self, marker: tuple[str, int] | None = None, index: bytes = b"") -> Failure | None:
         """Flush and close; with ``marker``, a restart may trust the stored data. No file is open
         afterwards, even if it fails."""
-        failure = self._caught(lambda: self._flush(marker, index)) if self._place else None
-        self._release()
-        self._flusher.wait()
+        failure = self._caught(lambda: self._flush(marker, index)) if self._directory else None
+        self.release()
+        self.flusher.wait()
         return failure
 
     def _flush(self, marker: tuple[str, int] | None, index: bytes) -> None:
-        there, log = self._opened()
-        there.check()
-        log.finish()
+        directory, log = self._opened()
+        directory.check()
+        log.finish()  # first: after a power cut, a marker must not name blocks that were lost
         if marker is not None:
             segments = tuple(segment for segment in log.segments if segment)
-            clean.save(self._directory, CleanClose(*self._identity, marker, segments, index))
+            write_marker(self._path, CleanClose(*self._identity, marker, segments, index))
 
-    def _release(self) -> None:
+    def release(self) -> None:
         """Close all files, without waiting for the disk."""
         if self._log is not None:
             self._log.close()
-        if self._place is not None:
-            self._place.close()
-            self._place = None
+        if self._directory is not None:
+            self._directory.close()
+            self._directory = None
 
     # --- blocks ---------------------------------------------------------------------------------
 
@@ -147,27 +153,29 @@ class ColdStore:
     ) -> tuple[tuple[Buffer | None, ...], Failure | None] | Failure:
         """The blocks (None if missing or damaged), and the failure of the first damaged one.
         Without numbers it reads the store's identity from the disk."""
-        if numbers:
+
+        def read() -> tuple[list[Buffer | None], str]:
+            if not numbers:
+                self._check_identity()
             # A bad sector loses only its block; an unreadable disk fails the command.
-            found = self._io(lambda: self._opened()[1].read(numbers, self._look), writes=False)
-        else:
-            found = self._io(self._look, writes=False)
+            return self._opened()[1].read(numbers, self._check_identity)
+
+        found = self._io(read, writes=False)
         if isinstance(found, Failure):
             return found
         blocks, damage = found
         return tuple(blocks), Failure(FailureKind.CORRUPT, damage) if damage else None
 
-    def _look(self) -> tuple[list[Buffer | None], str]:
-        there, _ = self._opened()
-        if there.identity() != self._identity:
+    def _check_identity(self) -> None:
+        directory, _ = self._opened()
+        if directory.read_identity() != self._identity:
             raise Damaged("the store was replaced")
-        return [], ""
 
     # --- health ---------------------------------------------------------------------------------
 
     def check(self) -> Failure | None:
         """GONE if the directory is no longer the one that was opened (unmounted, moved)."""
-        return self._caught(self._place.check) if self._place else None
+        return self._caught(self._directory.check) if self._directory else None
 
     def probe(self) -> Failure | None:
         """Write, sync, read back, verify and delete a block. A store that is closed, or whose
@@ -180,7 +188,7 @@ class ColdStore:
 
     def _probe(self) -> None:
         self._timed(lambda: self._faults.before_io(writes=True))
-        self._make_present()
+        self._ensure_open()
         self._write_and_read(_sync_now)
 
     def probe_in_use(self) -> Failure | None:
@@ -189,18 +197,18 @@ class ColdStore:
         return self._io(self._probe_in_use, writes=True)
 
     def _probe_in_use(self) -> None:
-        self._look()
+        self._check_identity()
         self._write_and_read(self._sync_later)
 
     def _sync_later(self, fd: int) -> None:
         try:
-            self._flusher.check()
+            self.flusher.check()
         finally:
-            if self._flusher.is_idle:
-                self._flusher.add(fd, 0, len(PROBE_BYTES), is_last=True)
+            if self.flusher.is_idle:
+                self.flusher.add(fd, 0, len(PROBE_BYTES), is_last=True)
 
     def _write_and_read(self, sync: Callable[[int], None]) -> None:
-        path = os.path.join(self._directory, PROBE)
+        path = os.path.join(self._path, PROBE)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             self._timed(lambda: write_all(fd, PROBE_BYTES, 0))
@@ -218,38 +226,38 @@ class ColdStore:
         self.probed_s += time.monotonic() - started
         return result
 
-    def _make_present(self) -> None:
-        if self._place is not None and self.check() is None:
+    def _ensure_open(self) -> None:
+        if self._directory is not None and self.check() is None:
             return
-        if not os.path.isdir(self._directory):
-            raise place.gone(f"{self._directory} is not there")
-        self._open_again()
+        if not os.path.isdir(self._path):
+            raise gone(f"{self._path} is not there")
+        self._reopen()
 
-    def _open_again(self) -> None:
+    def _reopen(self) -> None:
         """Reopen, keeping the blocks only if it is the same store (remounted)."""
-        self._release()
-        self._place = there = ColdDirectory(self._directory)
+        self.release()
+        self._directory = directory = ColdDirectory(self._path)
         try:
-            if self._log is not None and self._is_same(there):
-                place.remove_marker(self._directory)
+            if self._log is not None and self._is_same(directory):
+                remove_marker(self._path)
             else:
-                self._start_empty(there)
+                self._start_empty(directory)
         except BaseException:
-            self._release()
+            self.release()
             raise
 
-    def _is_same(self, there: ColdDirectory) -> bool:
+    def _is_same(self, directory: ColdDirectory) -> bool:
         try:
-            return there.identity() == self._identity
+            return directory.read_identity() == self._identity
         except Damaged:
             return False
 
     # --- errors become failures -----------------------------------------------------------------
 
     def _opened(self) -> tuple[ColdDirectory, BlockLog]:
-        if self._place is None or self._log is None:
-            raise place.gone(f"{self._directory} is closed")
-        return self._place, self._log
+        if self._directory is None or self._log is None:
+            raise gone(f"{self._path} is closed")
+        return self._directory, self._log
 
     def _io(self, work: Callable[[], T], *, writes: bool) -> T | Failure:
         def with_faults() -> T:
@@ -270,7 +278,7 @@ class ColdStore:
 def _sync_now(fd: int) -> None:
     """Afterwards a read comes from the disk."""
     os.fsync(fd)
-    forget(fd)
+    drop_cached(fd)
 
 
 def _random() -> int:

@@ -24,9 +24,10 @@ from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Hello, Kind, Request, Welcome
 from tiercluster.node.control.map_source import Consensus
+from tiercluster.node.heap import return_free_pages, share_one_heap
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import UseKeys, UseRedisSecrets
-from tiercluster.node.resources import raise_limit, return_free_pages, share_one_heap
+from tiercluster.node.resources import raise_limit
 from tiercluster.node.security import NodeKeys, Stamp, load_node_keys, load_redis_secrets, stamp
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, NodeState, Voters, decode_map

@@ -18,7 +18,7 @@ def test_a_store_is_used_by_one_process_at_a_time(
     store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The process of a node that was killed may still hang at the disk when the node is back."""
-    monkeypatch.setattr("tiercluster.node.cold.place.LOCK_PATIENCE_S", 0)
+    monkeypatch.setattr("tiercluster.node.cold.directory.LOCK_PATIENCE_S", 0)
     late = ColdStore(str(tmp_path / "cold"), Faults(lambda _: None))
     put(store, 1)
     assert kind_of(late.open(wipe=True)) is FailureKind.IO_ERROR
@@ -55,7 +55,7 @@ def test_a_directory_that_was_replaced_is_gone_until_a_probe_opens_it_empty(
     assert get(store, 1) is None
 
 
-def test_another_store_found_in_its_place_is_not_believed(
+def test_another_store_found_in_the_directory_is_not_trusted(
     store: ColdStore, tmp_path: Path, faults: Faults
 ) -> None:
     other = ColdStore(str(tmp_path / "other"), faults)
@@ -72,7 +72,7 @@ def test_another_store_found_in_its_place_is_not_believed(
 @pytest.fixture
 def unmounted(tmp_path: Path, faults: Faults) -> Path:
     """The bare mount point of a disk on which an earlier process had its store."""
-    with patch("tiercluster.node.cold.place.is_mounted", return_value=True):
+    with patch("tiercluster.node.cold.directory.is_mounted", return_value=True):
         earlier = ColdStore(str(tmp_path / "cold"), faults)
         assert earlier.open(wipe=False) == Opened()
         earlier.close()

@@ -6,6 +6,7 @@ import tracemalloc
 
 import pytest
 
+from tests.harness.process import python_output
 from tiercluster.node.cold.frames import Message, decode, encode
 from tiercluster.node.cold_messages import (
     UNASKED,
@@ -56,3 +57,11 @@ def test_a_block_is_not_handed_to_cbor2_which_would_copy_it_again() -> None:
     finally:
         tracemalloc.stop()
     assert peak_bytes < 1.5 * len(block)
+
+
+def test_the_cold_process_loads_neither_zeromq_nor_the_tier_map() -> None:
+    program = (
+        "import sys, tiercluster.node.cold.__main__\n"
+        "print([name for name in ('zmq', 'tiercluster.tiermap') if name in sys.modules])"
+    )
+    assert python_output("-c", program) == "[]\n"

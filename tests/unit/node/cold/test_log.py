@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tiercluster.node.cold import log as log_module
-from tiercluster.node.cold.blocks import HEADER, Block, Damaged, Segment
-from tiercluster.node.cold.log import MIN_SEGMENT_BYTES, BlockLog, path_of
+from tiercluster.node.cold.disk import Damaged
+from tiercluster.node.cold.log import HEADER, MIN_SEGMENT_BYTES, Block, BlockLog, Segment, path_of
 from tiercluster.node.tiers.injected_faults import Faults
 
 MiB = 2**20
@@ -52,7 +52,9 @@ def test_numbers_out_of_order_in_one_command_are_an_error(log: BlockLog) -> None
             log.append(wrong, ROOM)
 
 
-def test_blocks_that_come_late_or_again_are_found_among_the_others(log: BlockLog) -> None:
+def test_blocks_that_come_late_or_again_are_found_among_the_others(
+    log: BlockLog, tmp_path: Path
+) -> None:
     log.append([(n, b"first") for n in (1, 2, 8, 9)], ROOM)
     log.append([(2, b"first"), (4, b"late"), (5, b"late")], ROOM)
     log.append([(n, b"new") for n in (10, 11)], ROOM)
@@ -76,7 +78,7 @@ def test_blocks_that_come_late_or_again_are_found_among_the_others(log: BlockLog
         None,
     ]
     assert log.read(range(1, 13))[0] == texts
-    log = BlockLog(log._directory, 1, no_faults(), log.segments)
+    log = BlockLog(str(tmp_path), 1, no_faults(), log.segments)
     assert log.read(range(1, 13))[0] == texts
     log.close()
 
@@ -131,7 +133,7 @@ def test_a_first_write_that_fails_does_not_fix_the_numbers(
     assert log.read([5, 9])[0] == [b"five", None]
 
 
-def test_a_damaged_block_is_told_and_spoils_no_other(log: BlockLog, tmp_path: Path) -> None:
+def test_a_damaged_block_is_reported_and_spoils_no_other(log: BlockLog, tmp_path: Path) -> None:
     log.append(blocks(range(10)), ROOM)
     file = path_of(str(tmp_path), log.segments[0])
     with open(file, "r+b") as disk:

@@ -41,7 +41,7 @@ def test_after_a_crash_nothing_is_trusted(store: ColdStore, tmp_path: Path) -> N
     put(store, 1)
     store.close(MARKER)
     store.open(wipe=False)
-    store._release()  # as if the process had been killed
+    store.release()  # as if the process had been killed
     assert ColdStore(str(tmp_path / "cold"), Faults(lambda _: None)).open(wipe=False) == Opened()
     assert not list((tmp_path / "cold").glob("*.blocks"))
 
@@ -247,7 +247,7 @@ def test_a_power_cut_after_an_open_finds_no_marker(disk: Ext4Disk, faults: Fault
     assert store.open(wipe=False) == Opened(MARKER)
     disk.cut_power()
     assert isinstance(store.write([(2, bytes(10_000))], ROOM) or store.probe(), Failure)
-    store._release()
+    store.release()
     restart(disk)
     assert store.open(wipe=False) == Opened()
     store.close()
@@ -276,7 +276,7 @@ def test_a_probe_is_timed_like_a_write_and_a_read_which_wait_for_no_sync(
     assert store.probed_s == 3.0
 
 
-def test_a_probe_of_a_store_in_use_waits_for_no_sync_and_tells_of_one_that_failed(
+def test_a_probe_of_a_store_in_use_waits_for_no_sync_and_reports_one_that_failed(
     store: ColdStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_end, syncs = threading.Event(), list[int]()
@@ -289,7 +289,7 @@ def test_a_probe_of_a_store_in_use_waits_for_no_sync_and_tells_of_one_that_faile
     monkeypatch.setattr(os, "fsync", fsync)
     assert [store.probe_in_use() for _ in range(3)] == [None] * 3
     may_end.set()
-    store._flusher.wait()
+    store.flusher.wait()
     assert len(syncs) == 1, "syncs pile up behind one that hangs"
     assert kind_of(store.probe_in_use()) is FailureKind.IO_ERROR
 
@@ -303,7 +303,7 @@ def test_a_close_waits_for_the_files_that_an_earlier_store_is_still_syncing(
     store: ColdStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits = Mock()
-    monkeypatch.setattr(store._flusher, "wait", waits)
-    store._release()  # as after an open that failed
+    monkeypatch.setattr(store.flusher, "wait", waits)
+    store.release()  # as after an open that failed
     assert store.close() is None
     waits.assert_called_once()

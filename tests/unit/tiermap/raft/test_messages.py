@@ -84,7 +84,7 @@ def test_another_version_is_named() -> None:
     ],
     ids=repr,
 )
-def test_what_is_not_exactly_a_message_is_refused(message: Any) -> None:
+def test_a_message_with_a_wrong_kind_version_or_field_is_refused(message: Any) -> None:
     with pytest.raises(ValueError):
         decode(cbor2.dumps(message))
 
@@ -103,7 +103,7 @@ def test_what_is_not_exactly_a_message_is_refused(message: Any) -> None:
         b"",
     ],
 )
-def test_what_declares_too_much_is_refused_before_it_is_read(data: bytes) -> None:
+def test_hostile_cbor_is_refused(data: bytes) -> None:
     with pytest.raises(ValueError):
         codec.loads(data, 2**20)
 
@@ -134,7 +134,7 @@ def test_pickles_that_ask_for_much_are_refused_before_anything_is_made(steps: by
         pysyncobj_setup.loads(b"\x80\x04" + steps + b".")
 
 
-def test_the_library_itself_unpickles_through_the_tamed_one() -> None:
+def test_the_library_itself_uses_the_restricted_unpickler() -> None:
     import pysyncobj.pickle
     import pysyncobj.syncobj
 

@@ -1,0 +1,116 @@
+"""The marker of a clean close: one file with the log's table and the node's own index.
+
+head | facts | incarnation | for each segment: its head, deltas, offsets | index
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import xxhash
+
+from tiercluster.files import sync_directory, write_all
+
+from .disk import Damaged
+from .log import Segment
+
+MARKER_NAME = "clean"
+MARKER_MAGIC = 0x33_4E_41_45_4C_43  # "CLEAN3"; does not match with a different byte order
+HEAD = struct.Struct("=QQQQ")  # magic, checksum of the rest, table size, index size
+FACTS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
+SEGMENT = struct.Struct("=QQQI")  # serial, first number, end, blocks
+COLUMN_BYTES = 4
+
+
+@dataclass(frozen=True, slots=True)
+class CleanClose:
+    """The saved state of a cleanly closed store. ``store`` identifies the store; ``session``
+    changes each time it is opened."""
+
+    store: int
+    session: int
+    marker: tuple[str, int]  # incarnation and generation
+    segments: tuple[Segment, ...]
+    index: bytes
+
+
+def write_marker(directory: str, clean: CleanClose) -> None:
+    """Write the file atomically and durably. OSError if the disk fails."""
+    table = _pack(clean)
+    head = HEAD.pack(MARKER_MAGIC, checksum(table, clean.index), len(table), len(clean.index))
+    path = os.path.join(directory, MARKER_NAME)
+    with open(path + ".new", "wb", buffering=0) as file:
+        write_all(file.fileno(), head + table, 0)
+        write_all(file.fileno(), clean.index, HEAD.size + len(table))
+        os.fsync(file.fileno())
+    os.replace(path + ".new", path)
+    sync_directory(directory)
+
+
+def read_marker(directory: str) -> CleanClose | None:
+    """The state saved by the last close; None if it was unclean, Damaged if it is corrupt."""
+    try:
+        file = open(os.path.join(directory, MARKER_NAME), "rb", buffering=0)  # noqa: SIM115
+    except FileNotFoundError:
+        return None
+    with file:
+        size = os.fstat(file.fileno()).st_size
+        head = file.read(HEAD.size)
+        if len(head) < HEAD.size:
+            raise Damaged("the marker is truncated")
+        magic, total, table_bytes, index_bytes = HEAD.unpack(head)
+        if magic != MARKER_MAGIC or HEAD.size + table_bytes + index_bytes != size:
+            raise Damaged("the marker is malformed")
+        table, index = _read(file.fileno(), table_bytes), _read(file.fileno(), index_bytes)
+    if checksum(table, index) != total:
+        raise Damaged("the marker is corrupt: its checksum does not match")
+    try:
+        return _unpack(table, index)
+    except (struct.error, ValueError) as error:
+        raise Damaged(f"the marker is malformed: {error}") from error
+
+
+def _read(fd: int, size: int) -> bytes:
+    parts = []
+    while size and (part := os.read(fd, size)):
+        parts.append(part)
+        size -= len(part)
+    return parts[0] if len(parts) == 1 else b"".join(parts)
+
+
+def checksum(table: bytes, index: bytes) -> int:
+    """The checksum of everything after the header."""
+    total = xxhash.xxh3_64(table)
+    total.update(index)
+    return total.intdigest()
+
+
+def _pack(clean: CleanClose) -> bytes:
+    incarnation, generation = clean.marker
+    name = incarnation.encode()
+    parts = [FACTS.pack(clean.store, clean.session, generation, len(name), len(clean.segments))]
+    parts.append(name)
+    for segment in clean.segments:
+        parts.append(SEGMENT.pack(segment.serial, segment.first, segment.end, len(segment)))
+        parts += [column.tobytes() for column in segment.columns]
+    return b"".join(parts)
+
+
+def _unpack(table: bytes, index: bytes) -> CleanClose:
+    store, session, generation, name_bytes, count = FACTS.unpack_from(table)
+    start = FACTS.size + name_bytes
+    name = table[FACTS.size : start].decode()
+    segments = tuple(_segments(table, start, count))
+    return CleanClose(store, session, (name, generation), segments, index)
+
+
+def _segments(table: bytes, at: int, count: int) -> Iterator[Segment]:
+    for _ in range(count):
+        serial, first, end, blocks = SEGMENT.unpack_from(table, at)
+        at += SEGMENT.size
+        middle, after = at + COLUMN_BYTES * blocks, at + 2 * COLUMN_BYTES * blocks
+        yield Segment(serial, first, end, table[at:middle], table[middle:after])
+        at = after
