@@ -18,7 +18,7 @@ from opentelemetry import metrics, trace
 
 from tiercluster import __version__
 from tiercluster.cluster.client import async_client, client
-from tiercluster.cluster.client.calls.scripts import PLACES
+from tiercluster.cluster.client.calls.api import PLACES
 from tiercluster.cluster.client.calls.steps import Step
 from tiercluster.cluster.client.session.operations import GetOp, MapOp, Operation
 from tiercluster.cluster.protocol.messages import Place
@@ -61,7 +61,7 @@ class AsyncClient(async_client.AsyncClient):
 @contextmanager
 def _reported(operation: Operation, namespace: str) -> Iterator[None]:
     name, began = operation.kind.name, perf_counter()
-    told: dict[str, str | bool] = {
+    attributes: dict[str, str | bool] = {
         "db.system.name": "tiercluster",
         "db.operation.name": name,
         "db.namespace": namespace,
@@ -72,31 +72,31 @@ def _reported(operation: Operation, namespace: str) -> Iterator[None]:
         try:
             yield
         except BaseException as error:
-            told["error.type"] = type(error).__name__
+            attributes["error.type"] = type(error).__name__
             raise
         finally:
-            told |= _answer_of(operation)
-            span.set_attributes(told)
+            attributes |= _answer_of(operation)
+            span.set_attributes(attributes)
             if len(operation.keys) > 1:
                 span.set_attribute("db.operation.batch.size", len(operation.keys))
-            _duration.record(perf_counter() - began, told)
+            _duration.record(perf_counter() - began, attributes)
 
 
 def _answer_of(operation: Operation) -> dict[str, str | bool]:
     """Span attributes of the answer: the node (if only one was asked), the tier of a hit, and
     whether a substitute stood in for a node or tier that is out of service."""
-    told: dict[str, str | bool] = {}
+    attributes: dict[str, str | bool] = {}
     router = operation.router
     if not operation.answered_by or router is None:
-        return told
+        return attributes
     if len(operation.keys) == 1 or router.sole_owner(operation.keys):
-        told["tiercluster.node"] = operation.answered_by
+        attributes["tiercluster.node"] = operation.answered_by
     found = operation.found(0) if type(operation) is GetOp and operation.meta else None
     if found is not None:
-        told["tiercluster.tier"] = PLACES.get(found.place, "")
+        attributes["tiercluster.tier"] = PLACES.get(found.place, "")
     is_remote = found is not None and found.place == Place.REMOTE
-    told["tiercluster.degraded"] = is_remote or _has_substitute(router, operation)
-    return told
+    attributes["tiercluster.degraded"] = is_remote or _has_substitute(router, operation)
+    return attributes
 
 
 def _has_substitute(router: Router, operation: Operation) -> bool:

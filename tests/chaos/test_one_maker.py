@@ -16,8 +16,8 @@ from tests.harness.crew import Crew
 from tests.harness.figures import report
 from tests.harness.traffic import owned_by
 from tiercluster import Client
+from tiercluster.cluster.client.calls.cluster import fetch_map
 from tiercluster.cluster.client.calls.locks import LockState
-from tiercluster.cluster.client.calls.members import look
 from tiercluster.errors import TierclusterError
 
 LEASE_S = 3.0  # of makers and locks here
@@ -99,7 +99,7 @@ def lock_keys(client: Client, node: str, count: int) -> list[str]:
     names, number = list[str](), 0
     while len(names) < count:
         lease = LockState(client._api, f"l{number}", 1.0)
-        router = client._run(look(client._api))
+        router = client._run(fetch_map())
         if router.owner_of(lease.wire) == node:
             names.append(f"l{number}")
         number += 1

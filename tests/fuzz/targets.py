@@ -16,7 +16,7 @@ from typing import Any
 from xxhash import xxh3_64_digest
 
 from tiercluster.cli.run.config import ConfigError, combine, from_env, from_toml
-from tiercluster.cluster.client.calls.members import report_of
+from tiercluster.cluster.client.calls.cluster import report_of
 from tiercluster.cluster.client.options import arguments_of_url
 from tiercluster.cluster.client.session.members import MapFeed
 from tiercluster.cluster.errors import InvalidKey, ProtocolError, SerializationError

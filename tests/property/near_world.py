@@ -10,7 +10,7 @@ import random
 from collections import deque
 from dataclasses import dataclass, field
 
-from tiercluster.cluster.client.near_cache.copies import ABSENT, FOREVER, NearCache, Read
+from tiercluster.cluster.client.near_cache.copies import ABSENT, FOREVER, Copies, Read
 from tiercluster.cluster.client.near_cache.feed import OVERDUE_S
 from tiercluster.cluster.protocol.messages import Invalidated
 from tiercluster.cluster.protocol.routing import slot_of
@@ -71,7 +71,7 @@ class NearWorld:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.now = 100.0
-        self.cache = NearCache(LIMIT, ValueCodec("bytes"))
+        self.cache = Copies(LIMIT, ValueCodec("bytes"))
         self.nodes = [Node("n1", InvalidationTable(1000)), Node("n2", InvalidationTable(5000))]
         self.owner = {key: self.nodes[i % 2] for i, key in enumerate(KEYS)}
         self.version = dict.fromkeys(KEYS, 1)

@@ -16,9 +16,9 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from tiercluster.cluster.client.calls import holds, locks, scripts
+from tiercluster.cluster.client.calls import api, holds, locks
+from tiercluster.cluster.client.calls.api import Swallowed
 from tiercluster.cluster.client.calls.locks import LockState
-from tiercluster.cluster.client.calls.on_error import Swallowed
 from tiercluster.cluster.client.calls.steps import Pause, Script
 from tiercluster.cluster.client.options import make_options
 from tiercluster.cluster.client.session.operations import LockOp, Operation
@@ -49,7 +49,7 @@ SETTLED_S = LEASE_S + 2 * CALL_S  # until no lock is left, once all is well and 
 def short_leases(loop: Loop) -> Iterator[None]:
     """The scripts have the world's clock and shorter leases, and holders numbers from the seed."""
     changes = [
-        *((module, "monotonic", lambda: loop.now) for module in (holds, locks, scripts)),
+        *((module, "monotonic", lambda: loop.now) for module in (holds, locks, api)),
         *((module, "LOCK_GRACE_S", LEASE_S) for module in (holds, lock_table)),
         (holds, "RENEW_S", RENEW_S),
         (holds, "ROUND_S", ROUND_S),
@@ -93,7 +93,7 @@ class Lockers:
         self._stays: dict[str, list[Stay]] = {name: [] for name in NAMES}
         self._is_on, self._working = True, 0
         options = make_options("sim:1", "", None, "cbor", CALL_S, "raise", 0)
-        self._apis = {c.name: scripts.Api(options, Space(b""), Swallowed()) for c in clients}
+        self._apis = {c.name: api.Api(options, Space(b""), Swallowed()) for c in clients}
         for client in clients:
             self._go_on(client, self._keep(client))
             for _ in range(LOCKERS):

@@ -10,7 +10,7 @@ from typing import Any
 
 from tiercluster.cluster.client.near_cache.copies import ABSENT
 from tiercluster.cluster.client.near_cache.feed import NearFeed
-from tiercluster.cluster.client.near_cache.near_cache import _keep, _Own
+from tiercluster.cluster.client.near_cache.near_cache import NearState
 from tiercluster.cluster.client.session.members import Members
 from tiercluster.cluster.client.session.operations import WatchOp
 from tiercluster.node.near_cache import NEAR_LEASE_S
@@ -43,7 +43,7 @@ class NearReader:
         seeds: tuple[str, ...],
     ) -> None:
         self._loop, self._checkers, self._client = loop, checkers, client
-        self._own = own = _Own(COPIES, _AsItIs())
+        self._own = own = NearState(COPIES, _AsItIs())
         self._feed = own.feed = feed = NearFeed(seeds, None, own.copies, own.lock)
         feed.client = b"near    "
         feed._audit_at = INF  # it draws from the real random source
@@ -66,7 +66,7 @@ class NearReader:
         if keys and self._feed.may_watch:
             operation = WatchOp(keys, self._feed.client, now, copies.begin_read())
             call = batch_of(client.name, "get", keys)
-            client.begin(operation, call, timeout_s, lambda _: _keep(self._own, operation))
+            client.begin(operation, call, timeout_s, lambda _: self._own.keep(operation))
 
     def _judge(self, key: bytes, version: int, node: str, value: bytes) -> None:
         call = Call("near", "get", key, outcome="ok", version=version, read=value, node=node)
@@ -85,5 +85,5 @@ class NearReader:
             return
         self._turn_at, pause_s = INF, NEAR_LEASE_S / 4
         if self._client.is_running:
-            pause_s = self._feed._turn(self._members, self._client.clock())
+            pause_s = self._feed.turn(self._members, self._client.clock())
         self._wake(max(pause_s, SHORTEST_SLEEP_S))

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tiercluster.cluster.client.calls.members import Scanning, delete_prefix
-from tiercluster.cluster.client.calls.on_error import Swallowed
-from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.api import Api, Swallowed
+from tiercluster.cluster.client.calls.scans import KeyScan, delete_prefix
 from tiercluster.cluster.client.calls.steps import Script, Step
 from tiercluster.cluster.client.options import make_options
 from tiercluster.cluster.client.session.operations import Operation
@@ -51,7 +50,7 @@ def _api(space: Space) -> Api:
 
 def _scanned(api: Api, prefix: str) -> Script[list[str]]:
     """As `Client.scan` does it."""
-    scanning, listed = Scanning(api, prefix, None, None), []
+    scanning, listed = KeyScan(api, prefix, None, None), []
     while not scanning.is_done:
         listed += yield from scanning.page()
     return listed

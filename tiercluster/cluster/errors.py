@@ -15,8 +15,8 @@ class Unavailable(TierclusterError, ConnectionError):
 
 
 class NotRemembered(Unavailable):
-    """An invalidation failed, and the client cannot retry it later. Raised regardless of
-    ``on_error``."""
+    """The client has no room to retry something later. For an invalidation it is raised regardless
+    of ``on_error``; for the release of a lock it is counted."""
 
 
 class DeadlineExceeded(TierclusterError, TimeoutError):

@@ -26,8 +26,7 @@ from cashews.utils import Bitarray
 
 from tiercluster import AsyncClient
 from tiercluster.cluster.client.async_client import disconnect
-from tiercluster.cluster.client.calls.on_error import Swallowed
-from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.api import Api, Swallowed
 from tiercluster.cluster.client.calls.steps import Script
 from tiercluster.cluster.client.session.operations import PeekOp
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
@@ -186,7 +185,7 @@ class TierclusterBackend(Backend):
         if keys:
             await self.delete_many(*keys)
         # The keys were listed for the callbacks. Near caches and replicas may have evicted ones.
-        await _translated(self._client._read(KeyGlob(pattern).deleted(self._client._api), 0))
+        await _translated(run_async(self._client, KeyGlob(pattern).delete))
 
     async def clear(self) -> None:
         await _translated(self._client.clear())

@@ -14,8 +14,9 @@ from typing import Any
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.async_client import AsyncLock, twin_of
+from tiercluster.cluster.client.async_client import AsyncLock
 from tiercluster.cluster.client.client import Lock
+from tiercluster.cluster.client.setup import twin_of
 from tiercluster.cluster.client.threads import fork_lock
 
 from .keys import KeyGlob, fit
@@ -33,7 +34,7 @@ def _clients(options: tuple[tuple[str, Any], ...]) -> tuple[Client, AsyncClient]
     """Neither owns the connections, so closing `.client` does not close them for all threads."""
     owner = Client(**client_arguments(dict(options), "django"))
     client = owner.namespaced(owner.namespace)
-    return client, twin_of(client)
+    return client, twin_of(client, AsyncClient)
 
 
 def _hashable(options: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
@@ -284,12 +285,10 @@ class TierclusterCache(BaseCache):
 
     def delete_pattern(self, pattern: str, version: int | None = None) -> int:
         """Delete the keys that match a glob pattern; return how many there were."""
-        script = KeyGlob(pattern).deleted(self.client._api, self._start(version))
-        return self.client._read(script, 0)
+        return run(self.client, KeyGlob(pattern).delete, self._start(version))
 
     async def adelete_pattern(self, pattern: str, version: int | None = None) -> int:
-        script = KeyGlob(pattern).deleted(self.aclient._api, self._start(version))
-        return await self.aclient._read(script, 0)
+        return await run_async(self.aclient, KeyGlob(pattern).delete, self._start(version))
 
     def _start(self, version: int | None) -> str:
         """The prefix that the key function adds to each key."""

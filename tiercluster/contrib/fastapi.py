@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.async_client import twin_of
+from tiercluster.cluster.client.setup import connection_of, twin_of
 
 from .settings import client_arguments
 
@@ -19,7 +19,7 @@ class TierclusterCache:
 
     def __init__(self, nodes: str | None = None, **options: Any) -> None:
         self._blocking = Client(**client_arguments({"nodes": nodes, **options}, "fastapi", "cbor"))
-        self.client = twin_of(self._blocking)
+        self.client = twin_of(self._blocking, AsyncClient)
 
     async def __call__(self) -> AsyncClient:
         return self.client
@@ -31,7 +31,7 @@ class TierclusterCache:
         try:
             yield
         finally:
-            self.client._connection.leave_loop()
+            connection_of(self.client).leave_loop()
 
     def cached(self, *args: Any, **options: Any) -> Callable[[Callable[..., Any]], Any]:
         """`Client.cached`, for ``async def`` and ``def``: FastAPI still runs the latter in a

@@ -18,8 +18,8 @@ class TierclusterCache(cachelib.TierclusterCache, BaseCache):
 
     def __init__(self, *args: Any, ignore_errors: bool | None = None, **options: Any) -> None:
         if ignore_errors is not None:
-            told = "'ignore_errors' is deprecated: use 'ignore_delete_many_errors'"
-            warnings.warn(told, DeprecationWarning, stacklevel=2)
+            text = "'ignore_errors' is deprecated: use 'ignore_delete_many_errors'"
+            warnings.warn(text, DeprecationWarning, stacklevel=2)
             options["ignore_delete_many_errors"] = ignore_errors
         super().__init__(*args, **options)
 

@@ -6,12 +6,12 @@ import re
 from fnmatch import translate
 from hashlib import sha256
 
-from tiercluster.cluster.client.calls.members import delete_matching, delete_prefix
-from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.api import Api
+from tiercluster.cluster.client.calls.scans import delete_matching, delete_prefix
 from tiercluster.cluster.client.calls.steps import Script
 from tiercluster.cluster.protocol.keys import decode_text, encode_text
+from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES
 
-MAX_KEY_BYTES = 1024
 _WILD = re.compile(r"[*?\[]")
 _KEPT = MAX_KEY_BYTES - 2 * sha256().digest_size - 1
 
@@ -44,9 +44,9 @@ class KeyGlob:
     def matches(self, key: str) -> bool:
         return self._matches(key) is not None
 
-    def deleted(self, api: Api, start: str = "") -> Script[int]:
+    def delete(self, api: Api, start: str = "") -> Script[int]:
         """Delete the keys that match after ``start``, and their near copies; return how many."""
         if self.is_prefix:
-            return delete_prefix(api, start + self.prefix)
+            return api.or_miss(delete_prefix(api, start + self.prefix), 0)
         whole = re.compile(re.escape(start) + self._expression)
-        return delete_matching(api, start + self.prefix, whole)
+        return api.or_miss(delete_matching(api, start + self.prefix, whole), 0)

@@ -15,8 +15,8 @@ from limits.aio.storage import base as aio
 from limits.storage import base
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.calls import members
-from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.api import Api
+from tiercluster.cluster.client.calls.cluster import fetch_map
 from tiercluster.cluster.client.calls.steps import Script
 from tiercluster.errors import TierclusterError
 
@@ -156,18 +156,18 @@ def _incr(api: Api, key: str, expiry: float, amount: int) -> Script[int]:
 
 
 def _get(api: Api, key: str) -> Script[int]:
-    return (yield from api.soft(api.get(fit(key), 0), 0))
+    return (yield from api.or_miss(api.get(fit(key), 0), 0))
 
 
 def _get_expiry(api: Api, key: str) -> Script[float]:
     """The wall-clock time at which the counter expires; now, if it is absent."""
-    left = yield from api.soft(api.ttl(fit(key)), None)
+    left = yield from api.or_miss(api.ttl(fit(key)), None)
     return time.time() + (left or 0.0)
 
 
 def _check(api: Api) -> Script[bool]:
     try:
-        yield from members.look(api)
+        yield from fetch_map()
     except TierclusterError:
         return False
     return True
@@ -190,7 +190,7 @@ def _hit(limit: int, expiry: int, amount: int) -> Callable[[Draft], bool]:
 
 def _get_moving(api: Api, key: str, expiry: int) -> Script[tuple[float, int]]:
     now = time.time()
-    hits = _within((yield from api.soft(api.get(fit(key), None), None)), now - expiry)
+    hits = _within((yield from api.or_miss(api.get(fit(key), None), None)), now - expiry)
     return (hits[-1][0] if hits else now), _count(hits)
 
 
@@ -223,7 +223,7 @@ def _acquire_sliding(api: Api, key: str, limit: int, expiry: int, amount: int) -
 def _get_sliding(api: Api, key: str, expiry: int, now: float) -> Script[Windows]:
     previous, current = _sliding_keys(key, expiry, now)
     found: dict[str, int] = {}
-    yield from api.soft(api.get_many((previous, current), found), found)
+    yield from api.or_miss(api.get_many((previous, current), found), found)
     left = expiry - now % expiry
     count = found.get(previous, 0)
     return count, left if count else 0.0, found.get(current, 0), left + expiry

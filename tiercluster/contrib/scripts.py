@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.calls.scripts import Api
-from tiercluster.cluster.client.calls.steps import Make, Pause, Script, by
+from tiercluster.cluster.client.calls.api import NOT_CACHED, Api
+from tiercluster.cluster.client.calls.steps import Make, Pause, Script, with_deadline
 from tiercluster.cluster.client.session.operations import GetOp
+from tiercluster.cluster.client.setup import api_of, runner_of
 from tiercluster.cluster.errors import (
     CannotWrite,
     SerializationError,
@@ -25,14 +26,14 @@ T = TypeVar("T")
 P = ParamSpec("P")
 MAX_TRIES = 50
 LONGEST_PAUSE_S = 0.05
-_NOT_CACHED = "the value was returned but not cached"
 
 
 def run(
     client: Client, script: Callable[Concatenate[Api, P], Script[T]], *args: P.args, **kw: P.kwargs
 ) -> T:
-    """Run a script in this thread. Only its `Api.soft` parts follow ``on_error``."""
-    return client._run(script(client._api, *args, **kw))
+    """Run a script in this thread. Only its `Api.or_miss` parts follow ``on_error``."""
+    result: T = runner_of(client)(script(api_of(client), *args, **kw))
+    return result
 
 
 async def run_async(
@@ -42,7 +43,8 @@ async def run_async(
     **kw: P.kwargs,
 ) -> T:
     """As `run`, in this task."""
-    return await client._run(script(client._api, *args, **kw))
+    result: T = await runner_of(client)(script(api_of(client), *args, **kw))
+    return result
 
 
 # --- changing a value -----------------------------------------------------------------------------
@@ -79,12 +81,12 @@ def update(api: Api, key: str, change: Callable[[Draft], T]) -> Script[T]:
 
 def move(api: Api, old: str, new: str) -> Script[bool]:
     """Move a value to another key, with its TTL and its tags; False if it is absent."""
-    whole = yield from api.soft(_whole(api, old), None)
+    whole = yield from api.or_miss(_whole(api, old), None)
     if whole is None:
         return False
-    yield from api.soft(api.put(new, *whole), False)
+    yield from api.or_miss(api.put(new, *whole), False)
     if new != old:
-        yield from api.soft(api.delete(old, None), False)
+        yield from api.or_miss(api.delete(old, None), False)
     return True
 
 
@@ -92,7 +94,7 @@ def _whole(api: Api, key: str) -> Script[tuple[Any, TTL, Notes] | None]:
     read = GetOp((api.space.wire(key),), meta=True)
     notes = yield from api.fetch(read)
     found = read.found(0)
-    return found and (api.value_in(read, None), found.ttl, notes.get(0, NO_NOTES))
+    return found and (read.value(api.values, None), found.ttl, notes.get(0, NO_NOTES))
 
 
 # --- storing without overwriting ------------------------------------------------------------------
@@ -104,12 +106,14 @@ def add(api: Api, key: str, value: Any, ttl: TTL, notes: Notes = NO_NOTES) -> Sc
     An entry whose tag was invalidated, or that cannot be read, is there for its owner. A plain
     `add` would fail until it expires, and each read would miss."""
     until = api.end_of_call()
-    if (yield from by(until, api.store_once(Mode.ADD, key, value, ttl, 0, notes))):
+    if (yield from with_deadline(until, api.store_once(Mode.ADD, key, value, ttl, 0, notes))):
         return True
-    dead = yield from by(until, _dead_version(api, key))
+    dead = yield from with_deadline(until, _dead_version(api, key))
     if not dead:
         return False
-    return bool((yield from by(until, api.store_once(Mode.CAS, key, value, ttl, dead, notes))))
+    return bool(
+        (yield from with_deadline(until, api.store_once(Mode.CAS, key, value, ttl, dead, notes)))
+    )
 
 
 def _dead_version(api: Api, key: str) -> Script[int]:
@@ -121,7 +125,7 @@ def _dead_version(api: Api, key: str) -> Script[int]:
         return 0
     yield from api.unseal(read)
     try:
-        api.value_in(read, None)
+        read.value(api.values, None)
     except SerializationError:
         return found.version
     return 0 if read.found(0) else found.version
@@ -133,7 +137,7 @@ def get_or_add(api: Api, key: str, make: Any, ttl: TTL, tags: Iterable[Key]) -> 
     if (found := (yield from api.cached(wire))) is not None:
         return found.value
     # Read the tags first, so that an invalidation during the computation affects the value.
-    notes = yield from api.spared(api.tags.notes(tags, api.end_of_call()), None, _NOT_CACHED)
+    notes = yield from api.best_effort(api.tags.notes(tags, api.end_of_call()), None)
     value = (yield Make(make)) if callable(make) else make
     try:
         if notes is not None and not (yield from add(api, key, value, ttl, notes)):
@@ -141,5 +145,5 @@ def get_or_add(api: Api, key: str, make: Any, ttl: TTL, tags: Iterable[Key]) -> 
     except CannotWrite:
         raise
     except TierclusterError as error:
-        api.swallowed.note(error, _NOT_CACHED)
+        api.swallowed.note(error, NOT_CACHED)
     return value if found is None else found.value

@@ -78,7 +78,7 @@ def test_a_decision_against_the_command_is_an_error(
 
 
 def test_a_member_that_sheds_is_passed_over(triple: ServedCluster, admin: Admin) -> None:
-    first = admin._look()[1]
+    first = admin._fetch_map()[1]
     triple[first].script(Kind.PROPOSE, lambda _: (Status.SHED, Refusal("full"), b""))
     assert admin.propose(COMMAND).code == "done"
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import marshal
 import pickle
+import re
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -48,3 +50,17 @@ def test_a_client_that_signs_is_not_pickled() -> None:
     client = Client(**client_arguments({"hmac_key": "a secret of the application"}, "shop"))
     with pytest.raises(TypeError, match="secret"):
         pickle.dumps(client)
+
+
+def test_the_names_in_pickles_and_in_keys_of_cached_functions_stay() -> None:
+    """Moving or renaming one of these makes old pickles unreadable, or changes keys."""
+    client = Client("a:1", serializer=marshal)
+    pickled = pickle.dumps(client.cached(5)(partial(len)), protocol=0).decode("latin-1")
+    assert set(re.findall(r"ctiercluster\.cluster\.client\.(\S+)\n(\S+)", pickled)) == {
+        ("calls.cached_functions", "Caching"),
+        ("calls.cached_functions", "Freshness"),
+        ("client", "Client"),
+        ("functions", "CachedFunction"),
+        ("setup", "_Module"),
+        ("setup", "_unpickled"),
+    }

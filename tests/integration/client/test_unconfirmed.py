@@ -17,7 +17,7 @@ from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.client import background
-from tiercluster.cluster.client.async_client import twin_of
+from tiercluster.cluster.client.setup import twin_of
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
 from .client_world import once
@@ -91,7 +91,7 @@ def test_it_reads_as_a_miss_and_is_deleted_without_another_call(
 def test_a_later_write_does_not_see_the_old_value_and_is_not_undone(
     single: ServedCluster, lax: Any, other: Client, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(background.Retrying, "retry_soon", lambda _: None)
+    monkeypatch.setattr(background.DeleteRetrier, "retry_soon", lambda _: None)
     other.set("key", 100)
     with refusing(single["n1"]):
         INVALIDATIONS[how](lax)
@@ -121,7 +121,7 @@ def test_a_delete_reaches_the_next_owner_when_the_only_seed_is_gone(
     with (
         first,
         closing(asyncio.new_event_loop()) as loop,
-        closing(Blocking(loop, twin_of(first) if is_twin else first)) as client,
+        closing(Blocking(loop, twin_of(first, AsyncClient) if is_twin else first)) as client,
     ):
         wait_until(lambda: client.set_many(dict.fromkeys("abcdef", 1)) == [], "it knows the map")
         triple.kill("n1")

@@ -7,15 +7,14 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from tiercluster.cluster.client.calls.members import report_of
-from tiercluster.cluster.client.session.event_watcher import events_of
-from tiercluster.cluster.client.session.operations import MapOp, NodeOp
+from tiercluster.cluster.client.calls.cluster import fetch_events, report_of
+from tiercluster.cluster.client.calls.steps import Step, run
+from tiercluster.cluster.client.session.operations import MapOp, NodeOp, Operation
 from tiercluster.cluster.client.session.session import Pool
 from tiercluster.cluster.errors import DeadlineExceeded, Refused, Unavailable, UnknownRef
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol.messages import (
     Decided,
-    EventsQuery,
     Fault,
     Fields,
     Kind,
@@ -69,23 +68,23 @@ class Admin:
 
     def hello(self) -> TierMap:
         """Ask any member for the newest tier map."""
-        return self._look()[0]
+        return self._fetch_map()[0]
 
-    def _look(self) -> tuple[TierMap, str]:
+    def _fetch_map(self) -> tuple[TierMap, str]:
         """The map, and the member that sent it."""
-        look = MapOp()
-        self._pool.call(look, self._timeout)
-        assert look.router is not None
-        return look.router.tier_map, look.answered_by
+        newest = MapOp()
+        self._pool.call(newest, self._timeout)
+        assert newest.router is not None
+        return newest.router.tier_map, newest.answered_by
 
     def propose(self, command: Command) -> Decided:
         """Propose a command and return the decision. Raises NoQuorum, Refused (by the guard) or
         UnknownRef. If a member is unavailable the next one is asked: commands are idempotent."""
         asked = Propose(encode_command(command))
         if isinstance(command, RecoverVoters):  # no other member can do it
-            return _decided(self._ask(command.node, Kind.PROPOSE, asked))
+            return _decided(self._request(command.node, Kind.PROPOSE, asked))
         until = time.monotonic() + self._timeout
-        tier_map, first = self._look()
+        tier_map, first = self._fetch_map()
         others = [m.id for m in tier_map.members if m.state is NodeState.UP and m.id != first]
         error: Unavailable | None = None
         # The last member is asked again: the map that removes it may arrive before its answer.
@@ -94,7 +93,7 @@ class Admin:
             if left <= 0:
                 break
             try:
-                return _decided(self._ask(node, Kind.PROPOSE, asked, left))
+                return _decided(self._request(node, Kind.PROPOSE, asked, left))
             except Unavailable as unavailable:
                 error = unavailable
         raise error or DeadlineExceeded("no member decided in time")
@@ -103,57 +102,61 @@ class Admin:
         """The status report of the member at this address. None if it does not answer, or if the
         map has no such member."""
         try:
-            tier_map = self._look()[0]
+            tier_map = self.hello()
             node = next((m.id for m in tier_map.members if m.address == address), None)
             if node is None:
                 return None
             timeout = min(self._timeout, STATUS_TIMEOUT_S)
-            return decode_status(self._ask(node, Kind.STATUS, StatusQuery(), timeout))
+            return decode_status(self._request(node, Kind.STATUS, StatusQuery(), timeout))
         except (Unavailable, DeadlineExceeded):
             return None
 
     def events(self, since: int) -> list[Event]:
         """Changes committed after version ``since`` that a member still retains, oldest first."""
-        _, node = self._look()
-        result = self._ask(node, Kind.EVENTS, EventsQuery(since))
-        return events_of(result, since)
+        return run(fetch_events(since), self._carry_out)
 
     def fault(
         self, node: str, tier: str, kind: str, ms: float, rate: float, for_ms: float = 0.0
     ) -> None:
         """Inject a fault into a tier's own I/O path, or end it (``kind`` ""). It ends by itself
         after ``for_ms``, unless that is 0. Refused unless the node runs with ``--allow-faults``."""
-        self._known(node)
-        self._ask(node, Kind.FAULT, Fault(tier, kind, float(ms), float(rate), float(for_ms)))
+        self._check_known(node)
+        self._request(node, Kind.FAULT, Fault(tier, kind, float(ms), float(rate), float(for_ms)))
 
     def node_fault(self, node: str, kind: str, for_ms: float = 0.0) -> None:
         """Kill the node's process, freeze it for ``for_ms``, or cut it off from the other members
         for that time (partition). ``kind`` "" ends a partition. Refused unless the node runs with
         ``--allow-faults``."""
-        self._known(node)
-        self._ask(node, Kind.NODE_FAULT, NodeFault(kind, float(for_ms)))
+        self._check_known(node)
+        self._request(node, Kind.NODE_FAULT, NodeFault(kind, float(for_ms)))
 
     def probe(self, node: str, tier: str) -> dict[str, Any]:
         """Probe a tier now; return the node's report."""
-        self._known(node)
-        return report_of(self._ask(node, Kind.PROBE, Probe(tier)))
+        self._check_known(node)
+        return report_of(self._request(node, Kind.PROBE, Probe(tier)))
 
     def watch(self, version: int, timeout: float) -> TierMap:
         """Wait up to ``timeout`` seconds for a map newer than ``version``. Return the newest known
         map in any case."""
         until = time.monotonic() + timeout
-        tier_map = self._look()[0]
+        tier_map = self.hello()
         if tier_map.version > version:
             return tier_map
         router = self._pool.wait_for_map(version, until)
         return router.tier_map if router else tier_map
 
-    def _known(self, node: str) -> None:
+    def _check_known(self, node: str) -> None:
         member = self.hello().member(node)
         if member is None or member.state is NodeState.LEFT:
             raise UnknownRef(f"no node {node} in the map")
 
-    def _ask(self, node: str, kind: Kind, fields: Fields, timeout: float | None = None) -> Result:
+    def _carry_out(self, step: Step) -> None:
+        assert isinstance(step, Operation)
+        self._pool.call(step, self._timeout)
+
+    def _request(
+        self, node: str, kind: Kind, fields: Fields, timeout: float | None = None
+    ) -> Result:
         operation = NodeOp(kind, node, fields)
         self._pool.call(operation, timeout or self._timeout)
         assert operation.result is not None

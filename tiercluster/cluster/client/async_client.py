@@ -19,38 +19,68 @@ from collections.abc import (
 from contextlib import nullcontext
 from typing import Any, ParamSpec, Protocol, Self, TypeVar
 
+from tiercluster.cluster.client.calls.api import Api
 from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness
 from tiercluster.cluster.client.calls.function_keys import KeyMaker, Version
 from tiercluster.cluster.client.calls.locks import LockState, wait_s
 from tiercluster.cluster.client.calls.making import get_or_set
-from tiercluster.cluster.client.calls.pipelines import Calls
+from tiercluster.cluster.client.calls.pipelines import PipelineCalls
 from tiercluster.cluster.client.calls.rate_limits import rate_limit
-from tiercluster.cluster.client.calls.scripts import Api
-from tiercluster.cluster.client.calls.steps import Make, Pause, Script, run_async
+from tiercluster.cluster.client.calls.steps import Make, Pause, Script, Step, run_async
 from tiercluster.cluster.client.near_cache.copies import ABSENT
 from tiercluster.cluster.client.session.event_loop import Loops
-from tiercluster.cluster.client.session.event_watcher import AGAIN_S, events_of
-from tiercluster.cluster.client.session.operations import MapOp, NodeOp, Operation
+from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.keys import Key
-from tiercluster.cluster.protocol.messages import EventsQuery, Kind, Mode
+from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.protocol.serialization import DEFAULT, TTL, Default
 from tiercluster.tiermap import Event
 
-from .calls import members
-from .client import Client, make_stats
+from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
+from .calls import cluster, scans
 from .functions import AsyncCachedFunction
 from .options import Options
 from .results import Allowance, Item, Placement, Stats, TierStatus
-from .setup import Handle
+from .setup import Handle, connection_of, disconnect_near_cache
 
-# --- Async values ---------------------------------------------------------------------------------
-# The calls of the asyncio client on keys and values: they run the scripts of `calls`.
+T = TypeVar("T")
+P = ParamSpec("P")
 
 
-class AsyncValueCalls(Handle[Loops]):
-    """The part of `AsyncClient` that reads and writes."""
+_log = logging.getLogger("tiercluster")
+
+
+class AsyncClient(Handle[Loops]):
+    """An asyncio client of the cluster cache, safe to share between the tasks of an event loop.
+
+    It takes the same arguments as `Client`. Calls made in one turn of the loop are sent
+    together."""
+
+    _followers: tuple[asyncio.Task[None], ...] = ()
+
+    def _connect(self, options: Options, curve: CurveKeys | None) -> Loops:
+        return Loops(options.seeds, curve)
+
+    async def aclose(self) -> None:
+        """Close all connections; calls that are still waiting raise Unavailable.
+
+        Invalidations that are not confirmed yet (see `stats`) get 2 s more."""
+        followers, self._followers = self._followers, ()
+        for task in followers:
+            task.cancel()
+        await asyncio.gather(*followers, return_exceptions=True)
+        await self._run(self._close())
+
+    async def close(self) -> None:
+        """Same as `aclose`."""
+        await self.aclose()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
 
     # --- reads ----------------------------------------------------------------------------------
 
@@ -60,23 +90,23 @@ class AsyncValueCalls(Handle[Loops]):
             value = self._near.find(self._api.space.prefix, key)
             if value is not ABSENT:
                 return value
-        return await self._read(self._api.get(key, default), default)
+        return await self._run_or_miss(self._api.get(key, default), default)
 
     async def gets(self, key: Key) -> Item[Any] | None:
         """Return the value with its version, remaining TTL and location, or None if absent."""
-        return await self._read(self._api.gets(key), None)
+        return await self._run_or_miss(self._api.gets(key), None)
 
     async def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
         """Return the values that exist, by key as given. Each owning node gets one message."""
         found: dict[Any, Any] = {}
-        return await self._read(self._api.get_many(keys, found), found)
+        return await self._run_or_miss(self._api.get_many(keys, found), found)
 
     async def exists(self, key: Key) -> bool:
-        return await self._read(self._api.exists(key), False)
+        return await self._run_or_miss(self._api.exists(key), False)
 
     async def ttl(self, key: Key) -> float | None:
         """Return the seconds until the key expires: inf if it never does, None if it is absent."""
-        return await self._read(self._api.ttl(key), None)
+        return await self._run_or_miss(self._api.ttl(key), None)
 
     # --- writes ---------------------------------------------------------------------------------
 
@@ -86,32 +116,32 @@ class AsyncValueCalls(Handle[Loops]):
         """Store a value; return whether it was stored.
 
         ``tags``: up to 32 names; `invalidate_tag` on any of them invalidates the value."""
-        return await self._read(self._api.set(key, value, ttl, tags), False)
+        return await self._run_or_miss(self._api.set(key, value, ttl, tags), False)
 
     async def set_many(self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT) -> list[Any]:
         """Store all values of ``mapping``; return the keys that were not stored."""
-        return await self._read(self._api.set_many(mapping, ttl), list(mapping))
+        return await self._run_or_miss(self._api.set_many(mapping, ttl), list(mapping))
 
     async def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete the key; return whether it was there.
 
         With ``version``, only that version is deleted."""
-        return await self._read(self._api.delete(key, version), False)
+        return await self._run_or_miss(self._api.delete(key, version), False)
 
     async def delete_many(self, keys: Iterable[Key]) -> int:
         """Delete the keys; return how many of them existed."""
-        return await self._read(self._api.delete_many(keys), 0)
+        return await self._run_or_miss(self._api.delete_many(keys), 0)
 
     async def invalidate_tag(self, tag: Key) -> int:
         """Invalidate all values that were stored with this tag; from now on no read returns them.
 
         It takes the same time for any number of values. Returns 1; 0 only if the cluster failed and
         ``on_error`` is "miss"."""
-        return await self._read(self._api.tags.invalidate(tag), 0)
+        return await self._run_or_miss(self._api.tags.invalidate(tag), 0)
 
     async def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
         """Set a new time to live; return whether the key exists."""
-        return await self._read(self._api.touch(key, ttl), False)
+        return await self._run_or_miss(self._api.touch(key, ttl), False)
 
     # --- atomic operations: they always raise ---------------------------------------------------
 
@@ -172,9 +202,9 @@ class AsyncValueCalls(Handle[Loops]):
         ``match``: a glob pattern such as ``"user:*:name"``, with the rules of Redis. The keys are
         fetched page by page. One that exists throughout is listed once, even while nodes fail,
         leave or join. One that is added or deleted meanwhile may or may not be."""
-        scanning = members.Scanning(self._api, prefix, match, limit)
-        while not scanning.is_done:
-            for key in await self._run(scanning.page()):
+        scan = scans.KeyScan(self._api, prefix, match, limit)
+        while not scan.is_done:
+            for key in await self._run(scan.page()):
                 yield key
 
     async def delete_prefix(self, prefix: Key) -> int:
@@ -182,98 +212,18 @@ class AsyncValueCalls(Handle[Loops]):
 
         They are deleted on all nodes first, and counted in the time that is left. If ``timeout``
         ends the counting, they are gone all the same, and the number is a lower bound."""
-        return await self._read(members.delete_prefix(self._api, prefix), 0)
+        return await self._run_or_miss(scans.delete_prefix(self._api, prefix), 0)
 
     async def delete_pattern(self, pattern: Key) -> int:
         """Delete all keys that match a glob pattern such as ``"user:*:name"``; return how many.
 
         It scans, within one ``timeout``. `delete_prefix` (and a pattern with one ``*`` at its end)
         is much faster."""
-        return await self._read(members.delete_pattern(self._api, pattern), 0)
+        return await self._run_or_miss(scans.delete_pattern(self._api, pattern), 0)
 
     async def clear(self) -> int:
         """Delete all keys of this namespace; return how many there were."""
         return await self.delete_prefix("")
-
-    # --- running scripts ------------------------------------------------------------------------
-
-    async def _read(self, script: Script[T], fallback: T) -> T:
-        return await self._run(self._api.soft(script, fallback))
-
-    async def _run(self, script: Script[T]) -> T:
-        return await run_async(script, self._carry_out)
-
-    async def _carry_out(self, step: Operation | Pause | Make) -> Any:
-        match step:
-            case Operation():
-                connection, timeout = self._connection.current(), self._options.timeout
-                if self._near is None and not self._debts:
-                    return await connection.call(step, timeout)
-                with nullcontext() if self._near is None else self._near.around(step):
-                    if not self._debts:
-                        return await connection.call(step, timeout)
-                    return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
-            case Pause(seconds):
-                await asyncio.sleep(seconds)
-                return None
-            case Make(function):
-                return await awaited(function())
-
-    async def _send(self, step: Operation | Pause | Make) -> Any:
-        if isinstance(step, Operation):
-            return await self._connection.current().call(step, self._options.timeout)
-        return await self._carry_out(step)
-
-
-async def awaited(value: Any) -> Any:
-    return await value if inspect.isawaitable(value) else value
-
-
-# --- Async client ---------------------------------------------------------------------------------
-
-T = TypeVar("T")
-P = ParamSpec("P")
-
-FOLLOW_S = 0.25  # between checks for new events
-
-_log = logging.getLogger("tiercluster")
-
-
-class AsyncClient(AsyncValueCalls):
-    """An asyncio client of the cluster cache, safe to share between the tasks of an event loop.
-
-    It takes the same arguments as `Client`. Calls made in one turn of the loop are sent
-    together."""
-
-    _followers: tuple[asyncio.Task[None], ...] = ()
-
-    def _connect(self, options: Options, curve: CurveKeys | None) -> Loops:
-        return Loops(options.seeds, curve)
-
-    async def aclose(self) -> None:
-        """Close all connections; calls that are still waiting raise Unavailable.
-
-        Invalidations that are not confirmed yet (see `stats`) get 2 s more."""
-        followers, self._followers = self._followers, ()
-        for task in followers:
-            task.cancel()
-        await asyncio.gather(*followers, return_exceptions=True)
-        if self._owns_connection:
-            self._keeper.close()
-            if self._near is not None:
-                self._near.close()
-            self._connection.close()
-            await self._run(self._retrying.closed())
-
-    async def close(self) -> None:
-        """Same as `aclose`."""
-        await self.aclose()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.aclose()
 
     # --- locks and cached functions -------------------------------------------------------------
 
@@ -326,29 +276,27 @@ class AsyncClient(AsyncValueCalls):
     async def ping(self) -> float:
         """Return the seconds that a round trip to a member takes."""
         start = time.perf_counter()
-        await self._run(members.look(self._api))
+        await self._run(cluster.fetch_map())
         return time.perf_counter() - start
 
     async def explain(self, key: Key) -> Placement:
         """Return where the key lives now, and why."""
-        return await self._run(members.explain(self._api, key))
+        return await self._run(cluster.explain(self._api, key))
 
     async def tiers(self) -> list[TierStatus]:
         """Return the status of every tier of every member."""
-        return await self._run(members.tiers(self._api))
+        return await self._run(cluster.tiers(self._api))
 
     async def stats(self) -> Stats:
         """Return the counters of this client and of those made from it by `namespaced`."""
-        sessions = self._connection.sessions()
-        counts = sum((s.counts for s in sessions), self._connection.retired)
-        return make_stats(counts, self._swallowed, sessions, self._near)
+        return self._stats()
 
     async def on_event(self, callback: Callable[[Event], object]) -> None:
         """Call ``callback`` for each new change of the tier map, until this client is closed.
 
         Changes arrive in the order in which they were committed. ``callback`` is a function or a
         coroutine function."""
-        since = (await self._run(members.look(self._api))).version
+        since = (await self._run(cluster.fetch_map())).version
         task = asyncio.create_task(self._follow(callback, since))
         self._followers = (*self._followers, task)
 
@@ -358,57 +306,70 @@ class AsyncClient(AsyncValueCalls):
             try:
                 known = self._connection.own().known_version()
                 if known != seen:
-                    events = await self._events(since)
+                    events = await run_async(cluster.fetch_events(since), self._send)
                     since = max([since, *(event.version for event in events)])
                     # Ask again until nothing new comes: the member asked may be behind.
                     seen = known if not events else -1
                     for event in events:
-                        await _told(callback, event)
-                await asyncio.sleep(FOLLOW_S)
+                        await _deliver(callback, event)
+                await asyncio.sleep(EVENTS_POLL_S)
             except TierclusterError as error:
                 _log.info("following events: %s: %s", type(error).__name__, error)
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(EVENTS_AGAIN_S)
 
-    async def _events(self, since: int) -> list[Event]:
-        look, timeout = MapOp(), self._options.timeout
-        await self._connection.current().call(look, timeout)
-        ask = NodeOp(Kind.EVENTS, look.answered_by, EventsQuery(since))
-        await self._connection.current().call(ask, timeout)
-        return events_of(ask.result, since)
+    # --- running scripts ------------------------------------------------------------------------
 
+    async def _run_or_miss(self, script: Script[T], fallback: T) -> T:
+        return await self._run(self._api.or_miss(script, fallback))
 
-def twin_of(client: Client) -> AsyncClient:
-    """An asyncio client that shares all but its connections with ``client``. So each sees the
-    writes of the other at once, also with a near cache."""
-    return client._twin_as(AsyncClient)
+    async def _run(self, script: Script[T]) -> T:
+        return await run_async(script, self._carry_out)
+
+    async def _carry_out(self, step: Step) -> Any:
+        match step:
+            case Operation():
+                connection, timeout = self._connection.current(), self._options.timeout
+                if self._near is None and not self._debts:
+                    return await connection.call(step, timeout)
+                with nullcontext() if self._near is None else self._near.around(step):
+                    if not self._debts:
+                        return await connection.call(step, timeout)
+                    return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
+            case Pause(seconds):
+                await asyncio.sleep(seconds)
+                return None
+            case Make(function):
+                return await _awaited(function())
+
+    async def _send(self, step: Step) -> Any:
+        if isinstance(step, Operation):
+            return await self._connection.current().call(step, self._options.timeout)
+        return await self._carry_out(step)
 
 
 def disconnect(client: AsyncClient) -> None:
     """Close the connections of the running loop once their calls have ended. The client keeps its
     unconfirmed invalidations, and its next call connects again."""
-    client._connection.leave_loop()
-    if client._near is not None:
-        client._near.disconnect()
+    connection_of(client).leave_loop()
+    disconnect_near_cache(client)
 
 
-async def _told(callback: Callable[[Event], object], event: Event) -> None:
+async def _awaited(value: Any) -> Any:
+    return await value if inspect.isawaitable(value) else value
+
+
+async def _deliver(callback: Callable[[Event], object], event: Event) -> None:
     """Call the callback. If it fails, the error is logged and the next event is still delivered."""
     try:
-        await awaited(callback(event))
+        await _awaited(callback(event))
     except Exception:  # noqa: BLE001 - the user's own error, logged
         _log.exception("a callback of on_event failed")
-
-
-# --- Async objects --------------------------------------------------------------------------------
-# Objects that the asyncio client returns: locks and pipelines.
-
-R = TypeVar("R")
 
 
 class AsyncRunScript(Protocol):
     """Runs a script in the running event loop."""
 
-    def __call__(self, script: Script[R], /) -> Coroutine[Any, Any, R]: ...
+    def __call__(self, script: Script[T], /) -> Coroutine[Any, Any, T]: ...
 
 
 class AsyncLock:
@@ -462,7 +423,7 @@ class AsyncLock:
         await self._run(self._state.leave(error, self._name))
 
 
-class AsyncPipeline(Calls):
+class AsyncPipeline(PipelineCalls):
     """Collects calls and sends them together, in as few messages per owner as possible.
 
     Only calls on the same key are sure to take effect in order. `execute` sends them; leaving a

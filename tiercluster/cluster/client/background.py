@@ -1,13 +1,14 @@
-"""Connections for a client's background threads, which begin with what the client knows."""
+"""A client's background threads: for its locks, its unconfirmed invalidations, and its events."""
 
 from __future__ import annotations
 
 import atexit
 import logging
 import math
+import threading
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -15,18 +16,31 @@ from typing import Protocol
 
 import zmq
 
+from tiercluster.cluster.client.calls.api import Swallowed
+from tiercluster.cluster.client.calls.cluster import fetch_events
 from tiercluster.cluster.client.calls.holds import PARTING_S, RENEW_S, ROUND_S, Holds
 from tiercluster.cluster.client.calls.steps import Pause, Script, Step, run
 from tiercluster.cluster.client.calls.unconfirmed import Unconfirmed
-from tiercluster.cluster.client.near_cache.near_cache import Near
+from tiercluster.cluster.client.near_cache.near_cache import NearCache
 from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.client.session.session import Pool
+from tiercluster.cluster.client.session.session import Counts, Pool, Session
 from tiercluster.cluster.client.threads import OnDemand
 from tiercluster.cluster.errors import TierclusterError, Unavailable
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.tiermap import Event
 
 from .options import Options
+
+AGAIN_S = 0.2  # between two rounds of invalidations
+LEAST_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
+LAST_S = 2.0  # of retries after the client was closed or dropped, or the program has ended
+POLL_S = 0.01  # between checks whether they are over
+EVENTS_POLL_S = 0.25  # between checks whether to stop following events
+EVENTS_AGAIN_S = 1.0  # pause after a failure to fetch them
+
+_log = logging.getLogger("tiercluster")
+_owing: weakref.WeakSet[DeleteRetrier] = weakref.WeakSet()
 
 
 class Connection(Protocol):
@@ -36,10 +50,16 @@ class Connection(Protocol):
 
     @property
     def router(self) -> Router | None: ...
+    @property
+    def retired(self) -> Counts: ...
+    def sessions(self) -> list[Session]: ...
+    def close(self) -> None: ...
 
 
 class Background:
-    """A thread is most needed when a node has failed, and that may have been the only seed. So its
+    """Opens connections for the threads.
+
+    A thread is most needed when a node has failed, and that may have been the only seed. So its
     connections begin with the newest map. The client's own are referred to only weakly."""
 
     def __init__(self, seeds: tuple[str, ...], connection: Connection) -> None:
@@ -75,45 +95,42 @@ class Background:
             pool.close()
 
 
-# --- Lock keeper ----------------------------------------------------------------------------------
-# The thread that renews a client's locks, and releases those that a failed call left behind.
-
-_log = logging.getLogger("tiercluster")
-
-
 class LockKeeper:
-    """It runs only while ``holds`` has any, on connections of its own, so that it needs neither the
+    """The thread that renews a client's locks, and releases those that a failed call left behind.
+
+    It runs only while ``holds`` has any, on connections of its own, so that it needs neither the
     caller's event loop nor its turn among the calls."""
 
-    def __init__(self, background: Background) -> None:
+    def __init__(self, background: Background, swallowed: Swallowed) -> None:
         self._background = background
-        self.holds = Holds(self._wake)
+        self.holds = Holds(self._wake, swallowed.note)
         self._thread = OnDemand("tiercluster-locks")
         self._alarms = SimpleQueue[None]()
-        self._is_closed = self._has_parted = False
+        self._is_closed = self._has_ended = False
 
-    def leave(self) -> None:
+    def stop_soon(self) -> None:
         """Let the thread end after a last round. Does not wait, so a finalizer may call it."""
         self._is_closed = True
         self._alarms.put(None)
 
     def close(self) -> None:
-        self.leave()
+        self.stop_soon()
         self._thread.join(2 * PARTING_S)
 
     def _wake(self, is_urgent: bool) -> None:
-        self._background.learn()
+        if not self._thread.is_running:  # else its own connections follow the map
+            self._background.learn()
         if is_urgent and self._alarms.empty():
             self._alarms.put(None)
         try:
-            self._thread.start(self._has_work, self._keep)
+            self._thread.start(self._has_work, self._run)
         except RuntimeError as error:  # no more threads, or the interpreter is ending
             _log.warning("locks are not renewed, and may be lost if a node crashes: %s", error)
 
     def _has_work(self) -> bool:
-        return bool(self.holds) and not self._has_parted
+        return bool(self.holds) and not self._has_ended
 
-    def _keep(self) -> None:
+    def _run(self) -> None:
         with self._background.pool() as pool:
             carry_out = partial(_carry_out, pool)
             while self.holds and not self._is_closed:
@@ -122,8 +139,8 @@ class LockKeeper:
                 if not self._is_closed:
                     run(self.holds.tend(), carry_out)
             if self._is_closed:
-                self._has_parted = True
-                run(self.holds.part(), carry_out)
+                self._has_ended = True
+                run(self.holds.last_round(), carry_out)
 
 
 def _carry_out(pool: Pool, step: Step) -> None:
@@ -135,23 +152,13 @@ def _carry_out(pool: Pool, step: Step) -> None:
         raise Unavailable(str(error)) from error
 
 
-# --- Retrying -------------------------------------------------------------------------------------
-# The thread that retries a client's unconfirmed invalidations, and its last chance at the end.
+class DeleteRetrier(Unconfirmed):
+    """The thread that retries a client's unconfirmed invalidations.
 
-AGAIN_S = 0.2  # between two rounds
-LEAST_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
-LAST_S = 2.0  # of retries after the client was closed or dropped, or the program has ended
-LOOK_S = 0.01  # between checks whether they are over
-
-
-_owing: weakref.WeakSet[Retrying] = weakref.WeakSet()
-
-
-class Retrying(Unconfirmed):
-    """The thread has connections of its own, and both exist only while something is owed. So it
+    It has connections of its own, and both exist only while something is owed. So it
     works for a client that makes no more calls, and for one whose event loop stands still."""
 
-    def __init__(self, options: Options, background: Background, near: Near | None) -> None:
+    def __init__(self, options: Options, background: Background, near: NearCache | None) -> None:
         super().__init__(near, remembers=options.swallows)
         self._background = background
         self._timeout = max(options.timeout, LEAST_TIMEOUT_S)
@@ -173,7 +180,7 @@ class Retrying(Unconfirmed):
             # When no member answers we begin anew, so that no state of a connection can last.
             with self._background.pool() as pool, suppress(TierclusterError):
                 while self._is_due():
-                    run(self.retried(self._timeout), partial(self._carry_out, pool))
+                    run(self.retry_all(self._timeout), partial(self._carry_out, pool))
                     self._rest()
             self._rest()
         self._warn_if_lost()
@@ -188,17 +195,17 @@ class Retrying(Unconfirmed):
             raise Unavailable("no more retries are due")
         pool.call(step, min(self._timeout, self._ends_at - time.monotonic()))
 
-    def leave(self) -> None:
+    def stop_soon(self) -> None:
         """Remember nothing more, and give up after LAST_S."""
         self.is_closed = True
         self._ends_at = min(self._ends_at, time.monotonic() + LAST_S)
 
-    def closed(self) -> Script[None]:
-        """`leave`, and wait until nothing is owed or the time is up."""
-        self.leave()
+    def close(self) -> Script[None]:
+        """`stop_soon`, and wait until nothing is owed or the time is up."""
+        self.stop_soon()
         while self._is_due():
             self.retry_soon()
-            yield Pause(LOOK_S)
+            yield Pause(POLL_S)
         self._warn_if_lost()
 
     def _warn_if_lost(self) -> None:
@@ -215,6 +222,72 @@ class Retrying(Unconfirmed):
 def _close_all() -> None:
     owing = list(_owing)
     for one in owing:
-        one.leave()
+        one.stop_soon()
     for one in owing:
-        run(one.closed(), lambda _: time.sleep(LOOK_S))
+        run(one.close(), lambda _: time.sleep(POLL_S))
+
+
+class EventWatcher:
+    """The thread that passes the events after version ``since`` to callbacks: each once, in order.
+    It owns one session of the pool. A callback that raises is logged and stays registered."""
+
+    def __init__(self, pool: Pool, since: int, timeout: float) -> None:
+        self._pool = pool
+        self._since = since
+        self._timeout = timeout
+        self._callbacks: tuple[Callable[[Event], object], ...] = ()
+        self._is_stopped = False
+        self._thread = threading.Thread(target=self._run, name="tiercluster-events", daemon=True)
+
+    def add(self, callback: Callable[[Event], object]) -> None:
+        self._callbacks = (*self._callbacks, callback)
+        if not self._thread.ident:
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the thread and join it, unless called from it."""
+        self._is_stopped = True
+        if self._thread.ident and threading.current_thread() is not self._thread:
+            self._thread.join()
+
+    def _run(self) -> None:
+        try:
+            session = self._pool.open()
+        except TierclusterError:
+            return  # the pool was closed meanwhile
+        try:
+            self._follow(session)
+        finally:
+            self._pool.release(session)
+
+    def _follow(self, session: Session) -> None:
+        seen, again = -1, True
+        while not self._is_stopped:
+            try:
+                is_newer = session.wait_for_map(seen, time.monotonic() + EVENTS_POLL_S)
+                # Fetch once more after the last change: the member asked may have been behind.
+                if is_newer or again:
+                    self._deliver(run(fetch_events(self._since), partial(self._call, session)))
+                    seen, again = session.feed.version, is_newer
+            except TierclusterError as error:
+                _log.info("following events: %s: %s", type(error).__name__, error)
+                self._rest()
+
+    def _rest(self) -> None:
+        until = time.monotonic() + EVENTS_AGAIN_S
+        while not self._is_stopped and time.monotonic() < until:
+            time.sleep(EVENTS_POLL_S)
+
+    def _call(self, session: Session, step: Step) -> None:
+        assert isinstance(step, Operation)
+        if (error := session.run(step, self._timeout)) is not None:
+            raise error
+
+    def _deliver(self, events: list[Event]) -> None:
+        for event in events:
+            for callback in self._callbacks:
+                try:
+                    callback(event)
+                except Exception:  # noqa: BLE001 - the user's code; logged
+                    _log.exception("a callback of on_event failed")
+        self._since = max([self._since, *(event.version for event in events)])

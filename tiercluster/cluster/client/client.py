@@ -1,28 +1,24 @@
-"""The blocking client: runs the scripts of `calls` on pooled sessions."""
+"""The blocking client: runs the scripts of `calls` on the sessions of a pool."""
 
 from __future__ import annotations
 
 import time
-import types
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import nullcontext
 from types import TracebackType
 from typing import Any, ParamSpec, Protocol, Self, TypeVar
 
+from tiercluster.cluster.client.calls.api import Api
 from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness
 from tiercluster.cluster.client.calls.function_keys import KeyMaker, Version
 from tiercluster.cluster.client.calls.locks import LockState, wait_s
 from tiercluster.cluster.client.calls.making import get_or_set
-from tiercluster.cluster.client.calls.on_error import Swallowed
-from tiercluster.cluster.client.calls.pipelines import Calls
+from tiercluster.cluster.client.calls.pipelines import PipelineCalls
 from tiercluster.cluster.client.calls.rate_limits import rate_limit
-from tiercluster.cluster.client.calls.scripts import Api
-from tiercluster.cluster.client.calls.steps import Make, Pause, Script, run
+from tiercluster.cluster.client.calls.steps import Pause, Script, Step, run
 from tiercluster.cluster.client.near_cache.copies import ABSENT
-from tiercluster.cluster.client.near_cache.near_cache import Near, NearFigures
-from tiercluster.cluster.client.session.event_watcher import EventWatcher
-from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.client.session.session import Counts, Pool, Session
+from tiercluster.cluster.client.session.operations import GetOp, Operation
+from tiercluster.cluster.client.session.session import Pool
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.keys import Key
@@ -30,34 +26,74 @@ from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.protocol.serialization import DEFAULT, ENVELOPE, TTL, Default
 from tiercluster.tiermap import Event
 
-from .calls import members
+from .background import EventWatcher
+from .calls import cluster, scans
 from .functions import CachedFunction
 from .options import Options
 from .results import Allowance, Item, Placement, Stats, TierStatus
 from .setup import Handle
 
-# --- Values ---------------------------------------------------------------------------------------
-# The calls of the blocking client on keys and values: they run the scripts of `calls`.
+T = TypeVar("T")
+P = ParamSpec("P")
 
 
-class ValueCalls(Handle[Pool]):
-    """The part of `Client` that reads and writes."""
+class Client(Handle[Pool]):
+    """A blocking client of the cluster cache, safe to share between threads and across forks.
+
+    It connects on the first call and finds the right node by itself, also after a failure.
+
+    - ``nodes``: ``"host:port,host:port"`` or an iterable; one reachable member is enough
+    - ``namespace``: separates these keys from those of other namespaces
+    - ``default_ttl``: seconds or a timedelta, for writes without a ``ttl``; None: they never expire
+    - ``serializer``: "cbor", "json", "pickle", "bytes", or an object with ``dumps`` and ``loads``
+    - ``timeout``: seconds for one call, including all retries
+    - ``on_error``: "raise", or "miss": when the cluster fails, reads return their default and
+      writes False; a delete or overwrite that failed is retried as a delete until it is confirmed
+    - ``near_cache``: how many values to keep in this process; nodes report when they change
+    - ``keys``: a directory created by ``tiercluster keygen``
+
+    Invalid arguments raise ValueError or TypeError. Calls raise `TierclusterError`, ``incr`` also
+    KeyError."""
+
+    _watcher: EventWatcher | None = None
+
+    def _connect(self, options: Options, curve: CurveKeys | None) -> Pool:
+        return Pool(options.seeds, curve)
+
+    def close(self) -> None:
+        """Close all connections; later calls raise.
+
+        Calls that are still running in other threads finish first. Invalidations that are not
+        confirmed yet (see `stats`) get 2 s more."""
+        if self._watcher is not None:
+            self._watcher.stop()
+        self._run(self._close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.close()
 
     # --- reads ----------------------------------------------------------------------------------
 
     def get(self, key: Key, default: Any = None) -> Any:
         """Return the value, or ``default`` if there is none. A stored None is returned as None."""
-        if self._near is not None:
-            value = self._near.find(self._api.space.prefix, key)
-            if value is not ABSENT:
-                return value
-        api = self._api
-        operation = api.reading((api.space.wire(key),))
+        api, near = self._api, self._near
+        if near is not None and (value := near.find(api.space.prefix, key)) is not ABSENT:
+            return value
+        wires = (api.space.wire(key),)
+        read = GetOp(wires) if near is None else near.new_read(wires)
         try:  # `Api.get` without its generator, which would take 5 % of the call's time
-            self._carry_out(operation)
-            if operation.flags[0] == ENVELOPE:
-                self._run(api.unseal(operation))
-            return api.value_in(operation, default)
+            self._carry_out(read)
+            if read.flags[0] == ENVELOPE:
+                self._run(api.unseal(read))
+            return read.value(api.values, default)
         except TierclusterError as error:
             if not api.swallows(error):
                 raise
@@ -65,19 +101,19 @@ class ValueCalls(Handle[Pool]):
 
     def gets(self, key: Key) -> Item[Any] | None:
         """Return the value with its version, remaining TTL and location, or None if absent."""
-        return self._read(self._api.gets(key), None)
+        return self._run_or_miss(self._api.gets(key), None)
 
     def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
         """Return the values that exist, by key as given. Each owning node gets one message."""
         found: dict[Any, Any] = {}
-        return self._read(self._api.get_many(keys, found), found)
+        return self._run_or_miss(self._api.get_many(keys, found), found)
 
     def exists(self, key: Key) -> bool:
-        return self._read(self._api.exists(key), False)
+        return self._run_or_miss(self._api.exists(key), False)
 
     def ttl(self, key: Key) -> float | None:
         """Return the seconds until the key expires: inf if it never does, None if it is absent."""
-        return self._read(self._api.ttl(key), None)
+        return self._run_or_miss(self._api.ttl(key), None)
 
     # --- writes ---------------------------------------------------------------------------------
 
@@ -87,32 +123,32 @@ class ValueCalls(Handle[Pool]):
         """Store a value; return whether it was stored.
 
         ``tags``: up to 32 names; `invalidate_tag` on any of them invalidates the value."""
-        return self._read(self._api.set(key, value, ttl, tags), False)
+        return self._run_or_miss(self._api.set(key, value, ttl, tags), False)
 
     def set_many(self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT) -> list[Any]:
         """Store all values of ``mapping``; return the keys that were not stored."""
-        return self._read(self._api.set_many(mapping, ttl), list(mapping))
+        return self._run_or_miss(self._api.set_many(mapping, ttl), list(mapping))
 
     def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete the key; return whether it was there.
 
         With ``version``, only that version is deleted."""
-        return self._read(self._api.delete(key, version), False)
+        return self._run_or_miss(self._api.delete(key, version), False)
 
     def delete_many(self, keys: Iterable[Key]) -> int:
         """Delete the keys; return how many of them existed."""
-        return self._read(self._api.delete_many(keys), 0)
+        return self._run_or_miss(self._api.delete_many(keys), 0)
 
     def invalidate_tag(self, tag: Key) -> int:
         """Invalidate all values that were stored with this tag; from now on no read returns them.
 
         It takes the same time for any number of values. Returns 1; 0 only if the cluster failed and
         ``on_error`` is "miss"."""
-        return self._read(self._api.tags.invalidate(tag), 0)
+        return self._run_or_miss(self._api.tags.invalidate(tag), 0)
 
     def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
         """Set a new time to live; return whether the key exists."""
-        return self._read(self._api.touch(key, ttl), False)
+        return self._run_or_miss(self._api.touch(key, ttl), False)
 
     # --- atomic operations: they always raise ---------------------------------------------------
 
@@ -173,110 +209,27 @@ class ValueCalls(Handle[Pool]):
         ``match``: a glob pattern such as ``"user:*:name"``, with the rules of Redis. The keys are
         fetched page by page. One that exists throughout is listed once, even while nodes fail,
         leave or join. One that is added or deleted meanwhile may or may not be."""
-        scanning = members.Scanning(self._api, prefix, match, limit)
-        while not scanning.is_done:
-            yield from self._run(scanning.page())
+        scan = scans.KeyScan(self._api, prefix, match, limit)
+        while not scan.is_done:
+            yield from self._run(scan.page())
 
     def delete_prefix(self, prefix: Key) -> int:
         """Delete all keys with this prefix; return how many there were.
 
         They are deleted on all nodes first, and counted in the time that is left. If ``timeout``
         ends the counting, they are gone all the same, and the number is a lower bound."""
-        return self._read(members.delete_prefix(self._api, prefix), 0)
+        return self._run_or_miss(scans.delete_prefix(self._api, prefix), 0)
 
     def delete_pattern(self, pattern: Key) -> int:
         """Delete all keys that match a glob pattern such as ``"user:*:name"``; return how many.
 
         It scans, within one ``timeout``. `delete_prefix` (and a pattern with one ``*`` at its end)
         is much faster."""
-        return self._read(members.delete_pattern(self._api, pattern), 0)
+        return self._run_or_miss(scans.delete_pattern(self._api, pattern), 0)
 
     def clear(self) -> int:
         """Delete all keys of this namespace; return how many there were."""
         return self.delete_prefix("")
-
-    # --- running scripts ------------------------------------------------------------------------
-
-    def _read(self, script: Script[T], fallback: T) -> T:
-        try:
-            return run(script, self._carry_out)
-        except TierclusterError as error:
-            if not self._api.swallows(error):
-                raise
-            return fallback
-
-    def _run(self, script: Script[T]) -> T:
-        return run(script, self._carry_out)
-
-    def _carry_out(self, step: Operation | Pause | Make) -> Any:
-        if not isinstance(step, Operation):
-            return time.sleep(step.seconds) if isinstance(step, Pause) else step.function()
-        if self._near is None and not self._debts:
-            return self._connection.call(step, self._options.timeout)
-        with nullcontext() if self._near is None else self._near.around(step):
-            if not self._debts:
-                return self._connection.call(step, self._options.timeout)
-            return run(self._api.unconfirmed.guarded(step, self._options.timeout), self._send)
-
-    def _send(self, step: Operation | Pause | Make) -> Any:
-        if isinstance(step, Operation):
-            return self._connection.call(step, self._options.timeout)
-        return self._carry_out(step)
-
-
-# --- Client ---------------------------------------------------------------------------------------
-
-T = TypeVar("T")
-P = ParamSpec("P")
-
-
-class Client(ValueCalls):
-    """A blocking client of the cluster cache, safe to share between threads and across forks.
-
-    It connects on the first call and finds the right node by itself, also after a failure.
-
-    - ``nodes``: ``"host:port,host:port"`` or an iterable; one reachable member is enough
-    - ``namespace``: separates these keys from those of other namespaces
-    - ``default_ttl``: seconds or a timedelta, for writes without a ``ttl``; None: they never expire
-    - ``serializer``: "cbor", "json", "pickle", "bytes", or an object with ``dumps`` and ``loads``
-    - ``timeout``: seconds for one call, including all retries
-    - ``on_error``: "raise", or "miss": when the cluster fails, reads return their default and
-      writes False; a delete or overwrite that failed is retried as a delete until it is confirmed
-    - ``near_cache``: how many values to keep in this process; nodes report when they change
-    - ``keys``: a directory created by ``tiercluster keygen``
-
-    Invalid arguments raise ValueError or TypeError. Calls raise `TierclusterError`, ``incr`` also
-    KeyError."""
-
-    _watcher: EventWatcher | None = None
-
-    def _connect(self, options: Options, curve: CurveKeys | None) -> Pool:
-        return Pool(options.seeds, curve)
-
-    def close(self) -> None:
-        """Close all connections; later calls raise.
-
-        Calls that are still running in other threads finish first. Invalidations that are not
-        confirmed yet (see `stats`) get 2 s more."""
-        if self._watcher is not None:
-            self._watcher.stop()
-        if self._owns_connection:
-            self._keeper.close()
-            if self._near is not None:
-                self._near.close()
-            self._connection.close()
-            self._run(self._retrying.closed())
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self.close()
 
     # --- locks and cached functions -------------------------------------------------------------
 
@@ -347,74 +300,63 @@ class Client(ValueCalls):
     def ping(self) -> float:
         """Return the seconds that a round trip to a member takes."""
         start = time.perf_counter()
-        self._run(members.look(self._api))
+        self._run(cluster.fetch_map())
         return time.perf_counter() - start
 
     def explain(self, key: Key) -> Placement:
         """Return where the key lives now, and why."""
-        return self._run(members.explain(self._api, key))
+        return self._run(cluster.explain(self._api, key))
 
     def tiers(self) -> list[TierStatus]:
         """Return the status of every tier of every member."""
-        return self._run(members.tiers(self._api))
+        return self._run(cluster.tiers(self._api))
 
     def on_event(self, callback: Callable[[Event], object]) -> None:
         """Call ``callback`` for each new change of the tier map, until this client is closed.
 
         Changes arrive in the order in which they were committed, in a separate thread."""
         if self._watcher is None:
-            since = self._run(members.look(self._api)).version
+            since = self._run(cluster.fetch_map()).version
             self._watcher = EventWatcher(self._connection, since, self._options.timeout)
         self._watcher.add(callback)
 
     def stats(self) -> Stats:
         """Return the counters of this client and of those made from it by `namespaced`."""
-        sessions = self._connection.sessions()
-        counts = sum((s.counts for s in sessions), self._connection.retired)
-        return make_stats(counts, self._swallowed, sessions, self._near)
+        return self._stats()
 
+    # --- running scripts ------------------------------------------------------------------------
 
-def make_stats(
-    counts: Counts, swallowed: Swallowed, sessions: Sequence[Session], near: Near | None
-) -> Stats:
-    """Combine the counts of the sessions with the figures of the near cache."""
-    near_cache = near.figures() if near is not None else NearFigures()
-    errors = swallowed.counts()
-    return Stats(
-        calls=counts.calls,
-        hits=counts.hits,
-        misses=counts.misses,
-        errors=sum(errors.values()),
-        swallowed=errors,
-        retries=counts.retries,
-        rerouted=counts.rerouted,
-        retries_denied=counts.retries_denied,
-        stale_maps=counts.stale_maps,
-        late_answers=counts.late_answers,
-        bad_answers=counts.bad_answers,
-        connections=sum(sum(1 for _ in s.members) for s in sessions),
-        map_version=max((s.feed.version for s in sessions), default=0),
-        near_hits=near_cache.hits,
-        near_misses=near_cache.misses,
-        near_entries=near_cache.entries,
-        near_invalidations=near_cache.invalidations,
-        near_resets=near_cache.resets,
-        near_audited=near_cache.audited,
-        near_stale=near_cache.stale,
-        unconfirmed=len(swallowed.unconfirmed.debts),
-    )
+    def _run_or_miss(self, script: Script[T], fallback: T) -> T:
+        try:
+            return run(script, self._carry_out)
+        except TierclusterError as error:
+            if not self._api.swallows(error):
+                raise
+            return fallback
 
+    def _run(self, script: Script[T]) -> T:
+        return run(script, self._carry_out)
 
-# --- Objects --------------------------------------------------------------------------------------
-# Objects that the blocking client returns: locks, pipelines and a mapping.
+    def _carry_out(self, step: Step) -> Any:
+        if not isinstance(step, Operation):
+            return time.sleep(step.seconds) if isinstance(step, Pause) else step.function()
+        if self._near is None and not self._debts:
+            return self._connection.call(step, self._options.timeout)
+        with nullcontext() if self._near is None else self._near.around(step):
+            if not self._debts:
+                return self._connection.call(step, self._options.timeout)
+            return run(self._api.unconfirmed.guarded(step, self._options.timeout), self._send)
 
-R = TypeVar("R")
+    def _send(self, step: Step) -> Any:
+        if isinstance(step, Operation):
+            return self._connection.call(step, self._options.timeout)
+        return self._carry_out(step)
 
 
 class RunScript(Protocol):
     """Runs a script, blocking."""
 
-    def __call__(self, script: Script[R], /) -> R: ...
+    def __call__(self, script: Script[T], /) -> T: ...
 
 
 class Lock:
@@ -466,12 +408,12 @@ class Lock:
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
-        trace: types.TracebackType | None,
+        trace: TracebackType | None,
     ) -> None:
         self._run(self._state.leave(error, self._name))
 
 
-class Pipeline(Calls):
+class Pipeline(PipelineCalls):
     """Collects calls and sends them together, in as few messages per owner as possible.
 
     Only calls on the same key are sure to take effect in order. `execute` sends them; leaving a
@@ -505,22 +447,22 @@ class CacheMapping(MutableMapping[str, Any]):
         self._run, self._api, self._scan, self._ttl = run, api, scan, ttl
 
     def __getitem__(self, key: Key) -> Any:
-        found = self._run(self._api.soft(self._api.found(self._api.space.wire(key)), None))
+        found = self._run(self._api.or_miss(self._api.lookup(self._api.space.wire(key)), None))
         if found is None:
             raise KeyError(key)
         return found.value
 
     def __setitem__(self, key: Key, value: Any) -> None:
-        self._run(self._api.soft(self._api.set(key, value, self._ttl), False))
+        self._run(self._api.or_miss(self._api.set(key, value, self._ttl), False))
 
     def __delitem__(self, key: Key) -> None:
-        if not self._run(self._api.soft(self._api.delete(key, None), False)):
+        if not self._run(self._api.or_miss(self._api.delete(key, None), False)):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
         if not isinstance(key, str | bytes):
             return False
-        return self._run(self._api.soft(self._api.exists(key), False))
+        return self._run(self._api.or_miss(self._api.exists(key), False))
 
     def __iter__(self) -> Iterator[str]:
         return self._scan()
@@ -529,4 +471,4 @@ class CacheMapping(MutableMapping[str, Any]):
         return sum(1 for _ in self._scan())
 
     def clear(self) -> None:
-        self._run(self._api.soft(members.delete_prefix(self._api, ""), 0))
+        self._run(self._api.or_miss(scans.delete_prefix(self._api, ""), 0))

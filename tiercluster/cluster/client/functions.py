@@ -6,7 +6,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from tiercluster.cluster.client.calls.cached_functions import CachedCalls, Caching
 from tiercluster.cluster.client.calls.fingerprints import (
@@ -15,20 +15,14 @@ from tiercluster.cluster.client.calls.fingerprints import (
     label_script_classes,
     own_attributes,
 )
-from tiercluster.cluster.client.calls.scripts import Api
-from tiercluster.cluster.client.calls.steps import Script
 from tiercluster.cluster.protocol.classes import SCRIPT, module_of
 from tiercluster.cluster.protocol.keys import Key
+
+from .setup import Handle, api_of, runner_of
 
 T = TypeVar("T")
 P = ParamSpec("P")
 Q = ParamSpec("Q")
-
-
-class _Client(Protocol):
-    _api: Api
-
-    def _run(self, script: Script[Any], /) -> Any: ...
 
 
 class _Cached(StandsFor):
@@ -40,10 +34,10 @@ class _Cached(StandsFor):
     __qualname__: str
     __made_of__: Callable[[], tuple[Any, Any, Caching]]  # so named that fingerprints pass it over
 
-    def __init__(self, client: _Client, function: Callable[..., Any], caching: Caching) -> None:
+    def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
         # First, as it copies the attributes of the function, which may be a cached one itself.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
-        self._run, self._calls = client._run, CachedCalls(client._api, function, caching)
+        self._run, self._calls = runner_of(client), CachedCalls(api_of(client), function, caching)
         self._first: tuple[Any, ...] = ()  # the instance of a method
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__
@@ -99,7 +93,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
     Its calls raise SerializationError if no exact key can be made for them."""
 
-    def __init__(self, client: _Client, function: Callable[P, T], caching: Caching) -> None:
+    def __init__(self, client: Handle[Any], function: Callable[P, T], caching: Caching) -> None:
         if inspect.iscoroutinefunction(function) or isinstance(function, AsyncCachedFunction):
             raise TypeError(f"{function!r} is a coroutine function: use AsyncClient.cached")
         super().__init__(client, function, caching)

@@ -80,7 +80,8 @@ class TierStatus:
 class Stats:
     """This client's counters since it was created.
 
-    - ``swallowed``: errors that ``on_error="miss"`` turned into misses, by type name
+    - ``swallowed``: errors that ``on_error="miss"`` turned into misses, or that the call could do
+      without, by type name
     - ``errors``: the sum of ``swallowed``
     - ``retries_denied``: retries not made because their budget, a tenth of the calls, was used up
     - ``near_hits``: reads answered by the near cache; they are counted nowhere else

@@ -1,23 +1,26 @@
-"""The base of both clients: checked options, a namespace and a shared connection."""
+"""What `Client` and `AsyncClient` share: checked options, a namespace, a connection and threads.
+
+Pickled clients name this module, `_unpickled` and `_Module`.
+"""
 
 from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from importlib import import_module
 from types import ModuleType
 from typing import Any, Generic, Self, TypeVar
 
+from tiercluster.cluster.client.calls.api import Api, Swallowed
 from tiercluster.cluster.client.calls.fingerprints import StandsFor
-from tiercluster.cluster.client.calls.on_error import Swallowed
-from tiercluster.cluster.client.calls.scripts import Api
-from tiercluster.cluster.client.near_cache.near_cache import Near
+from tiercluster.cluster.client.calls.steps import Script
+from tiercluster.cluster.client.near_cache.near_cache import NearCache, NearFigures
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.cluster.protocol.keys import Space, encode_namespace
 from tiercluster.cluster.protocol.serialization import TTL, Serializer
 
-from .background import Background, Connection, LockKeeper, Retrying
+from .background import Background, Connection, DeleteRetrier, LockKeeper
 from .options import (
     DEFAULT_NODES,
     Options,
@@ -25,6 +28,7 @@ from .options import (
     arguments_of_url,
     make_options,
 )
+from .results import Stats
 
 C = TypeVar("C", bound=Connection)
 H = TypeVar("H", bound="Handle[Any]")
@@ -53,22 +57,25 @@ class Handle(StandsFor, Generic[C]):
         )
         curve = load_client_keys(path) if path is not None else None
         near = (
-            Near(options.near_cache, options.seeds, curve, options.values) if near_cache else None
+            NearCache(options.near_cache, options.seeds, curve, options.values)
+            if near_cache
+            else None
         )
         self._connection = self._connect(options, curve)
         self._background = Background(options.seeds, self._connection)
-        self._keeper = LockKeeper(self._background)
-        self._retrying = Retrying(options, self._background, near)
-        for leave in (self._keeper.leave, self._retrying.leave):  # if it is never closed
-            weakref.finalize(self._connection, leave).atexit = False
-        self._setup(options, Swallowed(self._retrying), options.namespace, near)
+        self._retrier = DeleteRetrier(options, self._background, near)
+        swallowed = Swallowed(self._retrier)
+        self._keeper = LockKeeper(self._background, swallowed)
+        for stop in (self._keeper.stop_soon, self._retrier.stop_soon):  # if it is never closed
+            weakref.finalize(self._connection, stop).atexit = False
+        self._setup(options, swallowed, options.namespace, near)
         self._owns_connection = True
 
     def _connect(self, options: Options, curve: CurveKeys | None) -> C:
         raise NotImplementedError
 
     def _setup(
-        self, options: Options, swallowed: Swallowed, name: bytes, near: Near | None
+        self, options: Options, swallowed: Swallowed, name: bytes, near: NearCache | None
     ) -> None:
         self._options = options
         self._swallowed = swallowed
@@ -128,17 +135,85 @@ class Handle(StandsFor, Generic[C]):
         other = object.__new__(type(self))
         other._background, other._keeper = self._background, self._keeper
         other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
-        other._connection, other._retrying = self._connection, self._retrying
+        other._connection, other._retrier = self._connection, self._retrier
         return other
 
-    def _twin_as(self, kind: type[H]) -> H:
-        """A client that shares all but its connections with this one."""
-        twin = object.__new__(kind)
-        # What they share ends with our connections, so the twin keeps those alive.
-        vars(twin).update(vars(self), _twin=self)
-        twin._connection = twin._connect(self._options, self._connection.keys)
-        twin._background.follow(twin._connection)
-        return twin
+    def _run(self, script: Script[Any]) -> Any:
+        raise NotImplementedError
+
+    def _close(self) -> Script[None]:
+        if self._owns_connection:
+            self._keeper.close()
+            if self._near is not None:
+                self._near.close()
+            self._connection.close()
+            yield from self._retrier.close()
+
+    def _stats(self) -> Stats:
+        sessions = self._connection.sessions()
+        counts = sum((s.counts for s in sessions), self._connection.retired)
+        near_cache = self._near.figures() if self._near is not None else NearFigures()
+        errors = self._swallowed.counts()
+        return Stats(
+            calls=counts.calls,
+            hits=counts.hits,
+            misses=counts.misses,
+            errors=sum(errors.values()),
+            swallowed=errors,
+            retries=counts.retries,
+            rerouted=counts.rerouted,
+            retries_denied=counts.retries_denied,
+            stale_maps=counts.stale_maps,
+            late_answers=counts.late_answers,
+            bad_answers=counts.bad_answers,
+            connections=sum(len(s.members.links) for s in sessions),
+            map_version=max((s.feed.version for s in sessions), default=0),
+            near_hits=near_cache.hits,
+            near_misses=near_cache.misses,
+            near_entries=near_cache.entries,
+            near_invalidations=near_cache.invalidations,
+            near_resets=near_cache.resets,
+            near_audited=near_cache.audited,
+            near_stale=near_cache.stale,
+            unconfirmed=len(self._debts),
+        )
+
+
+# --- for cached functions and adapters ------------------------------------------------------------
+# Functions rather than methods, because they are no part of a client's public interface.
+
+
+def api_of(client: Handle[Any]) -> Api:
+    return client._api
+
+
+def runner_of(client: Handle[Any]) -> Callable[[Script[Any]], Any]:
+    """What runs a script on this client. That of an `AsyncClient` returns a coroutine."""
+    return client._run
+
+
+def connection_of(client: Handle[C]) -> C:
+    return client._connection
+
+
+def twin_of(client: Handle[Any], kind: type[H]) -> H:
+    """A client of this kind that shares all but its connections with ``client``. So each sees the
+    writes of the other at once, also with a near cache."""
+    twin = object.__new__(kind)
+    # What they share ends with the first one's connections, so the twin keeps those alive.
+    vars(twin).update(vars(client), _twin=client)
+    twin._connection = twin._connect(client._options, client._connection.keys)
+    twin._background.follow(twin._connection)
+    return twin
+
+
+def disconnect_near_cache(client: Handle[Any]) -> None:
+    """Drop its copies and let its thread end. The next read starts another."""
+    if client._near is not None:
+        client._near.disconnect()
+
+
+# --- pickles --------------------------------------------------------------------------------------
 
 
 class _Module:

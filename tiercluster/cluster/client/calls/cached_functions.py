@@ -4,7 +4,7 @@ found, fresh --> return it
 found, due ----> ask for the lock --granted--> recompute, cache it
      |                  |
      |                  +--another caller has it--> return the cached result
-missing -------> `making`, under a claim (`claims`)
+missing -------> `making`, under a claim (`ClaimedMaking`)
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from tiercluster.cluster.protocol.serialization import (
     seal,
 )
 
-from . import members
+from . import scans
+from .api import NOT_CACHED, Api
 from .function_keys import FunctionKeys, KeyMaker, Version
 from .holds import Hold
 from .making import (
@@ -45,17 +46,21 @@ from .making import (
     last_wait,
     lock_name,
     lock_seconds,
-    made,
-    prolonged,
+    make_missing,
+    prolonged_wait,
     try_lock,
 )
-from .scripts import Api
-from .steps import Make, Script, by
+from .steps import Make, Script, with_deadline
+
+MAX_EARLY = 100.0
+CLAIM_S = MAX_MAKER_LOCK_S  # a result that takes longer is not stored
+CLAIM_TRIES = 3  # to claim a key while others delete it
+_NO_TAG = bytes(16)  # it never has a token, so no read returns an entry that names it
 
 
 @dataclass(frozen=True, slots=True)
 class Caching:
-    """The options of `cached`."""
+    """The options of `cached`. Pickles of cached functions name this class, and `Freshness`."""
 
     ttl: TTL | Default
     key: KeyMaker
@@ -71,6 +76,50 @@ class Caching:
         if value is None and not self.cache_none:
             return False
         return self.unless is None or not self.unless(value)
+
+
+@dataclass(frozen=True, slots=True)
+class Freshness:
+    """How long a cached result is fresh, and when a reader should renew it.
+
+        made --ttl, less a random part--> outdated --stale--> gone
+                |                            |
+                +-- early: now and then ---- +-- always: one reader renews it, the others take it
+
+    ``jitter``: the largest fraction taken off a TTL, so that results computed together do not
+    expire together. ``stale_s``: how long an outdated result is still returned while one reader
+    renews it. ``early``: see `is_due`; 0 turns it off."""
+
+    jitter: float = 0.0
+    stale_s: float = 0.0
+    early: float = 0.0
+
+    def __post_init__(self) -> None:
+        number("jitter", self.jitter, 0.0, 1.0)
+        number("stale", self.stale_s, 0.0, MAX_TTL_S)
+        number("early", self.early, 0.0, MAX_EARLY)
+
+    @property
+    def renews(self) -> bool:
+        """Whether results are ever renewed before they expire."""
+        return self.stale_s > 0 or self.early > 0
+
+    def lifetime_s(self, ttl_s: float | None, chance: float) -> float | None:
+        """How long to keep a result that is fresh for ``ttl_s``; ``chance`` is random, from 0 to
+        1."""
+        if ttl_s is None or ttl_s <= 0:
+            return ttl_s
+        return ttl_s * (1 - self.jitter * chance) + self.stale_s
+
+    def is_due(self, left_s: float, cost_s: float, chance: float) -> bool:
+        """Whether this reader should renew a result that expires in ``left_s`` and took ``cost_s``
+        to compute; ``chance`` is random, above 0 and at most 1.
+
+        This is XFetch: renewal gets more likely as expiry nears, and for costlier results. So one
+        of many readers renews it shortly before it is outdated, without asking the others.
+        ``early`` = 1 is optimal; higher values renew earlier. A. Vattani, F. Chierichetti, K.
+        Lowenstein: Optimal Probabilistic Cache Stampede Prevention. PVLDB 8(8), 2015."""
+        return left_s - self.stale_s <= -cost_s * self.early * math.log(chance)
 
 
 class Aged(NamedTuple):
@@ -104,13 +153,13 @@ class CachedCalls:
             if found is not None:
                 return found.value
         else:
-            aged = yield from api.usable(self._aged(wire))
+            aged = yield from api.or_recompute(self._aged(wire))
             if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - random.random()):
                 return (yield from self._renewed(aged, self._making(key, args, kwargs)))
             if aged is not None:
                 return aged.value
-        late = prolonged(late, self._lock_s)
-        return (yield from made(self._making(key, args, kwargs), self._lock_s, late))
+        late = prolonged_wait(late, self._lock_s)
+        return (yield from make_missing(self._making(key, args, kwargs), self._lock_s, late))
 
     def _aged(self, wire: bytes) -> Script[Aged | None]:
         """Read from the owner, because a near cache does not know a value's age."""
@@ -127,11 +176,11 @@ class CachedCalls:
         """Recompute the result, or return the cached one if another client is already doing so. If
         the function fails the lock is kept, so others retry only after it expires."""
         hold = Hold(self._api.holds, lock_name(self._api, making.wire))
-        asked = hold.take(self._lock_s or MAKER_LOCK_S)
-        if not (yield from self._api.spared(asked, 0, "the cached value was returned")):
+        asked = hold.acquire(self._lock_s or MAKER_LOCK_S)
+        if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
             return aged.value
         try:
-            now = yield from self._api.usable(self._aged(making.wire))
+            now = yield from self._api.or_recompute(self._aged(making.wire))
             is_renewed = now is not None and now.left_s > aged.left_s
             value = now.value if now is not None and is_renewed else (yield from making.value())
         except BaseException as error:
@@ -173,7 +222,7 @@ class CachedCalls:
             )
         if not self._keys.is_current(key):
             why = self._keys.refusal("what it closes over has changed while it ran")
-            self._api.swallowed.note(why, "the value was returned but not cached")
+            self._api.swallowed.note(why, NOT_CACHED)
             return False
         return is_for_key and self._caching.allows(value)
 
@@ -192,7 +241,7 @@ class CachedCalls:
         return (yield from self._delete(self.key_for(args, kwargs)))
 
     def _delete(self, key: Key) -> Script[bool]:
-        return self._api.soft(self._api.delete(key, None), False)
+        return self._api.or_miss(self._api.delete(key, None), False)
 
     def clear(self) -> Script[int]:
         """Delete all results and claims, in the cheapest way that finds them and nothing else."""
@@ -200,33 +249,25 @@ class CachedCalls:
         if keys.own_tag is not None:
             return api.tags.invalidate(keys.own_tag)
         if keys.template is not None:
-            return members.delete_matching(api, keys.template.head, keys.pattern(keys.template))
-        return members.delete_prefix(api, keys.prefix)
-
-
-# --- Claims ---------------------------------------------------------------------------------------
-# A result is stored only if its key has not changed since before it was computed.
-#
-#     claim: the version of the key's entry; if there is none, add one that reads as absent
-#       --> compute --> compare-and-set on that version
-#
-# Otherwise an invalidation could be undone:
-#
-# 1. A caller misses, and its function reads the old price.
-# 2. Another changes the price and invalidates the key, which holds nothing yet.
-# 3. The first stores the old price, for a whole TTL.
-#
-# Now step 2 deletes the claim, and step 3 fails. So does it if the claim is lost in any other way.
-# These are the leases of R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
-
-CLAIM_S = MAX_MAKER_LOCK_S  # a result that takes longer is not stored
-ATTEMPTS = 3  # to claim a key while others delete it
-_NO_TAG = bytes(16)  # it never has a token, so no read returns an entry that names it
-_NOT_CACHED = "the value was returned but not cached"
+            return scans.delete_matching(api, keys.template.head, keys.pattern(keys.template))
+        return scans.delete_prefix(api, keys.prefix)
 
 
 class ClaimedMaking(Making):
-    """Makes a value under a claim. Callers that miss at the same time share one."""
+    """Makes a value, and stores it only if its key has not changed since before it was computed.
+
+        claim: the version of the key's entry; if there is none, add one that reads as absent
+          --> compute --> compare-and-set on that version
+
+    Otherwise an invalidation could be undone:
+
+    1. A caller misses, and its function reads the old price.
+    2. Another changes the price and invalidates the key, which holds nothing yet.
+    3. The first stores the old price, for a whole TTL.
+
+    Now step 2 deletes the claim, and step 3 fails, as it does if the claim is lost in any other
+    way. Callers that miss at the same time share one claim. These are the leases of R. Nishtala et
+    al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1."""
 
     _version = 0  # of the claimed entry
     _is_ours = False  # whether we added that entry
@@ -235,8 +276,8 @@ class ClaimedMaking(Making):
         api = self.api
         mark, flags = seal(b"", RAW, Notes(((_NO_TAG, os.urandom(TOKEN_BYTES)),)))
         try:
-            claim = by(api.end_of_call(), self._claim(mark, flags))
-            if not (yield from api.spared(claim, False, _NOT_CACHED)):
+            claim = with_deadline(api.end_of_call(), self._claim(mark, flags))
+            if not (yield from api.best_effort(claim, False)):
                 return (yield Make(self._make))
             value = yield from super().value()
         except GeneratorExit:  # no further steps will be run
@@ -249,7 +290,7 @@ class ClaimedMaking(Making):
         return value
 
     def _claim(self, mark: bytes, flags: int) -> Script[bool]:
-        for _ in range(ATTEMPTS):
+        for _ in range(CLAIM_TRIES):
             add = OnceStoreOp(Mode.ADD, (self.wire,), (mark,), bytes((flags,)), CLAIM_S)
             yield add
             if add.versions[0] == UNSTORED:
@@ -265,13 +306,13 @@ class ClaimedMaking(Making):
 
     def _keep(self, value: Any, notes: Notes) -> Script[bool]:
         store = self.api.store_once(Mode.CAS, self._key, value, self._ttl, self._version, notes)
-        version = yield from self.api.spared(store, None, _NOT_CACHED)
+        version = yield from self.api.best_effort(store, None)
         self.is_overtaken = version == 0
         return bool(version)
 
     def _withdraw(self, mark: bytes) -> Script[None]:
         with suppress(TierclusterError):  # the claim will expire
-            yield from by(self.api.end_of_call(), self._delete(mark))
+            yield from with_deadline(self.api.end_of_call(), self._delete(mark))
 
     def _delete(self, mark: bytes) -> Script[None]:
         if not self._version:  # interrupted before the answer came
@@ -282,51 +323,3 @@ class ClaimedMaking(Making):
                 self._version, self._is_ours = found.version, True
         if self._is_ours:
             yield DeleteOp((self.wire,), self._version)
-
-
-# --- Freshness ------------------------------------------------------------------------------------
-# How long a cached result is fresh, and when a reader should renew it. A pure core.
-#
-# made --ttl, less a random part--> outdated --stale--> gone
-#         |                            |
-#         +-- early: now and then ---- +-- always: one reader renews it, the others take it as is
-
-MAX_EARLY = 100.0
-
-
-@dataclass(frozen=True, slots=True)
-class Freshness:
-    """``jitter``: the largest fraction taken off a TTL, so that results computed together do not
-    expire together. ``stale_s``: how long an outdated result is still returned while one reader
-    renews it. ``early``: see `is_due`; 0 turns it off."""
-
-    jitter: float = 0.0
-    stale_s: float = 0.0
-    early: float = 0.0
-
-    def __post_init__(self) -> None:
-        number("jitter", self.jitter, 0.0, 1.0)
-        number("stale", self.stale_s, 0.0, MAX_TTL_S)
-        number("early", self.early, 0.0, MAX_EARLY)
-
-    @property
-    def renews(self) -> bool:
-        """Whether results are ever renewed before they expire."""
-        return self.stale_s > 0 or self.early > 0
-
-    def lifetime_s(self, ttl_s: float | None, chance: float) -> float | None:
-        """How long to keep a result that is fresh for ``ttl_s``; ``chance`` is random, from 0 to
-        1."""
-        if ttl_s is None or ttl_s <= 0:
-            return ttl_s
-        return ttl_s * (1 - self.jitter * chance) + self.stale_s
-
-    def is_due(self, left_s: float, cost_s: float, chance: float) -> bool:
-        """Whether this reader should renew a result that expires in ``left_s`` and took ``cost_s``
-        to compute; ``chance`` is random, above 0 and at most 1.
-
-        This is XFetch: renewal gets more likely as expiry nears, and for costlier results. So one
-        of many readers renews it shortly before it is outdated, without asking the others.
-        ``early`` = 1 is optimal; higher values renew earlier. A. Vattani, F. Chierichetti, K.
-        Lowenstein: Optimal Probabilistic Cache Stampede Prevention. PVLDB 8(8), 2015."""
-        return left_s - self.stale_s <= -cost_s * self.early * math.log(chance)

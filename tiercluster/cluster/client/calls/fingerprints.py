@@ -58,7 +58,8 @@ _LRU_CACHE = type(cache(len))
 
 
 class StandsFor:
-    """An object of this package that has the fingerprint of something else."""
+    """An object of this package that has the fingerprint of something else, and of its class. So
+    moving or renaming a subclass changes the keys of cached functions."""
 
     def _stands_for(self) -> object:
         raise NotImplementedError

@@ -22,6 +22,9 @@ KeyMaker = str | Callable[..., Key] | None
 Version = int | str | None
 
 _ATTRIBUTE_OR_ITEM = re.compile(r"[.\[]")
+_PRINTED = (int, float, bool, type(None))
+_AS_PRINTED = re.compile(r"None|True|False|nan|-?(inf|[0-9]+(\.[0-9]+)?(e[-+][0-9]+)?)")
+_PUNCTUATION = re.compile(r"[^\w%]|_")
 
 
 class FunctionKeys:
@@ -155,31 +158,25 @@ def _bound(
     return bound
 
 
-# --- Key templates --------------------------------------------------------------------------------
-# Templates of keys, such as ``"price:{shop}:{item}"``: other arguments make another key.
-#
-# | argument | in the key |
-# | --- | --- |
-# | an int, a float, a bool, None | as Python prints it |
-# | text | as it is, but ``%3A`` for a colon and so for the template's other punctuation |
-# | text that reads like the first row | ``%s`` before it: ``"12"`` is ``%s12`` |
-# | with a format (``{id!s}``, ``{day:%Y}``) | that text, with punctuation as above |
-# | anything else | ``%h`` and its fingerprint |
-#
-# If that is empty or too long for a key, each field is ``%k`` and the fingerprint of the whole.
-
-_PRINTED = (int, float, bool, type(None))
-_AS_PRINTED = re.compile(r"None|True|False|nan|-?(inf|[0-9]+(\.[0-9]+)?(e[-+][0-9]+)?)")
-_PUNCTUATION = re.compile(r"[^\w%]|_")
-
-
 class _Converted(NamedTuple):
     text: str
 
 
 class KeyTemplate(Formatter):
-    """``head``: what all its keys begin with. ``is_distinct``: whether that sets them apart from
-    keys that were made in other ways."""
+    """A template of keys, such as ``"price:{shop}:{item}"``: other arguments make another key.
+
+    | argument | in the key |
+    | --- | --- |
+    | an int, a float, a bool, None | as Python prints it |
+    | text | as it is, but ``%3A`` for a colon and so for the template's other punctuation |
+    | text that reads like the first row | ``%s`` before it: ``"12"`` is ``%s12`` |
+    | with a format (``{id!s}``, ``{day:%Y}``) | that text, with punctuation as above |
+    | anything else | ``%h`` and its fingerprint |
+
+    If that is empty or too long for a key, each field is ``%k`` and the fingerprint of the whole.
+
+    ``head``: what all its keys begin with. ``is_distinct``: whether that sets them apart from keys
+    that were made in other ways."""
 
     def __init__(self, template: str) -> None:
         """ValueError if the end of a field could not be seen in a key."""

@@ -18,10 +18,11 @@ from contextlib import suppress
 from math import inf
 from secrets import randbits
 from time import monotonic
+from weakref import WeakSet
 
 from tiercluster.cluster.client.session.operations import LockOp
 from tiercluster.cluster.client.threads import process
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.errors import NotRemembered, TierclusterError
 from tiercluster.cluster.protocol.messages import CLAIM, LOCK_GRACE_S, Mode
 
 from .steps import Script
@@ -73,12 +74,12 @@ class Hold:
 
     # --- calls ----------------------------------------------------------------------------------
 
-    def take(self, ttl: float) -> Script[int]:
+    def acquire(self, ttl: float) -> Script[int]:
         """Ask once. Returns the fence; 0: another client has the lock."""
         try:
             return (yield from self._grant(Mode.ADD, ttl))
         except BaseException as error:
-            yield from self._after(error)
+            yield from self._release_if_cancelled(error)
             raise
         finally:
             if not self.fence:
@@ -104,7 +105,7 @@ class Hold:
         try:
             yield from renew([self], inf)
         except BaseException as error:
-            yield from self._after(error)
+            yield from self._release_if_cancelled(error)
             raise
         finally:
             self.give_up()
@@ -119,7 +120,7 @@ class Hold:
         if self.is_wanted:
             self._was_held, self.is_wanted = monotonic() < self.sure_until, False
 
-    def _after(self, error: BaseException) -> Script[None]:
+    def _release_if_cancelled(self, error: BaseException) -> Script[None]:
         """A call that is cancelled releases at once, because its process may be about to end."""
         self._want_no_more()
         if not isinstance(error, TierclusterError | GeneratorExit) and self.needs_care(monotonic()):
@@ -160,19 +161,23 @@ class Hold:
     def claim(self, now: float, until: float) -> tuple[bytes, float]:
         """What to send, and the seconds that are left; 0 releases the lock.
 
-        After ``sure_until`` an owner may have granted the lock to another, and have crashed since.
-        So the lock is then first asked about, and is lost if it is not there. It is put back all
-        the same, because its holder works on until it learns that."""
+        A lock that is lost is put back all the same, because its holder works on until it learns
+        that."""
         fence, ends = self._term
         if not self.is_wanted:
             return CLAIM.pack(self._number, fence, False), 0.0
         self._lands_by = max(self._lands_by, until)
         self._gone_by = max(self._gone_by, until + ends - now)
+        # After ``sure_until`` we only ask whether the lock is still there. Otherwise:
+        # 1. Its owner crashes, and we are silent for longer than LOCK_GRACE_S.
+        # 2. The next owner grants it to another client, and crashes too.
+        # 3. The third owner knows neither grant, and takes our lock back.
+        # We would never learn that another client has had it meanwhile.
         may_put_back = self.is_lost or until <= self.sure_until
         return CLAIM.pack(self._number, fence, may_put_back), max(ends - now, LEAST_S)
 
-    def answered(self, fence: int | None, at: float, left_s: float) -> None:
-        """Take the answer to the `claim` made ``at``; None: there was none."""
+    def note_answer(self, fence: int | None, at: float, left_s: float) -> None:
+        """The answer to the `claim` made ``at``; None: there was none."""
         if fence is not None and not left_s:
             self._freed_at = max(self._freed_at, at)
             self._was_held |= fence != 0
@@ -193,7 +198,7 @@ def renew(holds: Sequence[Hold], until: float) -> Script[list[int]]:
         yield asked
     finally:  # the other owners' answers count even if one is dead
         for hold, fence, left_s in zip(holds, asked.answers, ttls, strict=True):
-            hold.answered(fence, now, left_s)
+            hold.note_answer(fence, now, left_s)
     return [fence or 0 for fence in asked.answers]
 
 
@@ -204,8 +209,14 @@ class Holds:
     It takes no lock, so that signal handlers may use it. The child of a fork leaves its parent's
     holds alone."""
 
-    def __init__(self, wake: Callable[[bool], object] = lambda _: None) -> None:
-        self._wake = wake
+    def __init__(
+        self,
+        wake: Callable[[bool], object] = lambda _: None,
+        report: Callable[[TierclusterError, str], object] = lambda *_: None,
+    ) -> None:
+        """``report`` gets an error, and its consequence, for each hold that finds no room."""
+        self._wake, self._report = wake, report
+        self._dropped = WeakSet[Hold]()
         self._wanted: dict[Hold, tuple[int, int]] = {}  # each with its process
         self._given_up: dict[Hold, tuple[int, int]] = {}
 
@@ -221,9 +232,17 @@ class Holds:
         if hold.is_wanted:
             self._wanted[hold] = process()
             self._wake(False)
-        elif hold not in self._given_up and len(self._given_up) < MAX_GIVEN_UP:
+        elif hold not in self._given_up:
+            self._release_later(hold)
+
+    def _release_later(self, hold: Hold) -> None:
+        if len(self._given_up) < MAX_GIVEN_UP:
             self._given_up[hold] = process()
             self._wake(not hold.was_freed)
+        elif hold not in self._dropped:
+            self._dropped.add(hold)
+            error = NotRemembered(f"at most {MAX_GIVEN_UP} locks can wait to be released")
+            self._report(error, "this one is left to expire")
 
     def tend(self) -> Script[None]:
         """One round. Raises nothing: what was not answered is sent again in the next."""
@@ -235,8 +254,8 @@ class Holds:
         for hold in due:
             self.note(hold)  # if it was released meanwhile, this round may have put it back
 
-    def part(self) -> Script[None]:
-        """The last round, of a client that closes. Held locks stay for their TTL."""
+    def last_round(self) -> Script[None]:
+        """For a client that closes. Held locks stay for their TTL."""
         if holds := self._ours(self._given_up, monotonic()):
             with suppress(TierclusterError):
                 yield from renew(holds, monotonic() + PARTING_S)

@@ -20,8 +20,8 @@ from tiercluster.cluster.protocol.keys import Key, encode_key
 from tiercluster.cluster.protocol.messages import MAX_TTL_S
 from tiercluster.cluster.protocol.serialization import TTL, seconds
 
+from .api import Api
 from .holds import Hold
-from .scripts import Api
 from .steps import Pause, Script
 
 NAME_MARK = b"l"  # prefix of lock names
@@ -71,7 +71,7 @@ class LockState:
 
     def try_acquire(self) -> Script[bool]:
         hold = Hold(self._holds, self.wire)
-        if not (yield from hold.take(self.ttl)):
+        if not (yield from hold.acquire(self.ttl)):
             return False  # a lock that we may already have stays ours
         if self._hold is not None:
             self._hold.give_up()

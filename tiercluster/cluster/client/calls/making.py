@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from xxhash import xxh3_128_digest
 
@@ -35,11 +35,10 @@ from tiercluster.cluster.protocol.serialization import (
     checked_tags,
 )
 
+from .api import Api
 from .holds import Hold
-from .scripts import Api, ends_at
-from .steps import Just, Make, Pause, Script, by
+from .steps import Just, Make, Pause, Script, with_deadline
 
-T = TypeVar("T")
 MAKER_MARK = b"m"  # prefix of lock names
 FAILED_MARK = b"f"  # prefix of the marker that a holder left no value
 FAILED_S = 5.0  # lifetime of that marker; waiting callers poll every MAX_PAUSE_S
@@ -65,7 +64,7 @@ def get_or_set(
     found = yield from api.cached(wire)
     if found is not None:
         return found.value
-    return (yield from made(Making(api, key, make, ttl, tags), lock_s, late))
+    return (yield from make_missing(Making(api, key, make, ttl, tags), lock_s, late))
 
 
 def last_wait(api: Api) -> float:
@@ -73,7 +72,7 @@ def last_wait(api: Api) -> float:
     return api.end_of_call() if api.options.swallows else FOREVER
 
 
-def prolonged(late: float, lock_s: float) -> float:
+def prolonged_wait(late: float, lock_s: float) -> float:
     """`last_wait`, and the time of a maker's lock if the cluster has answered before it."""
     return late + lock_s if monotonic() < late else late
 
@@ -100,7 +99,10 @@ class Making:
         self._allows, self._notes_cost = allows, notes_cost
 
     def value(self) -> Script[Any]:
-        # Read the tags first, so that an invalidation during the computation affects the value.
+        # The tokens of the tags are read before the value is computed. Otherwise:
+        # 1. We read the old price from the database.
+        # 2. Another client changes the price, and invalidates its tag.
+        # 3. We read the tag's new token, and store the old price with it, as valid.
         notes = (yield from self._notes()) if self._tags else NO_NOTES
         began = monotonic()
         value = (yield Make(self._make)) if callable(self._make) else self._make
@@ -112,15 +114,15 @@ class Making:
         return value
 
     def _keep(self, value: Any, notes: Notes) -> Script[bool]:
-        return self.api.keep(self._key, value, self._ttl, notes)
+        return self.api.fill(self._key, value, self._ttl, notes)
 
     def _notes(self) -> Script[Notes | None]:
         """None: the value cannot be cached, because its tags cannot be read."""
         notes = self.api.tags.notes(self._tags, self.api.end_of_call())
-        return (yield from self.api.spared(notes, None, "the value was returned but not cached"))
+        return (yield from self.api.best_effort(notes, None))
 
 
-def made(making: Making, lock_s: float, late: float) -> Script[Any]:
+def make_missing(making: Making, lock_s: float, late: float) -> Script[Any]:
     """Make a missing value. With ``lock_s`` only one of many callers does so, and the others wait
     until ``late``."""
     if lock_s:
@@ -150,67 +152,64 @@ class _OneOfMany:
     def value(self) -> Script[Any]:
         holder, pause = 0, PAUSE_S
         while monotonic() < self._late:
-            made = None if holder else (yield from self._under_lock())
+            made = None if holder else (yield from self._try_under_lock())
             if made is not None:
                 return made.value
             yield Pause(min(pause, max(self._late - monotonic(), 0.0)))
             pause = min(pause * 1.5, MAX_PAUSE_S)
-            found = yield from self._before_late(self._api.cached(self._wire))
+            found = yield from with_deadline(self._late, self._api.cached(self._wire))
             if found is not None:
                 return found.value
-            look = self._api.soft(self._look(holder), (0, False))
-            holder, has_failed = yield from self._before_late(look)
+            peek = self._api.or_miss(self._peek_lock(holder), (0, False))
+            holder, has_failed = yield from with_deadline(self._late, peek)
             if has_failed:
                 break
         return (yield from self._making.value())
 
-    def _before_late(self, script: Script[T]) -> Script[T]:
-        return by(self._late, script)
-
-    def _look(self, holder: int) -> Script[tuple[int, bool]]:
+    def _peek_lock(self, holder: int) -> Script[tuple[int, bool]]:
         """The version of the lock in force (0: it is free), and whether ``holder`` left no
         value."""
         peek = PeekOp((self._lock, failure_name(self._api, self._wire, holder)))
         yield peek
         return peek.versions[0], peek.versions[1] > 0
 
-    def _under_lock(self) -> Script[Just | None]:
+    def _try_under_lock(self) -> Script[Just | None]:
         """Make the value if we get the lock. None: another caller has it, or may have it by
         now."""
         hold = Hold(self._api.holds, self._lock)
-        until = ends_at(self._lock_s)
-        asked = self._api.soft(hold.take(self._lock_s), -1)
-        version = yield from self._before_late(asked)
+        until = monotonic() + self._lock_s  # the earliest end: it runs from its grant
+        asked = self._api.or_miss(hold.acquire(self._lock_s), -1)
+        version = yield from with_deadline(self._late, asked)
         if version < 0:  # the cluster failed, so there is no lock
             return Just((yield from self._making.value()))
-        return (yield from self._under(hold, until)) if version else None
+        return (yield from self._make_under(hold, until)) if version else None
 
-    def _under(self, hold: Hold, until: float) -> Script[Just | None]:
+    def _make_under(self, hold: Hold, until: float) -> Script[Just | None]:
         """Make the value under our lock. From ``until`` (monotonic seconds) on, the lock may have
         ended and another caller makes the value."""
         try:
             found = yield from self._api.cached(self._wire)  # may have been set meanwhile
             if found is not None or monotonic() >= until:
-                yield from self._give_back(hold)
+                yield from self._release(hold)
                 return found
             value = yield from self._making.value()
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
-            yield from self._give_back(hold, has_failed=isinstance(error, Exception))
+            yield from self._release(hold, has_failed=isinstance(error, Exception))
             raise
         could_keep = self._making.is_kept or self._making.is_overtaken
-        yield from self._give_back(hold, has_failed=not could_keep)
+        yield from self._release(hold, has_failed=not could_keep)
         return Just(value)
 
-    def _give_back(self, hold: Hold, *, has_failed: bool = False) -> Script[None]:
+    def _release(self, hold: Hold, *, has_failed: bool = False) -> Script[None]:
         end = monotonic() + self._api.options.timeout
         try:
             with suppress(TierclusterError):
                 if has_failed:
                     failure = failure_name(self._api, self._wire, hold.fence)
-                    yield from by(end, try_lock(failure, FAILED_S))
-                yield from by(end, hold.release())
+                    yield from with_deadline(end, try_lock(failure, FAILED_S))
+                yield from with_deadline(end, hold.release())
         finally:
             hold.give_up()
 

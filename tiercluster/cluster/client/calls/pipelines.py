@@ -26,7 +26,7 @@ from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
 from tiercluster.cluster.protocol.serialization import DEFAULT, TTL, Default
 
-from .scripts import NO_ROOM, Api
+from .api import NO_ROOM, Api
 from .steps import Script
 
 MAX_CALLS = 100_000  # in one pipeline
@@ -55,7 +55,7 @@ class Call:
     script: Callable[[], Script[Any]] | None = None
 
 
-class Calls:
+class PipelineCalls:
     """Collects calls. Invalid arguments raise immediately, cluster failures on execution."""
 
     def __init__(self, api: Api) -> None:
@@ -88,7 +88,7 @@ class Calls:
     ) -> Self:
         """Needs a message of its own."""
         fields = self._api.incr_fields(key, delta, initial, ttl)
-        script = partial(self._api.incremented, key, fields)
+        script = partial(self._api.send_incr, key, fields)
         return self._add(Call(Verb.INCR, fields.key, script=script))
 
     def decr(
@@ -162,7 +162,7 @@ def _results(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
         return [(yield from _alone(script()))]
     if calls[0].verb is Verb.GET:
         return (yield from _read(api, calls))
-    return (yield from _written(api, calls))
+    return (yield from _write(api, calls))
 
 
 def _alone(script: Script[Any]) -> Script[Any]:
@@ -174,9 +174,9 @@ def _alone(script: Script[Any]) -> Script[Any]:
 
 def _read(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
     read = GetOp([call.wire for call in calls])
-    missed = yield from _missed(api, api.fetch(read))
+    failure = yield from _failure_of(api, api.fetch(read))
     return [
-        _decoded(api, data, flags, call) if data is not None else missed or call.default
+        _decoded(api, data, flags, call) if data is not None else failure or call.default
         for call, data, flags in zip(calls, read.datas, read.flags, strict=True)
     ]
 
@@ -188,13 +188,13 @@ def _decoded(api: Api, data: bytes, flags: int, call: Call) -> Any:
         return call.default if api.swallows(error) else Failed(error)
 
 
-def _written(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
+def _write(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
     write = _write_of(calls)
     writing = api.unconfirmed.invalidating(write)
-    missed = yield from _missed(api, writing, always=calls[0].verb is Verb.ADD)
+    failure = yield from _failure_of(api, writing, always=calls[0].verb is Verb.ADD)
     answers = write.versions if isinstance(write, StoreOp) else write.found
     return [
-        Failed(Unavailable(NO_ROOM)) if answer == UNSTORED else bool(answer) or missed or False
+        Failed(Unavailable(NO_ROOM)) if answer == UNSTORED else bool(answer) or failure or False
         for answer in answers
     ]
 
@@ -216,7 +216,7 @@ def _write_of(calls: Sequence[Call]) -> StoreOp | TouchOp | DeleteOp:
     return write
 
 
-def _missed(api: Api, script: Script[Any], always: bool = False) -> Script[Failed | None]:
+def _failure_of(api: Api, script: Script[Any], always: bool = False) -> Script[Failed | None]:
     """Run a script. Returns the failure to report for its unanswered calls, or None if it succeeded
     or the failure counts as a miss. With ``always`` it never counts as a miss."""
     try:

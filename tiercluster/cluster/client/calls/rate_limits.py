@@ -23,7 +23,7 @@ from tiercluster.cluster.protocol.keys import Key, encode_key
 from tiercluster.cluster.protocol.messages import MAX_TTL_S, Incr
 from tiercluster.cluster.protocol.serialization import TTL, seconds
 
-from .scripts import Api
+from .api import Api
 from .steps import Script
 
 MIN_WINDOW_S = 0.01
@@ -46,11 +46,11 @@ def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Script[A
     # Each window has two counters of its own. A shared hash tag puts both on one node.
     digest = xxh3_128_hexdigest(b"%r:%s" % (float(per_s), encode_key(name)))
     tagged = api.space.rates().prefix + b"{%s}" % digest.encode()
-    asking = _asked(api, (tagged + b"0", tagged + b"1"), limit, per_s, cost)
-    return (yield from api.soft(asking, Allowance(True, limit, 0)))
+    counting = _count_call(api, (tagged + b"0", tagged + b"1"), limit, per_s, cost)
+    return (yield from api.or_miss(counting, Allowance(True, limit, 0)))
 
 
-def _asked(
+def _count_call(
     api: Api, wires: tuple[bytes, bytes], limit: int, per_s: float, cost: int
 ) -> Script[Allowance]:
     until = api.end_of_call()

@@ -3,8 +3,8 @@
 A script is a generator: it yields steps and returns the result. It does no I/O, so `Client` and
 `AsyncClient` run the same ones.
 
-`by`, `run` and `run_async` are the same loop around ``yield``, a call and ``await``. A shared
-helper could not contain those, and would add a call to each step of every request.
+`with_deadline`, `run` and `run_async` are the same loop around ``yield``, a call and ``await``. A
+shared helper could not contain those, and would add a call to each step of every request.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ Step = Operation | Pause | Make
 Script = Generator[Step, Any, T]
 
 
-def by(until: float, script: Script[T]) -> Script[T]:
+def with_deadline(until: float, script: Script[T]) -> Script[T]:
     """Run a script with one deadline (monotonic seconds) for all its operations."""
     try:
         step = next(script)

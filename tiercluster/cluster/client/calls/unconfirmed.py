@@ -18,7 +18,7 @@ from math import inf
 from time import monotonic
 from typing import NamedTuple, TypeVar
 
-from tiercluster.cluster.client.near_cache.near_cache import Near
+from tiercluster.cluster.client.near_cache.near_cache import NearCache
 from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     GetOp,
@@ -38,7 +38,7 @@ from tiercluster.cluster.errors import (
 )
 from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Hello, Kind
 
-from .steps import Pause, Script, by
+from .steps import Pause, Script, with_deadline
 
 N = TypeVar("N", bound=Hashable)
 
@@ -70,14 +70,14 @@ class Unconfirmed:
     """Shared by all threads of a client. ``debts`` is empty while the cluster is healthy, and then
     no call comes here. Without ``remembers`` it stays empty: the callers get the errors."""
 
-    def __init__(self, near: Near | None = None, *, remembers: bool = False) -> None:
+    def __init__(self, near: NearCache | None = None, *, remembers: bool = False) -> None:
         self.debts: dict[Hashable, _Debt] = {}  # by wire key, or by the name of a sweep
         self.is_closed = False
         self._sweeps: dict[Hashable, Sweep] = {}
         self._near, self._remembers = near, remembers
 
     def retry_soon(self) -> None:
-        """See to it that `retried` is run until nothing is owed. Left to the shell."""
+        """See to it that `retry_all` is run until nothing is owed. Left to the shell."""
 
     # --- failures -------------------------------------------------------------------------------
 
@@ -142,10 +142,13 @@ class Unconfirmed:
         """Carry out an operation, within ``timeout`` seconds, as if the deletes had been done."""
         self.retry_soon()  # the child of a fork has no thread yet
         operation.until = min(operation.until, monotonic() + timeout)
-        # Before it is sent: a delete may be confirmed while the old value is on its way here.
+        # What to hide is decided before the operation is sent. Otherwise:
+        # 1. The owner answers our read with the old value.
+        # 2. The thread's delete is confirmed, and the debt is forgotten.
+        # 3. The answer arrives here. Nothing is owed, so the old value would be returned.
         hidden = [index for index, key in enumerate(operation.keys) if self.hides(key)]
         if hidden and operation.is_write:
-            yield from self._settled([operation.keys[index] for index in hidden], operation.until)
+            yield from self._settle([operation.keys[index] for index in hidden], operation.until)
         try:
             yield operation
         finally:
@@ -153,14 +156,18 @@ class Unconfirmed:
                 for index in hidden:
                     operation.hide(index)
 
-    def _settled(self, keys: Sequence[bytes], until: float) -> Script[None]:
-        """Only one caller deletes a key at a time, and the others wait. Else its delete could
-        arrive after their write, and undo one that was acknowledged."""
+    def _settle(self, keys: Sequence[bytes], until: float) -> Script[None]:
+        """Do the deletes that are owed for these keys, or wait for those who are doing them."""
+        # Only one caller deletes a key at a time (`_claimed`). Otherwise:
+        # 1. The thread sends the delete that is owed, and it is delayed.
+        # 2. A caller that wants to write the key sends that delete too, and it is confirmed.
+        # 3. The caller's write is applied and acknowledged.
+        # 4. The thread's delete arrives, and removes the new value.
         while True:
-            yield from self._deleted(keys, until)
+            yield from self._delete(keys, until)
             for name, sweep in list(self._sweeps.items()):
                 if any(map(sweep.covers, keys)):
-                    yield from self._swept(name, until)
+                    yield from self._sweep(name, until)
             if not any(map(self.hides, keys)):
                 return
             if monotonic() >= until:
@@ -169,25 +176,25 @@ class Unconfirmed:
 
     # --- retries --------------------------------------------------------------------------------
 
-    def retried(self, timeout: float) -> Script[None]:
+    def retry_all(self, timeout: float) -> Script[None]:
         """Try all deletes once, with ``timeout`` seconds for each message or sweep. An owner that
         fails does not keep the others from theirs."""
-        look = MapOp()
-        yield look
-        assert look.router is not None
+        newest = MapOp()
+        yield newest
+        assert newest.router is not None
         keys = [name for name in list(self.debts) if isinstance(name, bytes)]
-        for owner, indices in look.router.by_owner(keys, range(len(keys))).items():
+        for owner, indices in newest.router.by_owner(keys, range(len(keys))).items():
             with suppress(TierclusterError):
                 # Claim nothing while we only wait for a connection: a write would wait with us.
-                yield NodeOp(Kind.HELLO, owner or look.answered_by, Hello())
+                yield NodeOp(Kind.HELLO, owner or newest.answered_by, Hello())
                 for at in range(0, len(indices), MAX_REQUEST_KEYS):
                     some = [keys[index] for index in indices[at : at + MAX_REQUEST_KEYS]]
-                    yield from self._deleted(some, monotonic() + timeout)
+                    yield from self._delete(some, monotonic() + timeout)
         for name in list(self._sweeps):
             with suppress(TierclusterError):
-                yield from self._swept(name, monotonic() + timeout)
+                yield from self._sweep(name, monotonic() + timeout)
 
-    def _deleted(self, keys: Iterable[bytes], until: float) -> Script[None]:
+    def _delete(self, keys: Iterable[bytes], until: float) -> Script[None]:
         with self._claimed(keys, until) as claims:
             by_version = defaultdict[int | None, dict[bytes, int]](dict)
             for key, noted in claims.items():
@@ -198,10 +205,10 @@ class Unconfirmed:
                 yield delete
                 self._confirm(some)
 
-    def _swept(self, name: Hashable, until: float) -> Script[None]:
+    def _sweep(self, name: Hashable, until: float) -> Script[None]:
         with self._claimed((name,), until) as claims:
             if claims and (sweep := self._sweeps.get(name)) is not None:
-                yield from by(until, sweep.script())
+                yield from with_deadline(until, sweep.script())
                 self._confirm(claims)
 
     @contextmanager

@@ -101,9 +101,9 @@ class Copy:
         self.is_used = False
 
 
-class NearCache:
-    """At most ``limit`` copies. Counts ``hits``, ``told`` (copies that their node invalidated) and
-    ``resets`` (all copies of a node dropped)."""
+class Copies:
+    """At most ``limit`` copies. Counts ``hits``, ``invalidations`` (copies that their node
+    invalidated) and ``resets`` (all copies of a node dropped)."""
 
     def __init__(self, limit: int, decoder: Decoder) -> None:
         self._limit = limit
@@ -113,7 +113,7 @@ class NearCache:
         self._clock = 0  # counts our own writes
         self._wrote: OrderedDict[bytes, int] = OrderedDict()  # keys written here: clock
         self._forgotten = 0  # all later writes are in `_wrote`
-        self.hits = self.told = self.resets = 0
+        self.hits = self.invalidations = self.resets = 0
 
     def __len__(self) -> int:
         return len(self._copies)
@@ -155,6 +155,13 @@ class NearCache:
 
     def keep(self, read: Read) -> bool:
         """Keep a copy of the answer if that is safe; return whether it was kept."""
+        # An answer may be outdated when it arrives, and no invalidation would follow it:
+        # 1. The node answers our read with version 1, on the connection of the call.
+        # 2. Version 2 is written. The invalidation comes first, on the connection of the feed,
+        #    and finds no copy to drop.
+        # 3. The answer arrives. As a copy it would be served until the key is written again.
+        # So the lease remembers recent invalidations (`vouches_for`). Our own writes are
+        # remembered likewise (``ticket``): their invalidation may come after they have returned.
         lease = self._leases.get(read.node)
         if (
             lease is None
@@ -275,7 +282,7 @@ class NearCache:
         copy = self._copies.get(key)
         if copy is not None and copy.lease is lease and copy.seq < lease.seq:
             del self._copies[key]
-            self.told += 1
+            self.invalidations += 1
 
     def lost(self, node: str) -> None:
         """The connection, a message or the subscription was lost: stop serving copies of this

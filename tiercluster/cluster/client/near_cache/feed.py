@@ -3,7 +3,7 @@
     request a lease from each node every RENEW_S while the cache is read
     apply the nodes' messages in order; a lease runs from the moment its request was sent
 
-It writes to the `NearCache` under a lock that it shares with the calls. If the thread gets no CPU
+It writes to the `Copies` under a lock that it shares with the calls. If the thread gets no CPU
 time, the leases expire and the calls ask the nodes instead.
 """
 
@@ -15,7 +15,6 @@ import os
 import random
 import threading
 import time
-from collections.abc import Iterable
 
 import zmq
 
@@ -40,12 +39,12 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.tiermap import TierMap
 
-from .copies import NearCache
+from .copies import Copies
 
 RENEW_S = 0.1
 OVERDUE_S = 1.0  # without an answer: the node is asked again
 IDLE_S = 5.0  # without a read: no more leases are requested; the copies stay
-SHY_S = 30.0  # before retrying a node that refused a lease
+REFUSED_S = 30.0  # before retrying a node that refused a lease
 AGAIN_S = 1.0  # after a failure
 AUDIT_S = 1.0
 AUDIT_KEYS = 16
@@ -54,21 +53,21 @@ JOIN_S = 2.0
 _log = logging.getLogger("tiercluster")
 
 
-class _Seat:
-    """The state of one node. ``speaks``: it has answered a lease request on this connection."""
+class _Subscription:
+    """Our state at one node. ``has_granted``: it has granted a lease on this connection."""
 
-    __slots__ = ("asked", "link_epoch", "next_at", "speaks")
+    __slots__ = ("has_granted", "link_epoch", "next_at", "pending")
 
     def __init__(self, link_epoch: int) -> None:
         self.link_epoch = link_epoch
-        self.asked: dict[int, float] = {}  # the pending request: when it was sent
+        self.pending: dict[int, float] = {}  # the pending request: when it was sent
         self.next_at = 0.0
-        self.speaks = False
+        self.has_granted = False
 
     def due_at(self) -> float:
         """When to send the next request. Only one at a time: each request without a subscription
         would start a new one."""
-        return max([self.next_at, *(sent_at + OVERDUE_S for sent_at in self.asked.values())])
+        return max([self.next_at, *(sent_at + OVERDUE_S for sent_at in self.pending.values())])
 
 
 class NearFeed:
@@ -79,7 +78,7 @@ class NearFeed:
         self,
         seeds: tuple[str, ...],
         keys: CurveKeys | None,
-        cache: NearCache,
+        copies: Copies,
         lock: threading.RLock,
     ) -> None:
         self.client = os.urandom(CLIENT_ID_BYTES)
@@ -87,8 +86,8 @@ class NearFeed:
         self.audited = self.stale = 0  # copies compared; copies found stale (must be 0)
         self.reads = 0  # written by the calls: reads that missed the cache
         self._seeds, self._keys = seeds, keys
-        self._cache, self._lock = cache, lock
-        self._seats: dict[str, _Seat] = {}
+        self._copies, self._lock = copies, lock
+        self._subscriptions: dict[str, _Subscription] = {}
         self._router: Router | None = None
         self._seen = (-1, -1)
         self._used_at = 0.0
@@ -104,11 +103,11 @@ class NearFeed:
 
     def stop(self) -> None:
         """Stop the thread and wait for it. Nothing is served from the cache after that."""
-        self.leave()
+        self.stop_soon()
         if self._thread.ident and threading.current_thread() is not self._thread:
             self._thread.join(JOIN_S)
 
-    def leave(self) -> None:
+    def stop_soon(self) -> None:
         """Tell the thread to end soon."""
         self._is_stopped = True
         with contextlib.suppress(IndexError):  # already done, or the thread has not started
@@ -128,7 +127,7 @@ class NearFeed:
             try:
                 self._serve()
             finally:
-                self.leave()
+                self.stop_soon()
                 os.close(self._wake)
 
     def _serve(self) -> None:
@@ -150,45 +149,42 @@ class NearFeed:
             return new_context()
         except Unavailable as error:
             _log.info("near cache: %s", error)
-        self._wait((), AGAIN_S)
+        wait_for((), AGAIN_S, self._wake)
         return None
 
     def _loop(self, members: Members) -> None:
         while not self._is_stopped:
             pause = RENEW_S
             try:
-                pause = self._turn(members, time.monotonic())
+                pause = self.turn(members, time.monotonic())
             except (TierclusterError, zmq.ZMQError) as error:
                 _log.info("near cache: %s: %s", type(error).__name__, error)
                 self._give_up()
                 pause = AGAIN_S
-            self._wait(members, pause)
+            wait_for(members, pause, self._wake)
 
     def _give_up(self) -> None:
         self.may_watch = False
-        self._seats.clear()
+        self._subscriptions.clear()
         with self._lock:
-            self._cache.lost_all()
+            self._copies.lost_all()
 
-    def _wait(self, links: Iterable[Link], seconds: float) -> None:
-        wait_for(links, seconds, self._wake)
-
-    def _turn(self, members: Members, now: float) -> float:
+    def turn(self, members: Members, now: float) -> float:
         """Process all received messages and send all due requests. Returns the seconds until the
         next one."""
         if not members.links:
             members.open_more()
         for link in members:
             members.maintain(link, now)
-            self._read(members, link, now)
+            self._receive(members, link, now)
         members.follow(now, lambda: False)
         self._follow_map(members)
-        return self._ask_all(members, now)
+        return self._renew_all(members, now)
 
-    def _leave(self, node: str) -> None:
-        self._seats.pop(node, None)
+    def _drop_node(self, node: str) -> None:
+        self._subscriptions.pop(node, None)
         with self._lock:
-            self._cache.lost(node)
+            self._copies.lost(node)
 
     # --- the map --------------------------------------------------------------------------------
 
@@ -200,50 +196,63 @@ class NearFeed:
         self._router = router
         if before is None or not _is_same_ring(before.tier_map, router.tier_map):
             with self._lock:
-                self._cache.lost_all()
-            for node in self._seats.keys() - set(_serving(router)):
-                del self._seats[node]
+                self._copies.lost_all()
+            for node in self._subscriptions.keys() - set(_serving(router)):
+                del self._subscriptions[node]
 
-    def _ask_all(self, members: Members, now: float) -> float:
+    def _renew_all(self, members: Members, now: float) -> float:
         serving = _serving(self._router) if self._router else []
         if self._is_idle(now):
             return RENEW_S
         for node in serving:
-            self._ask_if_due(members, node, now)
+            self._renew_if_due(members, node, now)
         if self.may_watch and now >= self._audit_at:
             self._audit_at = now + AUDIT_S
             self._audit(members, now)
-        seats = [self._seats.get(node) for node in serving]
-        self.may_watch = bool(seats) and all(seat is not None and seat.speaks for seat in seats)
-        return min([RENEW_S, *(seat.due_at() - now for seat in seats if seat is not None)])
+        subscriptions = [self._subscriptions.get(node) for node in serving]
+        self.may_watch = bool(subscriptions) and all(
+            subscription is not None and subscription.has_granted for subscription in subscriptions
+        )
+        return min(
+            [
+                RENEW_S,
+                *(
+                    subscription.due_at() - now
+                    for subscription in subscriptions
+                    if subscription is not None
+                ),
+            ]
+        )
 
     def _is_idle(self, now: float) -> bool:
-        seen = (self._cache.hits, self.reads)
+        seen = (self._copies.hits, self.reads)
         if seen != self._seen:
             self._seen, self._used_at = seen, now
         return now >= self._used_at + IDLE_S
 
     # --- leases ---------------------------------------------------------------------------------
 
-    def _ask_if_due(self, members: Members, node: str, now: float) -> None:
+    def _renew_if_due(self, members: Members, node: str, now: float) -> None:
         link_epoch = members.reach(node)
-        seat = self._seats.get(node)
-        if seat is not None and seat.link_epoch != link_epoch:
-            self._leave(node)
-            seat = None
+        subscription = self._subscriptions.get(node)
+        if subscription is not None and subscription.link_epoch != link_epoch:
+            self._drop_node(node)
+            subscription = None
         if link_epoch is None:
             return
-        if seat is None:
-            seat = self._seats[node] = _Seat(link_epoch)
-        if now >= seat.due_at():
-            self._ask(members, node, seat, now)
+        if subscription is None:
+            subscription = self._subscriptions[node] = _Subscription(link_epoch)
+        if now >= subscription.due_at():
+            self._request_lease(members, node, subscription, now)
 
-    def _ask(self, members: Members, node: str, seat: _Seat, now: float) -> None:
-        lease = NearLease(self._cache.subscription(node))
-        seat.next_at = now + RENEW_S
-        seat.asked.clear()
+    def _request_lease(
+        self, members: Members, node: str, subscription: _Subscription, now: float
+    ) -> None:
+        lease = NearLease(self._copies.subscription(node))
+        subscription.next_at = now + RENEW_S
+        subscription.pending.clear()
         if rid := members.send(members.by_node[node], Kind.NEAR_LEASE, lease):
-            seat.asked[rid] = now
+            subscription.pending[rid] = now
 
     # --- audits ---------------------------------------------------------------------------------
 
@@ -254,7 +263,7 @@ class NearFeed:
         it may have evicted them: a copy that outlives a delete goes unnoticed."""
         self._audits.clear()
         with self._lock:
-            copies = list(self._cache.copies(now))
+            copies = list(self._copies.copies(now))
         asked: dict[str, list[tuple[bytes, int]]] = {}
         for key, version, node in random.sample(copies, min(AUDIT_KEYS, len(copies))):
             asked.setdefault(node, []).append((key, version))
@@ -265,15 +274,15 @@ class NearFeed:
             if rid := members.send(link, Kind.PEEK, Peek(tuple([key for key, _ in some]))):
                 self._audits[rid] = node, some
 
-    def _take_audit(self, rid: int, peeked: Peeked, now: float) -> None:
+    def _handle_audit(self, rid: int, peeked: Peeked, now: float) -> None:
         node, asked = self._audits.pop(rid, ("", []))
         with self._lock:
             for (key, version), newest in zip(asked, peeked.versions, strict=False):
-                if self._cache.has(key, version, node, now):
+                if self._copies.has(key, version, node, now):
                     self.audited += 1
                     self.stale += version < newest
 
-    def _read(self, members: Members, link: Link, now: float) -> None:
+    def _receive(self, members: Members, link: Link, now: float) -> None:
         while True:
             try:
                 reply = link.receive(now)
@@ -281,51 +290,57 @@ class NearFeed:
                 raise ProtocolError(f"invalid message from {link.address}: {error}") from None
             if reply is None:
                 return
-            self._take(members, link, reply, now)
+            self._dispatch(members, link, reply, now)
 
-    def _take(self, members: Members, link: Link, reply: Reply, now: float) -> None:
+    def _dispatch(self, members: Members, link: Link, reply: Reply, now: float) -> None:
         node, fields = link.node, reply.fields
-        seat = self._seats.get(node)
+        subscription = self._subscriptions.get(node)
         if isinstance(fields, Invalidated):
             with self._lock:
-                is_whole = self._cache.invalidated(
+                is_whole = self._copies.invalidated(
                     node, fields.subscription, fields.seq, fields.keys, fields.everything
                 )
-            if not is_whole and seat is not None:
-                seat.next_at = now
+            if not is_whole and subscription is not None:
+                subscription.next_at = now
         elif isinstance(fields, NearGrant):
-            self._take_grant(node, seat, reply.rid, fields, now)
+            self._handle_grant(node, subscription, reply.rid, fields, now)
         elif isinstance(fields, Peeked):
-            self._take_audit(reply.rid, fields, now)
+            self._handle_audit(reply.rid, fields, now)
         elif isinstance(fields, Refusal) and reply.kind is not Kind.PEEK:
-            self._take_refusal(node, seat, reply, now)
+            self._handle_refusal(node, subscription, reply, now)
         elif members.pop_own(reply.rid) or reply.kind is Kind.MAP_PUSH:
             members.apply_map(link, reply)
         if reply.map_version > members.feed.version:
             members.ask_for_map(link)
 
-    def _take_grant(
-        self, node: str, seat: _Seat | None, rid: int, grant: NearGrant, now: float
+    def _handle_grant(
+        self, node: str, subscription: _Subscription | None, rid: int, grant: NearGrant, now: float
     ) -> None:
-        sent_at = seat.asked.pop(rid, None) if seat is not None else None
-        if seat is None or sent_at is None:
+        sent_at = subscription.pending.pop(rid, None) if subscription is not None else None
+        if subscription is None or sent_at is None:
             return  # from an earlier connection
-        seat.speaks = True
+        subscription.has_granted = True
+        # The lease runs from our request, not from this answer. Otherwise:
+        # 1. The node grants a lease, and its answer is delayed.
+        # 2. A key is written, and the connection fails before the invalidation gets here.
+        # 3. We would serve the old copy for that delay, and for a whole lease after it.
         until = sent_at + grant.valid_ms / 1000
         with self._lock:
-            is_whole = self._cache.granted(node, grant.subscription, grant.seq, until)
+            is_whole = self._copies.granted(node, grant.subscription, grant.seq, until)
         if not is_whole:
-            seat.next_at = now
+            subscription.next_at = now
 
-    def _take_refusal(self, node: str, seat: _Seat | None, reply: Reply, now: float) -> None:
+    def _handle_refusal(
+        self, node: str, subscription: _Subscription | None, reply: Reply, now: float
+    ) -> None:
         """The node does not allow near caches, so none of its keys are kept."""
-        if seat is None or (reply.rid and reply.rid not in seat.asked):
+        if subscription is None or (reply.rid and reply.rid not in subscription.pending):
             return
         _log.info("near cache: %s: %s: %s", node, Status(reply.status).name, reply.fields)
-        seat.speaks, seat.next_at = False, now + SHY_S
-        seat.asked.clear()
+        subscription.has_granted, subscription.next_at = False, now + REFUSED_S
+        subscription.pending.clear()
         with self._lock:
-            self._cache.lost(node)
+            self._copies.lost(node)
 
 
 def _serving(router: Router) -> list[str]:

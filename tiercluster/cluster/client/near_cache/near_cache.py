@@ -27,7 +27,7 @@ from tiercluster.cluster.client.threads import process
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.keys import Key
 
-from .copies import ABSENT, FOREVER, Decoder, NearCache, Read
+from .copies import ABSENT, FOREVER, Copies, Decoder, Read
 from .feed import NearFeed
 
 
@@ -43,52 +43,68 @@ class NearFigures(NamedTuple):
     stale: int = 0
 
 
-class _Own:
+class NearState:
     """The state of one process, always replaced as a whole."""
 
     def __init__(self, limit: int, decoder: Decoder) -> None:
         self.process = process()
         self.lock = threading.RLock()
-        self.copies = NearCache(limit, decoder)
+        self.copies = Copies(limit, decoder)
         self.feed: NearFeed | None = None
-        self.let_go: Callable[[], object] = lambda: None  # of the feed, by its finalizer
+        self.detach_finalizer: Callable[[], object] = lambda: None  # that of the feed
 
-    def leave(self) -> None:
+    def stop_soon(self) -> None:
         """Tell the thread to end, without waiting for it."""
         if self.feed is not None and self.process == process():
-            self.feed.leave()
-            self.let_go()
+            self.feed.stop_soon()
+            self.detach_finalizer()
+
+    def keep(self, operation: WatchOp) -> None:
+        """Keep copies of the values that were read, where that is safe."""
+        if self.feed is None or self.feed.client != operation.watcher:
+            return  # the state was replaced since the request
+        ticket = operation.ticket
+        for index, node, subscription, seq, version, ttl in operation.kept:
+            key, data, flags = operation.keys[index], operation.datas[index], operation.flags[index]
+            expires = FOREVER if ttl is None else operation.began + ttl
+            if data is not None:
+                read = Read(node, subscription, seq, key, data, flags, version, expires, ticket)
+                self.copies.keep(read)
+
+    def drop_outdated(self, operation: GetOp) -> None:
+        """Drop the copies of which this read has seen another version."""
+        for index, key in enumerate(operation.keys):
+            found = operation.found(index)
+            self.copies.saw(key, found.version if found else 0)
 
 
-class Near:
+class NearCache:
     """Safe to share between threads, tasks and event loops."""
 
     def __init__(
         self, limit: int, seeds: tuple[str, ...], keys: CurveKeys | None, decoder: Decoder
     ) -> None:
         self._limit, self._seeds, self._keys, self._decoder = limit, seeds, keys, decoder
-        self._inherited: list[
-            object
-        ] = []  # state of the parent: a child must not touch or collect it
+        self._inherited: list[NearState] = []  # a child must not touch or collect its parent's
         self._is_closed = False
         self.misses = 0
-        self._own = _Own(limit, decoder)
+        self._own = NearState(limit, decoder)
 
-    def _restart(self) -> _Own:
-        past, self._own = self._own, _Own(self._limit, self._decoder)
+    def _restart(self) -> NearState:
+        past, self._own = self._own, NearState(self._limit, self._decoder)
         if past.process == process():
-            past.leave()
+            past.stop_soon()
         else:
             self._inherited.append(past)
         return self._own
 
-    def _ours(self) -> _Own:
+    def _ours(self) -> NearState:
         """The state of this process. After a fork several threads may each create one; the last one
         stays."""
         own = self._own
         return own if own.process == process() else self._restart()
 
-    def _alone(self, work: Callable[[_Own], None]) -> None:
+    def _locked(self, work: Callable[[NearState], None]) -> None:
         """Do the work under the lock; repeat it if the state was replaced meanwhile."""
         own = None
         while own is not self._own:
@@ -102,10 +118,10 @@ class Near:
                 self._restart()
                 raise
             if own is not self._own:
-                own.leave()
+                own.stop_soon()
 
     @property
-    def copies(self) -> NearCache:
+    def copies(self) -> Copies:
         return self._own.copies
 
     def disconnect(self) -> None:
@@ -136,7 +152,7 @@ class Near:
     def find_wire(self, wire: bytes) -> Any:
         return self.copies.find(wire, time.monotonic())
 
-    def reading(self, keys: Sequence[bytes]) -> GetOp:
+    def new_read(self, keys: Sequence[bytes]) -> GetOp:
         """The operation that reads the missing keys from their nodes and, if possible, keeps the
         values."""
         self.misses += len(keys)
@@ -147,18 +163,18 @@ class Near:
 
     def _own_feed(self) -> NearFeed | None:
         if self._ours().feed is None and not self._is_closed:
-            self._alone(self._start_feed)
+            self._locked(self._start_feed)
         feed = self._own.feed
         if feed is not None:
             feed.reads += 1
         return feed
 
-    def _start_feed(self, own: _Own) -> None:
+    def _start_feed(self, own: NearState) -> None:
         if own.feed is not None:
             return
         own.feed = feed = NearFeed(self._seeds, self._keys, own.copies, own.lock)
         # The thread does not keep this object alive. It ends with it if nobody calls `close`.
-        own.let_go = weakref.finalize(self, _stop_in, own.process, feed).detach
+        own.detach_finalizer = weakref.finalize(self, _stop_in_process, own.process, feed).detach
         feed.start()
 
     # --- around calls ---------------------------------------------------------------------------
@@ -169,24 +185,24 @@ class Near:
 
     def begin(self, operation: Operation) -> None:
         if operation.is_write and not isinstance(operation, DeletePrefixOp):
-            self._alone(lambda own: own.copies.begin_write(operation.keys))
+            self._locked(lambda own: own.copies.begin_write(operation.keys))
 
     def end(self, operation: Operation) -> None:
         if isinstance(operation, WatchOp):
             if operation.kept:
-                self._alone(lambda own: _keep(own, operation))
+                self._locked(lambda own: own.keep(operation))
         elif isinstance(operation, DeletePrefixOp) or (
             isinstance(operation, ScanOp) and operation.to_delete
         ):
             self.forget(None)
         elif operation.is_write:
-            self._alone(lambda own: own.copies.wrote(operation.keys))
+            self._locked(lambda own: own.copies.wrote(operation.keys))
         elif isinstance(operation, GetOp) and operation.meta:
-            self._alone(lambda own: _saw(own, operation))
+            self._locked(lambda own: own.drop_outdated(operation))
 
     def forget(self, keys: Sequence[bytes] | None) -> None:
         """Drop the copies of these keys (None: of all), and keep none from reads under way."""
-        self._alone(lambda own: own.copies.wrote_all() if keys is None else own.copies.wrote(keys))
+        self._locked(lambda own: own.copies.wrote_all() if keys is None else own.copies.wrote(keys))
 
     # --- inspection -----------------------------------------------------------------------------
 
@@ -194,20 +210,26 @@ class Near:
         copies, feed = self._own.copies, self._own.feed
         audited, stale = (feed.audited, feed.stale) if feed is not None else (0, 0)
         return NearFigures(
-            copies.hits, self.misses, len(copies), copies.told, copies.resets, audited, stale
+            copies.hits,
+            self.misses,
+            len(copies),
+            copies.invalidations,
+            copies.resets,
+            audited,
+            stale,
         )
 
     def sample(self, count: int) -> list[tuple[bytes, int, str]]:
         """Some of the copies that may be served now: wire keys, versions, nodes."""
         copies: list[tuple[bytes, int, str]] = []
-        self._alone(lambda own: copies.extend(own.copies.copies(time.monotonic())))
+        self._locked(lambda own: copies.extend(own.copies.copies(time.monotonic())))
         return random.sample(copies, min(count, len(copies)))
 
 
 class _Around:
     __slots__ = ("_near", "_operation")
 
-    def __init__(self, near: Near, operation: Operation) -> None:
+    def __init__(self, near: NearCache, operation: Operation) -> None:
         self._near, self._operation = near, operation
 
     def __enter__(self) -> None:
@@ -222,35 +244,6 @@ class _Around:
         self._near.end(self._operation)
 
 
-def _keep(own: _Own, operation: WatchOp) -> None:
-    if own.feed is None or own.feed.client != operation.watcher:
-        return  # the state was replaced since the request
-    keys, datas, flags = operation.keys, operation.datas, operation.flags
-    began, ticket = operation.began, operation.ticket
-    for index, node, subscription, seq, version, ttl in operation.kept:
-        data, expires = datas[index], FOREVER if ttl is None else began + ttl
-        if data is not None:
-            own.copies.keep(
-                Read(
-                    node,
-                    subscription,
-                    seq,
-                    keys[index],
-                    data,
-                    flags[index],
-                    version,
-                    expires,
-                    ticket,
-                )
-            )
-
-
-def _saw(own: _Own, operation: GetOp) -> None:
-    for index, key in enumerate(operation.keys):
-        found = operation.found(index)
-        own.copies.saw(key, found.version if found else 0)
-
-
-def _stop_in(of: tuple[int, int], feed: NearFeed) -> None:
+def _stop_in_process(of: tuple[int, int], feed: NearFeed) -> None:
     if of == process():
         feed.stop()

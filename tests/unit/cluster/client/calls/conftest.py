@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tiercluster.cluster.client.calls import holds, locks, making, scripts
+from tiercluster.cluster.client.calls import api, holds, locks, making
 
 from .memory import Memory
 
@@ -15,7 +15,7 @@ from .memory import Memory
 def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
     """The scripts use the memory's clock, and random numbers are always 0.5."""
     made = Memory()
-    for module in (scripts, making, locks, holds):
+    for module in (api, making, locks, holds):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     monkeypatch.setattr(random, "random", lambda: 0.5)
     return made

@@ -9,8 +9,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from tests.harness.memory_cluster import MemoryCluster, joined
-from tiercluster.cluster.client.calls.on_error import Swallowed
-from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.api import Api, Swallowed
 from tiercluster.cluster.client.calls.steps import Make, Pause, Script, Step
 from tiercluster.cluster.client.options import make_options
 from tiercluster.cluster.client.session.operations import Operation

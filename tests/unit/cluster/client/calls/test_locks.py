@@ -173,7 +173,9 @@ def test_only_so_many_locks_wait_to_be_released(
 ) -> None:
     monkeypatch.setattr(holds, "MAX_GIVEN_UP", 2)
     api = calls()
+    api.holds = holds.Holds(report=api.swallowed.note)
     for name in "abc":
         fail(memory, LockState(api, name, 600).acquire(0), DeadlineExceeded())
     memory.run(api.holds.tend())
     assert len(memory.locks) == 1
+    assert api.swallowed.counts() == {"NotRemembered": 1}

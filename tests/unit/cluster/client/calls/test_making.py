@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from tiercluster.cluster.client.calls.api import Api
 from tiercluster.cluster.client.calls.making import MAKER_LOCK_S, get_or_set
-from tiercluster.cluster.client.calls.scripts import Api
 from tiercluster.cluster.client.calls.steps import Make, Pause, Script
 
 from .memory import Memory, Outcome, Takes, calls

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from tiercluster.cluster.client.calls.members import Pattern
+from tiercluster.cluster.client.calls.scans import Pattern
 from tiercluster.cluster.errors import InvalidKey
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.harness.seeds import seeds
-from tiercluster.cluster.client.calls.pipelines import MAX_CALLS, Calls
+from tiercluster.cluster.client.calls.pipelines import MAX_CALLS, PipelineCalls
 from tiercluster.cluster.client.session.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.cluster.errors import CannotWrite, InvalidKey, Unavailable
 from tiercluster.cluster.protocol.messages import Mode
@@ -17,12 +17,12 @@ from tiercluster.cluster.protocol.serialization import Encoding
 from .memory import Memory
 
 
-def run(memory: Memory, calls: Calls, raises: bool = False) -> Any:
+def run(memory: Memory, calls: PipelineCalls, raises: bool = False) -> Any:
     return memory.run(calls._execution(raises))
 
 
 def test_calls_of_a_kind_travel_together_and_each_key_keeps_its_order(memory: Memory) -> None:
-    calls = Calls(memory.api)
+    calls = PipelineCalls(memory.api)
     for i in range(50):
         calls.set(f"k{i}", i).get(f"k{i}").get("none", "nothing")
     calls.set("k0", "last").get("k0").delete("k1").get("k1").incr("n", initial=0).decr("n")
@@ -37,14 +37,14 @@ def test_calls_of_a_kind_travel_together_and_each_key_keeps_its_order(memory: Me
 def test_a_pipeline_gives_what_the_calls_give_one_by_one(seed: int) -> None:
     chance = random.Random(seed)
     together, alone = Memory(), Memory()
-    calls, expected = Calls(together.api), []
+    calls, expected = PipelineCalls(together.api), []
     for i in range(40):
         verb = chance.choice(("get", "set", "add", "delete", "touch", "incr"))
         key = chance.choice("abc")
         arguments: tuple[Any, ...] = {"set": (i,), "add": (i,), "touch": (60,)}.get(verb, ())
         named = {"initial": 0} if verb == "incr" else {}
         getattr(calls, verb)(key, *arguments, **named)
-        one = Calls(alone.api)
+        one = PipelineCalls(alone.api)
         getattr(one, verb)(key, *arguments, **named)
         expected += run(alone, one)
     assert run(together, calls) == expected
@@ -54,12 +54,19 @@ def test_each_call_that_failed_has_its_error(memory: Memory) -> None:
     away = Unavailable("away")
     memory.run(memory.api.set("there", 1, None))
     memory.fails[OnceStoreOp] = away
-    calls = Calls(memory.api).get("there").add("a", 1).incr("missing").set("b", 2).delete("there")
+    calls = (
+        PipelineCalls(memory.api)
+        .get("there")
+        .add("a", 1)
+        .incr("missing")
+        .set("b", 2)
+        .delete("there")
+    )
     one, add, incr, stored, deleted = run(memory, calls)
     assert (one, add, stored, deleted) == (1, away, True, True)
     assert isinstance(incr, KeyError)
     with pytest.raises(Unavailable):
-        run(memory, Calls(memory.api).add("a", 1).set("c", 3), raises=True)
+        run(memory, PipelineCalls(memory.api).add("a", 1).set("c", 3), raises=True)
     assert memory.run(memory.api.get("c", None)) == 3
 
 
@@ -67,7 +74,7 @@ def test_failures_are_misses_if_so_told() -> None:
     memory = Memory("miss")
     memory.fails = {GetOp: Unavailable("away"), StoreOp: Unavailable("away")}
     memory.fails[OnceStoreOp] = Unavailable("away")
-    results = run(memory, Calls(memory.api).get("a", 5).set("a", 1).add("b", 1))
+    results = run(memory, PipelineCalls(memory.api).get("a", 5).set("a", 1).add("b", 1))
     assert results[:2] == [5, False]
     assert isinstance(results[2], Unavailable)
     assert memory.api.swallowed.counts() == {"Unavailable": 2}
@@ -76,12 +83,12 @@ def test_failures_are_misses_if_so_told() -> None:
 def test_a_value_that_cannot_be_read_is_a_miss_if_so_told() -> None:
     memory = Memory("miss")
     memory.carry_out(StoreOp(Mode.SET, [b"\0k"], [b"\xff\xff"], bytes([Encoding.CBOR]), None))
-    assert run(memory, Calls(memory.api).get("k", 5), raises=True) == [5]
+    assert run(memory, PipelineCalls(memory.api).get("k", 5), raises=True) == [5]
     assert memory.api.swallowed.counts() == {"SerializationError": 1}
 
 
 def test_wrong_arguments_are_named_when_the_call_is_collected(memory: Memory) -> None:
-    calls = Calls(memory.api)
+    calls = PipelineCalls(memory.api)
     with pytest.raises(InvalidKey):
         calls.get("")
     with pytest.raises(CannotWrite):

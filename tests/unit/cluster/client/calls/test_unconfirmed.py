@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
+from tiercluster.cluster.client.calls.api import Api, Swallowed
 from tiercluster.cluster.client.calls.making import get_or_set
-from tiercluster.cluster.client.calls.on_error import Swallowed
-from tiercluster.cluster.client.calls.pipelines import Calls
-from tiercluster.cluster.client.calls.scripts import Api
+from tiercluster.cluster.client.calls.pipelines import PipelineCalls
 from tiercluster.cluster.client.calls.steps import Pause
 from tiercluster.cluster.client.calls.unconfirmed import MAX_KEYS, MAX_SWEEPS, Sweep, Unconfirmed
 from tiercluster.cluster.client.session.operations import DeleteOp, GetOp, StoreOp, TouchOp
@@ -33,7 +32,7 @@ class Owing(Memory):
     def failing(self, script: Any) -> Any:
         self.fails = dict.fromkeys((DeleteOp, GetOp, StoreOp, TouchOp), AWAY)
         try:
-            return self.run(self.api.soft(script, None))
+            return self.run(self.api.or_miss(script, None))
         finally:
             self.fails = {}
 
@@ -46,7 +45,7 @@ def test_a_full_memory_raises_and_forgets_nothing() -> None:
     api = memory.api
     memory.failing(api.delete_many(map(str, range(MAX_KEYS))))
     memory.failing(api.delete("7", None))  # takes no more room
-    pipeline = Calls(api).delete("k")._execution(True)
+    pipeline = PipelineCalls(api).delete("k")._execution(True)
     for script in (api.delete("k", None), api.set("k", 2, None), pipeline):
         with pytest.raises(Unavailable, match=f"at most {MAX_KEYS} keys"):
             memory.failing(script)

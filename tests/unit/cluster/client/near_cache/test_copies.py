@@ -13,7 +13,7 @@ from tiercluster.cluster.client.near_cache.copies import (
     FOREVER,
     MAX_COPY_BYTES,
     MAX_DECODED_BYTES,
-    NearCache,
+    Copies,
     Read,
 )
 from tiercluster.cluster.protocol.serialization import INT, RAW, Encoding, ValueCodec
@@ -24,9 +24,9 @@ NOW = 10.0
 UNTIL = 10.4
 
 
-def cache(limit: int = 10) -> NearCache:
+def cache(limit: int = 10) -> Copies:
     """With a lease of n1 under subscription 7, after message 3."""
-    made = NearCache(limit, ValueCodec("cbor"))
+    made = Copies(limit, ValueCodec("cbor"))
     assert made.granted("n1", 7, 3, UNTIL)
     return made
 
@@ -74,7 +74,7 @@ def test_what_the_node_tells_drops_the_copy() -> None:
     assert near.invalidated("n1", 7, 4, [K], False)
     assert near.find(K, NOW) is ABSENT
     assert near.find(L, NOW) == b"1"
-    assert near.told == 1
+    assert near.invalidations == 1
 
 
 def test_an_answer_that_was_overtaken_by_the_news_is_not_kept() -> None:

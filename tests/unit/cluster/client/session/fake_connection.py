@@ -52,7 +52,7 @@ class FakeConnection:
     def receive(self, now: float, *, only_directly: bool = False) -> Reply | None:
         if not self._arrived:
             return None
-        return decode_reply(self._arrived.popleft())
+        return self.decode(self._arrived.popleft(), now)
 
     def decode(self, frames: list[bytes], now: float) -> Reply:
         self.silent_since = 0.0

@@ -122,8 +122,17 @@ def test_a_set_of_unknown_outcome_is_asked_about_once_more_and_by_its_name() -> 
     world.answer(first, Status.UNKNOWN_OUTCOME, Refusal("forgotten"))
     second = asked(world, 0.5)
     assert second.prior == rid
-    world.answer(second, Status.UNKNOWN_OUTCOME, Refusal("forgotten"))
+    world.answer(second, Status.UNKNOWN_OUTCOME, Refusal("in other words"))
     assert_unknown(world)
+
+
+def test_a_set_of_unknown_outcome_gets_its_second_try_at_each_node() -> None:
+    world = world_of(store())
+    world.answer(asked(world), Status.UNKNOWN_OUTCOME, Refusal("forgotten"))
+    go_down(world, owner_of(KEY))
+    world.answer(asked(world, 0.3), Status.UNKNOWN_OUTCOME, Refusal("forgotten"))
+    world.answer(asked(world, 0.6), Status.OK, Stored((1,)))
+    assert world.attempt.error is None
 
 
 def test_a_set_names_the_first_request_that_may_have_been_applied_and_its_time() -> None:

@@ -13,7 +13,7 @@ import zmq
 from tests.harness.cluster import wait_until
 from tiercluster import Client
 from tiercluster.cluster.client.near_cache import feed
-from tiercluster.cluster.client.near_cache.near_cache import Near
+from tiercluster.cluster.client.near_cache.near_cache import NearCache
 from tiercluster.cluster.client.session.session import Pool
 from tiercluster.cluster.client.threads import _renew, fork_lock
 from tiercluster.cluster.net.sockets import new_context
@@ -25,7 +25,7 @@ ADDRESS = "127.0.0.1:1"
 
 @pytest.mark.parametrize(
     "make",
-    [lambda: Pool((ADDRESS,), None), lambda: Near(10, (ADDRESS,), None, ValueCodec("cbor"))],
+    [lambda: Pool((ADDRESS,), None), lambda: NearCache(10, (ADDRESS,), None, ValueCodec("cbor"))],
     ids=["pool", "near"],
 )
 def test_a_child_leaves_what_it_inherited_alone(monkeypatch: pytest.MonkeyPatch, make: Any) -> None:
@@ -100,7 +100,7 @@ def test_a_near_cache_begins_once_descriptors_are_there(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(feed, "AGAIN_S", 0.01)
     monkeypatch.setattr(zmq, "Context", refuse_once)
-    one = Near(10, (ADDRESS,), None, ValueCodec("cbor"))
-    one.reading((b"k",))
+    one = NearCache(10, (ADDRESS,), None, ValueCodec("cbor"))
+    one.new_read((b"k",))
     wait_until(lambda: len(asked) == 2, "another try")
     one.close()

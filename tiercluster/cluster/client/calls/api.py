@@ -1,14 +1,16 @@
-"""The calls on keys as scripts, which yield operations and build the result."""
+"""The calls on keys and tags, as scripts (`steps`) that yield operations and build the result."""
 
 from __future__ import annotations
 
+import logging
 import os
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from time import monotonic
 from typing import Any, TypeVar
 
 from tiercluster.cluster.client.near_cache.copies import ABSENT, FOREVER
-from tiercluster.cluster.client.near_cache.near_cache import Near
+from tiercluster.cluster.client.near_cache.near_cache import NearCache
 from tiercluster.cluster.client.options import Options
 from tiercluster.cluster.client.results import Item
 from tiercluster.cluster.client.session.operations import (
@@ -21,6 +23,7 @@ from tiercluster.cluster.client.session.operations import (
     StoreOp,
     TouchOp,
 )
+from tiercluster.cluster.client.threads import fork_lock
 from tiercluster.cluster.errors import (
     NEVER_A_MISS,
     ProtocolError,
@@ -49,13 +52,15 @@ from tiercluster.cluster.protocol.serialization import (
 )
 
 from .holds import Holds
-from .on_error import Swallowed
-from .steps import Just, Script, by
+from .steps import Just, Script, with_deadline
 from .unconfirmed import Unconfirmed
 
 T = TypeVar("T")
 
 
+QUIET_S = 10.0  # a burst of errors ends after this long without one
+TAG_TRIES = 4  # to read or create an entry's tokens while others invalidate them
+NOT_CACHED = "the value was returned but not cached"
 NO_ROOM = "no tier could take the value: they are full, failing or too small"
 PLACES = {
     int(Place.HOT): "hot",
@@ -63,6 +68,8 @@ PLACES = {
     int(Place.COLD): "cold",
     int(Place.REMOTE): "replica",
 }
+
+_log = logging.getLogger("tiercluster")
 
 
 class Api:
@@ -73,7 +80,7 @@ class Api:
         options: Options,
         space: Space,
         swallowed: Swallowed,
-        near: Near | None = None,
+        near: NearCache | None = None,
         holds: Holds | None = None,
     ) -> None:
         self.options = options
@@ -85,30 +92,13 @@ class Api:
         self.unconfirmed = swallowed.unconfirmed
         self.tags = Tags(space, self.unconfirmed)
 
-    def soft(self, script: Script[T], fallback: T) -> Script[T]:
-        """With ``on_error="miss"``, return ``fallback`` if the cluster fails. Mistakes of the
-        caller (InvalidKey, ValueTooLarge, CannotWrite) are still raised."""
-        try:
-            return (yield from script)
-        except TierclusterError as error:
-            if not self.swallows(error):
-                raise
-            return fallback
-
-    def swallows(self, error: TierclusterError) -> bool:
-        """Whether a call returns its fallback instead of raising this."""
-        if not self.options.swallows or isinstance(error, NEVER_A_MISS):
-            return False
-        self.swallowed.note(error)
-        return True
-
     def ttl_of(self, ttl: TTL | Default) -> float | None:
         return self.options.default_ttl if ttl is DEFAULT else seconds(ttl)
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def reading(self, wires: Sequence[bytes]) -> GetOp:
-        return GetOp(wires) if self.near is None else self.near.reading(wires)
+    def new_read(self, wires: Sequence[bytes]) -> GetOp:
+        return GetOp(wires) if self.near is None else self.near.new_read(wires)
 
     def fetch(self, operation: GetOp) -> Script[dict[int, Notes]]:
         """Perform a read, treating values with an invalidated tag as absent. Returns the notes of
@@ -118,8 +108,8 @@ class Api:
             yield operation
         finally:  # even if the read was only partly answered
             if ENVELOPE in operation.flags:
-                sealed = take_out(operation)
-        return (yield from self.tags.put_back(operation, sealed)) if sealed else {}
+                sealed = _take_sealed(operation)
+        return (yield from self.tags.restore_valid(operation, sealed)) if sealed else {}
 
     def end_of_call(self) -> float:
         """The deadline for a multi-operation call that starts now."""
@@ -127,22 +117,15 @@ class Api:
 
     def get(self, key: Key, default: Any) -> Script[Any]:
         """Ask the owner: the clients have already looked in the near cache."""
-        operation = self.reading((self.space.wire(key),))
+        operation = self.new_read((self.space.wire(key),))
         yield operation
         if operation.flags[0] == ENVELOPE:
             yield from self.unseal(operation)
-        return self.value_in(operation, default)
+        return operation.value(self.values, default)
 
     def unseal(self, operation: GetOp) -> Script[object]:
         """Unwrap the values that were read; those with an invalidated tag become absent."""
-        return self.tags.put_back(operation, take_out(operation))
-
-    def value_in(self, operation: GetOp, default: Any) -> Any:
-        """The value that a read of one key has found."""
-        data = operation.datas[0]
-        if data is None:
-            return default
-        return self.values.decode(data, operation.flags[0], operation.keys[0])
+        return self.tags.restore_valid(operation, _take_sealed(operation))
 
     def gets(self, key: Key) -> Script[Item[Any] | None]:
         wire = self.space.wire(key)
@@ -168,7 +151,7 @@ class Api:
         asked = tuple(keys)
         wires = self.space.wires(asked)
         if self.near is not None:
-            return (yield from self._get_far(asked, wires, self.near, partial))
+            return (yield from self._get_many_with_near(asked, wires, self.near, partial))
         operation = GetOp(wires)
         try:
             yield from self.fetch(operation)
@@ -176,21 +159,21 @@ class Api:
             partial.update(self.values.decode_many(asked, operation.datas, operation.flags, wires))
         return partial
 
-    def _get_far(
-        self, keys: Sequence[Key], wires: Sequence[bytes], near: Near, partial: dict[Any, Any]
+    def _get_many_with_near(
+        self, keys: Sequence[Key], wires: Sequence[bytes], near: NearCache, partial: dict[Any, Any]
     ) -> Script[dict[Any, Any]]:
         """Ask for the keys that are not in the near cache. At the end ``partial`` is in the order
         of the keys."""
         found = list(map(near.find_wire, wires))
-        far = [index for index, value in enumerate(found) if value is ABSENT]
-        operation = near.reading([wires[index] for index in far])
+        missing = [index for index, value in enumerate(found) if value is ABSENT]
+        operation = near.new_read([wires[index] for index in missing])
         try:
-            if far:
+            if missing:
                 yield from self.fetch(operation)
         finally:
             try:
                 read = operation.datas, operation.flags, operation.keys
-                for index, value in self.values.decode_many(far, *read):
+                for index, value in self.values.decode_many(missing, *read):
                     found[index] = value
             finally:
                 pairs = zip(keys, found, strict=True)
@@ -208,7 +191,7 @@ class Api:
         is_there, left = peek.versions[0] != 0, peek.ttls[0]
         if peek.flags[0] == ENVELOPE:
             read = GetOp(wires, meta=True)
-            yield from by(until, self.fetch(read))
+            yield from with_deadline(until, self.fetch(read))
             found = read.found(0)
             is_there, left = found is not None, found.ttl if found else None
         if not is_there:
@@ -234,8 +217,10 @@ class Api:
             self.unconfirmed.owe(error, (wire,))
             raise
         if notes is None:  # as at a node: a value that cannot be stored ends the old one
-            yield from by(until, self.delete(key, None))
-        return notes is not None and (yield from by(until, self.put(key, value, ttl, notes)))
+            yield from with_deadline(until, self.delete(key, None))
+        return notes is not None and (
+            yield from with_deadline(until, self.put(key, value, ttl, notes))
+        )
 
     def put(
         self, key: Key, value: Any, ttl: TTL | Default, notes: Notes, *, is_fill: bool = False
@@ -305,7 +290,7 @@ class Api:
         return operation.found[0]
 
     def incr(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Script[int]:
-        return (yield from self.incremented(key, self.incr_fields(key, delta, initial, ttl)))
+        return (yield from self.send_incr(key, self.incr_fields(key, delta, initial, ttl)))
 
     def incr_fields(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Incr:
         return Incr(
@@ -315,7 +300,7 @@ class Api:
             self.ttl_of(ttl),
         )
 
-    def incremented(self, key: Key, fields: Incr) -> Script[int]:
+    def send_incr(self, key: Key, fields: Incr) -> Script[int]:
         operation, initial = IncrOp(fields), fields.initial
         yield operation
         counter = operation.counter
@@ -328,64 +313,76 @@ class Api:
 
     # --- built from the others ------------------------------------------------------------------
 
-    def found(self, wire: bytes) -> Script[Just | None]:
+    def lookup(self, wire: bytes) -> Script[Just | None]:
         """The value, wrapped because it may be None; None on a miss."""
         near = ABSENT if self.near is None else self.near.find_wire(wire)
         if near is not ABSENT:
             return Just(near)
-        operation = self.reading((wire,))
+        operation = self.new_read((wire,))
         yield from self.fetch(operation)
         data = operation.datas[0]
         return None if data is None else Just(self.values.decode(data, operation.flags[0], wire))
 
     def cached(self, wire: bytes) -> Script[Just | None]:
-        return (yield from self.usable(self.found(wire)))
+        """`lookup` for a value that can be recomputed."""
+        return self.or_recompute(self.lookup(wire))
 
-    def usable(self, script: Script[T | None]) -> Script[T | None]:
-        """The cached value that the script finds, or None. Also None if this client cannot decode
-        it, for example because it has the fields of an older class: then it is recomputed."""
+    def fill(self, key: Key, value: Any, ttl: TTL | Default, notes: Notes) -> Script[bool]:
+        """Cache a value that was made; True if it is cached."""
+        put = self.put(key, value, ttl, notes, is_fill=True)
+        return self.best_effort(put, False)
+
+    # --- errors that the caller does not see ------------------------------------------------------
+
+    def or_miss(self, script: Script[T], fallback: T) -> Script[T]:
+        """With ``on_error="miss"``, return ``fallback`` if the cluster fails. Mistakes of the
+        caller (InvalidKey, ValueTooLarge, CannotWrite) are still raised."""
         try:
-            return (yield from self.soft(script, None))
+            return (yield from script)
+        except TierclusterError as error:
+            if not self.swallows(error):
+                raise
+            return fallback
+
+    def or_recompute(self, script: Script[T | None]) -> Script[T | None]:
+        """`or_miss` for a read of a value that can be recomputed. It is also None if this client
+        cannot decode it, for example because it has the fields of an older class."""
+        try:
+            return (yield from self.or_miss(script, None))
         except SerializationError as error:
             self.swallowed.note(error, "recomputed")
             return None
 
-    def keep(self, key: Key, value: Any, ttl: TTL | Default, notes: Notes) -> Script[bool]:
-        """Cache a value that was made; True if it is cached."""
-        put = self.put(key, value, ttl, notes, is_fill=True)
-        return (yield from self.spared(put, False, "the value was returned but not cached"))
-
-    def spared(self, script: Script[T], fallback: T, came_to: str) -> Script[T]:
-        """Errors of the cluster are only counted, because the caller gets a value anyway."""
+    def best_effort(
+        self, script: Script[T], fallback: T, consequence: str = NOT_CACHED
+    ) -> Script[T]:
+        """For work without which the caller gets a value anyway: whatever ``on_error`` is, return
+        ``fallback`` if it fails."""
         try:
             return (yield from script)
         except TierclusterError as error:
-            self.swallowed.note(error, came_to)
+            self.swallowed.note(error, consequence)
             return fallback
 
-
-def ends_at(ttl: float | None) -> float:
-    """The earliest time (monotonic seconds) at which a lock requested now may end. It runs from
-    its grant, and the answer may come late."""
-    return FOREVER if ttl is None else monotonic() + ttl
+    def swallows(self, error: TierclusterError) -> bool:
+        """Whether a call returns its fallback instead of raising this."""
+        if not self.options.swallows or isinstance(error, NEVER_A_MISS):
+            return False
+        self.swallowed.note(error)
+        return True
 
 
 def _version(version: int | None) -> int | None:
     return None if version is None else integer("version", version)
 
 
-# --- Tags -----------------------------------------------------------------------------------------
-# Tags: an entry is valid while each of its tags has the token that was stored with the entry.
-#
-# The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
-# failure) invalidates all entries that name it, because the next token is a new one. Why this
-# suffices is in docs/decisions/0015-tags.md.
-
-ATTEMPTS = 4  # to read or create an entry's tokens while others invalidate them
-
-
 class Tags:
-    """The tags of one namespace. ``until``: a deadline in monotonic seconds."""
+    """The tags of one namespace: an entry is valid while each of its tags has the token that was
+    stored with the entry. ``until``: a deadline in monotonic seconds.
+
+    The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
+    failure) invalidates all entries that name it, because the next token is a new one. Why this
+    suffices is in docs/decisions/0015-tags.md."""
 
     def __init__(self, space: Space, unconfirmed: Unconfirmed) -> None:
         self._unconfirmed = unconfirmed
@@ -396,7 +393,7 @@ class Tags:
         value. None if no tier can store the tokens, or the tags keep being invalidated."""
         ids = tag_ids(tags)
         known = yield from self._tokens(ids, until)
-        for _ in range(ATTEMPTS):
+        for _ in range(TAG_TRIES):
             missing = [one for one in ids if one not in known]
             if not missing:
                 return Notes(tuple((one, known[one]) for one in ids))
@@ -429,8 +426,8 @@ class Tags:
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def put_back(self, read: GetOp, sealed: Mapping[int, bytes]) -> Script[dict[int, Notes]]:
-        """Unwrap the values from `take_out` and restore those whose tags are valid, within the
+    def restore_valid(self, read: GetOp, sealed: Mapping[int, bytes]) -> Script[dict[int, Notes]]:
+        """Unwrap the values from `_take_sealed` and restore those whose tags are valid, within the
         read's deadline. Returns their notes."""
         opened = {index: _opened(data) for index, data in sealed.items()}
         ids = {one for envelope in opened.values() for one, _ in envelope.notes.tokens}
@@ -445,7 +442,7 @@ class Tags:
         return {index: envelope.notes for index, envelope in valid.items()}
 
 
-def take_out(read: GetOp) -> dict[int, bytes]:
+def _take_sealed(read: GetOp) -> dict[int, bytes]:
     """Remove the values in envelopes from a read: until their tags are checked they are absent."""
     taken: dict[int, bytes] = {}
     for index, data in enumerate(read.datas):
@@ -460,3 +457,35 @@ def _opened(sealed: bytes) -> Envelope:
         return unseal(sealed)
     except SerializationError:
         return Envelope(Notes(), sealed, ENVELOPE)
+
+
+class Swallowed:
+    """Counts the errors hidden from the caller, and logs the first of each kind in a burst. Shared
+    by all threads of a client; only failing calls use it. ``unconfirmed``: the invalidations among
+    them."""
+
+    def __init__(self, unconfirmed: Unconfirmed | None = None) -> None:
+        self.unconfirmed = unconfirmed or Unconfirmed()
+        self._counts: Counter[str] = Counter()
+        self._last: dict[str, float] = {}  # by the error's name
+
+    def note(self, error: TierclusterError, consequence: str = "returned as a miss") -> None:
+        """``consequence``: the fallback used instead of raising, for the log."""
+        now, name = monotonic(), type(error).__name__
+        with fork_lock():
+            self._counts[name] += 1
+            is_first = now - self._last.get(name, -QUIET_S) >= QUIET_S
+            self._last[name] = now
+        if is_first:
+            _log.warning(
+                "%s: %s (%s; further errors are only counted, see client.stats(), until none "
+                "occurs for %g s)",
+                name,
+                error,
+                consequence,
+                QUIET_S,
+            )
+
+    def counts(self) -> dict[str, int]:
+        with fork_lock():
+            return dict(self._counts)

@@ -6,14 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from tiercluster.cluster.client.calls.members import (
+from tiercluster.cluster.client.calls.api import Api, Swallowed
+from tiercluster.cluster.client.calls.scans import (
     POSITION_BITS,
-    Scanning,
+    KeyScan,
     delete_pattern,
     delete_prefix,
 )
-from tiercluster.cluster.client.calls.on_error import Swallowed
-from tiercluster.cluster.client.calls.scripts import Api
 from tiercluster.cluster.client.calls.steps import Script, run
 from tiercluster.cluster.client.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.client.options import make_options
@@ -154,7 +153,7 @@ class Owners:
         return Page(tuple(self.keys[at] for at in own[:PAGE]), [*own[PAGE:], -1][0])
 
     def scan(self) -> list[str]:
-        scanning, found = Scanning(api(), "", None, None), []
+        scanning, found = KeyScan(api(), "", None, None), []
         while not scanning.is_done:
             found += run(scanning.page(), self.carry_out)
         return found
@@ -204,7 +203,7 @@ def test_of_two_failed_deletes_of_a_pattern_the_one_that_began_later_is_continue
     go_on(later, owners, 1)
     fail(later)
     fail(earlier)
-    run(owing.unconfirmed.retried(60.0), owners.carry_out)
+    run(owing.unconfirmed.retry_all(60.0), owners.carry_out)
     assert not owners.keys
 
 
@@ -213,9 +212,9 @@ def test_a_retry_of_a_pattern_may_stand_still_while_another_takes_over() -> None
     failed = delete_pattern(owing, "*[0-9]")
     go_on(failed, owners, 1)
     fail(failed)
-    late = owing.unconfirmed.retried(0.0)
+    late = owing.unconfirmed.retry_all(0.0)
     go_on(late, owners, 3)
-    run(owing.unconfirmed.retried(60.0), owners.carry_out)
+    run(owing.unconfirmed.retry_all(60.0), owners.carry_out)
     run(late, owners.carry_out)
     assert not owners.keys
 

@@ -1,4 +1,4 @@
-"""Calls that ask members rather than a key's owner: scans, clears, the map and the tiers."""
+"""Calls on many keys that ask each member in turn: scans, and deletes by prefix or pattern."""
 
 from __future__ import annotations
 
@@ -8,48 +8,41 @@ from contextlib import suppress
 from copy import copy
 from itertools import filterfalse
 from time import monotonic
-from typing import Any
 
-from tiercluster.cluster.client.near_cache.copies import FOREVER
-from tiercluster.cluster.client.results import Placement, TierStatus
 from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     DeletePrefixOp,
-    MapOp,
     NodeOp,
     ScanOp,
 )
 from tiercluster.cluster.errors import (
     DeadlineExceeded,
     InvalidKey,
-    ProtocolError,
     TierclusterError,
     Unavailable,
 )
 from tiercluster.cluster.numbers import integer
-from tiercluster.cluster.protocol.codec import decode_plain
 from tiercluster.cluster.protocol.keys import Key, decode_text, encode_key
 from tiercluster.cluster.protocol.messages import (
     MAX_SCAN_PAGE,
-    Kind,
-    Report,
-    StatusQuery,
-    WireError,
 )
-from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
-from tiercluster.cluster.protocol.routing import SLOTS, Router, SlotRoute, holders, slot_of
+from tiercluster.cluster.protocol.routing import SLOTS, Router, slot_of
 
-from .scripts import Api
-from .steps import Script, by
+from .api import Api
+from .cluster import fetch_map
+from .steps import Script, with_deadline
 from .unconfirmed import Sweep
 
-_FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses")
 _NOBODY = "no member serves in the newest map"
 POSITION_BITS = 24  # a scan's cursor is a slot, then a position in it, the same on every node
 _END = SLOTS << POSITION_BITS
+_TOKEN = re.compile(
+    r"(?P<star>\*+)|(?P<one>\?)|\[(?P<not>\^?)(?P<set>(?:\\.|[^\]\\])+)\]|\\(?P<plain>.)|(?P<char>.)",
+    re.DOTALL,
+)
 
 
-class Scanning:
+class KeyScan:
     """A scan that fetches page by page. It keeps a cursor for each slot, not for each node, so a
     slot that changes its owner meanwhile goes on at the new one."""
 
@@ -64,7 +57,7 @@ class Scanning:
         self._cursors = {slot: slot << POSITION_BITS for slot in range(SLOTS)}  # unfinished ones
         self._router: Router | None = None
 
-    def branch(self) -> Scanning:
+    def branch(self) -> KeyScan:
         """A scan that goes on from here, and leaves this one where it is."""
         other = copy(self)
         other._cursors = dict(self._cursors)
@@ -83,14 +76,14 @@ class Scanning:
 
     def wires(self, *, to_delete: bool = False) -> Script[list[bytes]]:
         """Like `page`, as wire keys. ``to_delete``: also those that only a replica still has."""
-        router = self._router or (yield from look(self._api))
+        router = self._router or (yield from fetch_map())
         first, cursor = next(iter(self._cursors.items()))
         node = router.owner(first)
         if node is None:
             raise Unavailable(_NOBODY)
         most = MAX_SCAN_PAGE if self._pattern is not None else min(self._left, MAX_SCAN_PAGE)
         operation = ScanOp(node, self._wire, cursor, int(most), to_delete)
-        self._router = yield from _ask_owner(self._api, router, operation)
+        self._router = yield from _ask_owner(router, operation)
         if not _has_same_owners(self._router, router):
             return []  # it is not known which slots this page covers
         # Another slot that was begun at its former owner waits: this page would repeat its keys.
@@ -117,7 +110,7 @@ class Scanning:
                 self._cursors[slot] = max(self._cursors[slot], reached)
 
 
-def _ask_owner(api: Api, router: Router, operation: NodeOp) -> Script[Router]:
+def _ask_owner(router: Router, operation: NodeOp) -> Script[Router]:
     """Carry out a request about all slots of a member, and return the newest map. Only if that has
     the owners of ``router`` is there an answer, and about the slots that ``router`` gives it: a
     member refuses a request whose map has other owners than its own."""
@@ -126,7 +119,7 @@ def _ask_owner(api: Api, router: Router, operation: NodeOp) -> Script[Router]:
         yield operation
     except (Unavailable, DeadlineExceeded):
         with suppress(Unavailable, DeadlineExceeded):
-            newest = yield from look(api)
+            newest = yield from fetch_map()
             if not _has_same_owners(newest, router):
                 return newest
         raise
@@ -140,29 +133,32 @@ def _has_same_owners(one: Router, other: Router) -> bool:
 
 def delete_prefix(api: Api, prefix: Key) -> Script[int]:
     """Delete the keys with this prefix on all members, then count them in the time that is left."""
-    return by(api.end_of_call(), _delete_prefix(api, api.space.starting_with(prefix)))
+    return with_deadline(api.end_of_call(), _delete_prefix(api, api.space.starting_with(prefix)))
 
 
 def _delete_prefix(api: Api, wire: bytes) -> Script[int]:
     try:
-        done = yield from _cleared(api, wire)
+        done = yield from _clear_at_owners(wire)
     except TierclusterError as error:
-        sweep = Sweep(lambda key: key.startswith(wire), lambda: _cleared(api, wire))
+        sweep = Sweep(lambda key: key.startswith(wire), lambda: _clear_at_owners(wire))
         api.unconfirmed.owe_sweep(error, (wire, None), sweep)
         raise
     return (yield from _count_deleted(done, wire))
 
 
-def _cleared(api: Api, wire: bytes) -> Script[list[DeletePrefixOp]]:
-    router = yield from look(api)
+def _clear_at_owners(wire: bytes) -> Script[list[DeletePrefixOp]]:
+    router = yield from fetch_map()
     done: list[DeletePrefixOp] = []
     left = _owners(router)
     while left:
         operation = DeletePrefixOp(left.pop(0), wire, 0)
-        newest = yield from _ask_owner(api, router, operation)
+        newest = yield from _ask_owner(router, operation)
         done += [operation] if operation.result is not None else []
         if not _has_same_owners(newest, router):
-            # A member that is done may have taken over keys from one that was not.
+            # Begin again with all members, also those that are done:
+            # 1. n1 deletes the prefix in the slots that it owns.
+            # 2. n2 dies before it has done so. n1 takes over its slots, with their replicas.
+            # 3. If we only went on with the members that are left, those keys would live on at n1.
             router, left = newest, _owners(newest)
     return done
 
@@ -192,13 +188,15 @@ def delete_pattern(api: Api, glob: Key) -> Script[int]:
     pattern = Pattern(glob)
     if pattern.is_prefix:
         return delete_prefix(api, pattern.prefix)
-    return by(api.end_of_call(), delete_matching(api, pattern.prefix, pattern.expression))
+    return with_deadline(
+        api.end_of_call(), delete_matching(api, pattern.prefix, pattern.expression)
+    )
 
 
 def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[int]:
     """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
     began, start = monotonic(), api.space.starting_with(prefix)
-    reached = Scanning(api, prefix, None, None)  # all that it has listed is deleted
+    reached = KeyScan(api, prefix, None, None)  # all that it has listed is deleted
 
     def covers(wire: bytes) -> bool:
         return wire.startswith(start) and pattern.fullmatch(api.space.text(wire)) is not None
@@ -206,13 +204,13 @@ def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[i
     def delete() -> Script[int]:
         """A retry goes on from ``reached``, perhaps beside another that has stood still."""
         nonlocal reached
-        deleted, scanning = 0, reached.branch()
-        while not scanning.is_done:
-            if found := tuple(filter(covers, (yield from scanning.wires(to_delete=True)))):
+        deleted, scan = 0, reached.branch()
+        while not scan.is_done:
+            if found := tuple(filter(covers, (yield from scan.wires(to_delete=True)))):
                 operation = DeleteOp(found)
                 yield operation
                 deleted += sum(operation.found)
-            reached = scanning.branch()
+            reached = scan.branch()
         return deleted
 
     try:
@@ -222,86 +220,12 @@ def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[i
         raise
 
 
-def look(api: Api, until: float = FOREVER) -> Script[Router]:
-    """The newest map, from any member."""
-    operation = MapOp()
-    operation.until = until
-    yield operation
-    assert operation.router is not None
-    return operation.router
-
-
-def explain(api: Api, key: Key) -> Script[Placement]:
-    slot = slot_of(api.space.wire(key))
-    router = yield from look(api)
-    return placement(router.route(slot), holders(router.tier_map)[slot][1:])
-
-
-def tiers(api: Api) -> Script[list[TierStatus]]:
-    until = api.end_of_call()
-    router = yield from look(api, until)
-    statuses: list[TierStatus] = []
-    for member in router.tier_map.members:
-        operation = NodeOp(Kind.STATUS, member.id, StatusQuery())
-        operation.until = until
-        status = NodeStatus()
-        if member.state == "UP":
-            with suppress(Unavailable):
-                yield operation
-                status = decode_status(operation.result)
-        for record in member.tiers:
-            own = status.tier(record.tier)
-            statuses.append(
-                TierStatus(
-                    ref=f"{member.id}/{record.tier}",
-                    tier=str(record.tier),
-                    state=str(record.state),
-                    generation=record.generation,
-                    **{name: getattr(own, name) if own.tier else None for name in _FIGURES},
-                    reason=record.reason,
-                    since_version=record.since_version,
-                )
-            )
-    return statuses
-
-
-def placement(route: SlotRoute, copies: tuple[str, ...]) -> Placement:
-    """A route as users see it."""
-    return Placement(
-        owner=route.owner or "",
-        preference=route.preference,
-        tiers={str(tier): str(ref) for tier, ref in route.tiers.items() if ref is not None},
-        version=route.version,
-        skipped=dict(route.skipped),
-        copies=copies,
-    )
-
-
-def report_of(result: object) -> dict[str, Any]:
-    """The plain map of a Report; ProtocolError for anything else."""
-    try:
-        report = decode_plain(result.data) if isinstance(result, Report) else None
-    except WireError as error:
-        raise ProtocolError(f"cannot decode a report: {error}") from None
-    if not isinstance(report, dict):
-        raise ProtocolError("a report is not a map")
-    return report
-
-
-# --- Patterns -------------------------------------------------------------------------------------
-# Glob patterns for keys, with the rules of Redis.
-#
-# ``*`` matches any text, ``?`` one character, ``[a-c]`` one of these, ``[^a-c]`` one of the others;
-# a backslash escapes the next character.
-
-_TOKEN = re.compile(
-    r"(?P<star>\*+)|(?P<one>\?)|\[(?P<not>\^?)(?P<set>(?:\\.|[^\]\\])+)\]|\\(?P<plain>.)|(?P<char>.)",
-    re.DOTALL,
-)
-
-
 class Pattern:
-    """``prefix``: the literal start of every match. ``is_prefix``: the pattern is ``prefix*``."""
+    """A glob pattern for keys, with the rules of Redis: ``*`` matches any text, ``?`` one
+    character, ``[a-c]`` one of these, ``[^a-c]`` one of the others; a backslash escapes the next
+    character.
+
+    ``prefix``: the literal start of every match. ``is_prefix``: the pattern is ``prefix*``."""
 
     def __init__(self, pattern: Key) -> None:
         """InvalidKey if the pattern is not a valid key, or has an unclosed ``[``."""
