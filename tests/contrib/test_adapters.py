@@ -45,7 +45,9 @@ def django_cache(nodes: str, namespace: str) -> Callable[..., Any]:
     return make
 
 
-def test_a_timeout_of_0_is_not_cached_by_django_and_none_is_for_ever(django_cache: Any) -> None:
+def test_django_does_not_cache_with_timeout_0_and_never_expires_with_none(
+    django_cache: Any,
+) -> None:
     cache = django_cache(TIMEOUT=100)
     cache.set("over", 1, timeout=0)
     cache.set("always", 1, timeout=None)
@@ -56,7 +58,7 @@ def test_a_timeout_of_0_is_not_cached_by_django_and_none_is_for_ever(django_cach
     assert cache.ttl("absent") == 0
 
 
-def test_django_counts_only_what_exists(django_cache: Any) -> None:
+def test_django_increments_only_existing_keys(django_cache: Any) -> None:
     cache = django_cache()
     with pytest.raises(ValueError, match="visits"):
         cache.incr("visits")
@@ -65,7 +67,7 @@ def test_django_counts_only_what_exists(django_cache: Any) -> None:
     assert cache.ttl("visits") <= 50
 
 
-def test_a_version_moves_with_the_time_it_has_left(django_cache: Any) -> None:
+def test_incr_version_keeps_the_remaining_ttl(django_cache: Any) -> None:
     cache = django_cache()
     cache.set("page", "html", timeout=50)
     assert cache.incr_version("page") == 2
@@ -100,7 +102,7 @@ def test_a_key_function_that_hides_the_key_has_no_patterns(django_cache: Any) ->
         cache.delete_pattern("*")
 
 
-def test_a_lock_of_django_is_held_by_one(django_cache: Any) -> None:
+def test_a_django_lock_has_one_holder(django_cache: Any) -> None:
     cache = django_cache()
     with cache.lock("import"):
         assert not cache.lock("import", blocking_timeout=0).acquire()
@@ -129,7 +131,7 @@ def test_django_threads_share_one_client(django_cache: Any) -> None:
     assert django_cache().client is not django_cache(OPTIONS={"timeout": 1.0}).client
 
 
-def test_the_client_of_django_is_there_and_outlives_a_with_block(django_cache: Any) -> None:
+def test_djangos_client_is_exposed_and_outlives_a_with_block(django_cache: Any) -> None:
     cache = django_cache()
     with cache.client as client:
         client.set(cache.make_key("a"), "direct")
@@ -142,12 +144,12 @@ def test_a_location_may_have_semicolons_or_be_a_url(django_cache: Any, nodes: st
     assert django_cache([nodes]).get("a") == 1
 
 
-def test_an_unknown_option_is_named_with_those_that_exist(django_cache: Any) -> None:
+def test_the_error_for_an_unknown_option_lists_the_valid_ones(django_cache: Any) -> None:
     with pytest.raises(TypeError, match=r"'POOL'.*hmac_key"):
         django_cache(OPTIONS={"POOL": {}})
 
 
-def test_both_kinds_of_methods_have_one_near_cache(django_cache: Any) -> None:
+def test_blocking_and_async_methods_share_one_near_cache(django_cache: Any) -> None:
     cache = django_cache(OPTIONS={"near_cache": 10})
 
     async def use() -> None:
@@ -171,7 +173,7 @@ def test_get_or_set_keeps_what_was_stored_meanwhile(django_cache: Any) -> None:
     assert asyncio.run(cache.aget_or_set("b", slow("b"))) == cache.get("b") == "newer"
 
 
-def test_what_no_read_returns_does_not_keep_a_new_value_out(django_cache: Any) -> None:
+def test_add_overwrites_an_entry_that_reads_as_a_miss(django_cache: Any) -> None:
     cache = django_cache(OPTIONS={"hmac_key": KEY})
     django_cache().set("unsigned", "old")
     cache.set("a", "old", tags=["tag"])
@@ -184,7 +186,7 @@ def test_what_no_read_returns_does_not_keep_a_new_value_out(django_cache: Any) -
     assert [cache.get(key) for key in ("a", "b", "unsigned")] == ["new"] * 3
 
 
-def test_a_tag_of_django_reaches_what_was_moved_or_is_being_made(django_cache: Any) -> None:
+def test_a_django_tag_invalidates_moved_values_and_those_being_computed(django_cache: Any) -> None:
     cache = django_cache()
 
     async def use() -> None:
@@ -200,13 +202,13 @@ def test_a_tag_of_django_reaches_what_was_moved_or_is_being_made(django_cache: A
 
 
 @pytest.mark.parametrize("method", ["set", "add", "get_or_set"])
-def test_what_cannot_be_pickled_raises_as_django_expects(django_cache: Any, method: str) -> None:
+def test_an_unpicklable_value_raises_as_django_expects(django_cache: Any, method: str) -> None:
     with pytest.raises(pickle.PickleError) as raised:
         getattr(django_cache(OPTIONS={"on_error": "miss"}), method)("a", threading.Lock())
     assert isinstance(raised.value, SerializationError)
 
 
-def test_a_cluster_that_fails_is_an_empty_cache_if_asked_for(django_cache: Any) -> None:
+def test_with_on_error_miss_a_failing_cluster_is_an_empty_cache(django_cache: Any) -> None:
     quick = {"timeout": 0.2}
     with pytest.raises(Unavailable):
         django_cache(NOBODY, OPTIONS=quick).get("a")
@@ -218,7 +220,7 @@ def test_a_cluster_that_fails_is_an_empty_cache_if_asked_for(django_cache: Any) 
 
 
 @pytest.mark.parametrize("near_cache", [0, 10])
-def test_each_way_to_a_value_checks_its_signature(django_cache: Any, near_cache: int) -> None:
+def test_every_kind_of_read_checks_the_signature(django_cache: Any, near_cache: int) -> None:
     client = django_cache(OPTIONS={"hmac_key": KEY, "near_cache": near_cache}).client
     client.set("a", b"ours")
     client.set_many({"b": b"ours"})
@@ -271,7 +273,7 @@ def test_the_secret_is_never_pickled() -> None:
 # --- cachelib, Flask-Caching --------------------------------------------------------------------
 
 
-def test_a_timeout_of_0_is_for_ever_in_cachelib(nodes: str, namespace: str) -> None:
+def test_a_timeout_of_0_never_expires_in_cachelib(nodes: str, namespace: str) -> None:
     pytest.importorskip("cachelib")
     from tiercluster.contrib.cachelib import TierclusterCache
 
@@ -315,7 +317,7 @@ def test_flask_caching_loads_the_backend_by_its_path(nodes: str, namespace: str)
 # --- dogpile.cache ------------------------------------------------------------------------------
 
 
-def test_what_one_process_makes_for_dogpile_is_locked_for_all(nodes: str, namespace: str) -> None:
+def test_dogpiles_distributed_lock_excludes_other_processes(nodes: str, namespace: str) -> None:
     dogpile = pytest.importorskip("dogpile.cache")
     own = {"nodes": nodes, "namespace": namespace, "timeout": PATIENCE_S, "distributed_lock": True}
     here, elsewhere = (
@@ -340,7 +342,7 @@ def _run(use: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(use())  # type: ignore[arg-type]
 
 
-def test_a_ttl_of_0_is_for_ever_in_aiocache(nodes: str, namespace: str) -> None:
+def test_a_ttl_of_0_never_expires_in_aiocache(nodes: str, namespace: str) -> None:
     pytest.importorskip("aiocache")
     from tiercluster.contrib.aiocache import TierclusterCache
 
@@ -356,7 +358,7 @@ def test_a_ttl_of_0_is_for_ever_in_aiocache(nodes: str, namespace: str) -> None:
     _run(use)
 
 
-def test_tags_of_cashews_invalidate_what_they_name(nodes: str, namespace: str) -> None:
+def test_cashews_tags_invalidate_their_values(nodes: str, namespace: str) -> None:
     cashews = pytest.importorskip("cashews")
     import tiercluster.contrib.cashews  # noqa: F401 - registers the scheme
 
@@ -427,7 +429,7 @@ def test_a_tag_drops_the_keys_that_ended_long_ago(
     _run(use)
 
 
-def test_a_value_that_its_tag_cannot_take_is_deleted(
+def test_a_value_is_deleted_if_it_cannot_be_added_to_its_tag(
     tagged: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def use() -> None:
@@ -455,7 +457,7 @@ def test_a_key_leaves_its_tag_only_with_its_value(tagged: Any) -> None:
     _run(use)
 
 
-def test_a_cancelled_task_takes_no_other_out_of_a_tag(tagged: Any) -> None:
+def test_a_cancelled_task_removes_no_other_tasks_key_from_a_tag(tagged: Any) -> None:
     async def use() -> None:
         cache = tagged()
         first, second = (asyncio.create_task(cache.set_add("_tag:pages", key)) for key in "ab")

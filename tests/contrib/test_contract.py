@@ -179,7 +179,7 @@ def test_the_url_names_the_nodes_and_the_namespace(
     assert not adapter(f"tier://{nodes}/{namespace}-blog").read("k")
 
 
-def test_an_option_counts_before_the_url(adapter: Adapter, nodes: str, namespace: str) -> None:
+def test_an_option_overrides_the_url(adapter: Adapter, nodes: str, namespace: str) -> None:
     adapter(f"tier://{NOBODY}/other", nodes=nodes, namespace=namespace).write("k")
     assert adapter().read("k")
 

@@ -58,7 +58,7 @@ PAGE = (ROOT / "docs" / "frameworks.md").read_text()
 
 
 @pytest.mark.parametrize("module", sorted(set(re.findall(r"tiercluster\.contrib\.(\w+)", PAGE))))
-def test_what_the_page_names_exists(module: str) -> None:
+def test_every_name_in_the_docs_exists(module: str) -> None:
     """A module for each framework, and the class that its settings name."""
     pytest.importorskip(module)
     adapter = importlib.import_module(f"tiercluster.contrib.{module}")

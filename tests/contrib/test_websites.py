@@ -189,7 +189,7 @@ def test_cached_endpoints_tell_users_apart_in_every_lifespan(nodes: str, namespa
 
 
 @pytest.mark.parametrize("url", [None, "", "tier://other:1/fastapi"])
-def test_nodes_count_before_a_url_in_fastapi(url: str | None) -> None:
+def test_nodes_override_a_url_in_fastapi(url: str | None) -> None:
     from tiercluster.contrib.fastapi import TierclusterCache
 
     assert "'given:1'" in repr(TierclusterCache("given:1", url=url).client)

@@ -67,7 +67,7 @@ def descriptors() -> int:
 
 
 def use(client: Client, name: str) -> None:
-    """``name`` is not reused: a call that is cut short while it is granted a lease leaves it
+    """``name`` is not reused: a call that is cut short while it is granted a lock leaves it
     behind."""
     client.set("k", 1)
     client.get("k")

@@ -41,7 +41,7 @@ def test_no_member_is_unavailable() -> None:
         admin.hello()
 
 
-def test_a_command_arrives_as_it_was(triple: ServedCluster, admin: Admin) -> None:
+def test_a_command_arrives_unchanged(triple: ServedCluster, admin: Admin) -> None:
     decided = admin.propose(COMMAND)
     assert (decided.code, decided.version) == ("done", triple.map.version)
     assert triple.member("n1").tier(Tier.COLD).health is Health.DOWN
@@ -83,7 +83,7 @@ def test_a_member_that_sheds_is_passed_over(triple: ServedCluster, admin: Admin)
     assert admin.propose(COMMAND).code == "done"
 
 
-def test_status_of_a_member_that_is_away_is_none(triple: ServedCluster, admin: Admin) -> None:
+def test_status_of_an_unreachable_member_is_none(triple: ServedCluster, admin: Admin) -> None:
     status = admin.status_of(triple["n2"].address)
     assert status is not None
     assert status.id == "n2"
@@ -92,7 +92,7 @@ def test_status_of_a_member_that_is_away_is_none(triple: ServedCluster, admin: A
     assert admin.status_of(triple["n2"].address) is None
 
 
-def test_events_after_a_version(triple: ServedCluster, admin: Admin) -> None:
+def test_events_returns_those_after_a_version(triple: ServedCluster, admin: Admin) -> None:
     events = list(triple.state.events)
     assert [event.version for event in events] == [1, 2, 3]
     assert admin.events(1) == events[1:]
@@ -111,7 +111,7 @@ def test_faults_and_probes_go_to_their_node(triple: ServedCluster, admin: Admin)
         admin.fault("n2", "cold", "eio", 0, 1)
 
 
-def test_faults_of_a_node_go_to_it(triple: ServedCluster, admin: Admin) -> None:
+def test_a_node_fault_is_sent_to_that_node(triple: ServedCluster, admin: Admin) -> None:
     triple["n2"].script(Kind.NODE_FAULT, lambda _: (Status.OK, Ack(), b""))
     admin.node_fault("n2", "partition", 1500)
     asked = triple["n2"].asked(Kind.NODE_FAULT)[0].fields

@@ -36,7 +36,7 @@ NAN = float("nan")
         (lambda c: c.delete("k", version=-(2**64)), "version"),
     ],
 )
-def test_a_number_that_cannot_be_is_named_at_once(
+def test_an_invalid_number_raises_at_once_and_is_named(
     client: Any, call: Callable[[Any], object], named: str
 ) -> None:
     with pytest.raises((TypeError, ValueError), match=named):

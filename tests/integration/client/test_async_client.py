@@ -40,7 +40,7 @@ def test_many_tasks_share_a_client(triple: ServedCluster) -> None:
     run(triple, test)
 
 
-def test_reads_begun_together_are_one_request_and_one_left_out_asks_alone(
+def test_concurrent_reads_are_merged_and_one_left_out_is_sent_alone(
     triple: ServedCluster,
 ) -> None:
     async def test(client: AsyncClient) -> None:
@@ -167,7 +167,7 @@ def test_calls_that_wait_at_the_close_are_unavailable(triple: ServedCluster) -> 
     asyncio.run(main())
 
 
-def test_a_node_that_dies_is_left_when_the_map_says_so(triple: ServedCluster) -> None:
+def test_a_call_is_rerouted_when_the_map_shows_its_node_down(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         keys = [triple.key_of(node) for node in triple.nodes]
         await client.set_many(dict.fromkeys(keys, 1))
@@ -181,7 +181,7 @@ def test_a_node_that_dies_is_left_when_the_map_says_so(triple: ServedCluster) ->
     run(triple, test)
 
 
-def test_cached_coroutine_functions(triple: ServedCluster) -> None:
+def test_results_of_coroutine_functions_are_cached(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         calls: list[Any] = []
 
@@ -207,7 +207,7 @@ def test_cached_coroutine_functions(triple: ServedCluster) -> None:
     run(triple, test)
 
 
-def test_results_of_none_are_cached_unless_told(triple: ServedCluster) -> None:
+def test_none_is_cached_unless_cache_none_is_false(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         calls: list[int] = []
 
@@ -236,7 +236,7 @@ def test_arguments_that_make_no_key_are_an_error(triple: ServedCluster) -> None:
     run(triple, test)
 
 
-def test_one_task_of_many_makes_the_value(triple: ServedCluster) -> None:
+def test_only_one_of_many_tasks_computes_the_value(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         made: list[int] = []
 
@@ -282,7 +282,7 @@ def test_a_client_that_waits_for_events_and_calls_nothing_stays_subscribed(
     run(triple, test)
 
 
-def test_a_callback_that_raises_is_told_the_next_event(triple: ServedCluster) -> None:
+def test_a_callback_that_raises_still_gets_the_next_event(triple: ServedCluster) -> None:
     async def test(client: AsyncClient) -> None:
         told: asyncio.Queue[int] = asyncio.Queue()
 

@@ -28,7 +28,7 @@ def cache(cluster_address: str, namespace: str) -> Any:
 
 
 @pytest.mark.parametrize("key", KEYS)
-def test_clear_takes_all_results_of_a_function_and_nothing_else(cache: Client, key: Any) -> None:
+def test_clear_deletes_all_results_of_a_function_and_nothing_else(cache: Client, key: Any) -> None:
     @cache.cached(key=key, version=2)
     def price(item: str) -> int:
         found = PRICES[item]
@@ -45,7 +45,7 @@ def test_clear_takes_all_results_of_a_function_and_nothing_else(cache: Client, k
     assert cache.get_many(OTHERS) == OTHERS
 
 
-def test_clear_reaches_what_was_made_while_the_function_closed_over_other_values(
+def test_clear_deletes_results_from_before_a_closure_changed(
     cache: Client,
 ) -> None:
     rate = PRICES["tea"] = 1
@@ -106,7 +106,7 @@ def test_a_cached_method_is_pickled_by_name_with_its_object() -> None:
     assert again.key_for("tea") == "market:tea"
 
 
-def test_a_clear_that_fails_is_no_miss() -> None:
+def test_a_failed_clear_raises_even_with_on_error_miss() -> None:
     with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
         Shop.price.clear()
     NOWHERE._debts.clear()  # else it is retried for as long as the tests run

@@ -27,7 +27,7 @@ def test_invalidate_tag_reaches_all_values_with_it(make: Make) -> None:
     assert client.clear() == 3
 
 
-def test_a_pattern_finds_and_deletes_what_it_would_in_redis(client: Any) -> None:
+def test_a_pattern_finds_and_deletes_the_same_keys_as_in_redis(client: Any) -> None:
     client.set_many(dict.fromkeys(["user:1:name", "user:2:name", "user:1:age", "us*r", "b"], 1))
     client.set(b"user:\xff:name", 1)
     names = [f"user:{name}:name" for name in ("1", "2", "\udcff")]
@@ -86,14 +86,14 @@ def test_a_pipeline_is_one_request_whatever_its_times_to_live(client: Any) -> No
         assert [round(client.ttl(key) / 3600 / hours) for key in keys] == list(range(1, 13))
 
 
-def test_a_rate_limit_refuses_what_is_above_it(client: Any) -> None:
+def test_a_rate_limit_refuses_calls_above_the_limit(client: Any) -> None:
     answers = [client.rate_limit("ada", 2, per=60) for _ in range(3)]
     assert [bool(answer) for answer in answers] == [True, True, False]
     assert 0 < answers[-1].retry_after <= 60
     assert list(client.scan()) == []
 
 
-def test_a_lock_is_acquired_like_one_of_threading(client: Any) -> None:
+def test_acquire_takes_the_arguments_of_threading_lock(client: Any) -> None:
     first, second = client.lock("l"), client.lock("l")
     assert first.acquire(True, 5) is True
     assert second.acquire(False) is False

@@ -74,7 +74,7 @@ def test_versions_grow(client: Any) -> None:
     assert client.gets("k").version > first
 
 
-def test_many_keys_at_once(client: Any) -> None:
+def test_bulk_calls_handle_many_keys(client: Any) -> None:
     items = {f"k{i}": i for i in range(300)}
     assert client.set_many(items) == []
     assert client.get_many([*items, "missing"]) == items
@@ -82,7 +82,7 @@ def test_many_keys_at_once(client: Any) -> None:
     assert client.get_many(items) == {}
 
 
-def test_nothing_at_once(client: Any) -> None:
+def test_bulk_calls_accept_no_keys(client: Any) -> None:
     assert client.get_many([]) == {}
     assert client.set_many({}) == []
     assert client.delete_many([]) == 0
@@ -129,7 +129,7 @@ def test_delete_of_another_version_does_nothing(client: Any) -> None:
     assert client.delete("k", version=version) is True
 
 
-def test_incr_counts(client: Any) -> None:
+def test_incr_returns_the_new_count(client: Any) -> None:
     client.set("n", 5)
     assert client.incr("n") == 6
     assert client.incr("n", 10) == 16
@@ -137,7 +137,7 @@ def test_incr_counts(client: Any) -> None:
     assert client.get("n") == -4
 
 
-def test_incr_of_an_absent_key(client: Any) -> None:
+def test_incr_of_an_absent_key_needs_an_initial_value(client: Any) -> None:
     with pytest.raises(KeyError):
         client.incr("n")
     assert client.incr("n", initial=0) == 1
@@ -146,14 +146,14 @@ def test_incr_of_an_absent_key(client: Any) -> None:
     assert (client.get("n"), client.get("m")) == (2, 7)
 
 
-def test_incr_of_what_is_no_integer(client: Any) -> None:
+def test_incr_of_a_non_integer_raises(client: Any) -> None:
     client.set("k", "text")
     with pytest.raises(errors.SerializationError):
         client.incr("k")
     assert client.get("k") == "text"
 
 
-def test_the_ttl_of_incr_is_that_of_a_counter_which_begins(client: Any) -> None:
+def test_the_ttl_of_incr_applies_only_to_a_new_counter(client: Any) -> None:
     client.incr("n", initial=0, ttl=100)
     client.decr("n", ttl=1000)
     client.incr("n", initial=0, ttl=None)
@@ -178,7 +178,7 @@ def test_ttl_is_seconds_or_a_timedelta(client: Any, ttl: Any) -> None:
     assert 40 < client.ttl("k") <= 50
 
 
-def test_ttl_of_what_never_expires_and_of_what_is_not_there(client: Any) -> None:
+def test_ttl_is_inf_without_expiry_and_none_for_an_absent_key(client: Any) -> None:
     client.set("k", 1, ttl=None)
     assert client.ttl("k") == math.inf
     assert client.ttl("missing") is None
@@ -221,7 +221,7 @@ def test_the_default_ttl_is_taken_where_none_is_given(make: Make) -> None:
     assert 50 < client.ttl("c") <= 60
 
 
-def test_exists(client: Any) -> None:
+def test_exists_tells_whether_the_key_is_there(client: Any) -> None:
     assert client.exists("k") is False
     client.set("k", None)
     assert client.exists("k") is True
@@ -255,7 +255,7 @@ def test_delete_prefix_and_clear_count(make: Make, namespace: str) -> None:
     assert other.get("a") == 1
 
 
-def test_namespaces_do_not_meet(make: Make, namespace: str) -> None:
+def test_namespaces_keep_their_keys_apart(make: Make, namespace: str) -> None:
     client = make()
     other = client.namespaced(f"{namespace}/x")
     client.set("k", 1)
@@ -298,7 +298,7 @@ def test_explain_names_owner_and_tiers(client: Any) -> None:
     assert placement.skipped == {}
 
 
-def test_tiers_ping_and_stats(client: Any) -> None:
+def test_tiers_ping_and_stats_report_on_the_cluster(client: Any) -> None:
     client.set("k", 1)
     client.get("k")
     client.get("missing")
@@ -309,7 +309,7 @@ def test_tiers_ping_and_stats(client: Any) -> None:
     assert stats.map_version > 0
 
 
-def test_mapping(make: Make) -> None:
+def test_a_mapping_reads_and_writes_its_namespace(make: Make) -> None:
     client = make()
     if isinstance(client, Blocking):
         pytest.skip("a mapping cannot be awaited")

@@ -66,7 +66,7 @@ def test_tasks_that_call_together_fail_together(nobody: str) -> None:
     asyncio.run(pages())
 
 
-def test_a_node_that_nobody_follows_is_not_waited_for_by_each_call(
+def test_calls_fail_fast_for_a_dead_node_that_the_map_shows_as_up(
     triple: ServedCluster, waits: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when the quorum is lost: the map keeps showing the node as up."""

@@ -26,7 +26,9 @@ from tiercluster.codec import PROTOCOL
 from .client_world import connect_to_all
 
 
-def test_what_no_tier_takes_is_no_condition_that_did_not_hold(single: ServedCluster) -> None:
+def test_a_value_that_no_tier_stores_is_not_reported_as_a_failed_condition(
+    single: ServedCluster,
+) -> None:
     single["n1"].script(Kind.STORE, lambda _: (Status.OK, Stored((UNSTORED,)), b""))
     with Client(single.address) as client:
         for write in (
@@ -75,7 +77,7 @@ def test_an_answer_that_does_not_fit_is_a_protocol_error(
         assert client.set("k", 1) is True
 
 
-def test_bytes_that_are_no_answer_fail_the_call_and_not_the_client(single: ServedCluster) -> None:
+def test_an_undecodable_reply_fails_the_call_but_not_the_client(single: ServedCluster) -> None:
     node = single["n1"]
     with Client(single.address) as client:
         client.set("k", 1)
@@ -107,7 +109,7 @@ def test_unreadable_stored_bytes_are_a_serialization_error(single: ServedCluster
         assert client.stats().swallowed == {"SerializationError": 1}
 
 
-def test_a_failing_cluster_is_a_miss_if_so_told(
+def test_with_on_error_miss_a_failing_cluster_is_a_miss(
     triple: ServedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     with (
@@ -164,7 +166,7 @@ def test_an_invalid_version_is_wrong_usage(single: ServedCluster) -> None:
             client.cas("k", 1, "7")  # type: ignore[arg-type]
 
 
-def test_counters_that_no_owner_knows(single: ServedCluster) -> None:
+def test_incr_raises_for_an_overflow_and_for_an_absent_key(single: ServedCluster) -> None:
     single["n1"].script(Kind.INCR, lambda _: (Status.BAD_REQUEST, Refusal("past 64 bits"), b""))
     with Client(single.address) as client:
         with pytest.raises(errors.SerializationError, match="64 bits"):

@@ -44,7 +44,7 @@ def test_other_greenlets_run_while_a_call_waits(single: ServedCluster) -> None:
     assert (done.stdout, done.stderr) == ("written meanwhile\n", "")
 
 
-def test_where_there_is_no_poll_a_call_does_without(
+def test_a_call_works_without_select_poll(
     single: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """eventlet removes it."""

@@ -14,7 +14,7 @@ PROGRAM = Path(__file__).with_name("interrupting.py")
 
 @pytest.mark.parametrize("every", [5, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["cut", "again"])
-def test_a_client_is_whole_wherever_it_was_interrupted(
+def test_a_client_stays_usable_wherever_it_was_interrupted(
     single: ServedCluster, kind: str, every: int
 ) -> None:
     """It answers, it can be closed, and no descriptor is left."""

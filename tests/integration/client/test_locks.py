@@ -12,7 +12,7 @@ from tests.harness.cluster import wait_until
 from tiercluster import Client, errors
 
 
-def test_a_lock_is_held_by_one(client: Any) -> None:
+def test_a_lock_has_one_holder(client: Any) -> None:
     first, second = client.lock("l", ttl=30), client.lock("l", ttl=30, wait=0)
     assert first.acquire() is True
     assert first.locked() is True
@@ -59,14 +59,14 @@ def outlive_and_fail(client: Any) -> None:
         raise KeyError("of the block")
 
 
-def test_a_block_whose_lock_ended_inside_it_says_so(client: Any) -> None:
+def test_a_with_block_raises_if_its_lock_expired_inside_it(client: Any) -> None:
     with pytest.raises(errors.LockLost, match=r"ttl=0\.02"):
         outlive(client, "l")
     with pytest.raises(KeyError, match="of the block"):
         outlive_and_fail(client)
 
 
-def test_a_lock_that_is_given_back_inside_its_block_is_not_lost(client: Any) -> None:
+def test_a_lock_that_is_released_inside_its_block_is_not_lost(client: Any) -> None:
     with client.lock("l", ttl=30) as lock:
         assert lock.release() is True
 
@@ -78,7 +78,7 @@ def test_locks_are_not_seen_among_the_data(client: Any) -> None:
         assert client.lock("l", wait=0).acquire() is False
 
 
-def test_every_key_is_a_name(client: Any) -> None:
+def test_every_valid_key_is_a_valid_lock_name(client: Any) -> None:
     with client.lock("x" * 1024), client.lock("x" * 1023 + "y", wait=0):
         assert client.lock("x" * 1024).locked() is True
 

@@ -26,17 +26,17 @@ def test_get_or_set_makes_the_value_once(client: Any) -> None:
     assert client.get("other") == "constant"
 
 
-def test_get_or_set_passes_on_what_the_maker_raises(client: Any) -> None:
+def test_get_or_set_passes_on_the_error_of_its_function(client: Any) -> None:
     def broken() -> None:
         raise ZeroDivisionError
 
     for lock in (None, True):
         with pytest.raises(ZeroDivisionError):
             client.get_or_set("k", broken, 60, lock=lock)
-    assert client.get_or_set("k", 1, 60, lock=True) == 1  # nobody holds the lease
+    assert client.get_or_set("k", 1, 60, lock=True) == 1  # nobody holds the lock
 
 
-def test_cached_functions(make: Make, request: pytest.FixtureRequest) -> None:
+def test_results_of_functions_are_cached(make: Make, request: pytest.FixtureRequest) -> None:
     client = make()
     if isinstance(client, Blocking):
         pytest.skip("test_async_client.py has its own")
@@ -63,7 +63,7 @@ def test_cached_functions(make: Make, request: pytest.FixtureRequest) -> None:
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
 @pytest.mark.parametrize("value", ["x" * 9_000_000, object(), [(1, object())]], ids=type)
 @pytest.mark.parametrize("lock", [None, True])
-def test_what_was_made_is_returned_though_it_cannot_be_cached(
+def test_a_computed_value_is_returned_even_if_it_cannot_be_cached(
     make: Make, on_error: str, value: Any, lock: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = make(on_error=on_error)
@@ -101,7 +101,7 @@ def test_a_result_that_cannot_be_read_is_made_again(make: Make) -> None:
     assert client.get("k") == "made"
 
 
-def test_one_of_many_makes_the_value(make: Make) -> None:
+def test_only_one_of_many_callers_computes_the_value(make: Make) -> None:
     clients = [make() for _ in range(3)]
     if isinstance(clients[0], Blocking):
         pytest.skip("test_async_client.py has its own")
@@ -128,6 +128,6 @@ def test_one_of_many_makes_the_value(make: Make) -> None:
 
 
 @pytest.mark.parametrize("lock", [1e-5, -1, float("nan"), float("inf"), "soon"])
-def test_a_lease_that_ends_before_it_is_answered_is_refused(client: Any, lock: Any) -> None:
+def test_a_lock_shorter_than_a_round_trip_is_refused(client: Any, lock: Any) -> None:
     with pytest.raises(ValueError, match=r"lock must be True or 0\.05 to 86400 s"):
         client.get_or_set("k", 1, 60, lock=lock)

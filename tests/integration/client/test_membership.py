@@ -72,7 +72,7 @@ def test_a_write_that_failed_while_the_node_was_away_is_not_delivered_later(
         assert single["n1"].asked(Kind.STORE) == []
 
 
-def test_no_member_reachable_is_said_at_once() -> None:
+def test_a_call_fails_at_once_if_no_member_is_reachable() -> None:
     cluster = ServedCluster(2)
     addresses = cluster.address
     cluster.close()
@@ -83,7 +83,7 @@ def test_no_member_reachable_is_said_at_once() -> None:
         assert time.monotonic() - start < 2
 
 
-def test_a_write_that_was_sent_before_all_went_may_have_been_applied(single: ServedCluster) -> None:
+def test_a_write_sent_before_all_nodes_died_has_an_unknown_outcome(single: ServedCluster) -> None:
     with Client(single.address, timeout=10) as client:
         client.get("k")
         single["n1"].script(Kind.STORE, lambda request: None)
@@ -124,7 +124,7 @@ def eventually(call: Callable[[], object]) -> object:
             assert time.monotonic() < until
 
 
-def test_a_member_that_was_recreated_alone_captures_nobody(triple: ServedCluster) -> None:
+def test_a_client_does_not_follow_one_member_into_a_new_cluster(triple: ServedCluster) -> None:
     """The client has spoken to nobody else so far; the other two of its cluster live, but are slow
     to greet it."""
     key, other = triple.key_of("n1"), triple.key_of("n2")
@@ -195,7 +195,7 @@ def test_a_degraded_answer_says_so(triple: ServedCluster, caller: Client) -> Non
     assert "n1" in placement.skipped
 
 
-def test_events_are_told_in_order(triple: ServedCluster, caller: Client) -> None:
+def test_events_are_delivered_in_order(triple: ServedCluster, caller: Client) -> None:
     told: list[Event] = []
     arrived = threading.Event()
 

@@ -79,7 +79,9 @@ WRITES: dict[str, Callable[[Client], object]] = {
 
 
 @pytest.mark.parametrize("verb", WRITES)
-def test_what_another_client_writes_is_heard(near: Client, writer: Client, verb: str) -> None:
+def test_another_clients_write_invalidates_the_copy(
+    near: Client, writer: Client, verb: str
+) -> None:
     writer.set("k", 1)
     assert keep(near, "k") == 1
     WRITES[verb](writer)
@@ -124,7 +126,7 @@ def test_threads_read_the_writes_of_each_other(near: Client) -> None:
     assert wrong == []
 
 
-def test_many_keys_come_from_near_and_far(near: Client, writer: Client) -> None:
+def test_get_many_combines_copies_and_values_from_nodes(near: Client, writer: Client) -> None:
     values = {f"k{i}": {"n": i} for i in range(50)}
     writer.set_many(values)
     for key in list(values)[::2]:
@@ -156,20 +158,20 @@ def test_namespaces_share_the_cache_and_not_their_keys(near: Client, writer: Cli
     assert (near.get("k"), other.get("k")) == ("mine", "new")
 
 
-def test_what_one_caller_does_to_a_value_no_other_sees(near: Client, writer: Client) -> None:
+def test_changing_a_returned_value_does_not_change_the_copy(near: Client, writer: Client) -> None:
     writer.set("k", {"list": [1]})
     keep(near, "k")["list"].append(2)
     assert near.get("k") == {"list": [1]}
 
 
-def test_a_value_expires_near_as_it_does_at_its_node(near: Client, writer: Client) -> None:
+def test_a_copy_expires_with_its_entry(near: Client, writer: Client) -> None:
     writer.set("k", "v", ttl=2.0)  # the first copy is kept after a tenth of a second
     keep(near, "k")
     wait_until(lambda: near.get("k") is None, "it has expired")
     assert writer.get("k") is None
 
 
-def test_gets_asks_the_node_and_drops_what_is_past(near: Client, writer: Client) -> None:
+def test_gets_asks_the_node_and_drops_an_outdated_copy(near: Client, writer: Client) -> None:
     writer.set("k", 1)
     keep(near, "k")
     calls = near.stats().calls
@@ -183,7 +185,7 @@ def test_gets_asks_the_node_and_drops_what_is_past(near: Client, writer: Client)
     assert near.get("k") == 2
 
 
-def test_functions_and_makers_use_it(near: Client) -> None:
+def test_cached_functions_and_get_or_set_use_the_near_cache(near: Client) -> None:
     calls: list[int] = []
 
     @near.cached(ttl=60)
@@ -243,7 +245,9 @@ def test_a_closed_client_ends_its_thread(addresses: str) -> None:
     assert "tiercluster-near" not in {t.name for t in threading.enumerate()}
 
 
-def test_the_asyncio_client_keeps_and_hears(addresses: str, namespace: str, writer: Client) -> None:
+def test_the_asyncio_client_keeps_copies_and_gets_invalidations(
+    addresses: str, namespace: str, writer: Client
+) -> None:
     async def scenario() -> None:
         async with AsyncClient(
             addresses, namespace=namespace, near_cache=100, timeout=PATIENCE_S

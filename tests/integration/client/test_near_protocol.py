@@ -40,7 +40,7 @@ def is_near(client: Client) -> bool:
     return client.stats().near_hits > before
 
 
-def test_nodes_that_know_no_near_caches_are_read_as_ever(
+def test_nodes_without_near_cache_support_get_plain_reads(
     single: ServedCluster, near: Client
 ) -> None:
     refusal = Status.BAD_REQUEST, Refusal("no request of kind 28"), b""
@@ -55,7 +55,7 @@ def test_nodes_that_know_no_near_caches_are_read_as_ever(
     assert single["n1"].asked(Kind.WATCH_GET) == []
 
 
-def test_of_nodes_that_partly_know_near_caches_none_is_asked_to_watch(
+def test_no_read_is_watched_unless_all_nodes_support_near_caches(
     triple: ServedCluster,
 ) -> None:
     """A GET may go to any of them by the time it is sent, and one of kind WATCH_GET is an error to
@@ -71,7 +71,9 @@ def test_of_nodes_that_partly_know_near_caches_none_is_asked_to_watch(
         assert near.stats().near_hits == 0
 
 
-def test_news_that_were_lost_show_in_the_lease(single: ServedCluster, near: Client) -> None:
+def test_a_lost_invalidation_is_detected_by_the_next_lease(
+    single: ServedCluster, near: Client
+) -> None:
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")
     delete_unnoticed(single)
@@ -90,7 +92,9 @@ def test_a_node_that_restarted_ends_the_copies(single: ServedCluster, near: Clie
     wait_until(lambda: near.get("k") is None, "the copy is gone")
 
 
-def test_a_node_that_says_no_more_ends_the_copies(single: ServedCluster, near: Client) -> None:
+def test_copies_end_when_their_node_stops_granting_leases(
+    single: ServedCluster, near: Client
+) -> None:
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")
     with single.lock:
@@ -134,7 +138,7 @@ def test_a_client_that_does_not_read_asks_for_no_lease(
     wait_until(lambda: is_near(near), "it is kept again")
 
 
-def test_a_copy_that_outlived_a_write_is_found_out(single: ServedCluster, near: Client) -> None:
+def test_the_audit_finds_a_copy_that_outlived_a_write(single: ServedCluster, near: Client) -> None:
     """The node reports no change, which is a bug; the near cache's audit finds the change."""
     hide_changes(single["n1"])
     near.set("k", 1)

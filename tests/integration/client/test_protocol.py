@@ -165,7 +165,7 @@ def test_a_client_works_on_both_sides_of_a_fork(triple: ServedCluster, caller: C
     assert caller.get("child") == "parent"
 
 
-def test_a_closed_client_says_so(triple: ServedCluster) -> None:
+def test_a_closed_client_raises(triple: ServedCluster) -> None:
     client = Client(triple.address)
     client.set("k", 1)
     client.close()

@@ -68,7 +68,7 @@ def refusing(node: MemoryNode) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("how", INVALIDATIONS)
-def test_it_reads_as_a_miss_and_is_deleted_without_another_call(
+def test_an_unconfirmed_delete_reads_as_a_miss_and_is_retried_in_the_background(
     single: ServedCluster, lax: Any, other: Client, how: str
 ) -> None:
     other.set("key", "old", tags=["tag"] * (how == "tag"))
@@ -99,7 +99,7 @@ def test_a_later_write_does_not_see_the_old_value_and_is_not_undone(
     assert (lax.stats().unconfirmed, lax.get("key")) == (0, 1)
 
 
-def test_a_caller_that_gets_the_error_leaves_nothing(single: ServedCluster, other: Client) -> None:
+def test_a_failure_that_is_raised_is_not_remembered(single: ServedCluster, other: Client) -> None:
     with refusing(single["n1"]), pytest.raises(errors.NoQuorum):
         other.delete("key")
     assert other.stats().unconfirmed == 0
@@ -140,7 +140,7 @@ def test_the_near_cache_neither_serves_nor_keeps_the_old_value(single: ServedClu
             assert [client.get("key") for _ in range(3)] == [None] * 3
 
 
-def test_a_close_gives_up_in_the_end_and_says_so(
+def test_close_gives_up_in_the_end_and_logs_a_warning(
     single: ServedCluster,
     lax: Any,
     monkeypatch: pytest.MonkeyPatch,

@@ -66,7 +66,7 @@ def test_wrong_arguments_are_a_value_error(kind: Any, arguments: dict[str, Any])
 
 
 @pytest.mark.parametrize("entries", [True, 10.0, "10"])
-def test_a_near_cache_of_no_number_is_a_type_error(entries: Any) -> None:
+def test_a_near_cache_size_that_is_no_number_is_a_type_error(entries: Any) -> None:
     with pytest.raises(TypeError, match="near_cache"):
         Client("127.0.0.1:1", near_cache=entries)
 
@@ -136,7 +136,7 @@ def test_importing_the_client_imports_little() -> None:
     assert python_output("-c", code).strip() == "[]"
 
 
-def test_the_errors_have_a_door_of_their_own() -> None:
+def test_the_errors_are_exported_by_their_own_module() -> None:
     import tiercluster.errors as errors
 
     assert issubclass(errors.Unavailable, ConnectionError)
@@ -188,6 +188,6 @@ def test_key_files_are_read_as_they_were_made(tmp_path: Path) -> None:
         load_client_keys(tmp_path / "missing")
 
 
-def test_keys_that_are_not_there_are_said_to_be_missing(tmp_path: Path) -> None:
+def test_missing_key_files_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"(?i)no such file.*; run tiercluster keygen"):
         load_client_keys(tmp_path)

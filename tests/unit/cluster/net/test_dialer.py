@@ -62,7 +62,7 @@ def world() -> Iterator[World]:
     world.context.destroy(0)
 
 
-def test_it_finds_the_key_that_is_shown(world: World) -> None:
+def test_the_dialer_finds_the_key_that_the_peer_presents(world: World) -> None:
     (first, _), (second, _) = world.shown
     dialer = world.dialer(second, first)
     assert world.arrives(dialer, b"by the second of its keys")
@@ -70,7 +70,7 @@ def test_it_finds_the_key_that_is_shown(world: World) -> None:
     assert not world.open
 
 
-def test_when_the_other_side_shows_its_next_key_it_is_found_again(world: World) -> None:
+def test_the_dialer_reconnects_when_the_peer_presents_its_next_key(world: World) -> None:
     (first, _), (second, secret) = world.shown
     dialer = world.dialer(first, second)
     assert world.arrives(dialer, b"one")
@@ -78,7 +78,7 @@ def test_when_the_other_side_shows_its_next_key_it_is_found_again(world: World) 
     assert world.arrives(dialer, b"two")
 
 
-def test_a_connection_is_given_up_only_when_its_successor_carries(world: World) -> None:
+def test_a_connection_is_closed_only_once_its_successor_works(world: World) -> None:
     (first, _), (second, _) = world.shown
     dialer = world.dialer(first)
     assert world.arrives(dialer, b"one")
@@ -101,7 +101,7 @@ def test_after_a_renewal_the_new_key_is_the_one_that_is_seen(world: World) -> No
     assert world.open - opened
 
 
-def test_it_follows_a_name_that_leads_elsewhere(
+def test_the_dialer_follows_a_name_to_its_new_address(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The connection to the old place is lost; nothing answers there any more."""

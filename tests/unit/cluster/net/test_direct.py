@@ -117,7 +117,7 @@ def test_a_message_of_any_size_below_the_limit_arrives_whole(node: Node) -> None
     assert answers == [asked]
 
 
-def test_a_larger_message_goes_another_way(node: Node) -> None:
+def test_a_larger_message_is_left_to_zeromq(node: Node) -> None:
     direct = ready(node)
     assert not direct.send([b"head", b"x" * MAX_SEND_BYTES])
     assert direct.is_ready

@@ -45,7 +45,7 @@ def lost(address: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Link]:
 
 
 @pytest.mark.parametrize("idle_s", [RETRY_S, 86_400.0])
-def test_a_member_that_is_back_is_found_when_somebody_looks(
+def test_a_member_that_is_back_is_found_when_the_monitor_is_read(
     lost: Link, address: str, idle_s: float
 ) -> None:
     with zmq.Context() as context, context.socket(zmq.ROUTER) as member:
@@ -59,7 +59,7 @@ def test_a_member_that_is_back_is_found_when_somebody_looks(
         wait_until(is_up, "connected")
 
 
-def test_what_failed_while_nobody_looked_says_nothing_about_now(lost: Link) -> None:
+def test_old_failures_in_an_unread_monitor_are_ignored(lost: Link) -> None:
     lost.read_monitor(NOW + 0.1)
     assert lost.failed_at == NOW
     lost.read_monitor(NOW + 86_400.0)
@@ -88,7 +88,7 @@ def test_an_idle_connection_is_tried_a_few_times_an_hour_and_not_each_half_secon
         made.close()
 
 
-def test_a_name_that_leads_elsewhere_is_followed(
+def test_a_link_follows_a_name_to_its_new_address(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leads_to = list[str]()

@@ -55,7 +55,9 @@ class Report:
         return self.memory.run(self.calls.call((), {}))
 
 
-def test_an_outdated_result_is_made_again_by_one_while_the_others_get_it(memory: Memory) -> None:
+def test_one_caller_renews_an_outdated_result_while_the_others_get_the_old_one(
+    memory: Memory,
+) -> None:
     report = Report(memory, Freshness(stale_s=30.0))
     assert [report(), report()] == [1, 1]
     memory.now += TTL_S
@@ -70,7 +72,7 @@ def test_an_outdated_result_is_made_again_by_one_while_the_others_get_it(memory:
     assert report() == 3
 
 
-def test_a_client_that_comes_too_late_for_the_lease_makes_nothing(memory: Memory) -> None:
+def test_a_client_that_gets_the_lock_after_a_renewal_computes_nothing(memory: Memory) -> None:
     report = Report(memory, Freshness(stale_s=30.0))
     report()
     memory.now += TTL_S
@@ -129,11 +131,11 @@ def test_a_cancelled_renewal_leaves_no_lock(memory: Memory) -> None:
     assert report() == 2
 
 
-def test_without_a_lease_the_old_result_will_do(memory: Memory) -> None:
+def test_without_the_lock_the_old_result_is_returned(memory: Memory) -> None:
     report = Report(memory, Freshness(stale_s=30.0))
     report()
     memory.now += TTL_S
-    memory.fails[LockOp] = Unavailable("the owner of the lease is away")
+    memory.fails[LockOp] = Unavailable("the owner of the lock is away")
     assert [report(), report.made] == [1, 1]
 
 
@@ -168,7 +170,7 @@ def test_jitter_takes_a_part_of_the_ttl() -> None:
             Freshness(**wrong)
 
 
-def test_a_result_goes_with_its_tags(memory: Memory) -> None:
+def test_a_result_is_invalidated_by_its_tags(memory: Memory) -> None:
     report = Report(memory, Freshness(stale_s=30.0, early=1.0), tags=("reports", "r:{{}}"))
     assert [report(), report()] == [1, 1]
     memory.run(memory.api.tags.invalidate("r:{}"))
@@ -193,7 +195,9 @@ def test_a_template_takes_the_arguments_by_name_place_and_attribute(memory: Memo
         keys(memory, find, tags="user")
 
 
-def test_a_method_of_what_makes_no_key_says_what_to_do(memory: Memory) -> None:
+def test_the_error_for_a_method_of_an_object_without_a_fingerprint_gives_advice(
+    memory: Memory,
+) -> None:
     def find(self: object, user: int) -> None: ...
 
     with pytest.raises(SerializationError, match=r'such as "find:\{self\.id\}:\{user\}"'):
@@ -223,7 +227,7 @@ def test_another_version_has_other_keys(memory: Memory, key: Any) -> None:
     assert len({calls.key_for((1,), {}) for calls in made}) == 4
 
 
-def test_what_a_function_closes_over_counts_as_it_is_at_the_call(memory: Memory) -> None:
+def test_the_key_includes_the_closure_as_it_is_at_the_call(memory: Memory) -> None:
     rates, factor = {"tax": 1}, 1
     calls = keys(memory, lambda: rates["tax"] * factor)
     assert memory.run(calls.call((), {})) == 1
@@ -355,7 +359,7 @@ def test_without_a_claim_the_result_is_returned_and_not_stored(memory: Memory) -
     assert not memory.entries
 
 
-def test_with_misses_for_errors_callers_wait_for_the_holder_of_the_lock(memory: Memory) -> None:
+def test_with_on_error_miss_callers_wait_for_the_holder_of_the_lock(memory: Memory) -> None:
     object.__setattr__(memory.api.options, "swallows", True)
     report = Report(memory, Freshness(), lock=True)
     holder, waiting = computing(report), Going(memory, report.calls.call((), {}))

@@ -130,7 +130,7 @@ MAKERS: dict[str, Callable[[int], Any]] = {
 
 
 @pytest.mark.parametrize("what", MAKERS)
-def test_what_differs_has_another_fingerprint(what: str) -> None:
+def test_different_values_have_different_fingerprints(what: str) -> None:
     make = MAKERS[what]
     assert fingerprint(make(1)) == fingerprint(make(1)) != fingerprint(make(2))
 
@@ -176,7 +176,7 @@ def endless() -> list[Any]:
     ],
     ids=range(6),
 )
-def test_what_cannot_be_told_is_refused_with_advice(value: Any, why: str) -> None:
+def test_a_value_without_a_fingerprint_is_refused_with_advice(value: Any, why: str) -> None:
     for function, argument in ((times(1), value), (times(value), 1)):
         with pytest.raises(SerializationError, match=rf"{why}.*give cached\(\) a key"):
             FunctionKeys(function, None, (), None).key((argument,), {})

@@ -28,13 +28,13 @@ def test_a_lock_that_ended_before_its_answer_came_is_not_held(memory: Memory) ->
     assert not memory.run(lock.extend(None))
 
 
-def test_a_lock_too_short_to_be_held_is_an_error_and_no_wait_without_end(memory: Memory) -> None:
+def test_a_lock_too_short_to_be_held_raises_instead_of_waiting_forever(memory: Memory) -> None:
     memory.late_s = 2 * MIN_LOCK_S
     with pytest.raises(DeadlineExceeded, match="expires before it is confirmed"):
         memory.run(LockState(calls(), "x", MIN_LOCK_S).acquire(None))
 
 
-def test_a_second_acquire_that_fails_forgets_nothing(memory: Memory) -> None:
+def test_a_failed_second_acquire_keeps_the_lock(memory: Memory) -> None:
     lock = LockState(calls(), "x", 30)
     assert memory.run(lock.acquire(0))
     version = lock.version
@@ -93,7 +93,7 @@ def test_a_grant_that_comes_after_its_call_has_failed_is_released(memory: Memory
 
 
 @pytest.mark.parametrize("is_repeated", [True, False])
-def test_a_release_that_failed_is_made_up_for(memory: Memory, is_repeated: bool) -> None:
+def test_a_failed_release_is_retried(memory: Memory, is_repeated: bool) -> None:
     api = calls()
     lock = LockState(api, "x", 600)
     assert memory.run(lock.acquire(0))
@@ -168,7 +168,7 @@ def test_a_release_that_was_answered_is_repeated_without_hurry(memory: Memory) -
     assert alarms[-1]
 
 
-def test_only_so_many_locks_wait_to_be_released(
+def test_locks_beyond_the_limit_are_not_released_later_and_are_counted(
     memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(holds, "MAX_GIVEN_UP", 2)

@@ -13,7 +13,9 @@ from tiercluster.cluster.client.calls.steps import Make, Pause, Script
 from .memory import Memory, Outcome, Takes, calls
 
 
-def test_a_lease_whose_answer_came_after_its_end_makes_nothing(memory: Memory) -> None:
+def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(
+    memory: Memory,
+) -> None:
     """Another caller may hold it now, and two would make the value."""
     first, second = (get_or_set(calls(), "k", lambda: "made", None, 0.5) for _ in range(2))
     memory.carry_out(next(first))  # a miss
@@ -42,11 +44,11 @@ def steps_until(kind: type, memory: Memory, script: Any) -> Any:
     return step
 
 
-def test_a_maker_whose_answers_come_in_time_makes_it_once(memory: Memory) -> None:
+def test_a_value_is_computed_once_if_answers_come_in_time(memory: Memory) -> None:
     memory.late_s = 0.1
     assert memory.run(get_or_set(calls(), "k", lambda: "a", None, 0.5)) == "a"
     assert memory.made == ["a"]
-    assert not memory.locks, "its lease is given back"
+    assert not memory.locks, "its lock is given back"
 
 
 def callers(count: int, takes: Takes, api: Api | None = None) -> list[Script[Any]]:
@@ -57,14 +59,16 @@ def longest(memory: Memory, outcomes: list[Outcome], began: float) -> float:
     return max(outcome.at for outcome in outcomes) - began
 
 
-def test_one_makes_what_takes_longer_than_a_call_may(memory: Memory) -> None:
+def test_only_one_caller_computes_a_value_that_takes_longer_than_the_timeout(
+    memory: Memory,
+) -> None:
     outcomes = memory.run_all(callers(10, Takes(5.0, "made")))
     assert {outcome.result for outcome in outcomes} == {"made"}
     assert len(memory.made) == 1
 
 
 @pytest.mark.parametrize("result", [RuntimeError("the database is away"), object()], ids=type)
-def test_those_who_wait_for_a_maker_that_leaves_nothing_do_not_follow_in_a_line(
+def test_waiting_callers_do_not_queue_behind_a_holder_that_left_no_value(
     memory: Memory, result: Any
 ) -> None:
     began = memory.now
@@ -74,7 +78,7 @@ def test_those_who_wait_for_a_maker_that_leaves_nothing_do_not_follow_in_a_line(
     assert len(memory.made) == 50
 
 
-def test_a_maker_that_is_interrupted_is_followed_by_one(memory: Memory) -> None:
+def test_one_caller_takes_over_from_an_interrupted_holder(memory: Memory) -> None:
     scripts = callers(1, Takes(1.0, KeyboardInterrupt())) + callers(9, Takes(1.0, "made"))
     outcomes = memory.run_all(scripts)
     assert isinstance(outcomes[0].result, KeyboardInterrupt)
@@ -82,8 +86,8 @@ def test_a_maker_that_is_interrupted_is_followed_by_one(memory: Memory) -> None:
     assert len(memory.made) == 2
 
 
-def test_with_misses_for_errors_nobody_waits_longer_than_a_call_may(memory: Memory) -> None:
-    """The holder died, or the owner of the lease did and the next one cannot know."""
+def test_with_on_error_miss_nobody_waits_longer_than_the_timeout(memory: Memory) -> None:
+    """The holder died, or the owner of the lock did and the next one cannot know."""
     script = get_or_set(calls(), "k", lambda: "never", None, True)
     steps_until(Make, memory, script)
     began = memory.now
@@ -92,7 +96,7 @@ def test_with_misses_for_errors_nobody_waits_longer_than_a_call_may(memory: Memo
     assert longest(memory, outcomes, began) == pytest.approx(0.7, abs=0.05)
 
 
-def test_without_them_a_lease_whose_holder_died_is_waited_for(memory: Memory) -> None:
+def test_with_on_error_raise_the_lock_of_a_dead_holder_is_waited_for(memory: Memory) -> None:
     steps_until(Make, memory, get_or_set(calls(), "k", lambda: "never", None, True))
     began = memory.now
     outcomes = memory.run_all(callers(4, Takes(0.2, "made")))
@@ -111,8 +115,8 @@ def test_a_cluster_that_is_silent_costs_one_call_before_and_one_after(
     assert outcome.at - began == pytest.approx(0.5 + 0.2 + 0.5)
 
 
-def test_a_call_that_nobody_carries_on_ends_without_a_word(memory: Memory) -> None:
+def test_an_abandoned_script_closes_without_an_error(memory: Memory) -> None:
     script = get_or_set(calls(), "k", lambda: "never", None, True)
     steps_until(Make, memory, script)
     script.close()
-    assert memory.locks, "its lease ends by itself"
+    assert memory.locks, "its lock ends by itself"

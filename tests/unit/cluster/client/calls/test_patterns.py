@@ -48,7 +48,7 @@ PIECES = st.sampled_from(
 
 
 @given(st.lists(PIECES, min_size=1, max_size=8), st.text("abc-.*\n", min_size=0, max_size=8))
-def test_a_pattern_matches_what_it_matches_in_redis(pieces: list[str], key: str) -> None:
+def test_a_pattern_matches_the_same_keys_as_in_redis(pieces: list[str], key: str) -> None:
     glob = "".join(pieces)
     assume(glob)
     pattern = Pattern(glob)
@@ -77,12 +77,12 @@ def test_the_part_before_the_first_wildcard_is_known(
 
 
 @pytest.mark.parametrize("glob", ["", "a[b", "x" * 1025])
-def test_a_pattern_that_cannot_be_is_an_error(glob: str) -> None:
+def test_an_invalid_pattern_is_an_error(glob: str) -> None:
     with pytest.raises(InvalidKey):
         Pattern(glob)
 
 
-def test_no_pattern_takes_for_ever() -> None:
+def test_no_pattern_backtracks_for_long() -> None:
     """With plain backtracking this takes longer than the universe is old."""
     began = time.process_time()
     assert not Pattern("*a" * 400 + "*b").matches("a" * 1024)

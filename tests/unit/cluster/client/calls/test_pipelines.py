@@ -34,7 +34,7 @@ def test_calls_of_a_kind_travel_together_and_each_key_keeps_its_order(memory: Me
 
 
 @pytest.mark.parametrize("seed", seeds(10, 40))
-def test_a_pipeline_gives_what_the_calls_give_one_by_one(seed: int) -> None:
+def test_a_pipeline_gives_the_same_results_as_single_calls(seed: int) -> None:
     chance = random.Random(seed)
     together, alone = Memory(), Memory()
     calls, expected = PipelineCalls(together.api), []
@@ -70,7 +70,7 @@ def test_each_call_that_failed_has_its_error(memory: Memory) -> None:
     assert memory.run(memory.api.get("c", None)) == 3
 
 
-def test_failures_are_misses_if_so_told() -> None:
+def test_with_on_error_miss_failures_are_misses() -> None:
     memory = Memory("miss")
     memory.fails = {GetOp: Unavailable("away"), StoreOp: Unavailable("away")}
     memory.fails[OnceStoreOp] = Unavailable("away")
@@ -80,7 +80,7 @@ def test_failures_are_misses_if_so_told() -> None:
     assert memory.api.swallowed.counts() == {"Unavailable": 2}
 
 
-def test_a_value_that_cannot_be_read_is_a_miss_if_so_told() -> None:
+def test_with_on_error_miss_an_unreadable_value_is_a_miss() -> None:
     memory = Memory("miss")
     memory.carry_out(StoreOp(Mode.SET, [b"\0k"], [b"\xff\xff"], bytes([Encoding.CBOR]), None))
     assert run(memory, PipelineCalls(memory.api).get("k", 5), raises=True) == [5]

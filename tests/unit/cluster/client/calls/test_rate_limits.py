@@ -47,7 +47,7 @@ def test_no_burst_is_let_in_where_one_window_follows_another(memory: Memory) -> 
     assert [bool(ask(memory, 5)) for _ in range(5)] == [True] + [False] * 4
 
 
-def test_whoever_waits_as_told_is_let_in_and_not_much_sooner(memory: Memory) -> None:
+def test_a_call_is_allowed_after_retry_after_and_not_much_sooner(memory: Memory) -> None:
     rng = random.Random(7)
     refused = 0
     for _ in range(300):
@@ -63,7 +63,7 @@ def test_whoever_waits_as_told_is_let_in_and_not_much_sooner(memory: Memory) -> 
     assert refused > 50
 
 
-def test_the_answer_tells_what_is_left(memory: Memory) -> None:
+def test_the_result_says_how_many_calls_remain(memory: Memory) -> None:
     assert [ask(memory).remaining for _ in range(3)] == [2, 1, 0]
     memory.now += 45.0
     assert ask(memory) == Allowance(False, 0, 15.0)
@@ -71,7 +71,7 @@ def test_the_answer_tells_what_is_left(memory: Memory) -> None:
     assert ask(memory, cost=3) == Allowance(True, 0, 0.0)
 
 
-def test_of_many_who_ask_at_once_no_more_than_the_limit_are_let_in(memory: Memory) -> None:
+def test_concurrent_calls_do_not_exceed_the_limit(memory: Memory) -> None:
     everybody = [Going(memory, rate_limit(memory.api, "ada", 3, 60, 1)) for _ in range(9)]
     for _ in range(3):
         for one in everybody:
@@ -96,7 +96,7 @@ def test_two_windows_under_one_name_are_independent(memory: Memory) -> None:
     assert not memory.run(rate_limit(memory.api, "ada", 12, 3600.0, 1))
 
 
-def test_a_cluster_that_fails_refuses_nobody_if_so_told(memory: Memory) -> None:
+def test_with_on_error_miss_a_failing_cluster_allows_every_call(memory: Memory) -> None:
     lenient = Memory("miss")
     lenient.fails[IncrOp] = memory.fails[IncrOp] = Unavailable("away")
     assert ask(lenient)
@@ -107,7 +107,7 @@ def test_a_cluster_that_fails_refuses_nobody_if_so_told(memory: Memory) -> None:
 @pytest.mark.parametrize(
     ("limit", "per", "cost"), [(0, 1, 1), (1, 0, 1), (1, None, 1), (1, 1, 0), (1, 10**15, 1)]
 )
-def test_a_limit_that_cannot_be_is_refused(
+def test_an_invalid_limit_is_refused(
     memory: Memory, limit: int, per: float | None, cost: int
 ) -> None:
     with pytest.raises(ValueError):

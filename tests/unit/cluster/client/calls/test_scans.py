@@ -74,7 +74,7 @@ def test_a_member_that_the_old_map_did_not_show_is_cleared_too() -> None:
     assert members.asked == ["n1", "n1", "n2", "n3"]
 
 
-def test_what_a_member_takes_over_after_it_was_cleared_is_cleared_too() -> None:
+def test_slots_that_a_member_takes_over_after_its_clear_are_cleared_too() -> None:
     """n2 goes before it is asked: n1, which is done, has had copies of its keys."""
     before, after = map_of("n1", "n2"), map_of("n1")
     members = Members(before, after, after, gone=("n2",))
@@ -226,7 +226,7 @@ def test_only_a_scan_that_deletes_asks_for_the_keys_that_were_evicted_at_their_o
     assert (scanned.to_delete, deleted.to_delete) == ({False}, {True})
 
 
-def test_keys_that_nobody_serves_are_not_taken_for_absent() -> None:
+def test_keys_without_an_owner_are_not_reported_as_absent() -> None:
     with pytest.raises(Unavailable):
         Owners(map_of(), map_of(), 0).scan()
     with pytest.raises(Unavailable):

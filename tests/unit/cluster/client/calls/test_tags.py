@@ -36,7 +36,9 @@ def test_a_value_is_gone_with_any_of_its_tags(memory: Memory) -> None:
     assert memory.run(api.get("a", None)) == "again"
 
 
-def test_a_value_made_from_what_was_invalidated_meanwhile_is_not_kept(memory: Memory) -> None:
+def test_a_value_whose_tag_is_invalidated_during_its_computation_is_not_served(
+    memory: Memory,
+) -> None:
     api, row = memory.api, ["old"]
 
     def query() -> str:

@@ -40,7 +40,7 @@ class Owing(Memory):
         return Going(self, self.owed.guarded(StoreOp(Mode.SET, [K], [b"2"], b"\0", None), timeout))
 
 
-def test_a_full_memory_raises_and_forgets_nothing() -> None:
+def test_too_many_unconfirmed_keys_raise_and_none_is_forgotten() -> None:
     memory = Owing()
     api = memory.api
     memory.failing(api.delete_many(map(str, range(MAX_KEYS))))
@@ -62,7 +62,7 @@ def test_prefixes_and_patterns_have_a_limit_of_their_own() -> None:
         memory.owed.owe_sweep(AWAY, "one more", sweep)
 
 
-def test_what_ends_no_value_is_not_remembered() -> None:
+def test_a_failed_call_that_invalidates_nothing_is_not_remembered() -> None:
     memory = Owing()
     memory.failing(get_or_set(memory.api, "k", lambda: "made", None, None))
     memory.failing(memory.api.touch("k", 60))

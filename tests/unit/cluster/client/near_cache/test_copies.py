@@ -67,7 +67,7 @@ def test_an_earlier_grant_that_comes_later_shortens_nothing() -> None:
     assert near.find(K, NOW) == b"1"
 
 
-def test_what_the_node_tells_drops_the_copy() -> None:
+def test_an_invalidation_drops_the_copy() -> None:
     near = cache()
     near.keep(read())
     near.keep(read(L))
@@ -77,7 +77,7 @@ def test_what_the_node_tells_drops_the_copy() -> None:
     assert near.invalidations == 1
 
 
-def test_an_answer_that_was_overtaken_by_the_news_is_not_kept() -> None:
+def test_an_answer_that_was_overtaken_by_an_invalidation_is_not_kept() -> None:
     near = cache()
     near.invalidated("n1", 7, 4, [K], False)
     assert not near.keep(read(seq=3))
@@ -85,7 +85,7 @@ def test_an_answer_that_was_overtaken_by_the_news_is_not_kept() -> None:
     assert near.keep(read(seq=4))
 
 
-def test_news_that_was_overtaken_by_a_newer_answer_leaves_it() -> None:
+def test_an_invalidation_older_than_the_copy_leaves_it() -> None:
     near = cache()
     near.keep(read(seq=4, version=2))
     near.invalidated("n1", 7, 4, [K], False)
@@ -99,7 +99,7 @@ def test_of_two_answers_the_newer_version_stays() -> None:
     assert near.find(K, NOW) == b"new"
 
 
-def test_when_too_much_was_told_to_remember_old_answers_are_not_kept(
+def test_old_answers_are_not_kept_after_too_many_invalidations(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(copies, "RECENT_KEYS", 2)
@@ -111,7 +111,7 @@ def test_when_too_much_was_told_to_remember_old_answers_are_not_kept(
 
 
 @pytest.mark.parametrize("seq", [3, 5])
-def test_a_gap_in_the_news_empties_the_node(seq: int) -> None:
+def test_a_gap_in_the_invalidations_drops_the_nodes_copies(seq: int) -> None:
     near = cache()
     near.keep(read())
     assert not near.invalidated("n1", 7, seq, [L], False)
@@ -120,14 +120,14 @@ def test_a_gap_in_the_news_empties_the_node(seq: int) -> None:
     assert near.resets == 1
 
 
-def test_a_gap_that_shows_in_the_lease_empties_the_node() -> None:
+def test_a_gap_that_shows_in_the_lease_drops_the_nodes_copies() -> None:
     near = cache()
     near.keep(read())
     assert not near.granted("n1", 7, 4, UNTIL)
     assert near.find(K, NOW) is ABSENT
 
 
-def test_another_subscription_empties_the_node() -> None:
+def test_another_subscription_drops_the_nodes_copies() -> None:
     near = cache()
     near.keep(read())
     assert near.granted("n1", 8, 0, UNTIL)
@@ -138,7 +138,7 @@ def test_another_subscription_empties_the_node() -> None:
     assert near.find(K, NOW) == b"1"
 
 
-def test_a_node_that_watches_nobody_more_ends_the_copies() -> None:
+def test_a_grant_without_a_subscription_ends_the_copies() -> None:
     near = cache()
     near.keep(read())
     assert near.granted("n1", 0, 0, NOW)
@@ -146,7 +146,7 @@ def test_a_node_that_watches_nobody_more_ends_the_copies() -> None:
     assert not near.keep(read())
 
 
-def test_everything_may_be_told_at_once() -> None:
+def test_one_message_can_invalidate_everything() -> None:
     near = cache()
     near.keep(read())
     assert near.invalidated("n1", 7, 4, [], True)
@@ -181,7 +181,7 @@ def test_a_write_of_ours_drops_the_copy_before_and_after() -> None:
     assert near.find(K, NOW) is ABSENT
 
 
-def test_what_was_asked_before_our_write_ended_is_not_kept() -> None:
+def test_a_read_sent_before_our_write_ended_is_not_kept() -> None:
     near = cache()
     before = near.begin_read()
     near.begin_write([K])
@@ -193,7 +193,7 @@ def test_what_was_asked_before_our_write_ended_is_not_kept() -> None:
     assert near.keep(read(ticket=near.begin_read()))
 
 
-def test_when_too_much_was_written_to_remember_old_answers_are_not_kept(
+def test_old_answers_are_not_kept_after_too_many_own_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(copies, "RECENT_KEYS", 2)
@@ -225,7 +225,7 @@ def test_a_copy_of_another_version_than_a_node_has_answered_is_dropped() -> None
 # --- values -------------------------------------------------------------------------------------
 
 
-def test_two_callers_never_share_what_one_of_them_can_change() -> None:
+def test_callers_never_share_a_mutable_value() -> None:
     near = cache()
     near.keep(read(data=cbor2.dumps({"a": [1]}), flags=CBOR))
     first = near.find(K, NOW)
@@ -233,7 +233,7 @@ def test_two_callers_never_share_what_one_of_them_can_change() -> None:
     assert near.find(K, NOW) == {"a": [1]}
 
 
-def test_what_cannot_be_changed_is_decoded_once() -> None:
+def test_an_immutable_value_is_decoded_once() -> None:
     near = cache()
     near.keep(read(data=cbor2.dumps("text"), flags=CBOR))
     assert near.find(K, NOW) is near.find(K, NOW)
@@ -248,7 +248,7 @@ def test_none_is_a_value() -> None:
 
 
 @pytest.mark.parametrize("size", [10, MAX_DECODED_BYTES + 1])
-def test_what_cannot_be_decoded_is_not_served(size: int) -> None:
+def test_an_undecodable_copy_is_not_served(size: int) -> None:
     near = cache()
     near.keep(read(data=b"\xff" * size, flags=CBOR))
     assert near.find(K, NOW) is ABSENT

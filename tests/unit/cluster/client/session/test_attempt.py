@@ -55,7 +55,7 @@ def test_answers_in_any_order_make_one_result() -> None:
     assert operation.datas == list(KEYS)
 
 
-def test_what_did_not_fit_into_an_answer_is_asked_again() -> None:
+def test_keys_left_out_of_a_reply_are_requested_again() -> None:
     operation = GetOp(KEYS)
     world = world_of(operation)
     rounds = 0
@@ -79,7 +79,7 @@ def test_an_answer_that_leaves_everything_out_is_a_protocol_error() -> None:
     assert isinstance(world.attempt.error, ProtocolError)
 
 
-def test_silence_is_met_with_the_same_request_to_the_same_node() -> None:
+def test_after_silence_the_same_request_goes_to_the_same_node() -> None:
     world = world_of(incr())
     ((node, rid, _, _),) = world.step()
     assert world.step(0.3) == []
@@ -89,7 +89,7 @@ def test_silence_is_met_with_the_same_request_to_the_same_node() -> None:
     assert world.attempt.retries == 1
 
 
-def test_a_new_connection_is_met_with_the_same_request() -> None:
+def test_the_same_request_is_resent_on_a_new_connection() -> None:
     world = world_of(incr())
     ((node, rid, _, _),) = world.step()
     del world.epochs[node]
@@ -100,7 +100,7 @@ def test_a_new_connection_is_met_with_the_same_request() -> None:
 
 
 @pytest.mark.parametrize("status", [Status.RETRY, Status.SHED, Status.DEADLINE])
-def test_what_was_not_applied_is_asked_again_after_a_moment(status: Status) -> None:
+def test_a_refused_request_is_sent_again_after_a_backoff(status: Status) -> None:
     world = world_of(incr())
     ((_, rid, _, subcall),) = world.step()
     world.answer(subcall, status, Refusal("busy"))
@@ -142,7 +142,7 @@ def copy_of(subcall: Subcall) -> Subcall:
     ("said", "error"),
     [(None, DeadlineExceeded), (Status.RETRY, Unavailable)],
 )
-def test_the_deadline_ends_it_and_says_what_is_known(
+def test_the_deadline_ends_the_call_with_the_last_known_reason(
     said: Status | None, error: type[Exception]
 ) -> None:
     world = world_of(incr())
@@ -154,7 +154,7 @@ def test_the_deadline_ends_it_and_says_what_is_known(
     assert isinstance(world.attempt.error, error)
 
 
-def test_without_a_member_that_serves_it_is_unavailable() -> None:
+def test_a_call_is_unavailable_if_no_member_serves() -> None:
     world = world_of(incr())
     world.router = Router(map_of("n1", "n2", "n3", version=11))
     assert world.step() == []
@@ -170,7 +170,7 @@ def test_an_answer_of_another_length_is_a_protocol_error() -> None:
     assert isinstance(world.attempt.error, ProtocolError)
 
 
-def test_nothing_asked_is_done() -> None:
+def test_an_operation_without_keys_is_done_at_once() -> None:
     assert world_of(GetOp(())).attempt.is_done
 
 
@@ -255,7 +255,7 @@ def test_no_piece_has_more_keys_than_a_message() -> None:
     assert [len(piece) for piece in pieces] == [MAX_REQUEST_KEYS, MAX_REQUEST_KEYS, 1]
 
 
-def test_only_so_many_pieces_wait_for_one_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_pieces_in_flight_to_one_node_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiercluster.cluster.client.session.operations.MAX_REQUEST_KEYS", 1)
     monkeypatch.setattr("tiercluster.cluster.client.session.attempt.MAX_ASKED", 2)
     world = world_of(DeleteOp(KEYS))

@@ -54,7 +54,7 @@ def go_down(world: World, *nodes: str, version: int = 11) -> None:
     world.router = Router(copied(*nodes, version=version))
 
 
-def test_the_next_owner_is_told_under_which_id_the_one_that_went_was_asked() -> None:
+def test_the_request_to_the_next_owner_names_the_prior_one() -> None:
     world = world_of(incr())
     first = asked(world)
     assert (first.prior, first.node) == (0, owner_of(KEY))
@@ -68,14 +68,14 @@ def test_the_next_owner_is_told_under_which_id_the_one_that_went_was_asked() -> 
     assert world.attempt.is_done
 
 
-def test_without_copies_nobody_is_told() -> None:
+def test_without_replicas_no_prior_request_is_named() -> None:
     world = World(Attempt(incr(), 0.0, 60.0, lambda: 1.0), map_of())
     asked(world)
     world.router = Router(map_of(owner_of(KEY), version=11))
     assert asked(world, 0.5).prior == 0
 
 
-def test_a_read_and_a_delete_of_many_keys_have_no_name() -> None:
+def test_reads_and_bulk_deletes_name_no_prior_request() -> None:
     for operation in (GetOp(KEYS[:1]), DeleteOp(KEYS[:10])):
         world = world_of(operation)
         nodes = {node for node, *_ in world.step()}
@@ -84,7 +84,7 @@ def test_a_read_and_a_delete_of_many_keys_have_no_name() -> None:
 
 
 @pytest.mark.parametrize("status", [Status.RETRY, Status.SHED, Status.STALE_MAP])
-def test_what_the_next_owner_refuses_is_asked_again_under_the_same_earlier_name(
+def test_a_request_that_the_next_owner_refuses_keeps_its_prior(
     status: Status,
 ) -> None:
     world = world_of(incr())
@@ -95,7 +95,7 @@ def test_what_the_next_owner_refuses_is_asked_again_under_the_same_earlier_name(
 
 
 @pytest.mark.parametrize("operation", [incr(), store(Mode.ADD)])
-def test_after_two_nodes_that_went_nobody_knows(operation: Any) -> None:
+def test_the_outcome_is_unknown_after_two_nodes_went_down(operation: Any) -> None:
     world = world_of(operation)
     first = owner_of(KEY)
     asked(world)
@@ -115,7 +115,7 @@ def test_each_piece_of_a_batch_of_sets_names_the_request_that_had_its_keys() -> 
     assert named == dict.fromkeys(part, rid)
 
 
-def test_a_set_of_unknown_outcome_is_asked_about_once_more_and_by_its_name() -> None:
+def test_a_set_of_unknown_outcome_is_tried_once_more_and_names_its_prior() -> None:
     world = world_of(store())
     first = asked(world)
     rid = first.rid
@@ -149,7 +149,7 @@ def test_a_set_names_the_first_request_that_may_have_been_applied_and_its_time()
     assert world.attempt.is_done
 
 
-def test_what_has_moved_is_asked_at_the_new_owner_by_its_name() -> None:
+def test_a_moved_write_goes_to_the_new_owner_and_names_its_prior() -> None:
     world = world_of(incr())
     first = asked(world)
     rid = first.rid
@@ -184,7 +184,7 @@ def test_a_clear_does_not_wait_for_a_node_that_has_stopped_serving() -> None:
     assert "n1 serves no keys" in str(world.attempt.error)
 
 
-def test_an_unknown_outcome_is_told_where_it_matters_and_asked_again_where_not() -> None:
+def test_an_unknown_outcome_fails_an_incr_and_retries_a_set() -> None:
     for operation, is_told in ((incr(), True), (store(), False)):
         world = world_of(operation)
         asked(world)
@@ -195,7 +195,7 @@ def test_an_unknown_outcome_is_told_where_it_matters_and_asked_again_where_not()
 
 
 @pytest.mark.parametrize("operation", [incr(), store(Mode.ADD), store()])
-def test_long_after_its_beginning_no_node_can_tell_what_another_has_done(operation: Any) -> None:
+def test_only_repeatable_writes_are_rerouted_long_after_they_began(operation: Any) -> None:
     """A node that has kept the key for longer than NEW_S treats an unknown write as not applied."""
     world = world_of(operation)
     asked(world)
@@ -208,7 +208,7 @@ def test_long_after_its_beginning_no_node_can_tell_what_another_has_done(operati
         assert_unknown(world)
 
 
-def test_the_next_owner_is_told_also_if_only_two_nodes_are_left() -> None:
+def test_the_prior_request_is_named_also_if_only_two_nodes_are_left() -> None:
     world = world_of(incr())
     rid, before = asked(world).rid, copied(version=11)
     members = (

@@ -48,7 +48,9 @@ def test_a_node_that_restarted_gets_a_new_request(operation: Any, keeps_cold: bo
 
 
 @pytest.mark.parametrize("is_seen_down", [False, True])
-def test_what_a_clean_restart_may_have_kept_is_not_counted_twice(is_seen_down: bool) -> None:
+def test_an_incr_that_a_clean_restart_may_have_kept_is_not_counted_twice(
+    is_seen_down: bool,
+) -> None:
     """The node applied the INCR, stopped cleanly before its answer left, and started with all that
     its cold tier held: a new process knows no ids of the old one."""
     world = world_of(incr())
@@ -87,14 +89,14 @@ def refused_after_a_repeat(by_another_connection: bool) -> World:
     return world
 
 
-def test_what_a_process_that_is_gone_may_have_applied_is_named_to_its_replica() -> None:
+def test_a_write_that_a_dead_process_may_have_applied_is_named_to_its_replica() -> None:
     """The new one refused the repeated request; nobody has called the node down meanwhile."""
     world = refused_after_a_repeat(by_another_connection=True)
     [(_, rid, is_retry, again)] = world.step(world.now + 0.1)
     assert (rid, is_retry, again.prior) == (2, False, 1)
 
 
-def test_what_one_and_the_same_process_refused_was_not_applied() -> None:
+def test_a_refusal_on_the_same_connection_means_not_applied() -> None:
     world = refused_after_a_repeat(by_another_connection=False)
     [(_, _, _, again)] = world.step(world.now + 0.1)
     assert again.prior == 0

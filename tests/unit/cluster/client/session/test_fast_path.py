@@ -176,7 +176,7 @@ def test_a_late_answer_to_an_earlier_call_is_passed_over() -> None:
 
 
 @pytest.mark.parametrize("node", NODES)
-def test_a_connection_that_takes_nothing_is_tried_again(node: str) -> None:
+def test_a_connection_that_accepts_no_message_is_tried_again(node: str) -> None:
     world, operation = World(), get_all()
     world.links[node].takes = False
     attempt = world.fast(operation)
@@ -187,7 +187,7 @@ def test_a_connection_that_takes_nothing_is_tried_again(node: str) -> None:
     assert len(list(world.sent())) == 3
 
 
-def test_without_a_connection_to_an_owner_nobody_is_asked_by_the_straight_path() -> None:
+def test_the_fast_path_is_left_if_an_owner_is_not_connected() -> None:
     world = World()
     world.links["n3"].offset_ms = None
     world.links["n3"].is_ready = False
@@ -196,7 +196,7 @@ def test_without_a_connection_to_an_owner_nobody_is_asked_by_the_straight_path()
     world.session.end(attempt)
 
 
-def test_what_a_node_left_out_is_asked_again() -> None:
+def test_keys_that_a_node_left_out_are_requested_again() -> None:
     world, operation = World(), get_all()
     link = world.links["n2"]
 
@@ -215,7 +215,7 @@ def test_what_a_node_left_out_is_asked_again() -> None:
     assert len(list(world.sent())) == 4
 
 
-def test_an_answer_that_does_not_fit_its_question_is_a_protocol_error() -> None:
+def test_a_reply_that_does_not_fit_its_request_is_a_protocol_error() -> None:
     world = World()
     short = Values((1,), b"\1")
     world.links["n1"].answers = lambda r: [
@@ -246,7 +246,7 @@ def test_an_answer_of_another_kind_is_a_protocol_error_on_any_path() -> None:
     assert isinstance(attempt.error, ProtocolError)
 
 
-def test_bytes_that_are_no_answer_fail_the_call_and_not_the_session() -> None:
+def test_an_undecodable_reply_fails_the_call_but_not_the_session() -> None:
     world = World()
     world.links["n2"].answers = lambda request: [[b"junk", b""]]
     attempt = world.fast(get_all())
@@ -268,7 +268,7 @@ def test_without_time_to_wait_for_each_owner_the_path_is_not_tried() -> None:
     assert World().session.try_fast_path(get_all(), 10.01, 10.05, lambda: 10.01) is None
 
 
-def test_what_was_asked_on_a_direct_connection_that_broke_is_asked_again_under_its_id() -> None:
+def test_a_request_on_a_broken_direct_connection_is_resent_with_its_id() -> None:
     world = World()
     link = world.links["n1"]
     link.answers = lambda request: [] if not request.retry else answer(request)

@@ -45,7 +45,7 @@ def test_a_delta_that_does_not_fit_asks_for_a_snapshot() -> None:
 
 
 @pytest.mark.parametrize("base", [0, 10])
-def test_bytes_that_are_no_map_are_a_protocol_error(base: int) -> None:
+def test_an_undecodable_map_is_a_protocol_error(base: int) -> None:
     feed = MapFeed(Router(map_of(version=10)))
     with pytest.raises(ProtocolError):
         feed.apply(MapUpdate(base, b"\xff"), 11)

@@ -24,7 +24,7 @@ def test_calls_fail_at_once_after_one_has_waited_in_vain() -> None:
     assert not outages.should_fail_fast(ANYBODY, 1, T, T)
 
 
-def test_one_call_at_a_time_looks_again() -> None:
+def test_one_call_at_a_time_probes_the_member() -> None:
     outages = Outages()
     outages.note(ANYBODY, T)
     now = T + PROBE_EVERY_S

@@ -28,7 +28,9 @@ ADDRESS = "127.0.0.1:1"
     [lambda: Pool((ADDRESS,), None), lambda: NearCache(10, (ADDRESS,), None, ValueCodec("cbor"))],
     ids=["pool", "near"],
 )
-def test_a_child_leaves_what_it_inherited_alone(monkeypatch: pytest.MonkeyPatch, make: Any) -> None:
+def test_the_child_of_a_fork_leaves_its_parents_state_alone(
+    monkeypatch: pytest.MonkeyPatch, make: Any
+) -> None:
     one = make()
     parents = one._ours()
     assert one._ours() is parents
@@ -89,7 +91,7 @@ def test_a_process_that_is_short_of_descriptors_is_not_aborted() -> None:
     subprocess.run([sys.executable, "-c", SHORT_OF_DESCRIPTORS], check=True, timeout=60)
 
 
-def test_a_near_cache_begins_once_descriptors_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_near_cache_starts_once_descriptors_are_free(monkeypatch: pytest.MonkeyPatch) -> None:
     contexts, asked = zmq.Context, []
 
     def refuse_once() -> Any:

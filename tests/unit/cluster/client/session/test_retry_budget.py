@@ -38,14 +38,14 @@ def test_retries_are_at_most_a_tenth_of_all_calls_beyond_the_reserve(
         assert spent <= most + 1e-6
 
 
-def test_a_failing_cluster_gets_a_tenth_more_and_no_multiple() -> None:
+def test_retries_add_only_a_tenth_to_the_load_of_a_failing_cluster() -> None:
     retries = RetryBudget()
     granted = sum(retries.spend(call, call / 1000) for call in range(10_000))
     assert granted == pytest.approx(RESERVE + 1000 + 5, abs=10)
     assert retries.denied == 10_000 - granted
 
 
-def test_what_a_quiet_time_saves_up_is_bounded() -> None:
+def test_the_saved_budget_is_bounded() -> None:
     retries = RetryBudget()
     granted = sum(retries.spend(10**6, 1.0) for _ in range(1000))
     assert granted == MAX_SAVED
@@ -103,7 +103,7 @@ def test_with_budget_a_silent_node_is_asked_again() -> None:
     assert world.step(0.4)
 
 
-def test_what_went_by_a_connection_that_was_lost_goes_once_more_without_budget() -> None:
+def test_the_first_resend_after_a_lost_connection_needs_no_budget() -> None:
     world = world_of(GetOp(KEYS[:1]), empty())
     ((node, rid, _, _),) = world.step()
     world.epochs[node] += 1
