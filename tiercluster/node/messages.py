@@ -107,7 +107,8 @@ class ShardTurn:
     after each Withhold. ``withheld``: members that get no grant from now on. ``whole``: this node
     has all entries that map ``version`` assigns to it. ``unreachable``: members that have stopped
     answering our pings or confirming our writes. ``is_news``: this report differs from the last.
-    ``is_full``: it is not whole, but has all entries that it has room for."""
+    ``is_full``: it is not whole, but has all entries that it has room for. ``lagging``: those of
+    ``unreachable`` that do answer pings."""
 
     at: float
     withheld: frozenset[str]
@@ -116,6 +117,7 @@ class ShardTurn:
     unreachable: frozenset[str] = frozenset()
     is_news: bool = True
     is_full: bool = False
+    lagging: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

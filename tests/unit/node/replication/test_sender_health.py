@@ -39,7 +39,7 @@ def test_that_a_node_has_all_counts_only_by_the_map_in_which_it_fills(version: i
     watch = ReplicaHealth("n2")
     tier_map = with_3_replicas(6, ALL[0], replace(ALL[1], filling=True), ALL[2])
     watch.shard_turned(ShardTurn(1.0, frozenset(), version, whole=True))
-    wanted = [proposal.command for proposal in watch.proposals(tier_map, "n2#1", 1.0)]
+    wanted = [proposal.command for proposal in watch.proposals(tier_map, "n2#1", 1.0, 0.5)]
     assert [type(command) for command in wanted] == [NodeFilled] * (version == 6)
 
 
@@ -47,10 +47,10 @@ def test_a_peer_that_is_silent_counts_only_by_a_map_of_this_incarnation() -> Non
     watch = ReplicaHealth("n2")
     silent = frozenset({"n1"})
     watch.shard_turned(ShardTurn(1.0, frozenset(), 5, True, silent))
-    assert not watch.proposals(with_3_replicas(6, *ALL), "n2#1", 1.0)
+    assert not watch.proposals(with_3_replicas(6, *ALL), "n2#1", 1.0, 0.5)
     watch.shard_turned(ShardTurn(1.1, frozenset(), 6, True, silent))
     wanted = [
-        proposal.command for proposal in watch.proposals(with_3_replicas(6, *ALL), "n2#1", 1.1)
+        proposal.command for proposal in watch.proposals(with_3_replicas(6, *ALL), "n2#1", 1.1, 0.5)
     ]
     assert [type(command) for command in wanted] == [CopiesApart]
 
@@ -78,18 +78,18 @@ def test_a_new_incarnation_is_not_silent_because_the_one_before_it_was() -> None
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)
     assert not streams.unreachable(9.1, 0.5)
     watch = ReplicaHealth("n2")
-    watch.proposals(with_3_replicas(5, *ALL), "n2#1", 8.0)
+    watch.proposals(with_3_replicas(5, *ALL), "n2#1", 8.0, 0.5)
     watch.shard_turned(ShardTurn(9.0, frozenset(), 5, True, frozenset({"n3"})))
-    assert not watch.proposals(tier_map, "n2#1", 9.0)
+    assert not watch.proposals(tier_map, "n2#1", 9.0, 0.5)
 
 
 def test_a_node_that_is_apart_from_an_owner_that_serves_does_not_have_all() -> None:
     watch = ReplicaHealth("n2")
     filling = replace(ALL[1], filling=True, apart=("n1",))
     watch.shard_turned(ShardTurn(1.0, frozenset(), 6, True))
-    assert not watch.proposals(with_3_replicas(6, ALL[0], filling, ALL[2]), "n2#1", 1.0)
-    assert watch.proposals(with_3_replicas(6, down(ALL[0], 6), filling, ALL[2]), "n2#1", 1.0)
+    assert not watch.proposals(with_3_replicas(6, ALL[0], filling, ALL[2]), "n2#1", 1.0, 0.5)
+    assert watch.proposals(with_3_replicas(6, down(ALL[0], 6), filling, ALL[2]), "n2#1", 1.0, 0.5)
     together = replace(filling, apart=())
-    assert not watch.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.0)
+    assert not watch.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.0, 0.5)
     watch.shard_turned(ShardTurn(1.1, frozenset(), 7, True))
-    assert watch.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.1)
+    assert watch.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.1, 0.5)
