@@ -39,7 +39,7 @@ class Origin:
     ``client`` is set only for writes, whose answers are remembered under it. ``keys`` are those
     that the request concerns. ``watching`` is set only for reads whose values the client caches.
     ``under`` is the map version under which the request was admitted. Only for the retry of a
-    SET: ``prior`` is the id of its first request, ``done`` what `SetRetries.done` has found."""
+    SET: ``prior`` is the id of its first request, ``done`` its `Retries.earlier_versions`."""
 
     identity: bytes
     rid: int

@@ -362,10 +362,6 @@ class ReplicationSender:
             return False
         if not origin.keys or (self._gapped and self._is_gap_unconfirmed):
             return any(stream.unconfirmed for stream in self._streams.values())
-        # Reads wait, too:
-        # 1. We store a value and queue it for the replica. The writer's answer is held.
-        # 2. Another client reads the key, and would get the new value at once.
-        # 3. We die before it is sent. The replica owns the key, and the reader sees the old value.
         return self._answers.is_dirty(origin.keys)
 
     @property

@@ -208,7 +208,7 @@ class ShardCore:
     def _count_caps(self) -> None:
         near = self.engine.invalidations
         self.reports.counters |= Counter(
-            writes_forgotten=self._requests.forgotten,
+            writes_forgotten=self._requests.retries.forgotten,
             subscribers_refused=self._subscribers.refused,
             near_clients_refused=near.refused,
             near_caches_emptied=near.emptied,

@@ -32,7 +32,6 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Route,
     Status,
-    Store,
     Stored,
     WatchGet,
     kinds_for,
@@ -56,14 +55,13 @@ from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.node.near_cache import NEAR_LEASE_S, watched
 
 from .engine import ShardEngine
-from .retries import RequestDedup, SavedAnswer, SetRetries, is_set, rest_of, whole
+from .retries import Retries, SavedAnswer, answer_for_all, is_set, rest_of
 from .status import LONGEST_CALL_S, StatusReports
 
 WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
 DATA = WRITES | kinds_for(Route.READ, Route.READ_ALL)
 WHOLE_NODE = kinds_for(Route.READ_ALL, Route.WRITE_ALL)
 
-CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
 _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _NOT_KNOWN = "the keys have another owner, or their replication was interrupted"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
@@ -91,19 +89,14 @@ class Requests:
         self._view = engine.view
         self._replies = replies
         self._reports = reports
-        self._writes = RequestDedup()
-        self._sets = SetRetries(engine)
+        self.retries = Retries(engine)
         self._again: dict[tuple[bytes, int], Origin] = {}  # newest retry of each write that waits
 
-    @property
-    def forgotten(self) -> int:
-        """How many writes were forgotten before their deadline."""
-        return self._writes.forgotten + self._sets.forgotten
-
     def expire(self, now: float) -> None:
-        self._writes.expire(now - CLOCK_SLACK_S)
-        self._sets.expire(now - CLOCK_SLACK_S)
-        self._again = {name: o for name, o in self._again.items() if self._writes.knows(*name)}
+        self.retries.expire(now)
+        self._again = {
+            name: o for name, o in self._again.items() if self.retries.answers.knows(*name)
+        }
         self._invalidations.expire(now)
 
     # --- requests ---------------------------------------------------------------------------------
@@ -111,15 +104,15 @@ class Requests:
     def serve(self, origin: Origin, request: Request, now: float, has_room: bool = True) -> None:
         """Handle a data request, whose keys are in ``origin``."""
         is_write = request.kind in WRITES
-        if is_write and self._writes.knows(request.client, request.rid):
-            known = self._writes.answer(request.client, request.rid)
+        if is_write and self.retries.answers.knows(request.client, request.rid):
+            known = self.retries.answers.answer(request.client, request.rid)
             if known is not None:
                 self._say(origin, known, now)
             else:  # not answered yet; the connection of the first attempt may be gone
                 self._again[request.client, request.rid] = origin
             return
         deadline = origin.deadline or now + LONGEST_CALL_S
-        if is_write and request.retry and self._may_have_forgotten(request, deadline):
+        if is_write and request.retry and self.retries.may_have_forgotten(request, deadline):
             # This comes before the gate:
             # 1. An INCR is applied, its answer is lost, and its record is dropped for lack of room.
             # 2. Its retry arrives while the lease has lapsed, and the gate refuses it.
@@ -138,14 +131,12 @@ class Requests:
             # A replica audits its entries, but it may be one that this node has given up.
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
-        if request.prior and self._is_answered(origin, request, slots, deadline, now):
-            return
-        self._apply(origin, request, slots, deadline, now)
-
-    def _may_have_forgotten(self, request: Request, deadline: float) -> bool:
-        if request.prior and is_set(request):
-            return self._writes.has_forgotten_since(request.began_ms / 1000)
-        return self._writes.may_have_forgotten(deadline)
+        if not request.prior:
+            self._apply(origin, request, slots, deadline, now)
+        elif is_set(request):
+            self._retry_set(origin, request, slots, deadline, now)
+        else:
+            self._retry_other(origin, request, slots, deadline, now)
 
     def _apply(
         self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
@@ -155,49 +146,38 @@ class Requests:
                 self._reports.count_refused(Status.SHED)
                 self._turn_down(origin, request, Status.SHED, "these keys' replicas lag", now)
                 return
-            self._writes.begin(request.client, request.rid, deadline, now)
+            self.retries.answers.begin(request.client, request.rid, deadline, now)
             origin.deadline, origin.client = deadline, request.client
         verbs = self._engine.locks if is_about_locks(request.fields) else self._verbs
         if answer := verbs.handle(request, slots, origin, now):
             self._answer(origin, answer, now)
 
-    def _is_answered(
+    def _retry_set(
         self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
-    ) -> bool:
-        """Answer a write that a lost owner may have applied; False if it must be handled as new. If
-        that owner replicated the write here, its answer is repeated, unless our copy of the key was
-        replaced since. If it may have applied the write without our knowledge, the outcome is
-        unknown. A refusal by this process, or losing the key while the write waited, proves nothing
-        about other nodes. SETs are decided by `SetRetries`."""
-        known = self._writes.answer(request.client, request.prior)
-        if is_set(request):
-            done = self._sets.done(request, slots, known, now)
-            if done is None:
-                self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, _UNSEEN, now)
-            else:
-                origin.prior, origin.done = request.prior, done
-                rest = rest_of(request, done)
-                self._apply(origin, rest, slots_of(keys_of(rest)), deadline, now)
-            return True
-        if known is not None and known.status is Status.OK and self._holds(known):
-            # Other replicas of the lost owner may lack the write until they confirm our tail.
-            self._writes.begin(request.client, request.rid, deadline, now)
-            origin.deadline, origin.client = deadline, request.client
-            self._answer(origin, (known.status, known.fields, known.body), now)
-            return True
-        # This node knows the write, but its keys changed owner since, or had several owners.
-        has_moved = known is not None and known.status is not Status.RETRY
-        if is_repeatable(request) or not (
-            has_moved or self._engine.replica_state.is_new(slots, now)
-        ):
-            return False
-        text = "this node took the key over too recently to know"
-        self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, text, now)
-        return True
+    ) -> None:
+        """Store the keys that the SET's earlier attempts have not."""
+        done = self.retries.earlier_versions(request, slots, now)
+        if done is None:
+            self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, _UNSEEN, now)
+            return
+        origin.prior, origin.done = request.prior, done
+        rest = rest_of(request, done)
+        self._apply(origin, rest, slots_of(keys_of(rest)), deadline, now)
 
-    def _holds(self, known: SavedAnswer) -> bool:
-        """True if the entry served now is the one this node had when it recorded that write."""
-        return known.slot < 0 or self._engine.replica_state.since[known.slot] <= known.era
+    def _retry_other(
+        self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
+    ) -> None:
+        """Handle any other write that an earlier owner may have applied."""
+        earlier = self.retries.earlier_answer(request, slots, now)
+        if earlier is None:
+            self._apply(origin, request, slots, deadline, now)
+        elif isinstance(earlier.fields, Refusal):
+            self._turn_down(origin, request, earlier.status, earlier.fields.text, now)
+        else:
+            # Other replicas of the lost owner may lack the write until they confirm our tail.
+            self.retries.answers.begin(request.client, request.rid, deadline, now)
+            origin.deadline, origin.client = deadline, request.client
+            self._answer(origin, (earlier.status, earlier.fields, earlier.body), now)
 
     def _say(self, origin: Origin, known: SavedAnswer, now: float) -> None:
         self._replies.send(origin, known.status, known.fields, known.body, now)
@@ -205,14 +185,16 @@ class Requests:
     def _turn_down(
         self, origin: Origin, request: Request, status: Status, text: str, now: float
     ) -> None:
-        """Refuse a data request. The client continues under a new id, so a refused write must never
-        be applied under the old one. Another copy of it may still arrive: an earlier one, from a
-        connection that was given up, or a retry sent before the refusal reached the client."""
+        """Refuse a data request."""
+        # A refused write stays refused:
+        # 1. We refuse an INCR. The refusal is delayed, so the client sends the request again.
+        # 2. The refusal arrives. The client takes it that nothing was applied, and uses a new id.
+        # 3. By now we serve. If we applied both the copy and the new request, it would count twice.
         if request.kind in WRITES:
             deadline = origin.deadline or now + LONGEST_CALL_S
             is_known = status is not Status.UNKNOWN_OUTCOME
             answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text), b"")
-            self._writes.begin(request.client, request.rid, deadline, now, answer)
+            self.retries.answers.begin(request.client, request.rid, deadline, now, answer)
         self._replies.refuse(origin, status, text, now)
 
     # --- near cache -------------------------------------------------------------------------------
@@ -258,7 +240,7 @@ class Requests:
         """Answer once the replicas have the data, so that the answer holds if this node dies."""
         status, fields, body = answer
         if origin.done:
-            fields = whole(fields, origin.done)
+            fields = answer_for_all(fields, origin.done)
         if self._sender.is_suspended:
             self.resume_replication(now)
         # Reads wait, too:
@@ -282,9 +264,11 @@ class Requests:
                 self._replies.refuse(origin, Status.RETRY, _NOT_KNOWN, now)
             case Remembered():
                 saved = SavedAnswer(*effect.answered, effect.slot, era)
-                self._writes.begin(effect.client, effect.rid, now + effect.left_s, now, saved)
+                self.retries.answers.begin(
+                    effect.client, effect.rid, now + effect.left_s, now, saved
+                )
             case SetKeys():
-                self._sets.remember(effect, era, now)
+                self.retries.remember_set(effect, era, now)
             case LateAnswer(origin, status, fields, body):
                 # The gate was passed before the wait:
                 # 1. A write is stored, and its answer waits for the disk.
@@ -292,7 +276,7 @@ class Requests:
                 #    forgets the change, so nothing would hold the answer back.
                 # 3. The client would hear that its write is done, and read the older value there.
                 if status is Status.OK and self._has_moved(origin):
-                    self._say_moved(origin, whole(fields, origin.done), now)
+                    self._say_moved(origin, answer_for_all(fields, origin.done), now)
                 else:
                     self._answer(origin, (status, fields, body), now)
 
@@ -311,7 +295,7 @@ class Requests:
             rid, left_s = origin.prior or origin.rid, origin.deadline - now
             stayed = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
             stored = SetKeys(origin.client, rid, left_s, origin.keys, fields.versions)
-            self._sets.moved(stored, stayed, now)
+            self.retries.set_moved(stored, stayed, now)
         text = "the keys changed owner before the new owner confirmed this value"
         if origin.client:
             self._finish(origin, Status.MOVED, Refusal(text), b"", now)
@@ -324,7 +308,7 @@ class Requests:
         if origin.client:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
             answered = SavedAnswer(status, fields, body, slot, self._engine.replica_state.era)
-            self._writes.finish(origin.client, origin.rid, answered)
+            self.retries.answers.finish(origin.client, origin.rid, answered)
             again = self._again.pop((origin.client, origin.rid), None) if self._again else None
             if again is not None and again.identity != origin.identity:
                 self._say(again, answered, now)
@@ -339,12 +323,6 @@ def keys_of(request: Request) -> Sequence[bytes]:
         return ()
     fields = request.fields
     return (fields.key,) if type(fields) is Incr else fields.keys  # type: ignore[attr-defined]
-
-
-def is_repeatable(request: Request) -> bool:
-    """True if applying the write twice has the same effect as applying it once."""
-    fields = request.fields
-    return not isinstance(fields, Incr) and not (isinstance(fields, Store) and fields.mode)
 
 
 # --- the gate -------------------------------------------------------------------------------------

@@ -1,4 +1,25 @@
-"""Recently handled writes, so that a retry gets its answer and is not applied again."""
+"""Whether a write was applied already, so that its retry is not applied again.
+
+A retry at the same node has the same id, and gets the answer that `RequestDedup` has saved. A retry
+after a change of owner has a new id, and names the earlier request as its ``prior``. The earlier
+owner's writes have come here with their names, and `Retries` decides by those.
+
+A SET is decided key by key, because a batch may have been split among other owners meanwhile:
+
+    this node saw it stored, and has kept the key since          done
+    it did not, and has seen every write since that attempt      store it
+    it saw it stored, and the key holds nothing newer than that  store it, unless it is there
+    anything else                                                unknown
+
+In the last case, storing the value might overwrite a later write. Any other write is decided whole:
+
+    this node has its answer, and has kept the key since         the same answer
+    applying it twice does no more than applying it once         apply it
+    this node has not seen it, and has long kept the key         apply it
+    anything else                                                unknown
+
+Decision 0034 says why these are two tables.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +34,9 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
     Flags,
+    Incr,
     Mode,
+    Refusal,
     Request,
     Result,
     Status,
@@ -27,6 +50,10 @@ from .engine import ShardEngine
 LIMIT = 65_536  # of each kind
 KEYS_LIMIT = 1_000_000  # in the answers of each kind; 8 MB
 LONG_S = 10.0  # writes with a later deadline are kept separately
+MAX_SET_KEYS = 1_000_000  # 16 MB
+RUN_KEYS = 40  # the memory overhead of a run, in keys
+NO_ERA = -1  # below every floor: the key's next owner may not have got the write
+CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
 
 
 @dataclass(slots=True)
@@ -41,6 +68,9 @@ class SavedAnswer:
     era: int = 0
 
 
+_TOO_NEW = SavedAnswer(
+    Status.UNKNOWN_OUTCOME, Refusal("this node took the key over too recently to know"), b""
+)
 _Write = tuple[float, SavedAnswer | None, float, int]
 
 
@@ -158,21 +188,6 @@ class RequestDedup:
         self._late.expire(now, most)
 
 
-# --- Set retries ----------------------------------------------------------------------------------
-# Decides, key by key, how to retry a SET whose earlier attempt may have been applied.
-#
-#     this node saw it stored, and has kept the key since          done
-#     it did not, and has seen every write since that attempt      store it
-#     it saw it stored, and the key holds nothing newer than that  store it, unless it is there
-#     anything else                                                unknown
-#
-# In the last case, storing the value might overwrite a later write.
-
-MAX_SET_KEYS = 1_000_000  # 16 MB
-RUN_KEYS = 40  # the memory overhead of a run, in keys
-NO_ERA = -1  # below every floor: the key's next owner may not have got the write
-
-
 class _Run(NamedTuple):
     """Keys that were stored together, by their hashes."""
 
@@ -183,34 +198,43 @@ class _Run(NamedTuple):
     until: float = 0.0
 
 
-class SetRetries:
-    """The keys of recent SETs for which `RequestDedup` has no complete answer."""
+class Retries:
+    """``answers``: of the recent writes. For SETs of which those are not the whole story (batches
+    of other owners, retries, and SETs whose keys moved) it also remembers the keys."""
 
     def __init__(self, engine: ShardEngine) -> None:
         self._engine = engine
         self._state = engine.replica_state
+        self.answers = RequestDedup()
         self._runs: OrderedDict[tuple[bytes, int], list[_Run]] = OrderedDict()
         self._keys = 0
-        self.forgotten = 0  # SETs evicted for lack of room
+        self._forgotten = 0  # SETs evicted for lack of room
         self._forgotten_at = -math.inf  # the time of the newest run evicted for lack of room
 
-    def remember(self, stored: SetKeys, era: int, now: float) -> None:
+    @property
+    def forgotten(self) -> int:
+        """How many writes were forgotten before their deadline."""
+        return self.answers.forgotten + self._forgotten
+
+    def remember_set(self, stored: SetKeys, era: int, now: float) -> None:
         hashes, versions = array("q", map(hash, stored.keys)), array("q", stored.versions)
         run = _Run(hashes, versions, era, now, now + stored.left_s)
         self._runs.setdefault((stored.client, stored.rid), []).append(run)
         self._keys += len(hashes) + RUN_KEYS
         while self._keys > MAX_SET_KEYS:
-            self.forgotten += 1
+            self._forgotten += 1
             self._forgotten_at = max(self._forgotten_at, self._drop_oldest().at)
 
-    def moved(self, stored: SetKeys, stayed: Sequence[bool], now: float) -> None:
+    def set_moved(self, stored: SetKeys, stayed: Sequence[bool], now: float) -> None:
         """Remember a SET of this node that ends with MOVED; ``stayed``: which keys did not move."""
-        self.remember(stored, NO_ERA, now)
+        self.remember_set(stored, NO_ERA, now)
         keys, versions = [*compress(stored.keys, stayed)], [*compress(stored.versions, stayed)]
-        self.remember(stored._replace(keys=keys, versions=versions), self._state.era, now)
+        self.remember_set(stored._replace(keys=keys, versions=versions), self._state.era, now)
 
     def expire(self, now: float) -> None:
-        while self._runs and next(iter(self._runs.values()))[-1].until < now:
+        before = now - CLOCK_SLACK_S
+        self.answers.expire(before)
+        while self._runs and next(iter(self._runs.values()))[-1].until < before:
             self._drop_oldest()
 
     def _drop_oldest(self) -> _Run:
@@ -218,11 +242,47 @@ class SetRetries:
         self._keys -= sum([len(run.hashes) + RUN_KEYS for run in runs])
         return runs[-1]
 
-    def done(
-        self, request: Request, slots: Sequence[int], first: SavedAnswer | None, now: float
+    # --- decisions ------------------------------------------------------------------------------
+
+    def may_have_forgotten(self, request: Request, deadline: float) -> bool:
+        """Whether an earlier attempt of this retry may have been dropped for lack of room."""
+        if request.prior and is_set(request):
+            return self.answers.has_forgotten_since(request.began_ms / 1000)
+        return self.answers.may_have_forgotten(deadline)
+
+    def earlier_answer(
+        self, request: Request, slots: Sequence[int], now: float
+    ) -> SavedAnswer | None:
+        """For a write with a ``prior`` that is no SET: the answer to repeat, or UNKNOWN_OUTCOME.
+        None if the write is to be applied."""
+        known = self.answers.answer(request.client, request.prior)
+        # An answer is true of an era, as an entry is:
+        # 1. We are one of two replicas, and get a write that the other lacks. The owner dies.
+        # 2. The other owns the key, and refills us with the value before that write.
+        # 3. We become the owner, and the retry comes. We remember a write that we no longer have.
+        is_kept = known is not None and (
+            known.slot < 0 or self._state.since[known.slot] <= known.era
+        )
+        if known is not None and known.status is Status.OK and is_kept:
+            return known
+        if _is_repeatable(request):
+            return None
+        # A refusal by this process says nothing about other nodes. Any other saved answer means
+        # that the write was here, and that its key has moved since.
+        has_moved = known is not None and known.status is not Status.RETRY
+        # The time of the first attempt, by which a SET is decided, would not do here:
+        # 1. A map makes us the owner, with a slot that we have to refill from its replica R.
+        # 2. The last owner lags behind that map. It gets an INCR, applies it, and sends it to R.
+        # 3. We fetch the counter from R, without the name. Then the retry comes: first sent after
+        #    we became the owner, and never seen here. It would count twice.
+        return _TOO_NEW if has_moved or self._state.is_new(slots, now) else None
+
+    def earlier_versions(
+        self, request: Request, slots: Sequence[int], now: float
     ) -> list[int] | None:
-        """The version that an earlier attempt gave each key, 0 where it is yet to be stored; None
-        if that is unknown for any. ``first``: the answer to the first attempt, if it is known."""
+        """For a SET with a ``prior``: the version that an earlier attempt gave each key, 0 where it
+        is yet to be stored. None if that is unknown for any."""
+        first = self.answers.answer(request.client, request.prior)
         assert isinstance(request.fields, Store)
         keys, began = request.fields.keys, request.began_ms / 1000
         runs = self._runs.get((request.client, request.prior), [])
@@ -233,17 +293,21 @@ class SetRetries:
         seen = _eras_by_version(runs)
         done = []
         for key, slot in zip(keys, slots, strict=True):
-            version = self._done(key, slot, seen[hash(key)], began, now)
+            version = self._earlier_version(key, slot, seen[hash(key)], began, now)
             if version is None:
                 return None
             seen[hash(key)].pop(version, None)  # a batch may have a key more than once
             done.append(version)
         return done
 
-    def _done(
+    def _earlier_version(
         self, key: bytes, slot: int, eras: dict[int, int], began: float, now: float
     ) -> int | None:
         if not eras:
+            # A SET is not harmless twice:
+            # 1. The last owner stores x = 1, a client reads it, and the writer's answer is lost.
+            # 2. Another client writes x = 2, and is answered. We get the slot, and x = 2 with it.
+            # 3. The retry of x = 1 comes. Stored again, it would bring the older value back.
             return 0 if began > max(self._state.witness.since[slot], self._forgotten_at) else None
         kept = [version for version, era in eras.items() if era >= self._state.since[slot]]
         if kept:
@@ -271,6 +335,11 @@ def is_set(request: Request) -> bool:
     return isinstance(request.fields, Store) and request.fields.mode == Mode.SET
 
 
+def _is_repeatable(request: Request) -> bool:
+    """For a write that is no SET: whether applying it twice does the same as applying it once."""
+    return not isinstance(request.fields, Incr | Store)
+
+
 def rest_of(request: Request, done: Sequence[int]) -> Request:
     """The request for the keys that are not done."""
     asked, left = request.fields, [not version for version in done]
@@ -282,7 +351,7 @@ def rest_of(request: Request, done: Sequence[int]) -> Request:
     return replace(request, fields=fields, body=body)
 
 
-def whole(rest: Result, done: Sequence[int]) -> Result:
+def answer_for_all(rest: Result, done: Sequence[int]) -> Result:
     """The answer for all keys, from the answer to `rest_of`."""
     if not done or not isinstance(rest, Stored):
         return rest

@@ -57,7 +57,7 @@ def test_a_subscriber_too_many(world: CoreWorld) -> None:
 
 
 def test_a_write_that_is_forgotten_early(world: CoreWorld) -> None:
-    world.core._requests._writes = writes = RequestDedup(limit=1)
+    world.core._requests.retries.answers = writes = RequestDedup(limit=1)
     for rid in range(3):
         writes.begin(CLIENT, rid, world.now + 5, world.now)
     assert counted(world, "writes_forgotten") == 2

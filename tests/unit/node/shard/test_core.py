@@ -130,7 +130,7 @@ def test_of_a_write_that_may_be_forgotten_no_retry_is_told_that_it_was_refused(
     """It was counted and its answer was lost. Told that it was refused, the client would count once
     more, under a new id."""
     world = CoreWorld()
-    world.core._requests._writes = RequestDedup(limit=1)
+    world.core._requests.retries.answers = RequestDedup(limit=1)
     counting = Incr(key("k"), 1, 0, None)
     assert world.ask(7, counting).status is Status.OK
     assert world.ask(1, store(b"2"), b"2", client=b"another-").status is Status.OK
@@ -176,8 +176,10 @@ def test_that_this_process_refused_a_write_does_not_answer_a_retry_that_names_it
 def test_that_the_keys_had_moved_is_said_once() -> None:
     """A clear that was answered so asks the same node on, for the keys that it has now."""
     world = CoreWorld()
-    world.core._requests._writes.begin(CLIENT, 7, 200.0, world.now)
-    world.core._requests._writes.finish(CLIENT, 7, SavedAnswer(Status.MOVED, Refusal("moved"), b""))
+    world.core._requests.retries.answers.begin(CLIENT, 7, 200.0, world.now)
+    world.core._requests.retries.answers.finish(
+        CLIENT, 7, SavedAnswer(Status.MOVED, Refusal("moved"), b"")
+    )
     clear = DeletePrefix(b"\0", 0)
     again = Request(Kind.DELETE_PREFIX, 8, world.map.version, 200_000, CLIENT, False, clear, b"")
     world.step(Requested(b"new", replace(again, prior=7)))

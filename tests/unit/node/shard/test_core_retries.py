@@ -226,3 +226,16 @@ def test_it_cannot_tell_for_a_key_that_it_took_over_too_recently() -> None:
     plain = world.begin(3, put(name), b"v", prior=72)
     world.confirm()
     assert status(plain) is Status.OK
+
+
+def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again() -> None:
+    """n1 skips a map and owns the key, which it must fetch from n3. n3 has not got that map when
+    the INCR is first sent, so it may have applied it (decision 0034)."""
+    world, counter = World(map_of(1, replace(N1, filling=True), N2, N3)), key_of("n1", "n3")
+    world.now += NEW_S
+    world.use(map_of(3, N1, N2, N3))
+    began = world.now + 0.01
+    world.now += 0.1
+    world.granted()
+    again = world.begin(1, Incr(counter, 1, 1, None), prior=70, began=began)
+    assert status(again) is Status.UNKNOWN_OUTCOME
