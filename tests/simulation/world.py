@@ -81,7 +81,7 @@ def small_ring(seed: int) -> Iterator[None]:
 
 def _forget_rings() -> None:
     """Clear the results cached for another number of slots."""
-    for computed in (routing._choices, routing._leaders, routing._owners, routing._holders):
+    for computed in (routing._choices, routing._best, routing._owners, routing._holders):
         computed.cache_clear()
 
 
