@@ -370,6 +370,6 @@ class MemoryNode:
         fields = asked.request.fields
         if isinstance(fields, Propose):
             self._cluster.commit(decode_command(fields.command))
-        decided = self._admin.asked(asked, self._cluster.state, self._cluster.now)
+        decided = self._admin.begin(asked, self._cluster.state, self._cluster.now)
         assert isinstance(decided, AdminAnswer | Tier)
         return [RunProbe(decided) if isinstance(decided, Tier) else decided]

@@ -354,9 +354,9 @@ class Loops:
         else:
             session.close()
 
-    def _retire(self, session: LoopSession) -> None:
+    def _retire(self, closing: LoopSession) -> None:
         with fork_lock():
-            self._retired = self._retired + session.session.counts
+            self._retired = self._retired + closing.session.counts
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

@@ -97,12 +97,6 @@ class Pool:
         # it be collected.
         self._owns = {self._own.process: self._own}
 
-    def _ours(self) -> _ProcessSessions:
-        own = self._own
-        if own.process[0] != os.getpid():
-            own = self._own = self._owns.setdefault(process(), _ProcessSessions())
-        return own
-
     def call(self, operation: Operation, timeout: float) -> None:
         """Carry out the operation within ``timeout`` seconds; raises its error, if any."""
         session = self._acquire()
@@ -117,15 +111,6 @@ class Pool:
         self.release(session)
         if error is not None:
             raise error
-
-    def wait_for_map(self, version: int, until: float) -> Router | None:
-        """The newest map, once it is newer than ``version`` or ``until`` has come."""
-        session = self.open()
-        try:
-            session.wait_for_map(version, until)
-            return session.feed.router
-        finally:
-            self.release(session)
 
     def _acquire(self) -> Session | SharedSession:
         """A session for one call: an idle one, a new one, or the shared one, which is not released.
@@ -142,6 +127,29 @@ class Pool:
             self.discard(session)
         shared = self.shared()
         return self._make(own) if shared.thread.is_here else shared
+
+    def release(self, session: Session) -> None:
+        """Return a session to the pool."""
+        own = self._ours()
+        self.router = session.feed.router or self.router
+        own.idle.append(session)
+        if self.is_closed:
+            self._close_idle(own)
+
+    def _ours(self) -> _ProcessSessions:
+        own = self._own
+        if own.process[0] != os.getpid():
+            own = self._own = self._owns.setdefault(process(), _ProcessSessions())
+        return own
+
+    def wait_for_map(self, version: int, until: float) -> Router | None:
+        """The newest map, once it is newer than ``version`` or ``until`` has come."""
+        session = self.open()
+        try:
+            session.wait_for_map(version, until)
+            return session.feed.router
+        finally:
+            self.release(session)
 
     def open(self) -> Session:
         """A session for longer than a call, whatever the limit. Unavailable once closed."""
@@ -165,14 +173,6 @@ class Pool:
                 return session
             self.discard(session)
         raise Unavailable("the client is closed")
-
-    def release(self, session: Session) -> None:
-        """Return a session to the pool."""
-        own = self._ours()
-        self.router = session.feed.router or self.router
-        own.idle.append(session)
-        if self.is_closed:
-            self._close_idle(own)
 
     def discard(self, session: Session) -> None:
         """Close a session whose state is unknown."""
