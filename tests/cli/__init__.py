@@ -1,1 +1,1 @@
-"""The commands, over a fake cluster that decides with the real state machine."""
+"""The commands, over the cluster in memory."""

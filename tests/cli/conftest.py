@@ -1,19 +1,22 @@
-"""Runs a command as a shell would, over fakes."""
+"""Runs a command as a shell would, over the cluster in memory."""
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
+from tests.harness.process import PATIENCE_S
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import Client
 from tiercluster.cli.main import cli
 
-from .fakes import FakeClient, FakeCluster, session
+from .fakes import FakeCluster, session
 
 
 @dataclass(frozen=True)
@@ -47,13 +50,21 @@ def cluster() -> FakeCluster:
     return FakeCluster()
 
 
-@pytest.fixture
-def client() -> FakeClient:
-    return FakeClient({})
+@pytest.fixture(scope="module")
+def served() -> Iterator[ServedCluster]:
+    """The node that the data commands reach."""
+    with ServedCluster(1) as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def run(cluster: FakeCluster, client: FakeClient) -> Run:
+def client(served: ServedCluster, namespace: str) -> Iterator[Client]:
+    with Client(served.address, namespace=namespace, timeout=PATIENCE_S) as client:
+        yield client
+
+
+@pytest.fixture
+def run(cluster: FakeCluster, client: Client) -> Run:
     def run_command(*args: str, stdin: bytes | None = None) -> Ran:
         result = CliRunner().invoke(
             cli, list(args), input=stdin, obj=session(cluster, client), prog_name="tiercluster"

@@ -1,68 +1,43 @@
-"""A cluster in memory: real map, real machine and guard, no network; and a client of a dict."""
+"""The cluster in memory as operators' commands see it, staged by the test: what its nodes report,
+who is silent, and what happens while a command waits."""
 
 from __future__ import annotations
 
-import itertools
-import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Collection
+from contextlib import nullcontext
+from copy import deepcopy
+from dataclasses import asdict
+from functools import cache
 from typing import Any
 
 import cbor2
 
-from tests.harness.voters import with_voters_ready
-from tiercluster import Item, Placement
+from tests.harness.memory_cluster import Answer, MemoryCluster, joined
+from tiercluster import Client
 from tiercluster.cli.connections import look_through
 from tiercluster.cli.session import Invocation
 from tiercluster.cluster.errors import Refused, TierclusterError, Unavailable, UnknownRef
-from tiercluster.cluster.protocol.messages import Decided, Report
+from tiercluster.cluster.protocol.messages import (
+    Decided,
+    Report,
+    Request,
+    Status,
+    StatusQuery,
+    Stored,
+)
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     Command,
     Drained,
     Event,
-    MapState,
-    NodeFilled,
-    NodeJoined,
     NodeStopped,
-    Rebalanced,
-    TierFailed,
     TierMap,
     TierRef,
-    apply,
     outcome_of,
 )
 
 NODES = ("n1", "n2", "n3")
-
-
-def joined(node: str) -> NodeJoined:
-    at = int(node[1:])
-    return NodeJoined(
-        id=f"join-{node}",
-        by=node,
-        time=1000.0 + at,
-        node=node,
-        cluster="c1",
-        address=f"127.0.0.1:{7700 + at}",
-        raft=f"127.0.0.1:{7800 + at}",
-        incarnation=f"{node}-a",
-    )
-
-
-def failed(ref: str, generation: int = 1) -> TierFailed:
-    evidence = (("failures", 15), ("kind", "io_error"))
-    return TierFailed(
-        id=f"fail-{ref}",
-        by=ref.partition("/")[0],
-        time=2000.0,
-        ref=TierRef.parse(ref),
-        generation=generation,
-        reason="15 of 15 operations failed: io_error",
-        evidence=evidence,
-    )
 
 
 def drained(ref: str) -> Drained:
@@ -80,91 +55,54 @@ def stopped(node: str) -> NodeStopped:
     return NodeStopped(id=f"stop-{node}", by=node, node=node, incarnation=f"{node}-a")
 
 
-@dataclass
-class FakeCluster:
-    """``later``: commands applied one per watch, as nodes would propose them. ``silent``: nodes
-    that do not answer. ``trouble``: the error that every admin call raises."""
+@cache
+def _healthy_status() -> dict[str, Any]:
+    """What a real node reports, with round figures. Asked once: three cores take long to start."""
+    report = MemoryCluster([joined("n1")], lambda: 100.0)["n1"].ask(StatusQuery()).fields
+    status = asdict(decode_status(report))
+    figures = {"entries": 10, "bytes": 2048, "capacity_bytes": 2**20, "hits": 30, "misses": 10}
+    tiers = [tier | figures for tier in status["tiers"]]
+    return status | {"tiers": tiers, "counters": {}, "map_age_s": 0.5, "uptime_s": 60.0}
 
-    state: MapState = field(default_factory=MapState)
-    later: list[Command] = field(default_factory=list)
-    silent: set[str] = field(default_factory=set)
-    trouble: TierclusterError | None = None
-    trouble_of_proposals: TierclusterError | None = None
-    said: dict[str, dict[str, Any]] = field(default_factory=dict)
-    faults: list[tuple[Any, ...]] = field(default_factory=list)
-    allows_faults: bool = True
-    probe_answer: dict[str, Any] = field(default_factory=lambda: {"ok": True, "took_ms": 2.0})
-    broken: set[str] = field(default_factory=set)  # tiers whose probes fail
-    lagging: list[TierMap] = field(default_factory=list)  # reported first by the members
-    on_watch: Callable[[], None] = lambda: None
 
-    def __post_init__(self) -> None:
-        for node in NODES:
-            self.apply(joined(node))
+class FakeCluster(MemoryCluster):
+    """Three voters. ``said``: what a node reports that differs from a healthy one. ``silent``:
+    nodes that do not answer. ``later``: commands applied one per watch, as nodes would propose
+    them. ``trouble``: the error that every admin call raises."""
 
-    @property
-    def map(self) -> TierMap:
-        return self.state.map
+    def __init__(self) -> None:
+        self.said: dict[str, dict[str, Any]] = {}
+        self.silent: set[str] = set()
+        self.later: list[Command] = []
+        self.on_watch: Callable[[], None] = lambda: None
+        self.lagging: list[TierMap] = []  # reported first by the members
+        self.trouble: TierclusterError | None = None
+        self.trouble_of_proposals: TierclusterError | None = None
+        self.faults: list[tuple[Any, ...]] = []
+        self.allows_faults = True
+        self.probe_answer: dict[str, Any] = {"ok": True, "took_ms": 2.0}
+        self.broken: set[str] = set()  # tiers whose probes fail
+        super().__init__([joined(node) for node in NODES])
 
     def apply(self, command: Command) -> None:
-        """Nodes hold no data, so they finish filling at once."""
-        cannot_vote = self.silent | {
-            n for n, said in self.said.items() if not said.get("voting", 1)
-        }
-        self.state = with_voters_ready(apply(self.state, command), but=cannot_vote)
-        for member in self.map.members:
-            if member.fills:
-                name, incarnation = (
-                    f"filled {member.incarnation}@{self.map.version}",
-                    member.incarnation,
-                )
-                filled = NodeFilled(
-                    id=name,
-                    by=member.id,
-                    node=member.id,
-                    incarnation=incarnation,
-                    known=self.map.version,
-                )
-                self.state = apply(self.state, filled)
-        if self.map.old_ring:
-            name = f"rebalanced {self.map.version}"
-            rebalanced = Rebalanced(id=name, by="n1", known=self.map.version)
-            self.state = apply(self.state, rebalanced)
+        self.commit(command)
+
+    def unable_to_vote(self) -> Collection[str]:
+        return self.silent | {node for node, said in self.said.items() if not said.get("voting", 1)}
 
     def status_dict(self, node: str) -> dict[str, Any]:
-        tiers = [
-            {
-                "tier": tier,
-                "entries": 10,
-                "bytes": 2048,
-                "capacity_bytes": 2**20,
-                "hits": 30,
-                "misses": 10,
-                "breaker": "closed",
-            }
-            for tier in ("hot", "warm", "cold")
-        ]
-        told = {
+        member = self.member(node)
+        told = deepcopy(_healthy_status()) | {
             "id": node,
+            "incarnation": member.process,
+            "raft": member.raft or f"{node}:7801",
             "version": self.map.version,
             "ring_version": self.map.ring_version,
-            "raft": f"{node}:7801",
-            "leader": "n1",
-            "quorum": True,
-            "voting": True,
-            "note": "",
-            "serving": True,
-            "serving_reason": "",
-            "map_age_s": 0.5,
-            "uptime_s": 60.0,
-            "tiers": tiers,
-            "counters": {},
-            "pid": 1,
             "digest": self.map.digest,
             "allows_faults": self.allows_faults,
         }
-        told |= self.said.get(node, {})
-        return {"hears_quorum": told["quorum"]} | told
+        said = self.said.get(node, {})
+        return told | {"hears_quorum": said.get("quorum", True)} | said
 
     def status(self, node: str) -> NodeStatus:
         return status_from(self.status_dict(node))
@@ -243,99 +181,26 @@ class FakeAdmin:
         pass
 
 
-class FakeClient:
-    """The calls of `tiercluster.Client` that the commands make."""
-
-    def __init__(self, store: dict[str, Any], trouble: Exception | None = None) -> None:
-        self.store = store
-        self.ttls: dict[str, float | None] = {}
-        self.trouble = trouble
-        self.full = False
-
-    def _check(self) -> None:
-        if self.trouble is not None:
-            raise self.trouble
-
-    def get(self, key: str, default: Any = None) -> Any:
-        self._check()
-        return self.store.get(key, default)
-
-    def gets(self, key: str) -> Item[Any] | None:
-        self._check()
-        if key not in self.store:
-            return None
-        return Item(self.store[key], 7, self.ttls.get(key), "hot", "n1", False)
-
-    def get_many(self, keys: list[str]) -> dict[str, Any]:
-        self._check()
-        return {key: self.store[key] for key in keys if key in self.store}
-
-    def set(self, key: str, value: Any, ttl: float | None = None) -> bool:
-        self._check()
-        if self.full:
-            return False
-        self.store[key], self.ttls[key] = value, ttl
-        return True
-
-    def set_many(self, mapping: dict[str, Any], ttl: float | None = None) -> list[str]:
-        return [key for key, value in mapping.items() if not self.set(key, value, ttl)]
-
-    def delete(self, key: str) -> bool:
-        self._check()
-        return self.store.pop(key, self) is not self
-
-    def ttl(self, key: str) -> float | None:
-        self._check()
-        if key not in self.store:
-            return None
-        left = self.ttls.get(key)
-        return math.inf if left is None else left
-
-    def incr(
-        self, key: str, delta: int = 1, *, initial: int | None = None, ttl: float | None = None
-    ) -> int:
-        self._check()
-        if key not in self.store:
-            assert initial is not None
-            self.set(key, initial, ttl)
-        self.store[key] += delta
-        return int(self.store[key])
-
-    def scan(self, prefix: str = "", *, limit: int | None = None) -> Iterator[str]:
-        self._check()
-        return itertools.islice((key for key in self.store if key.startswith(prefix)), limit)
-
-    def ping(self) -> float:
-        self._check()
-        return 0.0005
-
-    def clear(self) -> int:
-        count = len(self.store)
-        self.store.clear()
-        return count
-
-    def explain(self, key: str) -> Placement:
-        self._check()
-        tiers = {"hot": "n2/hot", "warm": "n2/warm"}
-        return Placement("n2", ("n2", "n3", "n1"), tiers, 9, {"n2/cold": "DOWN: io_error"}, ("n3",))
-
-    def close(self) -> None:
-        pass
+def session(cluster: FakeCluster | None = None, client: Client | None = None) -> Invocation:
+    """A session that reaches these, whatever addresses and namespace a command names."""
+    admin = FakeAdmin(cluster or FakeCluster())
+    return Invocation(
+        make_admin=lambda _: nullcontext(admin), make_client=lambda *_: nullcontext(client)
+    )
 
 
-def session(cluster: FakeCluster | None = None, client: FakeClient | None = None) -> Invocation:
-    """A session that reaches these instead of a network."""
-    opened: list[Any] = [cluster or FakeCluster(), client or FakeClient({})]
+def raising(error: Exception) -> Callable[..., Any]:
+    """A stand-in for a method of a client."""
 
-    @contextmanager
-    def admin(_: Invocation) -> Iterator[FakeAdmin]:
-        yield FakeAdmin(opened[0])
+    def method(*args: object, **kwargs: object) -> None:
+        raise error
 
-    @contextmanager
-    def make_client(_s: Invocation, _namespace: str, _timeout: float) -> Iterator[FakeClient]:
-        yield opened[1]
+    return method
 
-    return replace(Invocation(), make_admin=admin, make_client=make_client)
+
+def store_nothing(request: Request) -> Answer:
+    """The script of a node whose tiers take no value."""
+    return Status.OK, Stored((0,) * len(request.fields.keys)), b""
 
 
 UNREACHABLE = Unavailable("no member answers at 127.0.0.1:7701")

@@ -9,10 +9,11 @@ import sys
 
 import pytest
 
+from tests.harness.memory_cluster import failed
 from tiercluster.errors import Unauthorized
 
 from .conftest import Run
-from .fakes import UNREACHABLE, FakeCluster, drained, failed, stopped
+from .fakes import UNREACHABLE, FakeCluster, drained, stopped
 
 TRIPPED = {"tier": "cold", "breaker": "open"}
 FIGURES = re.compile(r"(\w+=\d+(B|c)?(;\d+){0,4})( \w+=\d+(B|c)?(;\d+){0,4})*")

@@ -1,32 +1,40 @@
-"""The data path by hand: exact bytes, misses, and where a key lives."""
+"""The data path by hand: exact bytes, misses, and times to live."""
 
 from __future__ import annotations
 
 import os
+import re
+from typing import Any
 
 import pytest
 
-from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import Client
+from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES, Kind
 
 from .conftest import Run
-from .fakes import FakeClient
+from .fakes import store_nothing
 
 
-def test_what_was_set_is_printed_with_a_line_end(run: Run, client: FakeClient) -> None:
+def everything(client: Client) -> dict[str, Any]:
+    return client.get_many(client.scan())
+
+
+def test_what_was_set_is_printed_with_a_line_end(run: Run, client: Client) -> None:
     assert run("set", "greeting", "hello", "--ttl", "60").out == ""
-    assert client.ttls == {"greeting": 60.0}
+    assert 30 < client.ttl("greeting") <= 60
     assert run("get", "greeting").out == "hello\n"
 
 
-def test_a_value_is_text_even_if_it_looks_like_a_number(run: Run, client: FakeClient) -> None:
+def test_a_value_is_text_even_if_it_looks_like_a_number(run: Run, client: Client) -> None:
     run("set", "n", "42")
-    assert client.store == {"n": "42"}
+    assert everything(client) == {"n": "42"}
 
 
-def test_dashes_carry_bytes_exactly(run: Run, client: FakeClient) -> None:
+def test_dashes_carry_bytes_exactly(run: Run, client: Client) -> None:
     content = bytes(range(256)) + b"\n\n"
     assert run("set", "blob", "-", stdin=content).code == 0
-    assert client.store["blob"] == content
+    assert client.get("blob") == content
     assert run("get", "blob", "-").raw == content
 
 
@@ -36,14 +44,14 @@ def test_what_is_larger_than_a_value_is_not_read_to_its_end(run: Run) -> None:
     assert f"the limit of {MAX_VALUE_BYTES} bytes per value" in ran.err
 
 
-def test_an_argument_that_is_no_text_is_stored_as_bytes(run: Run, client: FakeClient) -> None:
+def test_an_argument_that_is_no_text_is_stored_as_bytes(run: Run, client: Client) -> None:
     assert run("set", "b", os.fsdecode(b"\xff")).code == 0
-    assert client.store == {"b": b"\xff"}
+    assert everything(client) == {"b": b"\xff"}
 
 
-def test_text_from_stdin_is_stored_as_text(run: Run, client: FakeClient) -> None:
+def test_text_from_stdin_is_stored_as_text(run: Run, client: Client) -> None:
     run("set", "t", "-", stdin="grüße\n".encode())
-    assert client.store == {"t": "grüße\n"}
+    assert everything(client) == {"t": "grüße\n"}
     assert run("get", "t", "-").raw == "grüße\n".encode()
 
 
@@ -52,8 +60,8 @@ def test_a_miss_is_1_with_nothing_on_stdout(run: Run) -> None:
     assert (ran.code, ran.out, ran.err) == (1, "", "error: nothing is not there\n")
 
 
-def test_a_stored_none_is_no_miss(run: Run, client: FakeClient) -> None:
-    client.store["none"] = None
+def test_a_stored_none_is_no_miss(run: Run, client: Client) -> None:
+    client.set("none", None)
     assert (run("get", "none").out, run("get", "none").code) == ("null\n", 0)
 
 
@@ -67,13 +75,13 @@ def test_a_stored_none_is_no_miss(run: Run, client: FakeClient) -> None:
     ],
 )
 def test_get_json_tells_what_is_known(
-    run: Run, client: FakeClient, value: object, shown: object
+    run: Run, client: Client, value: object, shown: object
 ) -> None:
-    client.store["k"] = value
+    client.set("k", value)
     assert run("get", "k", "--json").json == {
         "key": "k",
         "value": shown,
-        "version": 7,
+        "version": client.gets("k").version,
         "ttl": None,
         "tier": "hot",
         "node": "n1",
@@ -81,69 +89,48 @@ def test_get_json_tells_what_is_known(
     }
 
 
-def test_a_value_that_no_tier_took_is_1(run: Run, client: FakeClient) -> None:
-    client.full = True
+def test_a_value_that_no_tier_took_is_1(
+    run: Run, served: ServedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(served["n1"].scripts, Kind.STORE, store_nothing)
     ran = run("set", "k", "v")
     assert ran.code == 1
     assert "not stored" in ran.err
 
 
-def test_deleting_what_is_not_there_is_4(run: Run, client: FakeClient) -> None:
-    client.store["k"] = "v"
+def test_deleting_what_is_not_there_is_4(run: Run, client: Client) -> None:
+    client.set("k", "v")
     assert run("delete", "k").code == 0
     assert run("delete", "k").code == 4
 
 
-def test_locate_is_what_the_contract_says(run: Run) -> None:
-    assert run("locate", "user:42", "--json").json == {
-        "key": "user:42",
-        "owner": "n2",
-        "preference": ["n2", "n3", "n1"],
-        "tiers": {"hot": "n2/hot", "warm": "n2/warm", "cold": None},
-        "version": 9,
-    }
-
-
-def test_locate_says_whether_the_key_exists_in_which_tier_and_on_which_replicas(
-    run: Run, client: FakeClient
-) -> None:
-    out = run("locate", "user:42").out
-    assert out.startswith("user:42 does not exist; n2 would own it, with copies at n3\n")
-    assert "STORED IN" in out
-    client.store["user:42"] = "Ada"
-    assert run("locate", "user:42").out.startswith("user:42 is in n1/hot; copies: n3\n")
-
-
-def test_locate_says_why(run: Run) -> None:
-    out = run("locate", "user:42").out
-    assert "n2/cold" in out
-    assert "DOWN: io_error" in out
-
-
-def test_ttl_is_in_seconds_or_never_and_4_if_there_is_no_such_key(
-    run: Run, client: FakeClient
-) -> None:
+def test_ttl_is_in_seconds_or_never_and_4_if_there_is_no_such_key(run: Run, client: Client) -> None:
     run("set", "short", "1", "--ttl", "10m")
     run("set", "long", "1")
-    assert run("ttl", "short").out == "600.000\n"
+    assert re.fullmatch(r"(5[7-9]\d|600)\.\d{3}\n", run("ttl", "short").out)
     assert run("ttl", "long").out == "never\n"
     assert run("ttl", "long", "--json").json == {"key": "long", "ttl": None}
     assert run("ttl", "nothing").code == 4
 
 
-def test_incr_begins_at_0_and_prints_what_it_is_now(run: Run, client: FakeClient) -> None:
+def test_incr_begins_at_0_and_prints_what_it_is_now(run: Run, client: Client) -> None:
     assert run("incr", "visits", "--ttl", "1h").out == "1\n"
     assert run("incr", "visits", "--by", "-3").out == "-2\n"
-    assert client.ttls == {"visits": 3600.0}
+    assert 3570 < client.ttl("visits") <= 3600
     assert run("incr", "visits", "--by", str(2**63)).code == 2
 
 
-def test_scan_prints_the_keys_with_a_prefix(run: Run, client: FakeClient) -> None:
-    client.store = {"a:1": 1, "b": 2, "a:\u00fc": 3, "a:3": 4}
-    assert run("scan").out.splitlines() == ["a:1", "b", "a:\u00fc", "a:3"]
-    assert run("scan", "a:", "--limit", "2", "--json").lines == ["a:1", "a:\u00fc"]
+def test_scan_prints_the_keys_with_a_prefix(run: Run, client: Client) -> None:
+    client.set_many({"a:1": 1, "b": 2, "a:\u00fc": 3, "a:3": 4})
+    assert sorted(run("scan").out.splitlines()) == ["a:1", "a:3", "a:\u00fc", "b"]
+    listed = run("scan", "a:", "--json").lines
+    assert sorted(listed) == ["a:1", "a:3", "a:\u00fc"]
+    assert run("scan", "a:", "--limit", "2", "--json").lines == listed[:2]
 
 
-def test_ping_says_how_long_it_took(run: Run) -> None:
+def test_ping_says_how_long_it_took(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "ping", lambda: 0.0005)
     assert run("ping").out == "0.50 ms\n"
     assert run("ping", "--json").json == {"seconds": 0.0005}

@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
+from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import doctor
 from tiercluster.tiermap import Drain, Event, Tier
 
 from .conftest import Run
-from .fakes import UNREACHABLE, FakeCluster, drained, failed, stopped
+from .fakes import UNREACHABLE, FakeCluster, drained, stopped
 
 
 def found(cluster: FakeCluster, now: float = 5000.0) -> dict[str, tuple[str, str]]:

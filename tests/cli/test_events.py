@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import events
 from tiercluster.cluster.errors import Unavailable
 
 from .conftest import Run
-from .fakes import FakeCluster, failed
+from .fakes import FakeCluster
 
 FIELDS = ["version", "time", "ref", "from", "to", "by", "reason", "evidence"]
 

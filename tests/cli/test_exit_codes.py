@@ -7,11 +7,13 @@ from pathlib import Path
 import click
 import pytest
 
+from tests.harness.memory_cluster import failed
+from tiercluster import Client
 from tiercluster.cli.docs_reference import commands
 from tiercluster.cluster import errors
 
 from .conftest import Run
-from .fakes import UNREACHABLE, FakeClient, FakeCluster, failed
+from .fakes import UNREACHABLE, FakeCluster, raising
 
 ADMIN_COMMANDS = (
     ("status",),
@@ -205,16 +207,18 @@ def test_start_off_loopback_without_keys_is_6_and_tells_how_to_make_them(run: Ru
     ids=lambda value: type(value).__name__,
 )
 def test_each_error_of_the_tree_has_its_code(
-    run: Run, client: FakeClient, error: Exception, code: int
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch, error: Exception, code: int
 ) -> None:
-    client.trouble = error
+    monkeypatch.setattr(client, "gets", raising(error))
     ran = run("get", "key")
     assert ran.code == code
     assert ran.err.count("\n") == 1
 
 
-def test_a_bug_is_one_line_with_its_type_and_1(run: Run, client: FakeClient) -> None:
-    client.trouble = ZeroDivisionError("a\nb")
+def test_a_bug_is_one_line_with_its_type_and_1(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "gets", raising(ZeroDivisionError("a\nb")))
     ran = run("get", "key")
     assert ran.code == 1
     assert ran.err.startswith("error: unexpected ZeroDivisionError: a b; please report")
@@ -222,10 +226,10 @@ def test_a_bug_is_one_line_with_its_type_and_1(run: Run, client: FakeClient) -> 
 
 
 def test_debug_shows_the_traceback_of_a_bug(
-    run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TIERCLUSTER_DEBUG", "1")
-    client.trouble = ZeroDivisionError("deliberate")
+    monkeypatch.setattr(client, "gets", raising(ZeroDivisionError("deliberate")))
     ran = run("get", "key")
     assert "Traceback" in ran.err
     assert ran.code == 1

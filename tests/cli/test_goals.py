@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import goals, proposals
 from tiercluster.cluster.errors import NoQuorum
 from tiercluster.tiermap import (
@@ -24,7 +25,7 @@ from tiercluster.tiermap import (
 )
 
 from .conftest import Run
-from .fakes import NODES, FakeCluster, drained, failed, stopped
+from .fakes import NODES, FakeCluster, drained, stopped
 
 REF = "n2/cold"
 TRIPPED = {"tiers": [{"tier": "cold", "breaker": "open"}]}

@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
+from tests.harness.memory_cluster import failed, joined
 from tiercluster.cli.admin import proposals
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.tiermap import Drain, Member, Tier
 
 from .conftest import Run
-from .fakes import UNREACHABLE, FakeCluster, drained, failed, joined, stopped
+from .fakes import UNREACHABLE, FakeCluster, drained, stopped
 
 NOW = ("--wait", "--timeout", "0")
 NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}

@@ -9,12 +9,13 @@ from dataclasses import replace
 import pytest
 from rich.console import Console, RenderableType
 
+from tests.harness.memory_cluster import failed
 from tiercluster.cli import rendering
 from tiercluster.cli.admin.events import pictures
 from tiercluster.cli.admin.top.command import frame
 from tiercluster.cli.lab.gameday.report import COLUMNS
 
-from .fakes import FakeCluster, failed
+from .fakes import FakeCluster
 
 WIDTH = 80
 

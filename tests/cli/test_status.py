@@ -6,8 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from tests.harness.memory_cluster import failed
+
 from .conftest import Run
-from .fakes import FakeCluster, failed, stopped
+from .fakes import FakeCluster, stopped
 
 TIER_FIELDS = {
     "ref",

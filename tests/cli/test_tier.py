@@ -6,10 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from tests.harness.memory_cluster import failed, joined
 from tiercluster.tiermap import TierRecovered, TierRef, apply
 
 from .conftest import Run
-from .fakes import FakeCluster, drained, failed, joined, stopped
+from .fakes import FakeCluster, drained, stopped
 
 
 def recovered(ref: str, generation: int) -> TierRecovered:

@@ -6,12 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.harness.memory_cluster import joined
 from tiercluster.cli.admin import voter
 from tiercluster.cluster.errors import NoQuorum
 from tiercluster.tiermap import ChangeVoters, Command, apply
 
 from .conftest import Run
-from .fakes import NODES, FakeCluster, joined, stopped
+from .fakes import NODES, FakeCluster, stopped
 
 
 def test_a_vote_is_taken_and_given_again(run: Run, cluster: FakeCluster) -> None:

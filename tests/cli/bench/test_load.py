@@ -12,7 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import UNREACHABLE, FakeClient
+from tests.cli.fakes import UNREACHABLE, raising, store_nothing
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import Client
 from tiercluster.cli.lab.bench import (
     Work,
     batches,
@@ -24,6 +26,7 @@ from tiercluster.cli.lab.bench import (
     zipf_weights,
 )
 from tiercluster.cli.lab.measuring import GROWTH, Latencies
+from tiercluster.cluster.protocol.messages import Kind
 
 
 @given(st.lists(st.floats(min_value=1e-6, max_value=100), min_size=1, max_size=200))
@@ -87,39 +90,43 @@ def work(*, looks: int = 10**6, write: bool = False) -> Work:
     return Work(64, None, clock, 0.0, lambda: next(asked) >= looks, lambda: write)
 
 
-def test_a_miss_is_filled_and_the_next_read_hits() -> None:
-    client = FakeClient({})
+def test_a_miss_is_filled_and_the_next_read_hits(client: Client) -> None:
     tally = play(client, [["a"], ["a"], ["a", "b"]], work())
     assert (tally.hits, tally.misses, tally.writes) == (2, 2, 2)
-    assert client.store["a"] == value_of("a", 64)
+    assert client.get("a") == value_of("a", 64)
     assert (tally.reads.took.count, tally.writes_took.count) == (3, 2)
 
 
 @pytest.mark.parametrize("value", [b"something else", "text", 7])
-def test_a_wrong_value_is_noticed(value: object) -> None:
-    assert play(FakeClient({"a": value}), [["a"], ["a", "b"]], work()).wrong == 2
+def test_a_wrong_value_is_noticed(client: Client, value: object) -> None:
+    client.set("a", value)
+    assert play(client, [["a"], ["a", "b"]], work()).wrong == 2
 
 
-def test_errors_are_counted_and_the_play_goes_on() -> None:
-    tally = play(FakeClient({}, trouble=UNREACHABLE), [["a"], ["b"]], work())
+def test_errors_are_counted_and_the_play_goes_on(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "get", raising(UNREACHABLE))
+    tally = play(client, [["a"], ["b"]], work())
     assert (tally.errors, tally.operations) == (2, 0)
     assert tally.last_error.startswith("Unavailable: no member answers")
 
 
-def test_what_was_not_stored_is_counted() -> None:
-    client = FakeClient({})
-    client.full = True
+def test_what_was_not_stored_is_counted(
+    client: Client, served: ServedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(served["n1"].scripts, Kind.STORE, store_nothing)
     tally = play(client, [["a"], ["b", "c"]], work(write=True))
     assert (tally.writes, tally.not_stored, tally.hits) == (3, 3, 0)
 
 
-def test_it_stops_when_it_is_over() -> None:
+def test_it_stops_when_it_is_over(client: Client) -> None:
     endless = batches(zipf_keys(zipf_weights(10, 1), 1), 1)
-    tally = play(FakeClient({}), endless, work(looks=7))
+    tally = play(client, endless, work(looks=7))
     assert tally.hits + tally.misses == 7
 
 
-def test_bench_reports_and_clears_what_it_wrote(run: Run, client: FakeClient) -> None:
+def test_bench_reports_and_clears_what_it_wrote(run: Run, client: Client) -> None:
     ran = run("bench", "--requests", "50", "--threads", "3", "--keys-count", "5", "--json")
     assert ran.code == 0
     document = ran.json
@@ -127,12 +134,12 @@ def test_bench_reports_and_clears_what_it_wrote(run: Run, client: FakeClient) ->
     assert document["hit_ratio"] == pytest.approx(document["hits"] / 50)
     assert document["wrong"] == document["errors"] == 0
     assert set(document["read_ms"]) == {"requests", "mean", "p50", "p90", "p99", "p99.9", "max"}
-    assert client.store == {}
+    assert list(client.scan()) == []
 
 
-def test_bench_keeps_a_namespace_that_was_named(run: Run, client: FakeClient) -> None:
+def test_bench_keeps_a_namespace_that_was_named(run: Run, client: Client) -> None:
     run("bench", "--requests", "5", "--namespace", "mine")
-    assert client.store
+    assert list(client.scan())
 
 
 def test_bench_plays_a_trace_to_its_end(run: Run, tmp_path: Path) -> None:
@@ -143,19 +150,16 @@ def test_bench_plays_a_trace_to_its_end(run: Run, tmp_path: Path) -> None:
     assert "hit ratio 40.00%" in run("bench", "--trace", str(trace), "--threads", "1").out
 
 
-def test_bench_without_a_cluster_is_3_at_once(run: Run, client: FakeClient) -> None:
-    client.trouble = UNREACHABLE
+def test_bench_without_a_cluster_is_3_at_once(run: Run, client: Client) -> None:
+    client.close()  # so that every call raises Unavailable
     ran = run("bench", "--requests", "2", "--namespace", "mine")
     assert (ran.code, ran.out) == (3, "")
 
 
 def test_bench_that_is_never_answered_is_1(
-    run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def get(key: str, default: object = None) -> object:
-        raise UNREACHABLE
-
-    monkeypatch.setattr(client, "get", get)
+    monkeypatch.setattr(client, "get", raising(UNREACHABLE))
     ran = run("bench", "--requests", "2")
     assert ran.code == 1
     assert "last error: Unavailable" in ran.err

@@ -1,133 +1,127 @@
-"""A cluster in memory that fails over when it is told to fail, and clients of one dict."""
+"""The cluster in memory as the stage of a game day: a fault takes its target out at once."""
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from types import SimpleNamespace
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
-from tests.cli.fakes import FakeAdmin, FakeCluster, failed, joined, stopped
+from tests.harness.cluster import wait_until
+from tests.harness.memory_cluster import Answer, MemoryNode, failed, joined
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import Client
 from tiercluster.cli.lab.gameday.plan import Spot, Wish
 from tiercluster.cli.session import Invocation
-from tiercluster.cluster.errors import Unavailable
-from tiercluster.tiermap import Command, TierMap, TierRecovered, TierRef
-
-
-@dataclass
-class Rehearsal:
-    """``fails_over``, ``recovers``: whether the target goes out and comes back. ``on_get`` may
-    change the result of a read; ``refuses_writes`` fails writes while anything is out."""
-
-    cluster: FakeCluster = field(default_factory=FakeCluster)
-    store: dict[str, Any] = field(default_factory=dict)
-    fails_over: bool = True
-    recovers: bool = True
-    refuses_writes: bool = False
-    on_get: Callable[[str, Any], Any] = lambda key, value: value
-    lock: threading.Lock = field(default_factory=threading.Lock)
-
-    @property
-    def is_out(self) -> bool:
-        return len(self.cluster.later) > 0
-
-    def session(self) -> Invocation:
-        @contextmanager
-        def admin(_: Invocation) -> Iterator[_Admin]:
-            yield _Admin(self)
-
-        @contextmanager
-        def client(_s: Invocation, _n: str, _t: float) -> Iterator[_Client]:
-            yield _Client(self)
-
-        return replace(Invocation(), make_admin=admin, make_client=client)
-
-    def hit(self, down: Command, up: Command) -> None:
-        with self.lock:
-            version = self.cluster.map.version  # no command counts twice
-            if self.fails_over:
-                self.cluster.apply(replace(down, id=f"{down.id}@{version}"))
-            if self.fails_over and self.recovers:
-                self.cluster.later = [replace(up, id=f"{up.id}@{version}")]
-
-    def over(self) -> None:
-        with self.lock:
-            for command in self.cluster.later:
-                self.cluster.apply(command)
-            self.cluster.later = []
-
+from tiercluster.cluster.client.admin import Admin
+from tiercluster.cluster.protocol.messages import Ack, Kind, Refusal, Request, Status
+from tiercluster.node.settings import MiB, TierSettings
+from tiercluster.tiermap import Command, TierRecovered, TierRef
 
 DURATION_S = 0.2
+NAMESPACE = "gameday-test"
 
 
 def wish(scenario: str, *targets: str, duration_s: float = DURATION_S) -> Wish:
     spots = tuple(map(Spot.parse, targets))
-    return Wish((scenario,), spots, duration_s, max(1, len(targets)), 2**30, "gameday-test")
+    return Wish((scenario,), spots, duration_s, max(1, len(targets)), 2**30, NAMESPACE)
 
 
-class _Admin(FakeAdmin):
+class Rehearsal(ServedCluster):
+    """``fails_over``, ``recovers``: whether the target goes out and comes back. ``on_get`` may
+    change the result of a read; ``refuses_writes`` fails writes while a tier is out. A tier's
+    fault lasts until the nodes have had ``least_calls``, however busy the machine is. ``faults``:
+    those that were asked for."""
+
+    def __init__(self) -> None:
+        super().__init__(3, hot=TierSettings(MiB, 5), warm=TierSettings(MiB, 10))
+        self.fails_over = self.recovers = True
+        self.refuses_writes = False
+        self.least_calls = 0
+        self.on_get: Callable[[str, Any], Any] = lambda key, value: value
+        self.faults: list[tuple[Any, ...]] = []
+        self._recovery: Command | None = None  # of the tier that is out
+        for node in self.nodes.values():
+            for kind in (Kind.FAULT, Kind.NODE_FAULT):
+                node.script(kind, lambda _: (Status.OK, Ack(), b""))
+            for kind in (Kind.STORE, Kind.DELETE):
+                node.script(kind, partial(self._write, node))
+
+    def session(self) -> Invocation:
+        return Invocation(
+            self.address,
+            make_admin=lambda _: _Admin(self),
+            make_client=lambda _, *given: self._client(*given),
+        )
+
+    def keys(self) -> list[str]:
+        with self._client(NAMESPACE, 60.0) as client:
+            return list(client.scan())
+
+    def _client(self, namespace: str, timeout_s: float) -> Client:
+        client = Client(self.address, namespace=namespace, timeout=timeout_s)
+        get = client.get
+        client.get = lambda key, default=None: self.on_get(key, get(key, default))
+        return client
+
+    def _write(self, node: MemoryNode, request: Request) -> Answer:
+        if self.refuses_writes and self._recovery is not None:
+            return Status.SHED, Refusal("n2 is out"), b""
+        return node.answer(request)
+
+    def inject(self, node: str, tier: str, kind: str) -> None:
+        """What the cluster does about a fault, or its end, once the node has answered."""
+        with self.lock:
+            if not kind:
+                self._recover_tier()
+            elif self.fails_over and tier:
+                self._fail_tier(TierRef.parse(f"{node}/{tier}"))
+            elif self.fails_over:
+                self._fail_node(node)
+
+    def wait_for_calls(self) -> None:
+        def calls() -> int:
+            return sum(len(node.asked(Kind.GET, Kind.STORE)) for node in self.nodes.values())
+
+        wait_until(lambda: calls() >= self.least_calls, "the clients have called enough")
+
+    def _fail_tier(self, ref: TierRef) -> None:
+        generation, version = self.member(ref.node).tier(ref.tier).generation, self.map.version
+        self.commit(replace(failed(str(ref), generation), id=f"fail@{version}"))
+        if self.recovers:
+            self._recovery = TierRecovered(
+                id=f"up@{version}", by=ref.node, ref=ref, generation=generation, keep=False
+            )
+
+    def _recover_tier(self) -> None:
+        if self._recovery is not None:
+            self.commit(self._recovery)
+        self._recovery = None
+
+    def _fail_node(self, node: str) -> None:
+        """It is voted out, and joins again at once."""
+        old, version = self.member(node), self.map.version
+        self.down(node)
+        if self.recovers:
+            again = {"expected": old.incarnation, "incarnation": f"{old.process}#{version}"}
+            self.commit(replace(joined(node), id=f"back@{version}", address=old.address, **again))
+
+
+class _Admin(Admin):
     def __init__(self, world: Rehearsal) -> None:
-        super().__init__(world.cluster)
+        super().__init__(world.address, timeout=60)
         self._world = world
 
     def fault(
         self, node: str, tier: str, kind: str, ms: float, rate: float, for_ms: float = 0.0
     ) -> None:
         super().fault(node, tier, kind, ms, rate, for_ms)
+        self._world.faults.append((node, tier, kind, ms, rate, for_ms))
         if not kind:
-            self._world.over()
-            return
-        ref = TierRef.parse(f"{node}/{tier}")
-        generation = self._world.cluster.map.record(ref).generation  # type: ignore[union-attr]
-        up = TierRecovered(id="up", by=node, ref=ref, generation=generation, keep=True)
-        self._world.hit(failed(str(ref), generation), up)
+            self._world.wait_for_calls()
+        self._world.inject(node, tier, kind)
 
     def node_fault(self, node: str, kind: str, for_ms: float = 0.0) -> None:
         super().node_fault(node, kind, for_ms)
-        now = self._world.cluster.map.member(node).incarnation  # type: ignore[union-attr]
-        back = replace(joined(node), id="back", expected=now, incarnation=f"{now}+")
-        self._world.hit(replace(stopped(node), incarnation=now), back)
-        self._world.over()
-
-    def watch(self, version: int, timeout: float) -> TierMap:
-        threading.Event().wait(0.002)
-        return self._world.cluster.map
-
-
-class _Client:
-    def __init__(self, world: Rehearsal) -> None:
-        self._world = world
-
-    def _check(self) -> None:
-        if self._world.refuses_writes and self._world.is_out:
-            raise Unavailable("n2 is out")
-
-    def get(self, key: str, default: Any = None) -> Any:
-        return self._world.on_get(key, self._world.store.get(key, default))
-
-    def gets(self, key: str) -> Any:
-        value = self._world.store.get(key)
-        return None if value is None else SimpleNamespace(tier="cold", value=value)
-
-    def set(self, key: str, value: Any, ttl: float | None = None) -> bool:
-        self._check()
-        self._world.store[key] = value
-        return True
-
-    def set_many(self, mapping: dict[str, Any], ttl: float | None = None) -> list[str]:
-        self._world.store.update(mapping)
-        return []
-
-    def delete(self, key: str) -> bool:
-        self._check()
-        return self._world.store.pop(key, None) is not None
-
-    def clear(self) -> int:
-        count = len(self._world.store)
-        self._world.store.clear()
-        return count
-
-    def stats(self) -> Any:
-        return SimpleNamespace(map_version=self._world.cluster.map.version)
+        self._world.faults.append((node, kind, for_ms))
+        self._world.inject(node, "", kind)

@@ -9,7 +9,8 @@ import pytest
 
 from tests import ROOT
 from tests.cli.conftest import Run
-from tests.cli.fakes import NODES, UNREACHABLE, FakeCluster, failed, stopped
+from tests.cli.fakes import NODES, UNREACHABLE, FakeCluster, stopped
+from tests.harness.memory_cluster import failed
 from tiercluster.cli.lab.gameday.plan import SCENARIOS, make_plan
 from tiercluster.cli.lab.gameday.traffic import keys_on, mixed_keys
 from tiercluster.cluster.protocol.messages import wire_key

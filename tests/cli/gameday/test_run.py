@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
+from tiercluster.cli.connections import look
 from tiercluster.cli.lab.checks import INF, HistoryOp
 from tiercluster.cli.lab.demo.view import Teller
 from tiercluster.cli.lab.gameday.plan import Plan, make_plan
@@ -19,24 +20,30 @@ from tiercluster.cli.main import cli
 from .rehearsal import DURATION_S, Rehearsal, wish
 
 
+@pytest.fixture
+def world() -> Iterator[Rehearsal]:
+    with Rehearsal() as rehearsal:
+        yield rehearsal
+
+
 def plan_of(world: Rehearsal, *names: str, target: str = "n2/hot") -> Plan:
-    view = world.cluster.view()
+    view = look(world.session())
     asked = replace(wish("eio", target), scenarios=names)
     return make_plan(view, asked)
 
 
 def play(world: Rehearsal, *names: str, target: str = "n2/hot") -> DayReport:
     plan = plan_of(world, *names, target=target)
-    day = GameDay(world.session(), plan, 0.3, Teller(to_stderr=True))
+    day = GameDay(world.session(), plan, 20 if world.recovers else 0.3, Teller(to_stderr=True))
     return DayReport(plan, list(day.play()))
 
 
-def test_a_day_on_which_everything_holds() -> None:
-    world = Rehearsal()
+def test_a_day_on_which_everything_holds(world: Rehearsal) -> None:
+    world.least_calls = 200
     report = play(world, "eio")
     (document,) = report.document()["scenarios"]
     assert (report.is_good, document["ok"], document["problems"]) == (True, True, [])
-    assert world.cluster.faults == [
+    assert world.faults == [
         ("n2", "hot", "eio", 0.0, 1.0, DURATION_S * 1000 + 2000),
         ("n2", "hot", "", 0.0, 0.0, 0.0),
     ]
@@ -47,11 +54,10 @@ def test_a_day_on_which_everything_holds() -> None:
     assert document["operations"] == document["reads"] + document["writes"] > 100
     assert document["hits"] > 0
     assert document["seconds"]["fault"] >= DURATION_S
-    assert world.store == {}, "its keys are still there"
+    assert world.keys() == [], "its keys are still there"
 
 
-def test_a_lower_tier_is_given_work_first() -> None:
-    world = Rehearsal()
+def test_a_lower_tier_is_given_work_first(world: Rehearsal) -> None:
     report = play(world, "corrupt", target="n2/cold")
     assert report.is_good
     assert len(report.rounds[0].earlier) == report.plan.fill[0][1] // (16 * 2**10)
@@ -59,21 +65,21 @@ def test_a_lower_tier_is_given_work_first() -> None:
     assert any(str(key).startswith("fill-corrupt-n2-") for key in read)
 
 
-def test_values_lost_with_a_tier_are_written_again() -> None:
+def test_values_lost_with_a_tier_are_written_again(world: Rehearsal) -> None:
     def forgetful(key: str, value: Any) -> Any:
         return None if key.startswith("fill") else value
 
-    report = play(Rehearsal(on_get=forgetful), "eio", target="n2/cold")
+    world.on_get, world.least_calls = forgetful, 500
+    report = play(world, "eio", target="n2/cold")
     filled = [op.f for op in report.rounds[0].diaries[-1].ops]
     assert report.is_good
     assert filled.count("w") > filled.count("r") / 2
 
 
-def test_nodes_are_hit_as_the_scenario_says() -> None:
-    world = Rehearsal()
+def test_nodes_are_hit_as_the_scenario_says(world: Rehearsal) -> None:
     report = play(world, "freeze", "partition", target="n2")
     assert report.is_good, report.lines()
-    assert world.cluster.faults == [
+    assert world.faults == [
         ("n2", "freeze", DURATION_S * 1000),
         ("n2", "partition", DURATION_S * 1000),
         ("n2", "", 0.0),
@@ -90,8 +96,9 @@ def oldest(of: str = "") -> Callable[[str, Any], Any]:
     return on_get
 
 
-def test_a_read_of_the_past_is_found() -> None:
-    report = play(Rehearsal(on_get=oldest()), "eio")
+def test_a_read_of_the_past_is_found(world: Rehearsal) -> None:
+    world.on_get, world.least_calls = oldest(), 1000
+    report = play(world, "eio")
     (document,) = report.document()["scenarios"]
     assert not report.is_good
     assert document["stale_reads"] > 0
@@ -100,35 +107,40 @@ def test_a_read_of_the_past_is_found() -> None:
     assert any("NOT GOOD" in line for line in report.lines())
 
 
-def test_keys_with_several_writers_are_judged_by_themselves() -> None:
-    report = play(Rehearsal(on_get=oldest("contended")), "eio")
+def test_keys_with_several_writers_are_judged_by_themselves(world: Rehearsal) -> None:
+    world.on_get, world.least_calls = oldest("contended"), 500
+    report = play(world, "eio")
     (document,) = report.document()["scenarios"]
     assert (document["stale_reads"], document["linearizable"], document["ok"]) == (0, False, False)
 
 
-def test_what_does_not_fail_over_is_not_good_where_it_must() -> None:
-    report = play(Rehearsal(fails_over=False), "eio", "enospc")
+def test_what_does_not_fail_over_is_not_good_where_it_must(world: Rehearsal) -> None:
+    world.fails_over = False
+    report = play(world, "eio", "enospc")
     eio, enospc = report.rounds
     assert eio.problems == [f"n2/hot did not fail over within {DURATION_S:g} s"]
     assert enospc.problems == []
     assert not report.is_good
 
 
-def test_what_does_not_come_back_ends_the_day() -> None:
-    report = play(Rehearsal(recovers=False), "eio", "slow")
+def test_what_does_not_come_back_ends_the_day(world: Rehearsal) -> None:
+    world.recovers = False
+    report = play(world, "eio", "slow")
     assert len(report.rounds) == 1
     assert "not everything was UP again within 0.3 s" in report.rounds[0].problems[0]
     assert report.not_played == ["slow"]
     assert report.lines()[-1] == "not played: slow"
 
 
-def test_a_killed_node_that_nobody_restarts_is_told_as_such() -> None:
-    report = play(Rehearsal(recovers=False), "kill", target="n2")
+def test_a_killed_node_that_nobody_restarts_is_told_as_such(world: Rehearsal) -> None:
+    world.recovers = False
+    report = play(world, "kill", target="n2")
     assert "nothing has restarted the process that was killed" in report.rounds[0].problems[0]
 
 
-def test_writes_that_fail_are_counted_and_timed() -> None:
-    report = play(Rehearsal(refuses_writes=True), "eio")
+def test_writes_that_fail_are_counted_and_timed(world: Rehearsal) -> None:
+    world.refuses_writes = True
+    report = play(world, "eio")
     (document,) = report.document()["scenarios"]
     assert document["ok"], document["problems"]
     assert set(document["errors"]) == {"write: Unavailable"}
@@ -137,23 +149,23 @@ def test_writes_that_fail_are_counted_and_timed() -> None:
 
 
 def test_whatever_ends_it_the_fault_is_ended_and_the_keys_are_removed(
+    world: Rehearsal,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def interrupt(*_: object) -> bool:
         raise KeyboardInterrupt
 
     monkeypatch.setattr(GameDay, "_tell_out", interrupt)
-    world = Rehearsal()
     with pytest.raises(KeyboardInterrupt):
         play(world, "hang")
-    assert world.cluster.faults[-1] == ("n2", "hot", "", 0.0, 0.0, 0.0)
-    assert world.store == {}
+    assert world.faults[-1] == ("n2", "hot", "", 0.0, 0.0, 0.0)
+    assert world.keys() == []
 
 
 @pytest.mark.parametrize(("recovers", "code"), [(True, 0), (False, 1)])
-def test_the_command_ends_with_the_verdict(recovers: bool, code: int) -> None:
-    world = Rehearsal(recovers=recovers)
-    flags = ["--target", "n2/hot", "--duration", "1", "--timeout", "0.2"]
+def test_the_command_ends_with_the_verdict(world: Rehearsal, recovers: bool, code: int) -> None:
+    world.recovers = recovers
+    flags = ["--target", "n2/hot", "--duration", "1", "--timeout", "20" if recovers else "0.2"]
     done = CliRunner().invoke(
         cli, ["gameday", *flags], input="y\n", obj=world.session(), prog_name="tiercluster"
     )

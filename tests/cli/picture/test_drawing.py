@@ -10,8 +10,9 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import FakeCluster, failed, session
+from tests.cli.fakes import FakeCluster, session
 from tests.harness.cluster import wait_until
+from tests.harness.memory_cluster import failed
 from tiercluster.cli.lab.measuring import Observer
 from tiercluster.cli.lab.picture.drawing import IN_THE_DARK, INK, MAX_BANDS, PAPER, draw, flag_rows
 from tiercluster.cli.lab.picture.saving import save

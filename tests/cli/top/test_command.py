@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import UNREACHABLE, FakeCluster, failed, status_from
+from tests.cli.fakes import UNREACHABLE, FakeCluster, status_from
+from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin.top import rows
 from tiercluster.node.health.view import View
 

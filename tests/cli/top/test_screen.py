@@ -19,8 +19,9 @@ from typing import NamedTuple
 import pytest
 from textual.events import Key
 
-from tests.cli.fakes import NODES, FakeAdmin, FakeCluster, failed
+from tests.cli.fakes import NODES, FakeAdmin, FakeCluster
 from tests.harness.cluster import wait_until
+from tests.harness.memory_cluster import failed
 from tests.harness.process import environment
 from tiercluster.cli.admin.top.deeds import DEEDS, Deed, Done, carry_out
 from tiercluster.cli.admin.top.rows import SILENT
