@@ -123,7 +123,7 @@ class Lockers:
         kept = self._apis[client.name].holds
         while True:
             yield Pause(RENEW_S)
-            yield from kept.part() if is_silent else kept.tend()
+            yield from kept.last_round() if is_silent else kept.tend()
 
     def _work(self, client: SimClient) -> Script[None]:
         self._working += 1
