@@ -16,7 +16,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.lab.preload import Call, SickDisk
 from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
 from tests.harness.process import PATIENCE_S
-from tiercluster.node.failover.probes import GIVE_BACK_AFTER_S
+from tiercluster.node.failover.probes import TRIM_AFTER_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
 
@@ -256,7 +256,7 @@ def test_with_all_disks_full_the_cluster_decides_and_the_tier_makes_room(site: S
         wait_until(
             lambda: not site.shows("its disk is full", "doctor"),
             "all have made room",
-            GIVE_BACK_AFTER_S + 2 * PATIENCE_S,
+            TRIM_AFTER_S + 2 * PATIENCE_S,
         )
         site.do("tier", "drain", REF, "--force", *WAIT)
         assert not list(site.cold.glob("*.blocks"))

@@ -33,7 +33,7 @@ CAPS = {
     "entries.tiering.FULL_LEAVING_BYTES": 12 * KIB,
     "entries.tiering.MOST_DEMOTED": 8,
     "entries.walk.PAGE": 16,
-    "entries.walk.PAGE_LOOKS": 24,
+    "entries.walk.PAGE_CHECKS": 24,
     "redis.command_queue.MAX_RUNNING": 2,
     "backpressure.MAX_OUTPUT_BYTES": 4 * KIB,
     "replication.refill.MOST_AHEAD_BYTES": 8 * KIB,

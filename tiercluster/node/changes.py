@@ -1,5 +1,5 @@
-"""How a changed key is reported: to the replicas (`sender`) and to the clients that have its value
-in their near cache (`invalidation_table`)."""
+"""How a write leaves its owner: as a `Batch` for the replicas, under a name by which the next owner
+recognizes its retry, and as an invalidation for the near caches that have the old value."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class Watching:
 
 @dataclass(slots=True)
 class Origin:
-    """The origin of a request, opaque to the core. ``deadline`` is in monotonic seconds, 0: none.
+    """Where a request came from, for its answer. ``deadline`` is in monotonic seconds, 0: none.
     ``client`` is set only for writes, whose answers are remembered under it. ``keys`` are those
     that the request concerns. ``watching`` is set only for reads whose values the client caches.
     ``under`` is the map version under which the request was admitted. Only for the retry of a

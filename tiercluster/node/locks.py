@@ -1,7 +1,15 @@
-"""Requests about locks, from clients and other nodes (`lock_table`).
+"""The locks of this node's slots, and how they move to the next owner (decision 0029).
 
-ADD takes a lock and CAS extends it. REPLACE renews locks, or releases those whose TTL is 0. The
-value of each key is a CLAIM; an ADD may do without one, and then nobody can renew its lock.
+They are in no tier: nothing evicts them, and a failed tier loses none. A gained slot is opened by
+the first request for one of its locks:
+
+    gained --a record has all its locks (`Records`)---------------------------> open
+           --a member that runs has not reported: it is asked, requests wait--> as above or below
+           --a crash has taken them--> in doubt: nothing is granted, and holders put their locks
+                                       back --it has been served for LOCK_GRACE_S--> open
+
+That is enough for any TTL, because a holder renews a lock that would last longer than
+LOCK_GRACE_S (`cluster/client/calls/holds.py`). Versions grow across owners, and so does `fence`.
 """
 
 from __future__ import annotations
@@ -20,7 +28,6 @@ from tiercluster.cluster.protocol.messages import (
     IN_DOUBT,
     LOCK_GRACE_S,
     MAX_TTL_S,
-    Ack,
     Delete,
     Fields,
     Flags,
@@ -46,11 +53,21 @@ from .effects import Answer, Origin
 from .map_view import MapView
 from .peer_requests import PeerRequests
 
-_ACK = Status.OK, Ack(), b""
 _MALFORMED = Status.BAD_REQUEST, Refusal("not a way to take, extend or renew a lock"), b""
 _MIXED = Status.BAD_REQUEST, Refusal("locks and other keys in one request"), b""
 _ASKING = Status.RETRY, Refusal("asking the other members for the locks they granted"), b""
 _FULL = Status.SHED, Refusal("this node holds too many locks"), b""
+
+MAX_LOCKS = 100_000  # held at one time; more are refused
+ASK_S = 0.25  # between two questions to a member that does not answer
+PATIENCE_S = 2.0  # after asking for this long, go on as if it had crashed
+SWEEP_S = 0.25  # between two sweeps for expired locks
+SWEEP_SLOTS = 64  # in one sweep
+
+REFUSED = 0  # in place of a version
+
+MAX_REPORTED = 5000  # locks in one message, and so in one slot
+MAX_KEPT = 200_000  # locks in all records; a report that would exceed it is not taken
 
 
 def is_lock(key: bytes) -> bool:
@@ -67,44 +84,47 @@ def is_about_locks(args: Fields) -> TypeGuard[Store | Delete | Peek]:
 
 
 class LockRequests:
-    """Answers requests about locks; ``node`` is this node's id."""
+    """Answers requests about locks; ``node`` is this node's id.
+
+    ADD takes a lock and CAS extends it. REPLACE renews locks, or releases those whose TTL is 0. The
+    value of each key is a CLAIM; an ADD may do without one, and then nobody can renew its lock."""
 
     def __init__(self, node: str, view: MapView, directory: Directory, peers: PeerRequests) -> None:
         self._peers = peers
-        self.table = LockTable(node, view, directory.next_version, self._ask)
+        self.table = LockTable(node, view, directory.next_version, self._query)
 
     # --- requests of clients --------------------------------------------------------------------
 
     def handle(self, request: Request, slots: Sequence[int], origin: Origin, now: float) -> Answer:
         """As `Verbs.handle`, for a request that `is_about_locks`."""
-        asked, body = request.fields, request.body
-        assert is_about_locks(asked)
-        if not all(map(is_lock, asked.keys)):
+        args, body = request.fields, request.body
+        assert is_about_locks(args)
+        if not all(map(is_lock, args.keys)):
             return _MIXED
-        if isinstance(asked, Store) and not _is_well_formed(asked):
+        if isinstance(args, Store) and not _is_well_formed(args):
             return _MALFORMED
         if not all(self.table.prepare(slot, now) for slot in slots):
             return _ASKING
-        match asked:
+        match args:
             case Store(mode=Mode.REPLACE):
-                return self._renew(asked, slots, body, now)
+                return self._renew(args, slots, body, now)
             case Store():
-                return self._grant(asked, slots[0], body, now)
+                return self._grant(args, slots[0], body, now)
             case Delete():
-                return self._delete(asked, slots, now)
+                return self._delete(args, slots, now)
             case Peek():
-                return self._peek(asked, slots, now)
+                return self._peek(args, slots, now)
 
-    def _grant(self, asked: Store, slot: int, body: bytes, now: float) -> Answer:
-        key, ttl = asked.keys[0], asked.ttls[0] or 0.0
-        if asked.mode == Mode.CAS:
-            version: int | None = self.table.extend(key, slot, asked.versions[0], ttl, now)
+    def _grant(self, args: Store, slot: int, body: bytes, now: float) -> Answer:
+        key, ttl = args.keys[0], args.ttls[0] or 0.0
+        if args.mode == Mode.CAS:
+            version: int | None = self.table.extend(key, slot, args.versions[0], ttl, now)
         else:
             version = self.table.add(key, slot, CLAIM.unpack(body)[0] if body else 0, ttl, now)
         return _FULL if version is None else (Status.OK, Stored((version,)), b"")
 
-    def _renew(self, asked: Store, slots: Sequence[int], body: bytes, now: float) -> Answer:
-        rows = zip(asked.keys, slots, asked.ttls, CLAIM.iter_unpack(body), strict=True)
+    def _renew(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Answer:
+        rows = zip(args.keys, slots, args.ttls, CLAIM.iter_unpack(body), strict=True)
         return Status.OK, Stored(tuple([self._renew_one(*row, now) for row in rows])), b""
 
     def _renew_one(
@@ -115,87 +135,57 @@ class LockRequests:
             return self.table.release(key, slot, lambda held: held.holder == holder, now)
         return self.table.renew(key, slot, Held(version, holder, now + ttl), may_put_back, now)
 
-    def _delete(self, asked: Delete, slots: Sequence[int], now: float) -> Answer:
-        def is_it(held: Held) -> bool:
-            return asked.version in (None, held.version)
+    def _delete(self, args: Delete, slots: Sequence[int], now: float) -> Answer:
+        def matches(held: Held) -> bool:
+            return args.version in (None, held.version)
 
-        pairs = zip(asked.keys, slots, strict=True)
-        found = tuple([self.table.release(key, slot, is_it, now) != 0 for key, slot in pairs])
+        pairs = zip(args.keys, slots, strict=True)
+        found = tuple([self.table.release(key, slot, matches, now) != 0 for key, slot in pairs])
         return Status.OK, Flags(found), b""
 
-    def _peek(self, asked: Peek, slots: Sequence[int], now: float) -> Answer:
-        seen = [self.table.look(*pair, now) for pair in zip(asked.keys, slots, strict=True)]
+    def _peek(self, args: Peek, slots: Sequence[int], now: float) -> Answer:
+        seen = [self.table.peek(*pair, now) for pair in zip(args.keys, slots, strict=True)]
         versions, left = zip(*seen, strict=True)
         return Status.OK, Peeked(versions, left, bytes(len(versions))), b""
 
     # --- other nodes, and other processes of this one -------------------------------------------
 
-    def _ask(self, node: str, slot: int, now: float) -> None:
+    def _query(self, node: str, slot: int, now: float) -> None:
         def finish(reply: Reply | None, now: float) -> None:
             if reply is not None and isinstance(reply.fields, Locks):
-                self.table.hear(reply.fields, now)
+                self.table.receive(reply.fields, now)
 
         self._peers.send(node, Kind.LOCKS_QUERY, LocksQuery(slot), b"", finish, now)
 
-    def answer(self, asked: LocksQuery, now: float) -> Answer:
-        return Status.OK, self.table.report(now, asked.slot), b""
-
-    def hear(self, said: Locks, now: float) -> Answer:
-        self.table.hear(said, now)
-        return _ACK
-
     def saved(self, now: float, wall_offset_s: float) -> bytes:
         """What the next process must know. ``wall_offset_s``: the wall clock minus ``now``."""
-        said, at = self.table.for_successor(now)
-        return cbor2.dumps([at + wall_offset_s, *(getattr(said, f.name) for f in fields(said))])
+        report, at = self.table.for_successor(now)
+        return cbor2.dumps([at + wall_offset_s, *(getattr(report, f.name) for f in fields(report))])
 
     def restore(self, saved: bytes, now: float, wall_offset_s: float) -> None:
-        wall, *said = cbor2.loads(saved)
-        self.table.succeed(Locks(*said), wall - wall_offset_s, now)
+        wall, *report = cbor2.loads(saved)
+        self.table.succeed(Locks(*report), wall - wall_offset_s, now)
 
 
-def _is_well_formed(asked: Store) -> bool:
-    if asked.mode == Mode.REPLACE:
-        return len(asked.ttls) == len(asked.keys) and set(asked.sizes) == {CLAIM.size}
-    is_one = asked.sizes in ((0,), (CLAIM.size,))
-    return asked.mode != Mode.SET and is_one and (asked.ttls[0] or 0.0) > 0
-
-
-# --- Lock table -----------------------------------------------------------------------------------
-# The locks of this node's slots. Pure.
-#
-# They are in no tier: nothing evicts them, and a failed tier loses none. A gained slot is opened by
-# the first request for one of its locks:
-#
-#     gained --a record has all its locks (`handover`)--------------------------> open
-#            --a member that runs has not reported: it is asked, requests wait--> as above or below
-#            --a crash has taken them--> in doubt: nothing is granted, and holders put their locks
-#                                        back --it has been served for LOCK_GRACE_S--> open
-#
-# That is enough for any TTL, because a holder renews a lock that would last longer than
-# LOCK_GRACE_S (`cluster/client/calls/holds.py`). Versions grow across owners, and so does `fence`.
-
-MAX_LOCKS = 100_000  # held at one time; more are refused
-ASK_S = 0.25  # between two questions to a member that does not answer
-PATIENCE_S = 2.0  # after asking for this long, go on as if it had crashed
-SWEEP_S = 0.25  # between two looks for expired locks
-SWEEP_SLOTS = 64  # in one look
-
-REFUSED = 0  # in place of a version
+def _is_well_formed(args: Store) -> bool:
+    if args.mode == Mode.REPLACE:
+        return len(args.ttls) == len(args.keys) and set(args.sizes) == {CLAIM.size}
+    is_one = args.sizes in ((0,), (CLAIM.size,))
+    return args.mode != Mode.SET and is_one and (args.ttls[0] or 0.0) > 0
 
 
 class LockTable:
-    """``next_version`` returns growing versions. ``ask`` asks a member for its report, which must
-    include a slot; the answer goes to `hear`. Times are monotonic seconds."""
+    """``next_version`` returns growing versions. ``query`` asks a member for its report, which must
+    include a slot; the answer goes to `receive`. Times are monotonic seconds."""
 
     def __init__(
         self,
         node: str,
         view: MapView,
         next_version: Callable[[], int],
-        ask: Callable[[str, int, float], object],
+        query: Callable[[str, int, float], object],
     ) -> None:
-        self._view, self._next_version, self._ask = view, next_version, ask
+        self._view, self._next_version, self._query = view, next_version, query
         self._me = Member(node, "")  # with the incarnation of this process, once it has one
         self._shown = ""  # this node's incarnation in the map, of whichever process
         self._records = Records()
@@ -206,8 +196,8 @@ class LockTable:
         self._served = [inf] * SLOTS  # since when
         self._since = [inf] * SLOTS  # since when no change of a lock is unknown; see `prepare`
         self._open: dict[int, dict[bytes, Held]] = {}
-        self._asked: dict[str, tuple[int, float, float]] = {}  # slot, first and last time
-        self._left: tuple[Locks, float] | None = None  # by an earlier process, and when
+        self._queries: dict[str, tuple[int, float, float]] = {}  # slot, first and last time
+        self._inherited: tuple[Locks, float] | None = None  # from an earlier process, and its time
         self._is_stopped = False
         self._last_reports: dict[str, Locks] = {}  # of the members that are stopping
         self._sweep_at, self._swept = -inf, 0
@@ -250,13 +240,17 @@ class LockTable:
         is_taken = may_put_back and has_place and self._is_in_doubt(slot, now)
         return self._put(key, slot, own) if is_taken else REFUSED
 
-    def release(self, key: bytes, slot: int, is_it: Callable[[Held], bool], now: float) -> int:
+    def release(self, key: bytes, slot: int, matches: Callable[[Held], bool], now: float) -> int:
         """The version of the lock that was released, else REFUSED."""
-        # This opens a slot that is in doubt, or a record that comes late would undo the release.
+        # This opens a slot that is in doubt:
+        # 1. The last owner is frozen and voted out, so its report is missing.
+        # 2. The holder releases its lock here, where it is not known.
+        # 3. The last owner wakes up and reports. Opened from that record, the slot would have the
+        #    lock again, for its whole TTL.
         locks, held = self._open.setdefault(slot, {}), self._find(key, slot, now)
-        return locks.pop(key).version if held is not None and is_it(held) else REFUSED
+        return locks.pop(key).version if held is not None and matches(held) else REFUSED
 
-    def look(self, key: bytes, slot: int, now: float) -> tuple[int, float]:
+    def peek(self, key: bytes, slot: int, now: float) -> tuple[int, float]:
         """Version and seconds left; IN_DOUBT while it may have a holder; (0, 0.0) if it is free."""
         if (held := self._find(key, slot, now)) is not None:
             return held.version, held.expires - now
@@ -276,7 +270,7 @@ class LockTable:
         return self._serving_time(now) - self._since[slot] < LOCK_GRACE_S
 
     def _is_full(self, slot: int) -> bool:
-        return len(self._open.get(slot, ())) >= MAX_TOLD or self.count >= MAX_LOCKS
+        return len(self._open.get(slot, ())) >= MAX_REPORTED or self.count >= MAX_LOCKS
 
     # --- what earlier owners granted ------------------------------------------------------------
 
@@ -305,46 +299,47 @@ class LockTable:
         forgotten = {member.id: records.forgotten_by(member, slot, gained) for member in others}
         silent = [node for node, version in forgotten.items() if version is None]
         for node in silent:
-            self._asked.setdefault(node, (slot, now, -inf))
-        self._ask_due(now)
-        if any(now - self._asked[node][1] < PATIENCE_S for node in silent):
+            self._queries.setdefault(node, (slot, now, -inf))
+        self._query_due(now)
+        if any(now - self._queries[node][1] < PATIENCE_S for node in silent):
             return None
         versions = [gained if version is None else version for version in forgotten.values()]
         return min(gained, max([records.forgot, *versions]))
 
-    def _ask_due(self, now: float) -> None:
-        for node, (slot, first, last) in list(self._asked.items()):
+    def _query_due(self, now: float) -> None:
+        for node, (slot, first, last) in list(self._queries.items()):
             if node not in self._view.others_up:
-                del self._asked[node]
+                del self._queries[node]
             elif now - last >= ASK_S:
-                self._asked[node] = slot, first, now
-                self._ask(node, slot, now)
+                self._queries[node] = slot, first, now
+                self._query(node, slot, now)
 
-    def hear(self, said: Locks, now: float) -> None:
-        """Take a report. A process that the map does not show may be of another cluster."""
-        member = self._view.map.member(said.node)
-        if member is None or not member.process or member.process != process_of(said.incarnation):
+    def receive(self, report: Locks, now: float) -> None:
+        """Merge a report. A process that the map does not show may be of another cluster."""
+        member = self._view.map.member(report.node)
+        if member is None or not member.process or member.process != process_of(report.incarnation):
             return
-        self._records.hear(said, now)
-        if said.version == EVER and member.state is NodeState.UP:
-            self._last_reports[member.id] = said
-        if (asked := self._asked.get(member.id)) is not None:
-            gained = self._gained.get(asked[0])
-            if gained is None or self._records.forgotten_by(member, asked[0], gained) is not None:
-                del self._asked[member.id]
+        self._records.receive(report, now)
+        if report.version == EVER and member.state is NodeState.UP:
+            self._last_reports[member.id] = report
+        if (query := self._queries.get(member.id)) is not None:
+            gained = self._gained.get(query[0])
+            if gained is None or self._records.forgotten_by(member, query[0], gained) is not None:
+                del self._queries[member.id]
 
     def to_pass_on(self) -> list[tuple[str, Locks]]:
         """The last reports of members that have left, each with a member that it did not reach."""
-        # A stops, and reports to the members in its map. B joins a moment later, in a map that A
-        # never applies. A's stop is committed and B gains its slots, but can no longer ask A. It
-        # would have to doubt their locks as after a crash.
+        # 1. A stops, and reports to the members in its map.
+        # 2. B joins a moment later, in a map that A never applies.
+        # 3. A's stop is committed and B gains its slots, but can no longer ask A. It would have to
+        #    doubt their locks as after a crash.
         up = [member for member in self._view.map.members if member.id in self._view.others_up]
         left = sorted(self._last_reports.keys() - set(self._view.others_up))
         return [
-            (member.id, said)
-            for said in map(self._last_reports.pop, left)
+            (member.id, report)
+            for report in map(self._last_reports.pop, left)
             for member in up
-            if member.since_version >= max(said.exact, default=0)
+            if member.since_version >= max(report.exact, default=0)
         ]
 
     def report(self, now: float, wanted: int | None = None) -> Locks:
@@ -362,17 +357,17 @@ class LockTable:
     def for_successor(self, now: float) -> tuple[Locks, float]:
         """All records after `stop`, and their time. A process that never joined passes on what it
         found."""
-        return self._left or (self._records.report(self._me, EVER, range(SLOTS), now), now)
+        return self._inherited or (self._records.report(self._me, EVER, range(SLOTS), now), now)
 
-    def succeed(self, said: Locks, said_at: float, now: float) -> None:
+    def succeed(self, report: Locks, reported_at: float, now: float) -> None:
         """Take what an earlier process left for its successor. Only the map can tell whether that
         was the last one of this node, so it counts once this process has joined."""
-        self._left = said, min(said_at, now)
+        self._inherited = report, min(reported_at, now)
         if self._me.incarnation:
             self._inherit()
 
     def _inherit(self) -> None:
-        left, self._left = self._left, None
+        left, self._inherited = self._inherited, None
         if left is not None and process_of(left[0].incarnation) == self._view.predecessor != "":
             self._records.merge(*left)
             self._records.forgot = left[0].forgot
@@ -395,7 +390,7 @@ class LockTable:
             self._served[slot] = inf
             self._unserved.add(slot)
         self._records.keep_reports_of(self._view.map.members)
-        self._asked.clear()
+        self._queries.clear()
         return bool(before.keys() - self._gained.keys()) or shown not in ("", self._shown)
 
     def _joined(self, me: Member) -> None:
@@ -406,7 +401,7 @@ class LockTable:
         is_newcomer = new.follows(old) and old.member(me.id) is None
         self._records.forgot = 0 if is_newcomer else me.since_version
         if new.founded == me.incarnation:
-            self._records.of = [Record(me.since_version, {}, me.since_version, inf)] * SLOTS
+            self._records.of = [SlotRecord(me.since_version, {}, me.since_version, inf)] * SLOTS
         self._inherit()
 
     def _close(self, slot: int, gained: int, version: int, now: float) -> None:
@@ -415,7 +410,7 @@ class LockTable:
         record, at = self._records.of[slot], self._serving_time(now)
         served_s, self._served[slot] = max(at - self._served[slot], 0.0), inf
         if slot in self._open:
-            record = Record(version, self._open.pop(slot), version, at - self._since[slot])
+            record = SlotRecord(version, self._open.pop(slot), version, at - self._since[slot])
         if gained <= record.exact < version:
             record = record._replace(exact=version)
         if gained <= record.through < version:
@@ -441,7 +436,7 @@ class LockTable:
         return now - self._held_up_s
 
     def tick(self, now: float) -> None:
-        self._ask_due(now)
+        self._query_due(now)
         if now < self._sweep_at:
             return
         self._sweep_at = now + SWEEP_S
@@ -456,22 +451,6 @@ def _gained(slots: Sequence[int], gained: Sequence[int]) -> dict[int, int]:
     return {slot: gained[slot] for slot in range(SLOTS) if slots[slot] != SlotState.NOT_MINE}
 
 
-# --- Handover -------------------------------------------------------------------------------------
-# What a node knows of the locks of slots that it does not serve, and when that is all. Pure.
-#
-# Each node keeps the newest `Record` of each slot that it has made or heard of. A record is dated
-# by a map version, and is the truth for a later owner if no change of a lock can lie in between:
-#
-#     it reaches up to the version at which that owner gained the slot (the usual move), or
-#     all members have reported, and none has forgotten anything after it (a whole restart)
-#
-# Members report when they lose slots, when they stop, and when they are asked. A process that stops
-# cleanly leaves its report to the next one, so only a crash makes a node forget.
-
-MAX_TOLD = 5000  # locks in one message, and so in one slot
-MAX_KEPT = 200_000  # locks in all records; a report that would exceed it is not taken
-
-
 @dataclass(frozen=True, slots=True)
 class Held:
     """``holder``: a number that the client chose before it asked; 0: none."""
@@ -481,11 +460,11 @@ class Held:
     expires: float
 
 
-class Record(NamedTuple):
+class SlotRecord(NamedTuple):
     """Of the changes made under maps before version ``exact``, ``locks`` lacks none. Of those made
     before version ``through``, no record lacks one of the last ``clear_s`` seconds in which the
     slot was served. The two versions differ once an owner that had no record has served for a whole
-    lease."""
+    grace period."""
 
     exact: int
     locks: Mapping[bytes, Held]
@@ -501,11 +480,23 @@ class _Report(NamedTuple):
 
 
 class Records:
-    """``forgot``: under maps before this version, this node may have changed locks that it does not
+    """What a node knows of the locks of slots that it does not serve, and when that is all.
+
+    Each node keeps the newest `SlotRecord` of each slot that it has made or received. A record is
+    dated by a map version, and is the truth for a later owner if no change of a lock can lie in
+    between:
+
+        it reaches up to the version at which that owner gained the slot (the usual move), or
+        all members have reported, and none has forgotten anything after it (a whole restart)
+
+    Members report when they lose slots, when they stop, and when they are asked. A process that
+    stops cleanly leaves its report to the next one, so only a crash makes a node forget.
+
+    ``forgot``: under maps before this version, this node may have changed locks that it does not
     remember. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self.of = [Record(0, {}, 0, 0.0)] * SLOTS
+        self.of = [SlotRecord(0, {}, 0, 0.0)] * SLOTS
         self.forgot = EVER
         self._reports: dict[str, _Report] = {}
 
@@ -513,29 +504,29 @@ class Records:
         """The version before which this member may have made changes in the slot that no record
         here has; None: it runs, and has not reported since version ``gained``."""
         report = self._reports.get(member.id)
-        is_told = report is not None and report.process == member.process and slot in report.slots
-        if report is not None and is_told and report.version >= gained:
+        is_current = report is not None and report.process == member.process
+        if report and is_current and slot in report.slots and report.version >= gained:
             return report.forgot
         return None if member.state is NodeState.UP else member.since_version
 
     def keep_reports_of(self, members: Iterable[Member]) -> None:
         self._reports = {m.id: self._reports[m.id] for m in members if m.id in self._reports}
 
-    def hear(self, said: Locks, now: float) -> None:
-        """Take a member's report."""
+    def receive(self, report: Locks, now: float) -> None:
+        """Merge a member's report, if there is room for it."""
         kept = sum([len(record.locks) for record in self.of])
-        if kept + len(said.keys) <= MAX_KEPT and _is_whole(said):
-            self.merge(said, now)
-            process, slots = process_of(said.incarnation), frozenset(said.slots)
-            known = self._reports.get(said.node)
-            if known is not None and (known.process, known.version) == (process, said.version):
+        if kept + len(report.keys) <= MAX_KEPT and _is_consistent(report):
+            self.merge(report, now)
+            process, slots = process_of(report.incarnation), frozenset(report.slots)
+            known = self._reports.get(report.node)
+            if known is not None and (known.process, known.version) == (process, report.version):
                 slots |= known.slots  # another page: one request may need several at once
-            self._reports[said.node] = _Report(process, said.version, said.forgot, slots)
+            self._reports[report.node] = _Report(process, report.version, report.forgot, slots)
 
-    def merge(self, said: Locks, said_at: float) -> None:
-        """Keep the newer records. The time since ``said_at`` counts against the locks."""
-        locks = _by_slot(said, said_at)
-        rows = zip(said.slots, said.exact, said.through, said.clear_ms, strict=True)
+    def merge(self, report: Locks, reported_at: float) -> None:
+        """Keep the newer records. The time since ``reported_at`` counts against the locks."""
+        locks = _by_slot(report, reported_at)
+        rows = zip(report.slots, report.exact, report.through, report.clear_ms, strict=True)
         for slot, exact, through, clear_ms in rows:
             if exact > self.of[slot].exact:
                 self.of[slot] = self.of[slot]._replace(exact=exact, locks=locks.get(slot, {}))
@@ -547,11 +538,11 @@ class Records:
         """Those of the slots that share a message with ``wanted``, else with the newest record. No
         two pages have a lock in common, so few questions fetch them all."""
         pages: list[list[int]] = [[]]
-        room = MAX_TOLD
+        room = MAX_REPORTED
         for slot in sorted(slots, key=lambda slot: -self.of[slot].exact):
             if (count := len(self.of[slot].locks)) > room:
                 pages.append([])
-                room = MAX_TOLD
+                room = MAX_REPORTED
             pages[-1].append(slot)
             room -= count
         chosen = set(next((page for page in pages if wanted in page), pages[0]))
@@ -590,16 +581,16 @@ def _ms(seconds: float) -> int:
     return EVER if seconds > 2 * MAX_TTL_S else int(seconds * 1000) if seconds > 0 else 0
 
 
-def _is_whole(said: Locks) -> bool:
-    of_slots = {*map(len, (said.slots, said.exact, said.through, said.clear_ms))}
-    of_locks = {*map(len, (said.keys, said.versions, said.holders, said.left_ms))}
-    return len(of_slots) == len(of_locks) == 1 and all(0 <= slot < SLOTS for slot in said.slots)
+def _is_consistent(report: Locks) -> bool:
+    of_slots = {*map(len, (report.slots, report.exact, report.through, report.clear_ms))}
+    of_locks = {*map(len, (report.keys, report.versions, report.holders, report.left_ms))}
+    return len(of_slots) == len(of_locks) == 1 and all(0 <= slot < SLOTS for slot in report.slots)
 
 
-def _by_slot(said: Locks, said_at: float) -> dict[int, dict[bytes, Held]]:
+def _by_slot(report: Locks, reported_at: float) -> dict[int, dict[bytes, Held]]:
     slots: dict[int, dict[bytes, Held]] = {}
-    rows = zip(said.keys, said.versions, said.holders, said.left_ms, strict=True)
+    rows = zip(report.keys, report.versions, report.holders, report.left_ms, strict=True)
     for key, version, holder, left_ms in rows:
-        expires = said_at + min(left_ms / 1000, MAX_TTL_S)
+        expires = reported_at + min(left_ms / 1000, MAX_TTL_S)
         slots.setdefault(slot_of(key), {})[key] = Held(version, holder, expires)
     return slots

@@ -1,4 +1,15 @@
-"""Requests of clients with a near cache: watched reads and lease renewals."""
+"""The keys in each client's near cache, and the recalls that tell it when they change.
+
+    watch --the key is written--> notified once, forgotten
+      ^---------read again-----------+
+
+Messages to a client are numbered within a subscription; a new subscription begins without
+watches. An evicted entry keeps its watch: the client's copy is still the newest value, until the
+key is written.
+
+A client's `keys` say what it watches. When it drops them all, they leave the buckets a few at a
+time, so a bucket may name a client that no longer watches the key.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +36,13 @@ from .effects import Watching
 NEAR_LEASE_S = 0.4
 _SUBSCRIPTION_BITS = 40
 
-
-def first_subscription(token: str) -> int:
-    """The first subscription number of a process, which is identified by ``token``."""
-    return xxh3_64_intdigest(token.encode()) >> (64 - _SUBSCRIPTION_BITS) << 20
+MAX_WATCHERS = 1000
+MAX_A_WATCHER = 100_000  # keys; above it the client is told to drop everything
+MAX_WATCHES = 200_000  # of all clients; above it the one with the most must drop everything
+MAX_RECALLED_KEYS = 1000  # per message
+MAX_PREFIX_KEYS = 5000  # watched, of one prefix delete; above it all clients must drop everything
+TIDY_KEYS = 2000  # dropped watches that leave the buckets in one `expire`
+WATCHER_S = 15.0  # of silence, after which a client is forgotten
 
 
 class Recall(NamedTuple):
@@ -38,40 +52,10 @@ class Recall(NamedTuple):
     news: Invalidated
 
 
-def watched(fields: Result, watching: Watching) -> Result:
-    """Add the subscription and message number to a read's answer; leave other answers alone."""
-    if not isinstance(fields, Values):
-        return fields
-    subscription, seq = watching.subscription, watching.seq
-    return Watched(fields.sizes, fields.flags, fields.versions, fields.ttls, subscription, seq)
-
-
-# --- Invalidation table ---------------------------------------------------------------------------
-# Tracks the keys in each client's near cache, and queues their invalidations. Pure.
-#
-#     watch --the key is written--> notified once, forgotten
-#       ^---------read again-----------+
-#
-# Messages to a client are numbered within a subscription; a new subscription begins without
-# watches. An evicted entry keeps its watch: the client's copy is still the newest value, until the
-# key is written.
-#
-# A client's `keys` say what it watches. When it drops them all, they leave the buckets a few at a
-# time, so a bucket may name a client that no longer watches the key.
-
-MAX_WATCHERS = 1000
-MAX_A_WATCHER = 100_000  # keys; above it the client is told to drop everything
-MAX_WATCHES = 200_000  # of all clients; above it the one with the most must drop everything
-MAX_TOLD_KEYS = 1000  # per message
-MAX_FIRED = 5000  # watched keys of one prefix delete; above it all clients must drop everything
-TIDY_KEYS = 2000  # dropped watches that leave the buckets in one `expire`
-WATCHER_S = 15.0  # of silence, after which a client is forgotten
-
-
 class Watcher:
     """One client: its connection, its keys, and the changes to report."""
 
-    __slots__ = ("everything", "fired", "identity", "keys", "seq", "subscription", "until")
+    __slots__ = ("changed", "everything", "identity", "keys", "seq", "subscription", "until")
 
     def __init__(self, identity: bytes, subscription: int) -> None:
         self.identity = identity
@@ -79,7 +63,7 @@ class Watcher:
         self.until = 0.0
         self.seq = 0  # of the last message
         self.keys: dict[bytes, _Bucket] = {}  # each with its bucket, so that all can go quickly
-        self.fired: list[bytes] = []  # for the next message
+        self.changed: list[bytes] = []  # for the next message
         self.everything = False
 
 
@@ -96,16 +80,16 @@ def _remove(watcher: Watcher, key: bytes, bucket: _Bucket) -> None:
 
 
 class InvalidationTable:
-    """The watches of all clients. ``count``: current watches; ``told``: keys reported to clients;
-    ``has_news``: whether `pop_recalls` has something to return."""
+    """The watches of all clients. ``count``: current watches; ``recalled``: keys sent in recalls;
+    ``has_recalls``: whether `pop_recalls` has something to return."""
 
     def __init__(self, subscription: int = 0) -> None:
         """``subscription`` is the base for subscription numbers; it should differ per process."""
         self.count = 0
-        self.told = 0
+        self.recalled = 0
         self.refused = 0  # renewals of clients beyond MAX_WATCHERS
         self.emptied = 0  # times that a client had to drop everything for lack of room
-        self.has_news = False
+        self.has_recalls = False
         self._subscription = subscription
         self._watchers: dict[bytes, Watcher] = {}
         # Most keys have one watcher, some have several. By slot, like the directory.
@@ -222,19 +206,19 @@ class InvalidationTable:
             if watcher.keys.pop(key, None) is None:
                 continue
             self.count -= 1
-            watcher.fired.append(key)
+            watcher.changed.append(key)
             self._open[watcher] = None
-            if len(watcher.fired) >= MAX_TOLD_KEYS:
+            if len(watcher.changed) >= MAX_RECALLED_KEYS:
                 self._seal(watcher)
-            self.has_news = True
+            self.has_recalls = True
 
     def invalidate_prefix(self, prefix: bytes, slots: Sequence[int]) -> None:
         """Report all watched keys with this prefix in these slots, whether or not they still have
         an entry."""
         buckets = self._buckets
         found = ((k, slot) for slot in slots for k in buckets[slot] if k.startswith(prefix))
-        watched = list(islice(found, MAX_FIRED + 1)) if self.count else []
-        if len(watched) > MAX_FIRED:
+        watched = list(islice(found, MAX_PREFIX_KEYS + 1)) if self.count else []
+        if len(watched) > MAX_PREFIX_KEYS:
             self.emptied += len(self._watchers)
             self.drop_all()
             return
@@ -249,7 +233,7 @@ class InvalidationTable:
 
     def _drop(self, watcher: Watcher) -> None:
         self._unwatch_all(watcher)
-        watcher.everything = self.has_news = True
+        watcher.everything = self.has_recalls = True
         self._open[watcher] = None
 
     # --- messages -------------------------------------------------------------------------------
@@ -259,7 +243,7 @@ class InvalidationTable:
         for watcher in tuple(self._open):
             self._seal(watcher)
         messages, self._sealed = self._sealed, []
-        self.has_news = False
+        self.has_recalls = False
         return messages
 
     def _seal(self, watcher: Watcher) -> None:
@@ -268,9 +252,22 @@ class InvalidationTable:
             return
         del self._open[watcher]
         watcher.seq += 1
-        keys = () if watcher.everything else tuple(watcher.fired)
-        self.told += len(watcher.fired)
+        keys = () if watcher.everything else tuple(watcher.changed)
+        self.recalled += len(watcher.changed)
         message = Invalidated(watcher.subscription, watcher.seq, keys, watcher.everything)
         self._sealed.append(Recall(watcher.identity, message))
-        watcher.fired, watcher.everything = [], False
-        self.has_news = True
+        watcher.changed, watcher.everything = [], False
+        self.has_recalls = True
+
+
+def first_subscription(token: str) -> int:
+    """The first subscription number of a process, which is identified by ``token``."""
+    return xxh3_64_intdigest(token.encode()) >> (64 - _SUBSCRIPTION_BITS) << 20
+
+
+def watched(fields: Result, watching: Watching) -> Result:
+    """Add the subscription and message number to a read's answer; leave other answers alone."""
+    if not isinstance(fields, Values):
+        return fields
+    subscription, seq = watching.subscription, watching.seq
+    return Watched(fields.sizes, fields.flags, fields.versions, fields.ttls, subscription, seq)

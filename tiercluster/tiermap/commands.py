@@ -203,7 +203,6 @@ class Drain(CommandHeader):
     node: NodeId
     tiers: Tiers
     force: bool = False
-    evidence: Evidence = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -759,7 +759,7 @@ def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
         admin, reason = AdminState.DRAINING, FORCED if command.force else "drain requested"
     else:
         admin, reason = AdminState.OUT, "drain requested; nothing there could be read"
-    return replace(record, admin=admin, reason=reason, evidence=command.evidence)
+    return replace(record, admin=admin, reason=reason, evidence=())
 
 
 def drained(tier_map: TierMap, command: Drained) -> Verdict:

@@ -26,11 +26,11 @@ PORTION, PORTION_BYTES = 256, 4 * 2**20  # entries, and the unpacked size of the
 
 @dataclass(slots=True, eq=False)
 class Reading:
-    """One request's reads, whose results go into ``seen``; then ``then`` gets the time. No further
-    portion starts after ``until``, or once it holds ``most_bytes``. ``heads``: without values."""
+    """One request's reads. Their results go into ``fetched``; then ``then`` gets the time. No more
+    portions start after ``until``, or once it holds ``most_bytes``. ``heads``: without values."""
 
     wanted: Sequence[NeedsFetch]
-    seen: Fetched
+    fetched: Fetched
     then: Callable[[float], None]
     until: float
     heads: bool = False
@@ -73,13 +73,13 @@ class BlockReads:
         store, on_disk = self._store, self._on_disk[reading.heads]
         batch: _Batch = {}
         total = batch_bytes = 0
-        reading.waiting += 1  # until all are asked for
+        reading.waiting += 1  # until the whole portion is requested
         for below in reading.wanted[reading.begun : reading.begun + PORTION]:
             reading.begun += 1
             place, serial, size_bytes = store.packed.locate(below.address)
             total += size_bytes
             if place == GONE or store.tier_health.live[place] == NOT_LIVE:
-                reading.seen[below.address] = None if place == GONE else OUT
+                reading.fetched[below.address] = None if place == GONE else OUT
             elif not serial:
                 self._keep(reading, below, store.unpack(*below, place, now))
             elif below.address in on_disk:
@@ -88,25 +88,25 @@ class BlockReads:
             else:
                 batch[below], batch_bytes = serial, batch_bytes + size_bytes
             if len(batch) >= BATCH or batch_bytes >= BATCH_BYTES:
-                self._ask_disk(reading, batch, batch_bytes, now)
+                self._read_from_disk(reading, batch, batch_bytes, now)
                 batch, batch_bytes = {}, 0
             if total >= PORTION_BYTES:
                 break
         if batch:
-            self._ask_disk(reading, batch, batch_bytes, now)
-        self._done(reading, 1, now, may_go_on=False)
+            self._read_from_disk(reading, batch, batch_bytes, now)
+        self._done(reading, 1, now, may_continue=False)
 
-    def _ask_disk(self, reading: Reading, batch: _Batch, size_bytes: int, now: float) -> None:
+    def _read_from_disk(self, reading: Reading, batch: _Batch, size_bytes: int, now: float) -> None:
         reading.waiting += len(batch)
         others: _Readers = []
         addresses = [below.address for below in batch]
         self._on_disk[reading.heads].update(dict.fromkeys(addresses, others))
-        take = partial(self._take, reading, batch, others)
+        deliver = partial(self._arrived, reading, batch, others)
         where = [*batch.values()], [address % MOST_ENTRIES for address in addresses]
-        if not self._queue.read(*where, take, now, reading.until, size_bytes, reading.heads):
-            take(SHED, now)
+        if not self._queue.read(*where, deliver, now, reading.until, size_bytes, reading.heads):
+            deliver(SHED, now)
 
-    def _take(
+    def _arrived(
         self, reading: Reading, batch: _Batch, others: _Readers, read: Parts | Failure, now: float
     ) -> None:
         results: list[Record | Unknown | None]
@@ -123,7 +123,7 @@ class BlockReads:
             if result is None:  # damaged, unless it has died meanwhile
                 self._store.discard(*below)
         for other, below in others:
-            self._keep(other, below, reading.seen[below.address])
+            self._keep(other, below, reading.fetched[below.address])
         self._done(reading, len(batch), now)
         for other, _ in others:
             self._done(other, 1, now)
@@ -135,9 +135,9 @@ class BlockReads:
             reading.held_bytes += len(result.value)
             self._held_bytes += len(result.value)
         reading.is_failed |= result is FAILED  # a failing disk delays a request only once
-        reading.seen[below.address] = result
+        reading.fetched[below.address] = result
 
-    def _done(self, reading: Reading, count: int, now: float, may_go_on: bool = True) -> None:
+    def _done(self, reading: Reading, count: int, now: float, may_continue: bool = True) -> None:
         reading.waiting -= count
         if reading.waiting:
             return
@@ -145,14 +145,14 @@ class BlockReads:
         is_over = reading.begun == len(reading.wanted) or reading.is_failed or now >= reading.until
         if is_over or not (has_room or reading.heads):
             self._end(reading, now)
-        elif may_go_on:
+        elif may_continue:
             self._read_portion(reading, now)
         else:
             self.ready.append(reading)
 
     def _end(self, reading: Reading, now: float) -> None:
         left = [below.address for below in reading.wanted[reading.begun :]]
-        reading.seen.update(dict.fromkeys(left, FAILED if reading.is_failed else LATER))
+        reading.fetched.update(dict.fromkeys(left, FAILED if reading.is_failed else LATER))
         self.shed += len(left)
         self._waiting -= len(reading.wanted)
         self._held_bytes -= reading.held_bytes

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from functools import partial
 
 from tiercluster.node.cold_messages import ColdWritten
+from tiercluster.node.tiers.cold import DUE_SHARE, HEADER_BYTES
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.node.tiers.warm import Blocks
 
 from .cold_queue import ColdQueue, ColdResult
-from .packed import DUE_SHARE, HEADER_BYTES
 from .store import EntryStore
 
 MESSAGE_BYTES = 2**20  # one block may be larger

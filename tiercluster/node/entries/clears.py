@@ -1,7 +1,7 @@
 """The marks that prefix deletes leave: range tombstones, as in RocksDB.
 
 A mark hides the entries with its prefix up to a version, in every tier and for every kind of read,
-from the moment it is added. It goes when `purge` has removed them all.
+from the moment it is added. It goes when `Purge` has removed them all.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ MOST_MARKS = 1024  # further prefix deletes wait until some have gone
 @dataclass(slots=True, eq=False)
 class Mark:
     """``cut``: the rows of a whole namespace, which left the index at once. ``count``: the removed
-    entries that no caller was told of yet. ``due``: when the next walk for it may begin."""
+    entries that no caller knows of yet. ``due``: when the next walk for it may begin."""
 
     prefix: bytes
     slots: bytearray  # 1 for each that it covers

@@ -28,7 +28,7 @@ from tiercluster.node.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.effects import Outbox
-from tiercluster.node.failover.recovery import Recovery, Trial
+from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.latency import LatencyMeter, Pace
@@ -49,7 +49,7 @@ _LATE = Failure(FailureKind.TIMEOUT, "the cold store missed the deadline of an o
 ColdResult = ColdAnswer | Failure
 Finish = Callable[[ColdResult, float], None]
 Parts = Sequence[bytes | None]  # None: it is gone
-Take = Callable[[Parts | Failure, float], None]
+Deliver = Callable[[Parts | Failure, float], None]
 
 _READS, _WRITES, _SERVICE = range(3)
 
@@ -70,7 +70,7 @@ class _Sent:
 class _Wanted:
     numbers: Sequence[int]
     ordinals: Sequence[int]
-    take: Take
+    deliver: Deliver
     until: float
     size_bytes: int
     heads: bool
@@ -95,25 +95,25 @@ class ColdQueue:
         self.waiting = 0  # blocks or entries that `flush` has yet to send
         self._in_flight: dict[int, _Sent] = {}
         self._reading = 0  # messages
-        self._token = 0  # 0 is the shell's
+        self._token = 0  # 0 is that of `Startup`
         self._meters = (LatencyMeter(pace_window_s), LatencyMeter(pace_window_s))
         self._shed_at = 0.0
         self.sheds = 0
 
-    # --- asking -----------------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------
 
     def read(
         self,
         numbers: Sequence[int],
         ordinals: Sequence[int],
-        take: Take,
+        deliver: Deliver,
         now: float,
         until: float,
         size_bytes: int = 0,
         heads: bool = False,
     ) -> bool:
-        """Queue a read of one entry per block, from ``size_bytes`` of blocks in all. ``take`` gets
-        them or a Failure. False, without calling ``take``, if the queue is full. While the disk
+        """Queue a read of one entry per block, from ``size_bytes`` of blocks in all. ``deliver``
+        gets them or a Failure. False, without calling it, if the queue is full. While the disk
         responds, the read may stay queued up to ``until``, but at least for one operation's
         deadline."""
         if self.waiting + len(numbers) > MAX_WAITING:
@@ -121,7 +121,7 @@ class ColdQueue:
             return False
         self.waiting += len(numbers)
         until = max(until, now + self._deadline_s)
-        self._wanted.append(_Wanted(numbers, ordinals, take, until, size_bytes, heads))
+        self._wanted.append(_Wanted(numbers, ordinals, deliver, until, size_bytes, heads))
         return True
 
     def write(
@@ -132,7 +132,7 @@ class ColdQueue:
         token = self._begin(finish, now + self._deadline_s, _WRITES, size_bytes)
         self._outbox.cold(ColdWrite(token, blocks, capacity_bytes))
 
-    def serve(
+    def submit(
         self,
         command: Callable[[int], ColdCommand],
         finish: Finish,
@@ -145,7 +145,7 @@ class ColdQueue:
 
     def close_store(self, now: float) -> None:
         """Close the store without waiting for it. If that fails, the next probe finds out."""
-        self.serve(ColdClose, lambda outcome, at: None, now)
+        self.submit(ColdClose, lambda outcome, at: None, now)
 
     def _begin(self, finish: Finish, due: float, kind: int, size_bytes: int = 0) -> int:
         self._token += 1
@@ -179,22 +179,20 @@ class ColdQueue:
                 size += wanted.size_bytes
             self.waiting -= len(numbers)
             self._reading += 1
-            token = self._begin(
-                partial(self._hand_out, batch), now + self._deadline_s, _READS, size
-            )
+            token = self._begin(partial(self._deliver, batch), now + self._deadline_s, _READS, size)
             self._outbox.cold(ColdRead(token, tuple(numbers), tuple(ordinals), first.heads))
 
-    def _hand_out(self, batch: list[_Wanted], answer: ColdResult, now: float) -> None:
+    def _deliver(self, batch: list[_Wanted], answer: ColdResult, now: float) -> None:
         assert isinstance(answer, ColdBlocks | Failure)
         self._reading -= 1
         end = 0
         for wanted in batch:
             start, end = end, end + len(wanted.numbers)
-            wanted.take(answer if isinstance(answer, Failure) else answer.blocks[start:end], now)
+            wanted.deliver(answer if isinstance(answer, Failure) else answer.blocks[start:end], now)
 
     # --- answers ----------------------------------------------------------------------------------
 
-    def answered(self, answer: ColdAnswer, now: float) -> None:
+    def receive(self, answer: ColdAnswer, now: float) -> None:
         """Handle an answer of the process; one that comes after its deadline changes nothing."""
         match answer:
             case ColdDied(reason):
@@ -213,15 +211,15 @@ class ColdQueue:
                     sent.finish(answer, now)
 
     def _succeeded(self, sent: _Sent, answer: ColdAnswer, now: float) -> None:
-        """Record a read's or write's result; commands sent by `serve` are not counted."""
+        """Record a read's or write's result; commands sent by `submit` are not counted."""
         if not isinstance(answer, ColdBlocks | ColdWritten) or sent.kind == _SERVICE:
             return
         is_write = sent.kind == _WRITES
         # A large value must not make this disk look slower than those of the peers.
         self._meters[sent.kind].record(answer.took_s / max(1, sent.size_bytes / BATCH_BYTES), now)
         if isinstance(answer, ColdBlocks) and answer.damaged is not None:
-            trial = Trial(is_write, sent.breaker_epoch, sent.shrinks)
-            self._recovery.failed(COLD, answer.damaged, now, trial)
+            operation = FailedOperation(is_write, sent.breaker_epoch, sent.shrinks)
+            self._recovery.failed(COLD, answer.damaged, now, operation)
             return
         self._tier_health.succeeded(COLD, now, sent.breaker_epoch, is_write=is_write)
         self._recovery.succeeded(COLD, is_write, now)
@@ -234,8 +232,8 @@ class ColdQueue:
         if sent.kind != _SERVICE:
             if failure.kind is FailureKind.TIMEOUT:
                 self._meters[sent.kind].record(self._deadline_s, now)
-            trial = Trial(sent.kind == _WRITES, sent.breaker_epoch, sent.shrinks)
-            self._recovery.failed(COLD, failure, now, trial)
+            operation = FailedOperation(sent.kind == _WRITES, sent.breaker_epoch, sent.shrinks)
+            self._recovery.failed(COLD, failure, now, operation)
         sent.finish(failure, now)
 
     def not_sent(self, command: ColdCommand, now: float) -> None:
@@ -279,7 +277,7 @@ class ColdQueue:
             if wanted.until < before:
                 self.waiting -= len(wanted.numbers)
                 self.sheds += len(wanted.numbers)
-                wanted.take(why, now)
+                wanted.deliver(why, now)
 
     def paces(self, now: float) -> tuple[Pace, Pace]:
         """How long reads and writes took in the store, without their wait in the queue."""

@@ -33,7 +33,7 @@ from .store import (
 )
 
 MOST_ROUNDS = 4  # after that, the client retries for an entry that keeps moving
-AT_ONCE_BYTES = 2**20  # unpacked in one look; `block_reads` takes turns for more
+AT_ONCE_BYTES = 2**20  # unpacked in one round; `block_reads` takes turns for more
 
 NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
 
@@ -41,6 +41,8 @@ _NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
 
 # FAILED: no copy can be read, because of a fault. LATER: ask again.
 Outcome = Found | Unknown | None
+
+Listed = Callable[[tuple[list[bytes], int] | None, float], None]
 
 
 @dataclass(slots=True)
@@ -55,8 +57,8 @@ class Query:
     heads: bool = False
     rounds: int = MOST_ROUNDS
     most_bytes: int = MAX_HELD_BYTES
-    seen: Fetched = field(default_factory=dict)
-    told: ReplicaEntries = field(default_factory=dict)
+    fetched: Fetched = field(default_factory=dict)
+    from_replicas: ReplicaEntries = field(default_factory=dict)
 
 
 def until_of(origin: Origin, now: float) -> float:
@@ -64,6 +66,8 @@ def until_of(origin: Origin, now: float) -> float:
 
 
 class Lookup:
+    """Runs queries, each in as many rounds as its entries need."""
+
     def __init__(
         self, store: EntryStore, reads: BlockReads, replicas: Replicas, outbox: Outbox
     ) -> None:
@@ -74,22 +78,22 @@ class Lookup:
 
     def run(self, query: Query, now: float) -> Answer | None:
         """The result of ``act``; None if the answer follows as an effect."""
-        store, seen = self._store, query.seen
+        store, fetched = self._store, query.fetched
         find, most = store.find, store.unpacked_bytes + AT_ONCE_BYTES
-        sights = [
-            find(key, slot, now, seen, store.unpacked_bytes < most) for key, slot in query.keys
+        results = [
+            find(key, slot, now, fetched, store.unpacked_bytes < most) for key, slot in query.keys
         ]
-        unsure = [at for at, one in enumerate(sights) if one and type(one) is not Found]
-        if unsure and query.rounds and self._waits(query, sights, unsure, now):
+        unsure = [at for at, one in enumerate(results) if one and type(one) is not Found]
+        if unsure and query.rounds and self._fetch(query, results, unsure, now):
             return None
-        outcomes: list[Outcome] = sights  # type: ignore[assignment]
+        outcomes: list[Outcome] = results  # type: ignore[assignment]
         for at in unsure:
-            outcomes[at] = self._outcome(*query.keys[at], sights[at], query.told, now)
-        self._replicas.forget(query.told)
+            outcomes[at] = self._outcome(*query.keys[at], results[at], query.from_replicas, now)
+        self._replicas.forget(query.from_replicas)
         return query.act(outcomes, now)
 
-    def _waits(
-        self, query: Query, sights: list[LookupResult], unsure: list[int], now: float
+    def _fetch(
+        self, query: Query, results: list[LookupResult], unsure: list[int], now: float
     ) -> bool:
         """Ask the disk, or else the replicas; False if neither has anything to add."""
 
@@ -97,57 +101,62 @@ class Lookup:
             self._again(query, now)
 
         query.rounds -= 1
-        below = {one: None for at in unsure if type(one := sights[at]) is NeedsFetch}
+        below = {one: None for at in unsure if type(one := results[at]) is NeedsFetch}
         if below:
             limits = query.until, query.heads, query.most_bytes
-            self._reads.start(Reading([*below], query.seen, again, *limits), now)
+            self._reads.start(Reading([*below], query.fetched, again, *limits), now)
             return True
-        doubtful = dict(query.keys[at] for at in unsure if sights[at] is not LATER)
-        keys = [(key, slot) for key, slot in doubtful.items() if key not in query.told]
-        return self._replicas.get(keys, query.told, query.heads, again, now, query.until)
+        doubtful = dict(query.keys[at] for at in unsure if results[at] is not LATER)
+        keys = [(key, slot) for key, slot in doubtful.items() if key not in query.from_replicas]
+        return self._replicas.get(keys, query.from_replicas, query.heads, again, now, query.until)
 
     def _again(self, query: Query, now: float) -> None:
         origin, owned = query.origin, self._store.directory.owned
+        # A write passed the gate before its wait:
+        # 1. A CAS on x waits for the disk. Meanwhile the slot moves, and this node is its replica.
+        # 2. The new owner accepts another CAS on the same version.
+        # 3. The disk answers. Applied now, the first CAS would change only a replica's copy.
         if origin and origin.client and not all(owned[slot] for _, slot in query.keys):
-            self._replicas.forget(query.told)
+            self._replicas.forget(query.from_replicas)
             self._outbox.answer(origin, _NOT_OWNED)
-        elif (answered := self.run(query, now)) and origin:
-            self._outbox.answer(origin, answered)
+            return
+        # Each round starts from the key again, not from what was fetched:
+        # 1. A GET finds x = 1 on disk, and waits.
+        # 2. A SET of x = 2 is acknowledged.
+        # 3. The disk answers. Taken as it is, x = 1 would be promoted, and be read from then on.
+        if (answer := self.run(query, now)) and origin:
+            self._outbox.answer(origin, answer)
 
     def _outcome(
-        self, key: bytes, slot: int, sight: LookupResult, told: ReplicaEntries, now: float
+        self, key: bytes, slot: int, result: LookupResult, from_replicas: ReplicaEntries, now: float
     ) -> Outcome:
-        if type(sight) is NeedsFetch or sight is LATER:
+        if type(result) is NeedsFetch or result is LATER:
             return LATER
-        theirs = told.get(key, LATER) if self._replicas.exist(slot) else None
+        theirs = from_replicas.get(key, LATER) if self._replicas.exist(slot) else None
         if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
-            return FAILED if sight is FAILED else None
+            return FAILED if result is FAILED else None
         return theirs
 
 
-# --- Replicas -------------------------------------------------------------------------------------
-# What an owner can ask the replicas of its slots. `node/replication/replica_reads.py` does it.
-
-Listed = Callable[[tuple[list[bytes], int] | None, float], None]
-
-
 class Replicas(Protocol):
+    """What an owner can ask the replicas of its slots; `ReplicaReads` does it."""
+
     def exist(self, slot: int) -> bool:
         """Whether this node owns the slot, and has a replica to ask."""
 
     def get(
         self,
         keys: Keys,
-        told: ReplicaEntries,
+        from_replicas: ReplicaEntries,
         heads: bool,
         then: Callable[[float], None],
         now: float,
         until: float,
     ) -> bool:
-        """Put the replicas' entries into ``told``, then call ``then``; False if there is nobody to
-        ask. Until `forget`, a key is removed from ``told`` as soon as it changes."""
+        """Put the replicas' entries into ``from_replicas``, then call ``then``; False if there
+        is nobody to ask. Until `forget`, a key is removed from there as soon as it changes."""
 
-    def forget(self, told: ReplicaEntries) -> None: ...
+    def forget(self, from_replicas: ReplicaEntries) -> None: ...
 
     def keys(
         self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float

@@ -1,6 +1,14 @@
-"""The retention policy of a full disk, where each new entry evicts another.
+"""What a full disk admits, where each new entry evicts another. Until it is full, all is kept.
 
-Until the disk is full, everything is kept. Then `admission` and `second_chance` take over.
+    missed once, stored by the application, never read in hot --> rejected, while that pays off
+    missed again, or read in hot, or written without a miss    --> admitted
+
+In most caches most keys are requested only once, and each evicts a better entry from the disk
+(CacheLib's "reject first", Berg et al., OSDI 2020). Rejecting them costs a second miss for those
+that do return. So two miniature caches, one with the rule and one without, replay a sample of the
+reads, and the node follows the one with more hits (set dueling, Qureshi et al., ISCA 2007).
+
+What the disk has already is kept by `SecondChance`.
 """
 
 from __future__ import annotations
@@ -18,20 +26,12 @@ from .store import EntryStore, Found
 ROOMY_SHARE = 2 / 3  # below this usage, a disk no longer counts as full
 RESIZE_FACTOR = 2  # admission restarts when the entry count is off by this factor
 
-
-class Promotion:
-    """Which entries move up while the disk is full. One on disk would leave a dead copy behind, so
-    it takes a third read, so soon after the second that hot could have answered it."""
-
-    def __init__(self) -> None:
-        self._reread = Ghosts()  # keys on disk that were read again a short while ago
-
-    def note_reread(self, key: bytes, place: int, hot_entries: float) -> bool:
-        """Count a read of an entry that was read before; True if it should move up."""
-        if place != COLD or self._reread.take(key):
-            return True
-        self._reread.remember(key, hot_entries)
-        return False
+PLACES_AN_ENTRY = 2  # miss history cells per entry that the tiers hold
+PAGE_PLACES = 2**11  # allocated lazily: allocating all at once would stall a large node
+DUEL_KEYS = 1024  # in each miniature
+LEAD_SHARE = 8  # the lead is capped at keys / LEAD_SHARE hits, so that it can reverse quickly
+_AGAIN, _FINGERPRINT = 1, 0xFFFE
+_ALL = 1 << 64
 
 
 class Retention:
@@ -40,7 +40,7 @@ class Retention:
     def __init__(self, store: EntryStore) -> None:
         self._store = store
         self._packed = store.packed
-        self._promotion = Promotion()
+        self._reread = Ghosts()  # keys on disk that were read again a short while ago
         self.admission: AdmissionFilter | None = None
 
     @property
@@ -65,7 +65,9 @@ class Retention:
     def note_hit(self, key: bytes, found: Found) -> bool:
         """Count a read below hot; True if the entry should move up.
 
-        It moves on its second read, or at once if only a replica had it. See also `Promotion`.
+        It moves on its second read, or at once if only a replica had it. While the disk is
+        full, one from there would leave a dead copy behind. So it takes a third read, so soon after
+        the second that hot could have answered it.
         """
         if found.place == REMOTE:
             return True
@@ -75,27 +77,10 @@ class Retention:
         self.admission.note_read(key, is_miss=False)
         if 0 < self._packed.locate(found.address)[1] < self._packed.disk.hand:
             return True  # the hand has passed its block, which is about to be evicted
-        hot_entries = self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES)
-        return was_read and self._promotion.note_reread(key, found.place, hot_entries)
-
-
-# --- Admission ------------------------------------------------------------------------------------
-# The admission policy of a full disk.
-#
-#     missed once, stored by the application, never read in hot --> rejected, while that pays off
-#     missed again, or read in hot, or written without a miss    --> admitted
-#
-# In most caches most keys are requested only once, and each evicts a better entry from the disk
-# (CacheLib's "reject first", Berg et al., OSDI 2020). Rejecting them costs a second miss for those
-# that do return. So two miniature caches, one with the rule and one without, replay a sample of the
-# reads, and the node follows the one with more hits (set dueling, Qureshi et al., ISCA 2007).
-
-PLACES_AN_ENTRY = 2  # miss history cells per entry that the tiers hold
-PAGE_PLACES = 2**11  # allocated lazily: allocating all at once would stall a large node
-DUEL_KEYS = 1024  # in each miniature
-LEAD_SHARE = 8  # the lead is capped at keys / LEAD_SHARE hits, so that it can reverse quickly
-_AGAIN, _FINGERPRINT = 1, 0xFFFE
-_ALL = 1 << 64
+        if not was_read or found.place != COLD or self._reread.pop(key):
+            return was_read
+        self._reread.remember(key, self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES))
+        return False
 
 
 class MissHistory:

@@ -1,4 +1,9 @@
-"""Everything this node holds: hot entries in the directory, all others packed into blocks."""
+"""Everything this node holds, and what a lookup of a key can find there.
+
+A key is in hot (`Directory`), or packed into a block (`packed`), or in neither, and a lookup finds
+its newest value or none. Whatever leaves while it is alive makes its slot incomplete
+(`Completeness`): then a miss proves nothing, and the replicas are asked.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,12 @@ REASONS = "evicted", "not_admitted", "dropped", "dropped_disk_too_slow", "unread
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 
 Keys = list[tuple[bytes, int]]  # with their slots
+
+NOBODYS = 1 << 40  # floor of a slot that is not kept: above every era, so it hides all entries
+# A version is (ring version << VERSION_SHIFT) + counter: a trillion writes per ring, in 63 bits.
+VERSION_SHIFT = 40
+
+NO_ROOM_S = 30.0  # until a slot is refilled again if no tier took one of its entries
 
 
 class Found(NamedTuple):
@@ -69,9 +80,8 @@ ReplicaEntries = dict[bytes, Found | Unknown | None]  # what the replicas said, 
 
 
 class EntryStore:
-    """Invariant: a key is in the directory, or packed, or neither, and a lookup finds its newest
-    value or none. ``left`` counts entries by REASONS; ``unpacked_bytes`` measures the work of reads
-    from memory."""
+    """``left`` counts entries by REASONS; ``unpacked_bytes`` measures the work of reads from
+    memory."""
 
     def __init__(
         self, settings: NodeSettings, tier_health: TierHealth, invalidation: Invalidation
@@ -86,7 +96,7 @@ class EntryStore:
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))
         self.unpacked_bytes = 0
-        self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place, when last looked at
+        self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place; see `watch_tiers`
 
     # --- what may be read -------------------------------------------------------------------------
 
@@ -106,7 +116,7 @@ class EntryStore:
             # 1. This node holds x = 1, is frozen, and is voted out.
             # 2. The next owner acknowledges x = 2.
             # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
-            #    has told it of the write, so it would serve x = 1.
+            #    has from_replicas it of the write, so it would serve x = 1.
             is_current = born >= floors[slot] and stored_in == generation and expires[row] > at
             rows.append(row if is_current else 0)
         return rows
@@ -168,16 +178,16 @@ class EntryStore:
         return self.directory.get(key, slot) if is_there else None
 
     def find(
-        self, key: bytes, slot: int, now: float, seen: Fetched, may_unpack: bool = True
+        self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool = True
     ) -> LookupResult:
         """The key's entry in any tier, if it may be read. A NeedsFetch must be read first
-        (`block_reads`), and the result added to ``seen``. With ``may_unpack``, that is only so for
-        entries on disk."""
+        (`block_reads`), and the result added to ``fetched``. With ``may_unpack``, that is only so
+        for entries on disk."""
         row = self.directory.rows[slot].get(key)
         if row is None:
             packed = self.packed.index.find(key, slot)
             if packed is not None and packed[1] > now:
-                return self._find_packed(key, slot, *packed, now, seen, may_unpack)
+                return self._find_packed(key, slot, *packed, now, fetched, may_unpack)
         elif self.is_visible(key, slot, now):
             return self._find_in_hot(self.hot.entry(row), slot, now)
         elif self.hot.expires[row] > now and not self.is_garbage(key, slot, now):
@@ -206,7 +216,7 @@ class EntryStore:
         address: int,
         expires: float,
         now: float,
-        seen: Fetched,
+        fetched: Fetched,
         may_unpack: bool,
     ) -> LookupResult:
         place, serial, size_bytes = self.packed.locate(address)
@@ -214,12 +224,12 @@ class EntryStore:
             return self._absent(slot)
         if self.tier_health.live[place] == NOT_LIVE:
             return OUT
-        if address not in seen:
+        if address not in fetched:
             if serial or not may_unpack:
                 return _new(NeedsFetch, (slot, address))
             self.unpacked_bytes += size_bytes
-            seen[address] = self.unpack(slot, address, place, now)
-        record = seen[address]
+            fetched[address] = self.unpack(slot, address, place, now)
+        record = fetched[address]
         if isinstance(record, Unknown):
             return record
         if record is None or record.key != key or self.is_cleared(key, slot, record.version):
@@ -264,8 +274,12 @@ class EntryStore:
         self.set_floors(floors, era)
 
     def set_floors(self, floors: Sequence[int], era: int) -> None:
-        """Hide the entries that were stored in an era before ``floors[slot]``."""
-        hidden = self.directory.set_floors(floors, era)
+        """Hide the entries that were stored in an era before ``floors[slot]``. A slot that this
+        node does not keep has the floor NOBODYS."""
+        directory = self.directory
+        before, directory.floors, directory.era = directory.floors, list(floors), era
+        directory.kept = [slot for slot, floor in enumerate(floors) if floor != NOBODYS]
+        hidden = [slot for slot, floor in enumerate(floors) if floor > before[slot]]
         self.packed.forget_slots(hidden)
         self.clears.forget_slots(hidden)
 
@@ -358,18 +372,12 @@ class EntryStore:
             self.packed.disk.clear()
 
 
-# --- Directory ------------------------------------------------------------------------------------
-# The directory: every key in the hot tier, by slot.
-
-NOBODYS = 1 << 40  # floor of a slot that is not kept: above every era, so it hides all entries
-# A version is (ring version << VERSION_SHIFT) + counter: a trillion writes per ring, in 63 bits.
-VERSION_SHIFT = 40
-
-
 class Directory:
-    """``rows`` maps keys to rows of hot, for each slot. ``era`` is the current era, which new
-    entries carry. ``floors``: per slot, the era below which its entries are invisible
-    (`replica_state`). ``owned``: 1 for each slot that this node owns, otherwise 0."""
+    """Every key in the hot tier, by slot.
+
+    ``rows`` maps keys to rows of hot, for each slot. ``era`` is the current era, which new entries
+    carry. ``floors``: per slot, the era below which its entries are invisible (`replica_state`).
+    ``owned``: 1 for each slot that this node owns, otherwise 0."""
 
     __slots__ = ("_hot", "era", "floors", "kept", "owned", "rows", "version")
 
@@ -385,14 +393,6 @@ class Directory:
     @property
     def count(self) -> int:
         return self._hot.policy.count
-
-    def set_floors(self, floors: Sequence[int], era: int) -> list[int]:
-        """``floors``: for each slot the era since which this node has kept it, or NOBODYS. Return
-        the slots whose earlier entries have become invisible."""
-        before, self.floors, self.era = self.floors, list(floors), era
-        self.kept = [slot for slot, floor in enumerate(floors) if floor != NOBODYS]
-        pairs = zip(before, self.floors, strict=True)
-        return [slot for slot, (was, floor) in enumerate(pairs) if floor > was]
 
     def next_versions(self, count: int) -> range:
         """So many versions, each higher than any before."""
@@ -420,21 +420,17 @@ class Directory:
             self._hot.drop(row)
 
 
-# --- Completeness ---------------------------------------------------------------------------------
-# Which slots are incomplete on this node: another holder may have entries that it lacks.
-#
-#     complete --entries are lost, or the slot is new here--> incomplete --refilled--> complete
-#         \--a tier is out--> incomplete --it returns with its entries, or refilled--> complete
-#
-# Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a refill takes the
-# newest number as its *ticket* before it begins: it does not make up for any later loss.
-
-NO_ROOM_S = 30.0  # until a slot is refilled again if no tier took one of its entries
-
-
 class Completeness:
-    """``ticket``: the number of the newest loss. ``postponed``: slots, with the monotonic time
-    before which a refill is useless."""
+    r"""Which slots are incomplete on this node: another holder may have entries that it lacks.
+
+        complete --entries are lost, or the slot is new here--> incomplete --refilled--> complete
+            \--a tier is out--> incomplete --it returns with its entries, or refilled--> complete
+
+    Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a refill takes the
+    newest number as its *ticket* before it begins: it does not make up for any later loss.
+
+    ``ticket``: the number of the newest loss. ``postponed``: slots, with the monotonic time before
+    which a refill is useless."""
 
     def __init__(self) -> None:
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
@@ -461,6 +457,10 @@ class Completeness:
         """Make up for the losses in these slots: all, or those up to ``ticket``."""
         for slot in self.incomplete.intersection(slots):
             newest = max(losses.get(slot, 0) for losses in self._losses.values())
+            # 1. A refill of this slot begins, and brings x.
+            # 2. A tier fails, and x is lost again.
+            # 3. The refill ends. If that completed the slot, reads of x would miss without asking
+            #    the replica that has it.
             if ticket is None or newest <= ticket:
                 self.incomplete.remove(slot)
                 self.postponed.pop(slot, None)

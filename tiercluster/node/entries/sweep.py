@@ -1,4 +1,7 @@
-"""The sweep: removes entries and index rows that can never be read again, a few at a time."""
+"""Removes what can never be read again, in the background and a little at a time.
+
+`ExpirySweep` removes what has expired or lost its slot, `Purge` what a prefix delete has hidden.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from functools import partial
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import HOT
-from tiercluster.node.tiers.hot import look_after
+from tiercluster.node.tiers.hot import tidy_crowded
 
 from .clears import MOST_MARKS, Mark
 from .packed import NO_BLOCK
@@ -23,6 +26,9 @@ SWEPT_KEYS = 2000  # of one slot at a time
 LATEST_S = 0.25  # a late tick catches up on no more than this
 ROWS_PER_S = 125_000  # of the index; about 2 % of the time
 PART_ROWS, DEAD_ROWS = 25, 10  # the cost of query at a part and of removing a row, in rows
+
+STEP_ROWS = 2000  # released in one turn
+AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be read
 
 
 class ExpirySweep:
@@ -39,7 +45,7 @@ class ExpirySweep:
         """Sweep the slots of hot, and the parts of the index, that are due."""
         self._due, self._now = max(self._due, now - LATEST_S), now
         if now >= self._due:
-            look_after(self._store.directory.rows, word_of, now)
+            tidy_crowded(self._store.directory.rows, word_of, now)
         while now >= self._due:
             self._due += max(SHORTEST_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)
         self._index_due = max(self._index_due, now - LATEST_S)
@@ -91,19 +97,6 @@ class ExpirySweep:
             yield ROWS_PER_S
 
 
-# --- Purge ----------------------------------------------------------------------------------------
-# Removes the entries that marks hide (`clears`), and then the marks, in the background.
-#
-#     mark --a walk of its namespace begins--> counted --nothing was left unread--> gone
-#                         ^-------- later, or when marks are scarce --'
-#
-# One walk serves all marks that its namespace had when it began. Namespaces take turns, a page
-# each.
-
-STEP_ROWS = 2000  # released in one turn
-AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be read
-
-
 @dataclass(slots=True)
 class _Job:
     marks: list[Mark]
@@ -113,7 +106,15 @@ class _Job:
 
 
 class Purge:
-    """``waiting`` are called with the time after the next page."""
+    """Removes the entries that marks hide (`clears`), and then the marks, in the background.
+
+        mark --a walk of its namespace begins--> counted --nothing was left unread--> gone
+                            ^-------- later, or when marks are scarce --'
+
+    One walk serves all marks that its namespace had when it began. Namespaces take turns, a page
+    each.
+
+    ``waiting`` are called with the time after the next page."""
 
     def __init__(self, store: EntryStore, walk: Walk) -> None:
         self._store = store
@@ -160,7 +161,7 @@ class Purge:
         job = self._jobs[namespace] = self._jobs.pop(namespace)
         if mark := next((mark for mark in job.marks if mark.cut), None):
             mark.count += self._release(mark.cut, now)
-            self._tell(now)
+            self._notify(now)
             return
         self._is_reading = True
         prefix = job.marks[0].prefix if len(job.marks) == 1 else namespace
@@ -184,7 +185,7 @@ class Purge:
             if store.is_cleared(entry.key, slot, entry.version):
                 store.clean(entry.key, slot, now)
         for slot, address in listing.below:
-            record = listing.seen[address]
+            record = listing.fetched[address]
             if isinstance(record, Record):
                 mark = store.clears.hiding(record.key, slot, record.version)
                 if mark and (store.packed.index.find(record.key, slot) or (0,))[0] == address:
@@ -201,9 +202,9 @@ class Purge:
                 mark.is_counted, mark.due = True, now + AGAIN_S
             store.clears.remove(set(job.marks) if job.has_read_all else ())
             self._begin(now)
-        self._tell(now)
+        self._notify(now)
 
-    def _tell(self, now: float) -> None:
+    def _notify(self, now: float) -> None:
         waiting, self.waiting = self.waiting, []
         for then in waiting:
             then(now)

@@ -1,10 +1,16 @@
-"""Moves of entries between tiers: down when a tier is full, up when they are read often.
+"""Where entries go: to the best tier that takes them, down when it is full, up when read often.
 
-    hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
-     ^---------- read again and again -------'
+    new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
+             ^---------- read again and again -------'
 
 If no lower tier takes an entry, it is dropped, and its slot is incomplete.
 The index of the packed entries is charged to the memory tiers: first to warm, then to hot.
+
+Writers may outrun a disk, this node's or a replica's:
+
+    blocks wait for the disk --> answers wait, until it catches up or half the call's time is up
+    half of MOST_LENT_BYTES wait --> writes are refused, and their clients try again
+    more than MOST_LENT_BYTES wait --> blocks are dropped
 """
 
 from __future__ import annotations
@@ -37,6 +43,19 @@ FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
 
+MOST_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
+LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
+LONGEST_WAIT_S = 1.0  # for a writer without a deadline
+
+STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BYTES
+# The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
+# whose entries were all read would be rewritten completely to make room for one more.
+MOST_KEPT_SHARE = 0.8
+MOST_CREDIT = 100_000  # entries
+
+_Wanted = list[tuple[int, int]]  # serial and ordinal
+_HeldWriter = tuple[float, Callable[[], bool], Callable[[], None]]  # see `hold_writer`
+
 
 class Tiering:
     """The counters count entries. ``was_full``: the last result of `make_room`."""
@@ -50,7 +69,7 @@ class Tiering:
         self._writer = writer
         self._recovery = recovery
         self._replicas = replicas
-        self.backpressure = Backpressure()
+        self.held_writers: list[_HeldWriter] = []
         self.retention = Retention(store)
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = 0
@@ -91,10 +110,16 @@ class Tiering:
         self.rebalance(now)
 
     def rebalance(self, now: float) -> None:
+        """Enforce the limits, and release the writers that need not wait any longer."""
         self.retention.tick()
         self._charge_index()
         self.make_room(now)
-        self.backpressure.release(now)
+        held, self.held_writers = self.held_writers, []
+        for until, is_blocked, then in held:
+            if now < until and is_blocked():
+                self.held_writers.append((until, is_blocked, then))
+            else:
+                then()
 
     # --- new entries
     # --------------------------------------------------------------------------------
@@ -251,6 +276,13 @@ class Tiering:
 
     # --- writers that are faster than the disk ----------------------------------------------------
 
+    def hold_writer(
+        self, is_blocked: Callable[[], bool], then: Callable[[], None], deadline: float, now: float
+    ) -> None:
+        """Call ``then`` once it is not blocked, or halfway to the deadline (0: none)."""
+        until = (now + deadline) / 2 if deadline else now + LONGEST_WAIT_S
+        self.held_writers.append((until, is_blocked, then))
+
     @property
     def is_full(self) -> bool:
         """Whether memory is full of entries that the next tier has not taken yet."""
@@ -304,60 +336,17 @@ class Tiering:
         self.make_room(now)
 
 
-# --- Backpressure ---------------------------------------------------------------------------------
-# Backpressure for writers that outrun a disk, this node's or a replica's.
-#
-#     blocks wait for the disk --> answers wait, until it catches up or half the call's time is up
-#     half of MOST_LENT_BYTES wait --> writes are refused, and their clients try again
-#
-# Only beyond MOST_LENT_BYTES are blocks dropped, which makes their slots incomplete.
-
-MOST_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
-LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
-LONGEST_WAIT_S = 1.0  # for a writer without a deadline
-
-
-class Backpressure:
-    def __init__(self) -> None:
-        self.waiting: list[tuple[float, Callable[[], bool], Callable[[], None]]] = []
-
-    def wait(
-        self, is_blocked: Callable[[], bool], then: Callable[[], None], deadline: float, now: float
-    ) -> None:
-        """Call ``then`` once it is not blocked, or halfway to the deadline (0: none)."""
-        until = (now + deadline) / 2 if deadline else now + LONGEST_WAIT_S
-        self.waiting.append((until, is_blocked, then))
-
-    def release(self, now: float) -> None:
-        waiting, self.waiting = self.waiting, []
-        for until, is_blocked, then in waiting:
-            if now < until and is_blocked():
-                self.waiting.append((until, is_blocked, then))
-            else:
-                then()
-
-
-# --- Second chance --------------------------------------------------------------------------------
-# Repacks entries shortly before a full disk evicts their blocks.
-#
-#     oldest block ... hand ... due ......................... newest block <-- warm <--.
-#                        '-- still the key's entry, and read since it was packed -----'
-#
-# This turns the disk's FIFO order into CLOCK. As long as the disk is not crowded, all live entries
-# are repacked, and writes wait for that: dead bytes leave before live ones.
-
-STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BYTES
-# The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
-# whose entries were all read would be rewritten completely to make room for one more.
-MOST_KEPT_SHARE = 0.8
-MOST_CREDIT = 100_000  # entries
-
-_Wanted = list[tuple[int, int]]  # serial and ordinal
-
-
 class SecondChance:
-    """One step is under way at a time. ``kept`` counts entries on a crowded disk, ``compacted``
-    the others. ``is_stopped``: a shutdown needs the disk for the entries in memory."""
+    """Repacks entries shortly before a full disk evicts their blocks.
+
+        oldest block ... hand ... due ......................... newest block <-- warm <--.
+                           '-- still the key's entry, and read since it was packed -----'
+
+    This turns the disk's FIFO order into CLOCK. As long as the disk is not crowded, all live
+    entries are repacked, and writes wait for that: dead bytes leave before live ones.
+
+    One step is under way at a time. ``kept`` counts entries on a crowded disk, ``compacted`` the
+    others. ``is_stopped``: a shutdown needs the disk for the entries in memory."""
 
     def __init__(
         self, store: EntryStore, tiering: Tiering, queue: ColdQueue, writer: BlockWriter
@@ -387,10 +376,10 @@ class SecondChance:
         if not wanted:
             disk.pass_to(end)
             return
-        take = partial(self._arrived, wanted, end)
+        deliver = partial(self._arrived, wanted, end)
         serials, ordinals = zip(*wanted, strict=True)
         self._is_reading = self._queue.read(
-            serials, ordinals, take, now, now + PATIENCE_S, size_bytes
+            serials, ordinals, deliver, now, now + PATIENCE_S, size_bytes
         )
 
     def _due(self) -> tuple[_Wanted, int, int]:
@@ -412,7 +401,10 @@ class SecondChance:
             return
         is_crowded = disk.is_crowded
         for (serial, ordinal), record in zip(wanted, map(record_of, read), strict=True):
-            # It may have been evicted, written or cleared meanwhile.
+            # 1. The hand reaches the block of x = 1, and the block is read.
+            # 2. Meanwhile a client deletes x, or writes x = 2. That clears the entry's live bit.
+            # 3. The block arrives. Repacked regardless, x = 1 would be found again. So the bit is
+            #    checked here, and the index in `_keep`.
             if serial >= disk.oldest and disk.live[serial - disk.first] >> ordinal & 1:
                 if record is None:
                     store.lose(None, "unreadable")

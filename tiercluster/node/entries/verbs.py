@@ -307,7 +307,7 @@ class Verbs:
 
         if not any(versions) or not is_blocked():
             return result()
-        tiering.backpressure.wait(
+        tiering.hold_writer(
             is_blocked, lambda: self._outbox.answer(origin, result()), origin.deadline, now
         )
         return None

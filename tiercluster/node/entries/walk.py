@@ -26,7 +26,7 @@ from .store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 END = 1 << 80  # the position after all slots
 PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
-PAGE_LOOKS = 50_000  # keys of hot whose prefix is checked; a page completes the part that it began
+PAGE_CHECKS = 50_000  # keys of hot whose prefix is checked; a page completes the part that it began
 
 _Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
 
@@ -39,7 +39,7 @@ def position_of(key: bytes) -> int:
 class Listing:
     """A page of ``slots`` (ascending), from the position ``first`` up to ``end``. It ends after the
     slot in which it has ``enough`` entries, or at ``most``. ``hot`` and ``below`` are its entries
-    at one moment, including garbage; ``seen`` is what was read of the latter."""
+    at one moment, including garbage; ``fetched`` is what was read of the latter."""
 
     prefix: bytes
     slots: Sequence[int]
@@ -52,10 +52,12 @@ class Listing:
     rounds: int = MOST_ROUNDS
     hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
     below: list[NeedsFetch] = field(default_factory=list)
-    seen: Fetched = field(default_factory=dict)
+    fetched: Fetched = field(default_factory=dict)
 
 
 class Walk:
+    """`read` gives a page's entries here, `keys` its keys here and on the replicas."""
+
     def __init__(self, store: EntryStore, reads: BlockReads, replicas: Replicas) -> None:
         self._store = store
         self._reads = reads
@@ -66,35 +68,35 @@ class Walk:
 
         def arrived(now: float) -> None:
             # An entry that is gone from its address may be at another one now.
-            results = [(below.address, listing.seen[below.address]) for below in listing.below]
+            results = [(below.address, listing.fetched[below.address]) for below in listing.below]
             again = [at for at, one in results if not isinstance(one, Record) and one is not OUT]
             listing.rounds -= 1
             if again and listing.rounds:
                 for address in again:
-                    del listing.seen[address]
+                    del listing.fetched[address]
                 self.read(listing, then, now)
             else:
                 then(now)
 
         self._choose(listing, now)
-        unread = [below for below in listing.below if below.address not in listing.seen]
+        unread = [below for below in listing.below if below.address not in listing.fetched]
         until = now + PATIENCE_S
-        self._reads.start(Reading(unread, listing.seen, arrived, until, listing.heads), now)
+        self._reads.start(Reading(unread, listing.fetched, arrived, until, listing.heads), now)
 
     def _choose(self, listing: Listing, now: float) -> None:
         store, words, prefix = self._store, words_of(listing.prefix), listing.prefix
         listing.hot, listing.below, listing.end = [], [], END
-        count = size_bytes = looks = 0
+        count = size_bytes = checked = 0
         for slot in listing.slots:
             base, rows = slot << WORD_BITS, store.directory.rows[slot]
             if listing.first >= base + words.stop or not (rows or slot in store.packed.index.parts):
                 continue
-            if count >= listing.enough or looks >= PAGE_LOOKS:
+            if count >= listing.enough or checked >= PAGE_CHECKS:
                 listing.end = base
                 return
             start, last = max(words.start, listing.first - base), -1
             keys, span = part_of(store.directory.rows, slot, range(start, words.stop), word_of)
-            looks += len(keys)
+            checked += len(keys)
             hot: list[_Row] = [(word_of(key), key, 0.0) for key in keys if key.startswith(prefix)]
             hot = nsmallest(2 * listing.most, [one for one in hot if one[0] >= start])
             packed: Iterable[_Row] = store.packed.index.rows(slot, span)
@@ -139,7 +141,9 @@ class Walk:
 
             self._replicas.keys(listing.prefix, doubtful, listing.first, joined, now)
 
-        # A refill may end while the page is read. The keys that it brought are not on the page.
+        # 1. The page is chosen while its slot lacks x. Some of it must be read from disk.
+        # 2. Meanwhile a refill brings x, and completes the slot.
+        # 3. By the state of the slot now, no replica would be asked, and x would be on no page.
         before = set(self._store.completeness.incomplete)
         self.read(listing, arrived, now)
 
@@ -148,7 +152,7 @@ class Walk:
         and a delete of all that it found, or beside a replica that was filled without them."""
         store, keys = self._store, []
         is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
-        if not listing.gives_up and (is_hot_out or OUT in listing.seen.values()):
+        if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):
             return None
         slots, hot_keys = [slot for slot, _ in listing.hot], [one.key for _, one in listing.hot]
         rows = store.visible_rows(hot_keys, slots, now)
@@ -160,7 +164,7 @@ class Walk:
                 store.directory.remove(entry.key, slot)
                 store.lose((slot,), "unreadable")
         for slot, address in listing.below:
-            record = listing.seen[address]
+            record = listing.fetched[address]
             if record is OUT:
                 store.discard(slot, address)
             elif record is None or isinstance(record, Unknown):

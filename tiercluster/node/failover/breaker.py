@@ -10,9 +10,9 @@
     any --trip (its worker died)--> OPEN
 
 Unless it is CLOSED, only probes may use the tier, one at a time. Probes do not close it: after
-enough successes (`prober`) the map brings the tier back. While it is CLOSED, any number of probes
-may run. Each trip and each close begins a new ``epoch``; results of operations that began in
-another epoch are ignored.
+enough successes (`control/tier_failover.py`) the map brings the tier back. While it is CLOSED, any
+number of probes may run. Each trip and each close begins a new ``epoch``; results of operations
+that began in another epoch are ignored.
 """
 
 from __future__ import annotations

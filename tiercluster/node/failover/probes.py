@@ -1,12 +1,7 @@
 """Probes: write, read back, verify and delete an entry through a tier's own path.
 
-asked --its breaker is closed--> under way --> Probed
-      --half-open, none is under way--> under way, counted by the breaker --> Probed
-      --half-open, one is under way--> the result of that one is the answer
-      --open, or a drain is closing the tier--> ProbeDenied: not now
-
-A cold tier that is out and finds its disk full keeps its blocks for GIVE_BACK_AFTER_S: they may be
-the only copies, and the space may come back. Then each probe that fails costs it a tenth of them.
+`Probes` decide whether a tier that is out may return, `RoutineProbes` whether one in use has
+failed, and `ReadOnlyProber` whether a disk that took no writes takes them again.
 """
 
 from __future__ import annotations
@@ -35,21 +30,36 @@ from tiercluster.node.tiers.hot import HotTier
 from tiercluster.node.tiers.warm import WarmTier
 from tiercluster.tiermap import TIERS, Tier
 
-from .recovery import Recovery, Trial
+from .recovery import FailedOperation, Recovery
 from .recovery_table import TRIPS_AT_ONCE, Strategy, shrunk_capacity
 
 PROBE_KEY = b"\xfeprobe"  # no wire key begins like this
 PROBE_VALUE = bytes(range(256)) * 4
 SYNC_S = 2.0  # for a probe to open the store and to sync, on top of the deadline of an operation
 CLOSING_S = 1.0  # until a probe is tried again, of a tier that a drain is closing
-GIVE_BACK_AFTER_S = 30.0  # as long as a refill waits for a tier that is out
+TRIM_AFTER_S = 30.0  # as long as a refill waits for a tier that is out
 
 _LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
 _BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
 _WRONG = Failure(FailureKind.CORRUPT, "the probe read back something else")
 
+PAUSE_S = 0.1  # between the probes of a tier in doubt
+
+_HAVE_STRATEGY = TRIPS_AT_ONCE | {FailureKind.NO_SPACE, FailureKind.READ_ONLY}
+
 
 class Probes:
+    """The probes that the control worker or an operator requests.
+
+        requested --its breaker is closed--> under way --> Probed
+                  --half-open, none is under way--> under way, counted by the breaker --> Probed
+                  --half-open, one is under way--> the result of that one is the answer
+                  --open, or a drain is closing the tier--> ProbeDenied: not now
+
+    A cold tier that is out and finds its disk full keeps its blocks for TRIM_AFTER_S: they may be
+    the only copies, and the space may come back. Then each failed probe costs it a tenth of them.
+    """
+
     def __init__(
         self,
         store: EntryStore,
@@ -67,9 +77,9 @@ class Probes:
 
     def probe(self, tier: Tier, now: float) -> None:
         place = TIERS.index(tier)
-        tier_health = self._store.tier_health.tiers[place]
-        breaker = tier_health.breaker
-        if tier_health.is_closing:  # a probe would open its files again, and might hang there
+        local = self._store.tier_health.tiers[place]
+        breaker = local.breaker
+        if local.is_closing:  # a probe would open its files again, and might hang there
             self._outbox.control(ProbeDenied(tier, CLOSING_S))
             return
         if breaker.is_probing(now):
@@ -83,7 +93,7 @@ class Probes:
     def _begin(self, place: int, token: int | None, now: float) -> None:
         """``token`` is that of the breaker, None if it is closed."""
         if place == COLD:
-            self._queue.serve(
+            self._queue.submit(
                 ColdProbe,
                 lambda outcome, at: self._cold_probed(token, outcome, at),
                 now,
@@ -93,7 +103,9 @@ class Probes:
             self._end(place, token, probe_memory(self._store, place), 0.0, now)
 
     def _cold_probed(self, token: int | None, outcome: ColdResult, now: float) -> None:
-        self._give_back(isinstance(outcome, Failure) and outcome.kind is FailureKind.NO_SPACE, now)
+        self._trim_if_full(
+            isinstance(outcome, Failure) and outcome.kind is FailureKind.NO_SPACE, now
+        )
         match outcome:
             case ColdDone(_, took_s, is_empty):
                 is_emptied = is_empty and self._store.packed.disk.size_bytes > 0
@@ -108,13 +120,13 @@ class Probes:
             case _:
                 self._end(COLD, token, _BUSY, 0.0, now)
 
-    def _give_back(self, is_full: bool, now: float) -> None:
+    def _trim_if_full(self, is_full: bool, now: float) -> None:
         size_bytes = self._store.packed.disk.size_bytes
         if not is_full or self._store.tier_health.tiers[COLD].is_readable:
             self._full_since = None
         elif self._full_since is None:
             self._full_since = now
-        elif now >= self._full_since + GIVE_BACK_AFTER_S:
+        elif now >= self._full_since + TRIM_AFTER_S:
             # Also at a size of 0: blocks that were given up stay on disk until the next write.
             trim(self._store, self._queue, shrunk_capacity(size_bytes), now)
 
@@ -127,73 +139,14 @@ class Probes:
         now: float,
         is_emptied: bool = False,
     ) -> None:
-        tier_health = self._store.tier_health.tiers[place]
-        tier_health.is_doubted |= failure is not None and failure.counts
+        local = self._store.tier_health.tiers[place]
+        local.is_doubted |= failure is not None and failure.counts
         if token is not None:
-            tier_health.breaker.probe_result(token, failure is None, now)
-        if place == COLD and tier_health.closed_generation is not None:
+            local.breaker.probe_result(token, failure is None, now)
+        if place == COLD and local.closed_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
             self._queue.close_store(now)
         self._outbox.control(Probed(TIERS[place], failure, took_s, is_emptied))
-
-
-def trim(store: EntryStore, queue: ColdQueue, capacity_bytes: int, now: float) -> None:
-    """Have the cold store evict down to this size, in service or not. No write has asked for the
-    room, and it may take far more than a write would, so what goes is lost and refilled."""
-    disk, end = store.packed.disk, store.packed.disk.end
-
-    def trimmed(answer: ColdResult, now: float) -> None:
-        if not isinstance(answer, ColdWritten) or end <= disk.oldest:
-            return
-        gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
-        store.lose(None, "tier_lost", gone)
-
-    queue.serve(lambda token: ColdTrim(token, capacity_bytes), trimmed, now)
-
-
-def probe_memory(store: EntryStore, place: int) -> Failure | None:
-    """Probe hot or warm, which answer at once."""
-    if place == HOT:
-        return _probe_hot(store.hot)
-    return _probe_warm(store.packed.warm, store.packed.packer)
-
-
-def _probe_hot(tier: HotTier) -> Failure | None:
-    if failure := tier.check_write((PROBE_VALUE,)):
-        return failure
-    row = tier.put(0, PROBE_KEY, 1, 0, NEVER, PROBE_VALUE, stamp=(0, 0))
-    found = tier.read(tier.entry(row))
-    tier.drop(row)
-    if isinstance(found, Failure):
-        return found
-    return None if found == PROBE_VALUE else _WRONG
-
-
-def _probe_warm(tier: WarmTier, packer: Packer) -> Failure | None:
-    record = Record(PROBE_KEY, 1, 0, PROBE_VALUE)
-    failure = tier.faults.on_write()
-    block = packer.pack([record])
-    plain = failure or tier.faults.on_read() or packer.unpack(block)
-    if isinstance(plain, Failure):
-        return plain
-    return None if record_at(plain, 0) == record else _WRONG
-
-
-# --- Routine probes -------------------------------------------------------------------------------
-# Probes of the tiers that are in use, so that one fails over however little traffic it has.
-#
-#     trusted --routine_probe_s later--> a probe --it succeeded--> trusted
-#     trusted --an operation or a probe failed--> doubted: one probe after the other
-#     doubted --less than trip_rate of them have failed--> trusted
-#     doubted --trip_failures of them have failed--> the breaker opens
-#
-# That is the breaker's rule, but they are counted apart from it: probes that succeed must not hide
-# reads that fail. A full or read-only disk gets the same remedy as after a write
-# (`recovery_table`).
-
-PAUSE_S = 0.1  # between the probes of a tier in doubt
-
-_HAVE_STRATEGY = TRIPS_AT_ONCE | {FailureKind.NO_SPACE, FailureKind.READ_ONLY}
 
 
 @dataclass(slots=True)
@@ -204,10 +157,21 @@ class _Watch:
     due: float
     probes: int = 0
     failures: int = 0
-    is_asking: bool = False
+    is_probing: bool = False
 
 
 class RoutineProbes:
+    """Probes of the tiers that are in use, so that one fails over however little traffic it has.
+
+        trusted --routine_probe_s later--> a probe --it succeeded--> trusted
+        trusted --an operation or a probe failed--> doubted: one probe after the other
+        doubted --less than trip_rate of them have failed--> trusted
+        doubted --trip_failures of them have failed--> the breaker opens
+
+    That is the breaker's rule, but they are counted apart from it: probes that succeed must not
+    hide reads that fail. A full or read-only disk gets the same remedy as after a write
+    (`recovery_table`)."""
+
     def __init__(
         self,
         store: EntryStore,
@@ -237,7 +201,7 @@ class RoutineProbes:
             watch = self._watches.get(place) or self._trust(place, now)
             if is_doubted and not watch.failures:
                 watch.probes, watch.failures, watch.due = 1, 1, now + PAUSE_S
-            if now >= watch.due and not watch.is_asking:
+            if now >= watch.due and not watch.is_probing:
                 self._begin(place, watch, now)
         self.is_idle = not any(watch.failures for watch in self._watches.values())
 
@@ -246,10 +210,10 @@ class RoutineProbes:
         return watch
 
     def _begin(self, place: int, watch: _Watch, now: float) -> None:
-        watch.is_asking, end = True, partial(self._end, place, watch)
+        watch.is_probing, end = True, partial(self._end, place, watch)
         if place == COLD:
             probe = partial(ColdProbe, is_routine=True)
-            self._queue.serve(probe, end, now, self._limits[COLD].deadline_s)
+            self._queue.submit(probe, end, now, self._limits[COLD].deadline_s)
         else:
             end(probe_memory(self._store, place), now)
 
@@ -257,7 +221,7 @@ class RoutineProbes:
         tier, limits = self._tier_health.tiers[place], self._limits[place]
         if self._watches.get(place) is not watch or not tier.is_readable:
             return
-        watch.is_asking, watch.due = False, now + PAUSE_S
+        watch.is_probing, watch.due = False, now + PAUSE_S
         watch.probes += 1
         if not isinstance(outcome, Failure):
             self._recovery.succeeded(place, True, now)
@@ -272,23 +236,21 @@ class RoutineProbes:
     def _is_evidence(self, place: int, failure: Failure, now: float) -> bool:
         """Apply the remedy, if there is one; return whether the failure counts against the tier."""
         if failure.kind in _HAVE_STRATEGY:
-            strategy = self._recovery.failed(place, failure, now, Trial(is_write=True))
+            strategy = self._recovery.failed(place, failure, now, FailedOperation(is_write=True))
             if place == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
                 trim(self._store, self._queue, self._store.packed.disk.capacity, now)
         is_degraded = self._tier_health.tiers[place].is_read_only
         return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
 
 
-# --- Read only ------------------------------------------------------------------------------------
-# Watches a cold tier that takes no writes: do its reads work, and when does it write again?
-#
-#     read-only --a test read succeeded--> proven --a probe wrote--> as before
-#        \--it failed--> failed over
-#
-# Hot and warm are in memory and never become read-only.
-
-
 class ReadOnlyProber:
+    r"""Watches a cold tier that takes no writes: do its reads work, and when does it write again?
+
+        read-only --a test read succeeded--> proven --a probe wrote--> as before
+           \--it failed--> failed over
+
+    Hot and warm are in memory and never become read-only."""
+
     def __init__(
         self, store: EntryStore, queue: ColdQueue, recovery: Recovery, settings: NodeSettings
     ) -> None:
@@ -298,30 +260,30 @@ class ReadOnlyProber:
         self._deadline_s = settings.cold.deadline_s
         self._interval_s = settings.recovery.probe_interval_s
         self._is_proven = False
-        self._is_asking = False
+        self._is_waiting = False
         self._probe_at: float | None = None  # None: nothing to watch
 
     def tick(self, now: float) -> None:
-        tier_health = self._store.tier_health.tiers[COLD]
-        if not tier_health.is_read_only or not tier_health.is_readable:
+        local = self._store.tier_health.tiers[COLD]
+        if not local.is_read_only or not local.is_readable:
             self._probe_at = None
             return
         if self._probe_at is None:
             self._is_proven, self._probe_at = False, now + self._interval_s
-        if self._is_asking:
+        if self._is_waiting:
             return
         if not self._is_proven:
-            self._ask(lambda token: ColdRead(token, ()), self._read, now)
+            self._submit(lambda token: ColdRead(token, ()), self._read, now)
         elif now >= self._probe_at:
             self._probe_at = now + self._interval_s
-            self._ask(lambda token: ColdProbe(token, is_routine=True), self._probed, now)
+            self._submit(lambda token: ColdProbe(token, is_routine=True), self._probed, now)
 
-    def _ask(self, command: Callable[[int], ColdCommand], finish: Finish, now: float) -> None:
-        self._is_asking = True
-        self._queue.serve(command, finish, now, self._deadline_s)
+    def _submit(self, command: Callable[[int], ColdCommand], finish: Finish, now: float) -> None:
+        self._is_waiting = True
+        self._queue.submit(command, finish, now, self._deadline_s)
 
     def _read(self, outcome: ColdResult, now: float) -> None:
-        self._is_asking = False
+        self._is_waiting = False
         failure = outcome if isinstance(outcome, Failure) else None
         is_busy = failure is not None and failure.kind is FailureKind.SHED
         if self._probe_at is None or is_busy:
@@ -330,6 +292,48 @@ class ReadOnlyProber:
         self._recovery.reads_are_proven(COLD, failure, now)
 
     def _probed(self, outcome: ColdResult, now: float) -> None:
-        self._is_asking = False
+        self._is_waiting = False
         if isinstance(outcome, ColdDone) and self._probe_at is not None:
             self._recovery.write_succeeded(COLD)
+
+
+def trim(store: EntryStore, queue: ColdQueue, capacity_bytes: int, now: float) -> None:
+    """Have the cold store evict down to this size, in service or not. No write has asked for the
+    room, and it may take far more than a write would, so what goes is lost and refilled."""
+    disk, end = store.packed.disk, store.packed.disk.end
+
+    def trimmed(answer: ColdResult, now: float) -> None:
+        if not isinstance(answer, ColdWritten) or end <= disk.oldest:
+            return
+        gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
+        store.lose(None, "tier_lost", gone)
+
+    queue.submit(lambda token: ColdTrim(token, capacity_bytes), trimmed, now)
+
+
+def probe_memory(store: EntryStore, place: int) -> Failure | None:
+    """Probe hot or warm, which answer at once."""
+    if place == HOT:
+        return _probe_hot(store.hot)
+    return _probe_warm(store.packed.warm, store.packed.packer)
+
+
+def _probe_hot(tier: HotTier) -> Failure | None:
+    if failure := tier.check_write((PROBE_VALUE,)):
+        return failure
+    row = tier.put(0, PROBE_KEY, 1, 0, NEVER, PROBE_VALUE, stamp=(0, 0))
+    found = tier.read(tier.entry(row))
+    tier.drop(row)
+    if isinstance(found, Failure):
+        return found
+    return None if found == PROBE_VALUE else _WRONG
+
+
+def _probe_warm(tier: WarmTier, packer: Packer) -> Failure | None:
+    record = Record(PROBE_KEY, 1, 0, PROBE_VALUE)
+    failure = tier.faults.on_write()
+    block = packer.pack([record])
+    plain = failure or tier.faults.on_read() or packer.unpack(block)
+    if isinstance(plain, Failure):
+        return plain
+    return None if record_at(plain, 0) == record else _WRONG

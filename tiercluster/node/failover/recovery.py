@@ -3,13 +3,13 @@
     an operation failed --it began in another breaker epoch, or its tier is already out--> nothing
                         --a recovery since it began covers it--> nothing more
                         --decide--> REALLOCATE     the limit drops, the excess is evicted
-                                    DEGRADE        no new placement; `read_only` probes the tier
+                                    DEGRADE        no new placement; `ReadOnlyProber` watches it
                                     TIER_FAILOVER  counted, or the breaker opens at once
                                     EMERGENCY      counted, or the breaker opens at once
 
     shrunk, read-only --UP in a newer version of the map, or healthy again--> normal
 
-A recovery is done only once it is seen to have worked; control is told of success and failure.
+A recovery is done only once it is seen to have worked; success and failure are reported.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Sized(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class FailedOperation:
     """The operation that failed. ``breaker_epoch`` and ``shrinks`` of the tier are from when
     it began, None for a synchronous one."""
 
@@ -50,11 +50,11 @@ class Trial:
     shrinks: int | None = None
 
 
-MEMORY_WRITE = Trial(is_write=True)  # a synchronous write to hot or warm: never waits
+MEMORY_WRITE = FailedOperation(is_write=True)  # a synchronous write to hot or warm: never waits
 
 
 @dataclass(slots=True)
-class _Treated:
+class _Remedies:
     """The recovery state of one tier. ``since``: its record's version at the last order."""
 
     shrunk_at: deque[float] = field(default_factory=deque)  # times within the breaker's window
@@ -74,7 +74,7 @@ class Recovery:
         self._windows_s = tuple(limit.window_s for limit in limits)
         self._tier_health = tier_health
         self._outbox = outbox
-        self._treated = tuple(_Treated() for _ in TIERS)
+        self._remedies = tuple(_Remedies() for _ in TIERS)
         self._sized: tuple[Sized, ...] = ()
         self._evict: Callable[[int, float], None] = lambda place, now: None
         self._last: tuple[Tier, str] = (Tier.COLD, "map")  # the last failure, as evidence
@@ -88,59 +88,69 @@ class Recovery:
     # --- results of operations ------------------------------------------------------------------
 
     def begun(self, place: int) -> int:
-        """The tier's shrink count, for an operation to store and return in its Trial."""
-        return self._treated[place].shrinks
+        """The tier's shrink count, for an operation to store and return in its FailedOperation."""
+        return self._remedies[place].shrinks
 
     def succeeded(self, place: int, is_write: bool, now: float) -> None:
         """Note a success for the recovery; the breaker learns of it through
         `TierHealth.succeeded`."""
-        treated = self._treated[place]
+        remedies = self._remedies[place]
         if not is_write:
-            treated.reads_work = True
-        elif treated.unproven:
-            treated.unproven = False
-            self._tell(place, Strategy.REALLOCATE, FailureKind.NO_SPACE, True, "a write succeeded")
+            remedies.reads_work = True
+        elif remedies.unproven:
+            remedies.unproven = False
+            self._report(
+                place, Strategy.REALLOCATE, FailureKind.NO_SPACE, True, "a write succeeded"
+            )
 
-    def failed(self, place: int, failure: Failure, now: float, trial: Trial) -> Strategy:
+    def failed(
+        self, place: int, failure: Failure, now: float, operation: FailedOperation
+    ) -> Strategy:
         """Apply a strategy and return it. After REALLOCATE there may be room for the write."""
-        tier_health, tier = self._tier_health.tiers[place], TIERS[place]
-        is_of_now = trial.breaker_epoch is None or trial.breaker_epoch == tier_health.breaker.epoch
-        if not is_of_now or not tier_health.is_readable:
+        local, tier = self._tier_health.tiers[place], TIERS[place]
+        is_of_now = (
+            operation.breaker_epoch is None or operation.breaker_epoch == local.breaker.epoch
+        )
+        if not is_of_now or not local.is_readable:
             return Strategy.TIER_FAILOVER
         if failure.counts:
             self._last = tier, str(failure.kind)
-            self._treated[place].reads_work &= trial.is_write
-        covered = self._covered(place, failure.kind, trial)
+            self._remedies[place].reads_work &= operation.is_write
+        covered = self._covered(place, failure.kind, operation)
         if covered is not None:
             return covered
-        return self._recover(place, failure, trial, now)
+        return self._recover(place, failure, operation, now)
 
-    def _covered(self, place: int, kind: FailureKind, trial: Trial) -> Strategy | None:
+    def _covered(
+        self, place: int, kind: FailureKind, operation: FailedOperation
+    ) -> Strategy | None:
         """The strategy for the operation, if a recovery since it began covers this failure."""
-        if kind is FailureKind.READ_ONLY and trial.is_write:
+        if kind is FailureKind.READ_ONLY and operation.is_write:
             is_known = self._tier_health.tiers[place].is_read_only
             return Strategy.TIER_FAILOVER if is_known else None
-        if kind is FailureKind.NO_SPACE and trial.shrinks is not None:
-            is_known = trial.shrinks < self._treated[place].shrinks
+        if kind is FailureKind.NO_SPACE and operation.shrinks is not None:
+            is_known = operation.shrinks < self._remedies[place].shrinks
             return Strategy.REALLOCATE if is_known else None
         return None
 
-    def _context(self, place: int, trial: Trial, now: float) -> Context:
-        tier_health, treated = self._tier_health.tiers[place], self._treated[place]
+    def _context(self, place: int, operation: FailedOperation, now: float) -> Context:
+        local, remedies = self._tier_health.tiers[place], self._remedies[place]
         used = self._sized[place].size_bytes
-        while treated.shrunk_at and treated.shrunk_at[0] <= now - self._windows_s[place]:
-            treated.shrunk_at.popleft()
+        while remedies.shrunk_at and remedies.shrunk_at[0] <= now - self._windows_s[place]:
+            remedies.shrunk_at.popleft()
         return Context(
-            is_tripped=not tier_health.breaker.allows(now),
-            shrinks=len(treated.shrunk_at),
-            can_shrink=used > 0 and trial.is_write,
-            is_read_only=tier_health.is_read_only,
-            reads_work=treated.reads_work,
+            is_tripped=not local.breaker.allows(now),
+            shrinks=len(remedies.shrunk_at),
+            can_shrink=used > 0 and operation.is_write,
+            is_read_only=local.is_read_only,
+            reads_work=remedies.reads_work,
             has_other_tier=self._tier_health.has_other(place),
         )
 
-    def _recover(self, place: int, failure: Failure, trial: Trial, now: float) -> Strategy:
-        context = self._context(place, trial, now)
+    def _recover(
+        self, place: int, failure: Failure, operation: FailedOperation, now: float
+    ) -> Strategy:
+        context = self._context(place, operation, now)
         strategy = decide(failure.kind, context)
         match strategy:
             case Strategy.REALLOCATE:
@@ -153,24 +163,24 @@ class Recovery:
                 if opens_breaker(strategy, failure.kind, context):
                     self._fail_over(place, failure, now)
                 else:
-                    self._tier_health.failed(place, failure, now, is_write=trial.is_write)
+                    self._tier_health.failed(place, failure, now, is_write=operation.is_write)
             case _:
                 assert_never(strategy)
         return strategy
 
     def _fail_over(self, place: int, failure: Failure, now: float) -> None:
-        if self._treated[place].unproven:
-            self._treated[place].unproven = False
-            self._tell(place, Strategy.REALLOCATE, failure.kind, False, "there is still no space")
+        if self._remedies[place].unproven:
+            self._remedies[place].unproven = False
+            self._report(place, Strategy.REALLOCATE, failure.kind, False, "there is still no space")
         self._tier_health.trip(place, failure, now)
 
     # --- REALLOCATE -----------------------------------------------------------------------------
 
     def _shrink(self, place: int, now: float) -> None:
-        treated, sized = self._treated[place], self._sized[place]
-        treated.shrunk_at.append(now)
-        treated.shrinks += 1
-        treated.last_shrink, treated.unproven = now, True
+        remedies, sized = self._remedies[place], self._sized[place]
+        remedies.shrunk_at.append(now)
+        remedies.shrinks += 1
+        remedies.last_shrink, remedies.unproven = now, True
         self.shrinks += 1
         self._remember(place)
         sized.capacity = min(sized.capacity, shrunk_capacity(sized.size_bytes))
@@ -178,37 +188,37 @@ class Recovery:
 
     def _remember(self, place: int) -> None:
         record = self._tier_health.tiers[place].record
-        self._treated[place].since = record.since_version if record is not None else 0
+        self._remedies[place].since = record.since_version if record is not None else 0
 
     # --- DEGRADE --------------------------------------------------------------------------------
 
     def reads_are_proven(self, place: int, failure: Failure | None, now: float) -> None:
         """Take the result of the read that tests a tier which has become read-only."""
         if failure is None:
-            self._tell(place, Strategy.DEGRADE, FailureKind.READ_ONLY, True, "a read succeeded")
+            self._report(place, Strategy.DEGRADE, FailureKind.READ_ONLY, True, "a read succeeded")
             return
-        self._tell(place, Strategy.DEGRADE, failure.kind, False, "reads fail, too")
+        self._report(place, Strategy.DEGRADE, failure.kind, False, "reads fail, too")
         self._tier_health.trip(place, failure, now)
 
     def write_succeeded(self, place: int) -> None:
         """End read-only mode: a probe could write to the tier."""
         if self._tier_health.tiers[place].is_read_only:
             self._tier_health.make_read_only(place, False)
-            self._tell(place, Strategy.DEGRADE, FailureKind.READ_ONLY, True, "writes work again")
+            self._report(place, Strategy.DEGRADE, FailureKind.READ_ONLY, True, "writes work again")
 
     # --- back to normal, and EMERGENCY ----------------------------------------------------------
 
     def restore_recovered(self) -> None:
         """Restore the tiers that the map has brought back."""
-        for place, tier_health in enumerate(self._tier_health.tiers):
-            if _is_back(tier_health.record, self._treated[place].since):
+        for place, local in enumerate(self._tier_health.tiers):
+            if _is_back(local.record, self._remedies[place].since):
                 self._restore(place)
-                if tier_health.is_read_only:
+                if local.is_read_only:
                     self._tier_health.make_read_only(place, False)
 
     def tick(self, now: float) -> None:
-        for place, treated in enumerate(self._treated):
-            is_quiet = now >= treated.last_shrink + SHRINK_QUIET_S and not treated.unproven
+        for place, remedies in enumerate(self._remedies):
+            is_quiet = now >= remedies.last_shrink + SHRINK_QUIET_S and not remedies.unproven
             is_in_use = self._tier_health.tiers[place].is_readable
             if is_quiet and is_in_use and self._is_shrunk(place):
                 self._restore(place)
@@ -219,9 +229,9 @@ class Recovery:
 
     def _restore(self, place: int) -> None:
         self._sized[place].capacity = self._full[place]
-        self._treated[place].shrunk_at.clear()
-        self._treated[place].unproven = False
-        self._treated[place].reads_work = True
+        self._remedies[place].shrunk_at.clear()
+        self._remedies[place].unproven = False
+        self._remedies[place].reads_work = True
 
     def _watch_emergency(self) -> None:
         """Report when an emergency, which is a state of all tiers together, begins or ends."""
@@ -250,7 +260,9 @@ class Recovery:
             ("emergencies", self.emergencies),
         )
 
-    def _tell(self, place: int, strategy: Strategy, kind: FailureKind, ok: bool, note: str) -> None:
+    def _report(
+        self, place: int, strategy: Strategy, kind: FailureKind, ok: bool, note: str
+    ) -> None:
         sized = self._sized[place]
         facts = evidence(note=note, capacity_bytes=sized.capacity, holds_bytes=sized.size_bytes)
         self._outbox.control(RecoveryAttempted(TIERS[place], str(strategy), str(kind), ok, facts))

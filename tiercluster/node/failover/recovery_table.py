@@ -106,7 +106,7 @@ def _is_hopeless(kind: FailureKind, context: Context) -> bool:
     return kind is FailureKind.NO_SPACE and context.shrinks >= SHRINK_LIMIT
 
 
-# --- the attempt to fail a tier over ------------------------------------------------------------
+# --- whether a failover has succeeded -----------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ class LocalTier:
     was_seen_out: bool = False  # some map since then showed it not UP
     closed_generation: int | None = None  # the generation whose drain has ended
     is_read_only: bool = False  # serves what it holds, takes nothing new
-    is_doubted: bool = False  # until `routine_probes` has taken note
+    is_doubted: bool = False  # until `RoutineProbes` has taken note
 
     @property
     def is_barred(self) -> bool:
@@ -106,13 +106,13 @@ class TierHealth:
     def update(self, now: float) -> None:
         """Take each tier's record from the newest map."""
         member = self._view.me
-        for tier_health in self.tiers:
-            tier_health.use(member.tier(tier_health.tier) if member else None, now)
+        for local in self.tiers:
+            local.use(member.tier(local.tier) if member else None, now)
         self._refresh()
 
     def _refresh(self) -> None:
-        for place, tier_health in enumerate(self.tiers):
-            self.live[place] = self.generation(place) if tier_health.is_readable else NOT_LIVE
+        for place, local in enumerate(self.tiers):
+            self.live[place] = self.generation(place) if local.is_readable else NOT_LIVE
         usable = tuple(p for p, s in enumerate(self.tiers) if s.is_usable)
         is_open = [s.is_readable and not s.is_read_only for s in self.tiers]
         # A draining disk is written to until it closes: that may take long, and it is the last.
@@ -146,32 +146,30 @@ class TierHealth:
     def failed(self, place: int, failure: Failure, now: float, *, is_write: bool = False) -> None:
         """Count a failure, and have the tier probed. If it opens the breaker, stop using the tier
         and tell control."""
-        tier_health = self.tiers[place]
-        tier_health.is_doubted |= failure.counts
-        if tier_health.breaker.record_failure(now, failure.kind, is_write=is_write):
-            self._take_out(tier_health, failure, now)
+        local = self.tiers[place]
+        local.is_doubted |= failure.counts
+        if local.breaker.record_failure(now, failure.kind, is_write=is_write):
+            self._take_out(local, failure, now)
 
     def trip(self, place: int, failure: Failure, now: float) -> None:
         """Open the breaker whatever it has counted: the tier cannot work any more."""
-        tier_health = self.tiers[place]
-        if tier_health.breaker.trip(now, failure.kind):
-            self._take_out(tier_health, failure, now)
+        local = self.tiers[place]
+        if local.breaker.trip(now, failure.kind):
+            self._take_out(local, failure, now)
 
-    def _take_out(self, tier_health: LocalTier, failure: Failure, now: float) -> None:
-        tier_health.tripped_in = tier_health.record or TierRecord(tier_health.tier)
-        tier_health.was_seen_out = tier_health.tripped_in.health is not Health.UP
+    def _take_out(self, local: LocalTier, failure: Failure, now: float) -> None:
+        local.tripped_in = local.record or TierRecord(local.tier)
+        local.was_seen_out = local.tripped_in.health is not Health.UP
         self._refresh()
-        trip = tier_health.breaker.last_trip
+        trip = local.breaker.last_trip
         evidence = (
             ("failures", trip.failures if trip else 0),
             ("calls", trip.calls if trip else 0),
             ("detail", failure.detail[:200]),
         )
         first = trip.first_error_at if trip else now
-        generation = tier_health.tripped_in.generation
-        self._outbox.control(
-            TierTripped(tier_health.tier, generation, failure.kind, evidence, first)
-        )
+        generation = local.tripped_in.generation
+        self._outbox.control(TierTripped(local.tier, generation, failure.kind, evidence, first))
 
     def make_read_only(self, place: int, is_read_only: bool) -> None:
         self.tiers[place].is_read_only = is_read_only

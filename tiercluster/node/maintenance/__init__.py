@@ -1,1 +1,1 @@
-"""Planned work: drains, shutdown, restarts with the data on disk, probes."""
+"""Planned work: drains, and restarts with the data on disk."""

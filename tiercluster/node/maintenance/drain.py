@@ -8,7 +8,7 @@ other for that. So a drain also waits for those that began earlier and for membe
 and once it is its turn, this node no longer says that it is whole.
 
 A tier that fails may have the only copies, too, and may come back. So it waits in the same way, but
-for at most OUTAGE_S, or a dead disk could not be replaced. What is given up is told as left behind.
+for at most OUTAGE_S, or a dead disk could not be replaced. What is given up counts as left behind.
 
 A closed tier is neither read nor written until the map shows another generation, or shows the tier
 in service with the same one: then the drain was cancelled just as it ended. DrainDone is repeated
@@ -40,7 +40,7 @@ from tiercluster.tiermap import FORCED, TIERS, AdminState
 
 DRAIN_BYTES_PER_S = 32 * 2**20
 DRAIN_STEP_BYTES = 2**20  # at most, per tick
-TELL_AGAIN_S = 2.0
+REPORT_AGAIN_S = 2.0
 FORGET_A_TICK = 2000  # entries left behind
 
 _NOT_CARRIED_OUT = FailureKind.TIMEOUT, FailureKind.SHED
@@ -54,7 +54,7 @@ class _Drain:
     last: float
     readable_at: float  # the last time, or when the drain began
     done: DrainDone | None = None  # from when the tier is being closed
-    told_at: float | None = None
+    reported_at: float | None = None
 
 
 class Drains:
@@ -79,8 +79,8 @@ class Drains:
         self._replicas = replicas
         self._outbox = outbox
         self._drains: dict[int, _Drain] = {}
-        self._closed_with = 0  # entries, in all tiers that were let go
-        self._lost_told: int | None = None  # `_lost` before the drains, and what they have told
+        self._closed_with = 0  # entries, in all tiers that were closed
+        self._lost_reported: int | None = None  # `_lost` before the drains, and what they reported
         self._is_opening = False
         self._is_forgetting = False  # entries left behind in a closed tier
 
@@ -94,18 +94,18 @@ class Drains:
         me = self._view.me
         is_needed = self._view.is_of_predecessor or (me is not None and me.is_going)
         if me is None or all(record.admin is not AdminState.DRAINING for record in me.tiers):
-            self._lost_told = None
-        elif self._lost_told is None:
-            self._lost_told = self._lost
-        for place, tier_health in enumerate(self._tier_health.tiers):
-            record = tier_health.record
+            self._lost_reported = None
+        elif self._lost_reported is None:
+            self._lost_reported = self._lost
+        for place, local in enumerate(self._tier_health.tiers):
+            record = local.record
             if record is None or record.admin is not AdminState.DRAINING or is_needed:
                 self._drains.pop(place, None)
                 continue
             known = self._drains.get(place)
             if known is None or known.generation != record.generation:
-                if known and known.done and self._lost_told is not None:  # the map did not take it
-                    self._lost_told -= known.done.left_behind
+                if known and known.done and self._lost_reported is not None:
+                    self._lost_reported -= known.done.left_behind  # the map did not take it
                 work = self._evacuation(place)
                 self._drains[place] = _Drain(place, record.generation, work, now, now)
 
@@ -124,10 +124,10 @@ class Drains:
         for drain in list(self._drains.values()):
             self._advance(drain, now)
         self._is_forgetting = False
-        for tier_health, place in zip(self._tier_health.tiers, range(len(TIERS)), strict=True):
-            if tier_health.closed_generation is None:
+        for place, local in enumerate(self._tier_health.tiers):
+            if local.closed_generation is None:
                 if self._tier_health.is_drained(place) and not self._view.is_of_predecessor:
-                    self._let_go(place, lambda at: None, now)
+                    self._close_tier(place, lambda at: None, now)
                 continue
             if self._is_forgotten(place):
                 self._reopen_if_called_off(place, now)
@@ -137,9 +137,9 @@ class Drains:
     def _advance(self, drain: _Drain, now: float) -> None:
         if self._tier_health.tiers[drain.place].is_readable:
             drain.readable_at = now
-        if drain.told_at is not None:
-            if now >= drain.told_at + TELL_AGAIN_S:
-                self._tell(drain, now)
+        if drain.reported_at is not None:
+            if now >= drain.reported_at + REPORT_AGAIN_S:
+                self._report(drain, now)
         elif drain.done is None:
             self._move(drain, now)
             if self._is_moved(drain):
@@ -156,10 +156,10 @@ class Drains:
         is_readable = self._tier_health.tiers[drain.place].is_draining
         return drain.work is None or drain.work.is_done or not is_readable
 
-    # --- letting go -------------------------------------------------------------------------------
+    # --- closing ----------------------------------------------------------------------------------
 
     @property
-    def is_letting_go(self) -> bool:
+    def may_drop_entries(self) -> bool:
         """Whether entries may be left behind at any moment, so others must not rely on them."""
         return any(
             drain.done is None and self._needs_copies(drain) and self._has_turn(drain)
@@ -175,6 +175,9 @@ class Drains:
     def _has_turn(self, drain: _Drain) -> bool:
         me, leaving = self._view.me, self._replicas.contact.handing_over
         assert me is not None
+        # 1. A and B have the only two copies of x, on their disks. Both disks are drained.
+        # 2. Each node hears from the other that it lacks nothing.
+        # 3. Without turns, each would close its disk and rely on the other, and x would be lost.
         mine = me.tiers[drain.place].since_version, me.id
         return not any(
             member.is_going
@@ -207,13 +210,13 @@ class Drains:
         is_handed_over = self._view.me is not None and self._view.me.handed_over and not is_forced
         if is_handed_over or (drain.place == COLD and self._replicas.is_on and is_safe):
             moved, left = moved + left, 0
-        cold = self._drains.get(COLD, drain)  # tells the losses, if it is still to close
-        if self._lost_told is not None and (cold is drain or cold.done):
-            left, self._lost_told = left + self._lost - self._lost_told, self._lost
+        cold = self._drains.get(COLD, drain)  # reports the losses, if it is still to close
+        if self._lost_reported is not None and (cold is drain or cold.done):
+            left, self._lost_reported = left + self._lost - self._lost_reported, self._lost
         drain.done = DrainDone((TIERS[drain.place],), moved, left)
-        self._let_go(drain.place, partial(self._tell, drain), now)
+        self._close_tier(drain.place, partial(self._report, drain), now)
 
-    def _let_go(self, place: int, then: Callable[[float], None], now: float) -> None:
+    def _close_tier(self, place: int, then: Callable[[float], None], now: float) -> None:
         self._closed_with += self._store.count(place)
         self._store.abandon(place)
         self._tier_health.close(place)
@@ -229,15 +232,15 @@ class Drains:
 
         def closed(outcome: ColdResult, now: float) -> None:
             if isinstance(outcome, Failure) and outcome.kind in _NOT_CARRIED_OUT:
-                self._queue.serve(ColdKill, lambda outcome, at: then(at), now)
+                self._queue.submit(ColdKill, lambda outcome, at: then(at), now)
             else:
                 then(now)
 
-        self._queue.serve(lambda token: ColdOpen(token, wipe=True), _ignore, now)
-        self._queue.serve(ColdClose, closed, now)
+        self._queue.submit(lambda token: ColdOpen(token, wipe=True), _ignore, now)
+        self._queue.submit(ColdClose, closed, now)
 
-    def _tell(self, drain: _Drain, now: float) -> None:
-        drain.told_at = now
+    def _report(self, drain: _Drain, now: float) -> None:
+        drain.reported_at = now
         assert drain.done is not None
         self._outbox.control(drain.done)
 
@@ -248,7 +251,7 @@ class Drains:
             self._tier_health.reopen(place)
         elif not self._is_opening:
             self._is_opening = True
-            self._queue.serve(lambda token: ColdOpen(token, wipe=True), self._opened, now)
+            self._queue.submit(lambda token: ColdOpen(token, wipe=True), self._opened, now)
 
     def _opened(self, outcome: ColdResult, now: float) -> None:
         self._is_opening = False
@@ -275,11 +278,9 @@ def _ignore(outcome: ColdResult, now: float) -> None:
     """Close the store even if it could not be emptied: without a marker it is not trusted."""
 
 
-# --- Evacuation -----------------------------------------------------------------------------------
-# Moves the entries of a tier in memory to the next one, in slices and under a limit.
-
-
 class Evacuation(Protocol):
+    """Moves the entries of a tier in memory to the next one, in slices and under a limit."""
+
     @property
     def moved(self) -> int: ...  # entries
 
@@ -299,11 +300,7 @@ class HotEvacuation:
         self._tiering = tiering
         # A snapshot: keys that arrive later stay behind.
         self._order: Iterator[bytes] | None = iter(list(store.hot.policy.hottest_first()))
-        self._moved = 0
-
-    @property
-    def moved(self) -> int:
-        return self._moved
+        self.moved = 0
 
     def step(self, allowance: int, now: float) -> None:
         while self._order is not None and allowance > 0 and not self._tiering.is_full:
@@ -313,7 +310,7 @@ class HotEvacuation:
             elif entry := self._store.directory.get(key, slot := slot_of(key)):  # else it has left
                 allowance -= entry.cost
                 if not self._store.clean(entry.key, slot, now):
-                    self._moved += self._tiering.demote(entry, slot, now)
+                    self.moved += self._tiering.demote(entry, slot, now)
         self._tiering.make_room(now)
 
     @property

@@ -179,7 +179,7 @@ class Shutdown:
                 self.unsaved = max(0, self.unsaved - on_disk)
 
         deadline_s = SERVICE_DEADLINE_S + len(index) / SLOWEST_BYTES_PER_S
-        self._queue.serve(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
+        self._queue.submit(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
 
 
 class Startup:
@@ -241,7 +241,7 @@ class Startup:
     def wipe(self, now: float) -> None:
         if self._store.count(COLD):
             self._store.abandon(COLD)
-        self._queue.serve(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
+        self._queue.submit(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
 
     def _wiped(self, outcome: ColdResult, now: float) -> None:
         if isinstance(outcome, Failure):

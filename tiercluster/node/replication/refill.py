@@ -143,7 +143,7 @@ class Refill:
         fill.page = sorted(slot for slot in fill.tickets if slot >= fill.position >> WORD_BITS)
         listing = Listing(b"", fill.page, fill.position, False, PORTION, PORTION)
         listing.gives_up = self.gives_up(now)
-        listed = partial(self._listed, fill, listing.seen)
+        listed = partial(self._listed, fill, listing.fetched)
         if fill.node:
             self._walk.keys(listing, listed, now)
         else:
@@ -165,7 +165,7 @@ class Refill:
         if not fill.node:
             fill.keys = [(key, slot) for key, slot in fill.keys if self._lacks(key, slot, now)]
         act, seen, fill.seen = partial(self._deliver, fill), fill.seen, {}
-        query = Query(fill.keys, act, None, now + 2 * PATIENCE_S, seen=seen)
+        query = Query(fill.keys, act, None, now + 2 * PATIENCE_S, fetched=seen)
         query.most_bytes = PORTION_BYTES
         self._lookup.run(query, now)
 

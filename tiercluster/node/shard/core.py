@@ -131,7 +131,7 @@ class ShardCore:
         engine, outbox = self.engine, self._outbox
         if engine.cold_queue.waiting:
             engine.cold_queue.flush(now)
-        if engine.invalidations.has_news:
+        if engine.invalidations.has_recalls:
             self._send_recalls_first(now)
         effects = []
         for effect in outbox:  # which grows meanwhile

@@ -165,7 +165,7 @@ class ShardEngine:
     def is_whole(self) -> bool:
         """Whether this node lacks no entry of its slots, and is not about to."""
         self.store.watch_tiers()
-        return self.replica_state.is_whole and not self._drains.is_letting_go
+        return self.replica_state.is_whole and not self._drains.may_drop_entries
 
     # --- events -----------------------------------------------------------------------------------
 
@@ -184,7 +184,7 @@ class ShardEngine:
             case LocksQuery():
                 return Status.OK, self.locks.table.report(now, args.slot), b""
             case Locks():
-                self.locks.table.hear(args, now)
+                self.locks.table.receive(args, now)
                 return _ACK
             case Fault():
                 return self._inject(args, now) if self._settings.allow_faults else _NO_FAULTS
@@ -206,7 +206,7 @@ class ShardEngine:
 
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
         """The disk has room for more work, so what waited for it goes on."""
-        self.cold_queue.answered(answer, now)
+        self.cold_queue.receive(answer, now)
         self._second_chance.tick(now)
         self.tiering.rebalance(now)
 
@@ -224,7 +224,7 @@ class ShardEngine:
         """True while there is background work that `tick` can continue when an answer arrives."""
         is_idle = (
             (self.cold_queue.is_idle and self.peers.is_idle and not self._reads.ready)
-            and (self.writer.is_idle and not self.tiering.backpressure.waiting)
+            and (self.writer.is_idle and not self.tiering.held_writers)
             and not (
                 self._purge.is_ready or self._second_chance.is_needed or self.tiering.is_overfull
             )
@@ -310,7 +310,7 @@ class ShardEngine:
             ("peer_failures", self.peers.failures),
             ("peer_requests_refused", self.peers.refused),
             ("near_invalidations", self.invalidations.count),
-            ("near_told", self.invalidations.told),
+            ("near_told", self.invalidations.recalled),
             ("locks", self.locks.table.count),
             ("locks_refused_unknown", self.locks.table.refused),
         )

@@ -201,19 +201,19 @@ class Requests:
 
     def serve_watched(self, origin: Origin, request: Request, now: float, has_room: bool) -> None:
         """Handle a GET of a client with a near cache, which will be told when the keys change."""
-        asked = request.fields
-        assert isinstance(asked, WatchGet)
-        slots = slots_of(asked.keys)
+        args = request.fields
+        assert isinstance(args, WatchGet)
+        slots = slots_of(args.keys)
         admission = self._gate.check(request, slots, now) if has_room else _NO_ROOM
         if admission is not PASS:
             self._reports.count_refused(admission.status)
             self._replies.refuse(origin, admission.status, admission.text, now)
             return
         # The watch comes first. A read from disk takes time, and a write in that time must find it.
-        watching = self._invalidations.watch(asked.watcher, asked.keys, slots)
-        origin.keys, origin.watching = asked.keys, watching
-        if answer := self._verbs.get(Get(asked.keys, True), slots, origin, now):
-            self._invalidations.unwatch_missing(asked, watching, answer[1])
+        watching = self._invalidations.watch(args.watcher, args.keys, slots)
+        origin.keys, origin.watching = args.keys, watching
+        if answer := self._verbs.get(Get(args.keys, True), slots, origin, now):
+            self._invalidations.unwatch_missing(args, watching, answer[1])
             self._answer(origin, answer, now)
 
     def renew_near(self, origin: Origin, request: Request, now: float) -> None:
@@ -259,7 +259,7 @@ class Requests:
             case Release(origin, answer, True):
                 self._finish(origin, *answer, now)
             case Release(origin, answer) if origin.client:
-                self._say_moved(origin, answer[1], now)
+                self._refuse_moved(origin, answer[1], now)
             case Release(origin):
                 self._replies.refuse(origin, Status.RETRY, _NOT_KNOWN, now)
             case Remembered():
@@ -276,7 +276,7 @@ class Requests:
                 #    forgets the change, so nothing would hold the answer back.
                 # 3. The client would hear that its write is done, and read the older value there.
                 if status is Status.OK and self._has_moved(origin):
-                    self._say_moved(origin, answer_for_all(fields, origin.done), now)
+                    self._refuse_moved(origin, answer_for_all(fields, origin.done), now)
                 else:
                     self._answer(origin, (status, fields, body), now)
 
@@ -290,7 +290,7 @@ class Requests:
         is_ours = self._sender.owned.has_all(origin.keys)
         return not is_ours or self._gate.has_gained(slots, origin.under)
 
-    def _say_moved(self, origin: Origin, fields: Result, now: float) -> None:
+    def _refuse_moved(self, origin: Origin, fields: Result, now: float) -> None:
         if origin.client and isinstance(fields, Stored):
             rid, left_s = origin.prior or origin.rid, origin.deadline - now
             stayed = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]

@@ -31,7 +31,7 @@ class Ghosts:
         self._reach = 0  # older ones are forgotten
         self.count = 0  # an upper bound
 
-    def take(self, key: bytes) -> bool:
+    def pop(self, key: bytes) -> bool:
         """Remove the key; True if it was here."""
         if not self._reach:
             return False
@@ -131,10 +131,10 @@ class S3Fifo:
 
     def _was_here(self, key: bytes) -> bool:
         small, main = self._ghosts
-        if small.take(key):
+        if small.pop(key):
             self._learn(max(1.0, main.count / (small.count + 1)))
             return True
-        if main.take(key):
+        if main.pop(key):
             self._learn(-max(1.0, small.count / (main.count + 1)))
             return True
         return False

@@ -25,6 +25,11 @@ FREE_ROWS = 1024  # this many unused rows are not charged
 Stamp = tuple[int, int]
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
+CROWDED_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
+PART_KEYS = 1024  # a larger part is split
+DEALT_KEYS = 2000  # in one step
+KEPT_S = 30.0  # the parts, after their last use
+
 
 class HotTier:
     """The fields of `Entry` by row. ``policy`` has the keys and hands out the rows. A stamp is
@@ -121,45 +126,14 @@ class HotTier:
         return self.faults.on_read() or entry.value
 
 
-# --- Crowded --------------------------------------------------------------------------------------
-# The hot keys of a slot that has very many, as under one hash tag, in parts for a walk.
-#
-# A walk goes by a hash of the keys, their *word*, and a dict has no such order. Hashing all keys of
-# a slot for each page would stall the node. So they are dealt into parts by word once, over many
-# turns, and the parts are kept true for as long as walks use them.
-
-CROWDED_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
-PART_KEYS = 1024  # a larger part is split
-DEALT_KEYS = 2000  # in one step
-KEPT_S = 30.0  # the parts, after their last use
-
-
-def look_after(
-    by_slot: list[dict[bytes, int]], word_of: Callable[[bytes], int], now: float
-) -> None:
-    """Make slots ready as they become crowded, while that is a small copy; free unused parts."""
-    if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedRows not in map(type, by_slot):
-        return  # as on most nodes; the loop takes much longer to find that out
-    for slot, rows in enumerate(by_slot):
-        if type(rows) is CrowdedRows:
-            rows.tidy(now)
-        elif len(rows) > CROWDED_KEYS:
-            by_slot[slot] = CrowdedRows(rows, word_of)
-
-
-def part_of(
-    by_slot: list[dict[bytes, int]], slot: int, words: range, word_of: Callable[[bytes], int]
-) -> tuple[Collection[bytes], range]:
-    """All keys of a slot and all these words; if it is crowded, `CrowdedRows.part`."""
-    if len(rows := by_slot[slot]) <= CROWDED_KEYS:
-        return rows, words
-    if not isinstance(rows, CrowdedRows):
-        rows = by_slot[slot] = CrowdedRows(rows, word_of)
-    return rows.part(words)
-
-
 class CrowdedRows(dict[bytes, int]):
-    """Rows by key. Change them only by assignment and `pop`."""
+    """The hot keys of a slot that has very many, as under one hash tag, in parts for a walk.
+
+    A walk goes by a hash of the keys, their *word*, and a dict has no such order. Hashing all keys
+    of a slot for each page would stall the node. So they are dealt into parts by word once, over
+    many turns, and the parts are kept true for as long as walks use them.
+
+    It maps keys to rows. Change it only by assignment and `pop`."""
 
     def __init__(self, rows: dict[bytes, int], word_of: Callable[[bytes], int]) -> None:
         super().__init__(rows)
@@ -213,3 +187,27 @@ class CrowdedRows(dict[bytes, int]):
             if lower := {key for key, word in words.items() if word < middle}:
                 self._parts[at : at + 1] = lower, part - lower
                 self._firsts.insert(at + 1, middle)
+
+
+def tidy_crowded(
+    by_slot: list[dict[bytes, int]], word_of: Callable[[bytes], int], now: float
+) -> None:
+    """Make slots ready as they become crowded, while that is a small copy; free unused parts."""
+    if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedRows not in map(type, by_slot):
+        return  # as on most nodes; the loop takes much longer to find that out
+    for slot, rows in enumerate(by_slot):
+        if type(rows) is CrowdedRows:
+            rows.tidy(now)
+        elif len(rows) > CROWDED_KEYS:
+            by_slot[slot] = CrowdedRows(rows, word_of)
+
+
+def part_of(
+    by_slot: list[dict[bytes, int]], slot: int, words: range, word_of: Callable[[bytes], int]
+) -> tuple[Collection[bytes], range]:
+    """All keys of a slot and all these words; if it is crowded, `CrowdedRows.part`."""
+    if len(rows := by_slot[slot]) <= CROWDED_KEYS:
+        return rows, words
+    if not isinstance(rows, CrowdedRows):
+        rows = by_slot[slot] = CrowdedRows(rows, word_of)
+    return rows.part(words)

@@ -1,4 +1,7 @@
-"""Injected faults: what a game day does to a tier, inside the tier's own I/O path."""
+"""Injected faults: what a game day does to a tier, inside the tier's own read and write path.
+
+A `FaultPlan` is carried out by `Faults` in the cold process, and by `MemoryFaults` in hot and warm.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,14 @@ FAULT_KINDS = ("eio", "enospc", "slow", "corrupt", "hang")
 MAX_FAULT_MS = 10_000.0  # per I/O; a longer hang is the same as two in a row
 MAX_FAULT_FOR_MS = 300_000.0  # a longer fault has probably been forgotten
 DEFAULT_HANG_MS = 1000.0
+
+_FAILS_AS = {
+    "eio": FailureKind.IO_ERROR,
+    "enospc": FailureKind.NO_SPACE,
+    "slow": FailureKind.TIMEOUT,
+    "corrupt": FailureKind.CORRUPT,
+    "hang": FailureKind.TIMEOUT,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,18 +114,6 @@ class Faults:
         if self._plan is None or self._plan.kind != "corrupt" or not self._spoils:
             return value
         return bytes((value[0] ^ 0xFF,)) + value[1:] if value else b"\0"
-
-
-# --- Injected memory faults -----------------------------------------------------------------------
-# Injected faults of the two tiers in memory, in their own read and write paths.
-
-_FAILS_AS = {
-    "eio": FailureKind.IO_ERROR,
-    "enospc": FailureKind.NO_SPACE,
-    "slow": FailureKind.TIMEOUT,
-    "corrupt": FailureKind.CORRUPT,
-    "hang": FailureKind.TIMEOUT,
-}
 
 
 class MemoryFaults:

@@ -13,7 +13,6 @@ from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import Delete, Store, wire_key
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.entries import packed_index
-from tiercluster.node.entries.packed import ColdDisk
 from tiercluster.node.entries.packed_index import (
     ADDRESS_BITS,
     ALL_WORDS,
@@ -25,6 +24,7 @@ from tiercluster.node.entries.packed_index import (
 from tiercluster.node.entries.tiering import FREE_INDEX_BYTES
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.blocks import MOST_ENTRIES
+from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.tiers.warm import Block, Numbers
 from tiercluster.tiermap import Tier
@@ -66,7 +66,7 @@ def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, 
 
 
 def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> None:
-    index, disk = PackedIndex(numbers := Numbers()), ColdDisk(2**30)
+    index, disk = PackedIndex(numbers := Numbers()), ColdTier(2**30)
     block, count = Block(), 40_000
     block.count, block.live = 8, 255
     keys = [key(at) for at in range(count)]

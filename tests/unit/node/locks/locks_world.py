@@ -36,23 +36,23 @@ class Node:
     def _ask(self, node: str, slot: int, now: float) -> None:
         self.questions.append((node, slot))
 
-    def hear_answers(self, now: float) -> None:
+    def receive_answers(self, now: float) -> None:
         while self.questions:
             node, slot = self.questions.pop()
             other = self.cluster.nodes.get(node)
             if other is not None and not self.is_cut and not other.is_cut:
-                self.table.hear(other.table.report(now, slot), now)
+                self.table.receive(other.table.report(now, slot), now)
 
     def use(self, tier_map: TierMap, now: float) -> None:
         self.view.advance(MapState(tier_map), now)
         if self.ownership.use_map(tier_map, now) and self.table.use_map(self.ownership, now):
-            self.tell_all(now)
+            self.broadcast(now)
 
-    def tell_all(self, now: float) -> None:
-        said = self.table.report(now)
+    def broadcast(self, now: float) -> None:
+        report = self.table.report(now)
         for other in self.cluster.nodes.values():
             if other is not self and not self.is_cut and not other.is_cut:
-                other.table.hear(said, now)
+                other.table.receive(report, now)
 
 
 class Cluster:
@@ -103,7 +103,7 @@ class Cluster:
         stopping = [self.nodes.pop(name) for name in names]
         for node in stopping:
             node.table.stop(self.now)
-            node.tell_all(self.now)
+            node.broadcast(self.now)
             self.disks[node.name] = node.table.for_successor(self.now)
         if self.nodes:
             for name in names:
@@ -133,7 +133,7 @@ class Cluster:
             if node.ownership.is_settled:
                 node.table.settled(self.now)
             node.table.tick(self.now)
-            node.hear_answers(self.now)
+            node.receive_answers(self.now)
 
     def owner(self, key: bytes) -> Node:
         return self.nodes[Router(self.map).owner_of(key) or ""]
@@ -147,8 +147,8 @@ class Cluster:
     def add(self, key: bytes, ttl: float = T, holder: int = 0) -> int | None:
         return self.table(key).add(key, slot_of(key), holder, ttl, self.now)
 
-    def look(self, key: bytes) -> int:
-        return self.table(key).look(key, slot_of(key), self.now)[0]
+    def peek(self, key: bytes) -> int:
+        return self.table(key).peek(key, slot_of(key), self.now)[0]
 
     def extend(self, key: bytes, version: int | None, ttl: float = T) -> int:
         return self.table(key).extend(key, slot_of(key), version or 0, ttl, self.now)

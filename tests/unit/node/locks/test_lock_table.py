@@ -36,7 +36,7 @@ def test_only_its_holder_extends_and_releases_it() -> None:
     assert newer > version
     assert not cluster.release(key, version)
     assert cluster.release(key, newer)
-    assert cluster.look(key) == 0
+    assert cluster.peek(key) == 0
     assert cluster.extend(key, newer) == REFUSED
 
 
@@ -53,7 +53,7 @@ def test_every_verb_sees_a_lock_after_a_move_however_late_and_whatever_the_ttls(
     cluster.stop("n2")
     cluster.later(100.0)
     assert cluster.add(keys[0], 2.0) == REFUSED
-    assert cluster.look(keys[1]) == versions[1]
+    assert cluster.peek(keys[1]) == versions[1]
     assert cluster.extend(keys[2], versions[2]) > versions[2]
     assert cluster.release(keys[3], versions[3])
 
@@ -115,7 +115,7 @@ def test_the_wait_after_a_crash_is_one_lease_whatever_is_asked_for(ttl: float) -
     assert not cluster.granted(theirs, ttl)
     cluster.later(LOCK_GRACE_S - 1.0)
     assert not cluster.granted(theirs, ttl)
-    assert cluster.look(theirs[0]) == IN_DOUBT
+    assert cluster.peek(theirs[0]) == IN_DOUBT
     cluster.later(1.0)
     assert cluster.granted(theirs, ttl) == set(theirs)
 
@@ -141,7 +141,7 @@ def test_a_renewal_from_before_an_extension_does_not_undo_it() -> None:
     shortened = cluster.extend(key, version, 1.0)
     assert cluster.renew(key, version, 7) == shortened
     cluster.later(1.0)
-    assert cluster.look(key) == 0
+    assert cluster.peek(key) == 0
 
 
 def test_a_report_that_comes_after_a_release_does_not_undo_it() -> None:
@@ -152,7 +152,7 @@ def test_a_report_that_comes_after_a_release_does_not_undo_it() -> None:
     cluster.lose("n2")
     cluster.release(key, version)
     cluster.nodes["n2"].is_cut = False
-    cluster.nodes["n2"].tell_all(cluster.now)
+    cluster.nodes["n2"].broadcast(cluster.now)
     cluster.later(LOCK_GRACE_S)
     assert cluster.granted([key]) == {key}
 
@@ -234,9 +234,9 @@ def test_a_doubt_that_is_handed_on_ends_only_by_time_that_is_served() -> None:
     cluster.now += T
     cluster.owner(key).table.held_up(cluster.now - T, cluster.now)
     cluster.later(3.0)
-    assert cluster.look(key) == IN_DOUBT
+    assert cluster.peek(key) == IN_DOUBT
     cluster.later(3.0)
-    assert cluster.look(key) == 0
+    assert cluster.peek(key) == 0
 
 
 def test_a_crash_of_long_ago_makes_nobody_wait_in_a_move() -> None:
@@ -268,7 +268,7 @@ def test_a_whole_cluster_that_crashed_waits_too() -> None:
     assert cluster.granted() == set(KEYS)
 
 
-@pytest.mark.parametrize("limit", ["MAX_LOCKS", "MAX_TOLD"])
+@pytest.mark.parametrize("limit", ["MAX_LOCKS", "MAX_REPORTED"])
 def test_more_locks_than_a_node_or_a_slot_has_room_for_are_refused(
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
@@ -282,7 +282,7 @@ def test_more_locks_than_a_node_or_a_slot_has_room_for_are_refused(
 
 
 def test_more_locks_than_fit_a_message_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "MAX_TOLD", 2)
+    monkeypatch.setattr(locks, "MAX_REPORTED", 2)
     cluster = Cluster("n1")
     assert cluster.granted(KEYS[:50]) == set(KEYS[:50])
     cluster.join("n2")
@@ -291,7 +291,7 @@ def test_more_locks_than_fit_a_message_are_asked_for(monkeypatch: pytest.MonkeyP
 
 
 def test_each_message_that_is_asked_for_brings_other_locks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "MAX_TOLD", 10)
+    monkeypatch.setattr(locks, "MAX_REPORTED", 10)
     cluster = Cluster("n1", "n2")
     cluster.granted()
     theirs, table = owned(cluster, "n2"), cluster.nodes["n2"].table
@@ -303,7 +303,7 @@ def test_each_message_that_is_asked_for_brings_other_locks(monkeypatch: pytest.M
 def test_a_request_about_slots_in_doubt_gets_on_if_their_old_records_fill_several_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(locks, "MAX_TOLD", 2)
+    monkeypatch.setattr(locks, "MAX_REPORTED", 2)
     cluster = Cluster("n1")
     cluster.granted()
     cluster.join("n2")
@@ -330,13 +330,13 @@ def test_a_report_of_another_process_or_a_malformed_one_says_nothing() -> None:
     theirs, table = owned(cluster, "n2"), cluster.nodes["n2"].table
     table.stop(cluster.now)
     good = table.report(cluster.now)
-    for said in (
+    for report in (
         replace(good, incarnation="another#1"),
         replace(good, versions=(7,)),
         replace(good, slots=(*good.slots[1:], SLOTS)),
     ):
         for node in cluster.nodes.values():
-            node.table.hear(said, cluster.now)
+            node.table.receive(report, cluster.now)
     cluster.crash("n2")
     assert not cluster.granted(theirs)
 
@@ -357,8 +357,8 @@ def test_a_report_says_nothing_of_what_went_to_another_before() -> None:
 
 def test_a_time_that_a_member_tells_can_be_told_to_the_next() -> None:
     records, slot = locks.Records(), slot_of(KEYS[0])
-    said = Locks("n", "i", 1, 0, (slot,), (1,), (1,), (0,), (KEYS[0],), (7,), (1,), (2**63 - 1,))
-    records.hear(said, 0.0)
+    report = Locks("n", "i", 1, 0, (slot,), (1,), (1,), (0,), (KEYS[0],), (7,), (1,), (2**63 - 1,))
+    records.hear(report, 0.0)
     assert 0 < records.report(Member("n", ""), 1, [slot], 0.0).left_ms[0] < 2**63
 
 

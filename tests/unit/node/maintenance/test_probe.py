@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.unit.node.shard_world import World, counter, fill, noise, only
-from tiercluster.node.failover.probes import GIVE_BACK_AFTER_S
+from tiercluster.node.failover.probes import TRIM_AFTER_S
 from tiercluster.node.messages import Probed, TierTripped
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.tiermap import Tier
@@ -43,7 +43,7 @@ def test_a_tier_that_is_out_keeps_everything_if_space_comes_back_soon() -> None:
     world.fail(Tier.COLD)
     for _ in range(2):
         world.cold.room_bytes = 0
-        assert probe(world, int(GIVE_BACK_AFTER_S)).failure
+        assert probe(world, int(TRIM_AFTER_S)).failure
         world.cold.room_bytes = 2**30
         assert not probe(world).failure
     world.recover(Tier.COLD, keep=True)
@@ -54,7 +54,7 @@ def test_later_it_gives_back_what_is_needed_and_counts_that_as_a_loss() -> None:
     world = with_entries_on_disk()
     world.fail(Tier.COLD)
     world.cold.room_bytes = 0.75 * world.cold.size_bytes
-    assert not probe(world, int(GIVE_BACK_AFTER_S) + 10).failure
+    assert not probe(world, int(TRIM_AFTER_S) + 10).failure
     world.recover(Tier.COLD, keep=True)
     assert world.shard.store.completeness.incomplete
     assert 65 <= kept(world) == ENTRIES - counter(world, "tier_lost") < 75
@@ -64,7 +64,7 @@ def test_or_everything_if_that_is_not_enough() -> None:
     world = with_entries_on_disk()
     world.fail(Tier.COLD)
     world.cold.room_bytes = 0
-    assert probe(world, int(GIVE_BACK_AFTER_S) + 60).failure
+    assert probe(world, int(TRIM_AFTER_S) + 60).failure
     assert (world.cold.blocks, counter(world, "tier_lost")) == ({}, ENTRIES)
 
 
@@ -74,7 +74,7 @@ def test_it_gives_back_blocks_whose_entries_were_given_up_before() -> None:
     world.recover(Tier.COLD, keep=False)
     world.fail(Tier.COLD)
     world.cold.room_bytes = 0.75 * world.cold.size_bytes
-    assert not probe(world, int(GIVE_BACK_AFTER_S) + 10).failure
+    assert not probe(world, int(TRIM_AFTER_S) + 10).failure
 
 
 def test_a_disk_that_comes_back_empty_leaves_its_slots_incomplete() -> None:

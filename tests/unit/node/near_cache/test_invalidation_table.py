@@ -43,10 +43,10 @@ def test_a_change_is_sent_once_to_each_watcher() -> None:
     node.watch(b"b", K)
     node.watch(b"c", L)
     node.fire(K)
-    assert node.watches.has_news
+    assert node.watches.has_recalls
     assert sorted(node.told()) == [(b"a", 1, (K,)), (b"b", 1, (K,))]
     node.fire(K)
-    assert not node.watches.has_news
+    assert not node.watches.has_recalls
     assert node.told() == []
     assert node.watches.count == 2
 
@@ -195,7 +195,7 @@ def test_dropped_watches_go_a_few_at_a_time_and_tell_nobody(
 def test_a_prefix_with_very_many_watches_makes_all_drop_everything(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "MAX_FIRED", 2)
+    monkeypatch.setattr(module, "MAX_PREFIX_KEYS", 2)
     node = Node(b"a")
     node.watch(b"a", K, L, M)
     node.watches.invalidate_prefix(b"\0", list({slot_of(K), slot_of(L), slot_of(M)}))
@@ -211,12 +211,12 @@ def test_there_are_only_so_many_clients(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_message_holds_only_so_many_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_TOLD_KEYS", 2)
+    monkeypatch.setattr(module, "MAX_RECALLED_KEYS", 2)
     node = Node(b"a")
     node.watch(b"a", K, L, M)
     node.fire(K, L, M)
     assert node.told() == [(b"a", 1, (K, L)), (b"a", 2, (M,))]
-    assert node.watches.told == 3
+    assert node.watches.recalled == 3
 
 
 def test_the_message_names_its_subscription() -> None:

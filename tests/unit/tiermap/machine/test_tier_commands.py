@@ -271,9 +271,9 @@ def test_the_last_usable_tier_of_the_cluster_is_drained_only_by_force() -> None:
     assert apply(before, replace(COMMANDS["drain"], force=True)).map.version == 8
 
 
-def test_a_drain_stamps_its_tier_and_keeps_its_evidence_but_does_not_stamp_the_node() -> None:
+def test_a_drain_stamps_its_tier_but_does_not_stamp_the_node() -> None:
     """A node's stamp tells the others that it has begun a new life."""
     before = MapState(TierMap("c", 7, 7, (Member("n1", "a:1", since_version=3),)))
-    (member,) = apply(before, replace(COMMANDS["drain"], evidence=(("hits", 5),))).map.members
+    (member,) = apply(before, COMMANDS["drain"]).map.members
     record = member.tier(Tier.COLD)
-    assert (member.since_version, record.since_version, record.evidence) == (3, 8, (("hits", 5),))
+    assert (member.since_version, record.since_version) == (3, 8)

@@ -1,0 +1,158 @@
+"""The cold tier as the shard knows it: which entries of which blocks are still alive.
+
+    oldest ....... hand ............................ end <-- written
+      evicted next   '-- `SecondChance` moves what is to stay
+
+The store knows a block by its *serial*, which counts blocks in the order in which they were
+written, and evicted. That is not the order of their numbers: large values overtake warm.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_right
+
+from .warm import LARGEST_SHARE, Block
+
+DUE_SHARE = 32  # the oldest 1 / DUE_SHARE of a full disk is due for eviction
+LEAST_SEGMENT_BYTES, MOST_SEGMENT_BYTES = 2**16, 2**26  # the store evicts so much at once
+# While less of the disk is alive, all live entries are moved. That writes each at most five times.
+CROWDED_SHARE = 0.8
+HEADER_BYTES = 24  # of a block in the store
+
+
+class ColdTier:
+    """A row for each block, from the serial ``first`` on: ``live`` and ``read`` have a bit for each
+    entry. Runs of consecutive blocks lead from numbers to serials. ``ahead_bytes`` lie after the
+    hand; ``longest`` is the largest write."""
+
+    def __init__(self, capacity_bytes: int) -> None:
+        self.capacity = capacity_bytes  # in force now
+        self.largest = capacity_bytes // LARGEST_SHARE
+        self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
+        self.first = self.oldest = self.hand = 1
+        self.live, self.read, self.stored = array("Q"), array("Q"), array("I")
+        self.raw_kib, self.counts = array("H"), array("B")
+        self.large, self.large_shares = array("Q"), array("B")  # see `Block`
+        sizes = self.stored, self.raw_kib, self.counts, self.large, self.large_shares
+        self._rows = self.live, self.read, *sizes
+        self.run_numbers, self.run_serials, self.run_sizes = array("Q"), array("Q"), array("I")
+        self._runs = self.run_numbers, self.run_serials, self.run_sizes
+
+    @property
+    def end(self) -> int:
+        return self.first + len(self.live)
+
+    @property
+    def table_bytes(self) -> int:
+        return sum([len(column) * column.itemsize for column in self._rows + self._runs])
+
+    @property
+    def lowest(self) -> int:
+        """No block on the disk has a lower number; 0 if there is none."""
+        if not self.run_numbers:
+            return 0
+        return self.run_numbers[0] + max(0, self.oldest - self.run_serials[0])
+
+    def row_of(self, number: int) -> int:
+        """The block's row; negative if it is not on the disk."""
+        run = bisect_right(self.run_numbers, number) - 1
+        if run < 0 or (offset := number - self.run_numbers[run]) >= self.run_sizes[run]:
+            return -1
+        return self.run_serials[run] + offset - self.first
+
+    def reserve(self, count: int) -> int:
+        """The first of ``count`` new serials. They stay unused if their write fails."""
+        for column in self._rows:
+            column.extend([0] * count)
+        return self.end - count
+
+    def add(self, number: int, serial: int, block: Block) -> None:
+        """The block has been written."""
+        row = serial - self.first
+        self.live[row], self.read[row], self.counts[row] = block.live, block.read, block.count
+        self.stored[row] = HEADER_BYTES + len(block.data)
+        self.raw_kib[row] = block.raw_bytes // 1024 + 1
+        self.ahead_bytes += self.stored[row]
+        self.large[row], self.large_shares[row] = block.large, block.large_share
+        self._count(row, block.live, 1)
+        run = bisect_right(self.run_numbers, number)
+        if run and row and self.row_of(number - 1) == row - 1:
+            self.run_sizes[run - 1] += 1
+        else:
+            for column, value in zip(self._runs, (number, serial, 1), strict=True):
+                column.insert(run, value)
+
+    def release(self, row: int, bits: int) -> int:
+        """These entries of a block are dead; return how many were alive."""
+        if bits := self.live[row] & bits:
+            self.live[row] ^= bits
+            self._count(row, bits, -1)
+        return bits.bit_count()
+
+    def _count(self, row: int, bits: int, sign: int) -> None:
+        """A block's large entries count as equally large, and so do its others."""
+        large, in_large = self.large[row], self.stored[row] * self.large_shares[row] // 256
+        each = (self.stored[row] - in_large) // (self.counts[row] - large.bit_count())
+        self.count += sign * bits.bit_count()
+        self.live_bytes += sign * (bits & ~large).bit_count() * each
+        if large:
+            self.live_bytes += sign * (bits & large).bit_count() * (in_large // large.bit_count())
+
+    def pass_to(self, serial: int) -> None:
+        """Advance the hand."""
+        if serial > self.hand:
+            self.ahead_bytes -= sum(self.stored[self.hand - self.first : serial - self.first])
+            self.hand = serial
+
+    def evict(self, oldest: int) -> int:
+        """The store has evicted the blocks before this serial; return their live entries."""
+        self.pass_to(oldest)
+        rows = range(self.oldest - self.first, oldest - self.first)
+        count = sum([self.release(row, -1) for row in rows if self.live[row]])
+        self.oldest = max(self.oldest, oldest)
+        self._trim(rows.stop > len(self.live) // DUE_SHARE)
+        return count
+
+    def _trim(self, with_rows: bool) -> None:
+        runs, count = zip(self.run_serials, self.run_sizes, strict=True), len(self.run_sizes)
+        over = next((at for at, run in enumerate(runs) if sum(run) > self.oldest), count)
+        for column in self._runs:
+            del column[:over]
+        if with_rows:  # this moves the whole table
+            for column in self._rows:
+                del column[: self.oldest - self.first]
+            self.first = self.oldest
+
+    def clear(self) -> None:
+        """The store has been emptied, or is no longer trusted."""
+        self.oldest = self.hand = self.end
+        self._trim(with_rows=True)
+        self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = 0
+
+    @property
+    def _margin(self) -> int:
+        """The most that a write adds, and the most that the store evicts beyond its need."""
+        segment = min(max(self.capacity // DUE_SHARE // 2, LEAST_SEGMENT_BYTES), MOST_SEGMENT_BYTES)
+        return min(max(segment, self.longest), self.capacity // 8)
+
+    @property
+    def due_bytes(self) -> int:
+        """How far the hand has to advance, so that no write evicts what it has not passed."""
+        return self.ahead_bytes + 2 * self._margin - self.capacity
+
+    @property
+    def is_full(self) -> bool:
+        return self.size_bytes + 2 * self._margin > self.capacity
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether live entries have to go: there are too few dead bytes, or the limit has sunk."""
+        most = min(self.capacity * CROWDED_SHARE, self.capacity - 3 * self._margin)
+        return self.live_bytes >= most or self.size_bytes > self.capacity
+
+    @property
+    def waits_for_hand(self) -> bool:
+        """Whether the next write could evict a live entry that has room on the disk."""
+        is_due = 2 * self.ahead_bytes > self.capacity and self.due_bytes > 0  # cheapest test first
+        return is_due and self.hand < self.end and not self.is_crowded
