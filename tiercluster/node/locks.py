@@ -53,6 +53,7 @@ from .effects import Answer, Origin
 from .map_view import MapView
 from .peer_requests import PeerRequests
 
+_VERBS = Store, Delete, Peek
 _MALFORMED = Status.BAD_REQUEST, Refusal("not a way to take, extend or renew a lock"), b""
 _MIXED = Status.BAD_REQUEST, Refusal("locks and other keys in one request"), b""
 _ASKING = Status.RETRY, Refusal("asking the other members for the locks they granted"), b""
@@ -78,9 +79,7 @@ def is_lock(key: bytes) -> bool:
 
 def is_about_locks(args: Fields) -> TypeGuard[Store | Delete | Peek]:
     """Decided by the first key: no client asks for locks and data in one request."""
-    if type(args) is Store or type(args) is Delete or type(args) is Peek:
-        return len(args.keys) > 0 and is_lock(args.keys[0])
-    return False
+    return isinstance(args, _VERBS) and len(args.keys) > 0 and is_lock(args.keys[0])
 
 
 class LockRequests:

@@ -116,7 +116,7 @@ class EntryStore:
             # 1. This node holds x = 1, is frozen, and is voted out.
             # 2. The next owner acknowledges x = 2.
             # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
-            #    has from_replicas it of the write, so it would serve x = 1.
+            #    has told it of the write, so it would serve x = 1.
             is_current = born >= floors[slot] and stored_in == generation and expires[row] > at
             rows.append(row if is_current else 0)
         return rows

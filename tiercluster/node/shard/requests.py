@@ -66,6 +66,7 @@ _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _NOT_KNOWN = "the keys have another owner, or their replication was interrupted"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
 _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a copy of this request was refused"), b"")
+_GET = Kind.GET
 _SERVED = int(SlotState.SERVED)
 
 
@@ -148,7 +149,8 @@ class Requests:
                 return
             self.retries.answers.begin(request.client, request.rid, deadline, now)
             origin.deadline, origin.client = deadline, request.client
-        verbs = self._engine.locks if is_about_locks(request.fields) else self._verbs
+        is_lock = request.kind is not _GET and is_about_locks(request.fields)
+        verbs = self._engine.locks if is_lock else self._verbs
         if answer := verbs.handle(request, slots, origin, now):
             self._answer(origin, answer, now)
 

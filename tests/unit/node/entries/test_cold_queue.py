@@ -62,7 +62,7 @@ def test_a_hung_disk_trips_the_breaker_and_reads_miss_at_once() -> None:
     assert world.get(0) is None
 
 
-def test_what_is_read_in_one_request_goes_to_the_disk_in_one_message() -> None:
+def test_the_reads_of_one_request_go_to_the_disk_in_one_message() -> None:
     world = on_disk(20)
     world.hold_cold = True
     rid = world.send(Get(tuple(map(key, range(20)))))
@@ -78,7 +78,7 @@ def test_what_is_read_in_one_request_goes_to_the_disk_in_one_message() -> None:
     [(0.1, 60.0, 20), (0.2, 1.0, 3), (0.3, 60.0, 0)],
     ids=["all of them", "for half of its time", "until the disk fails"],
 )
-def test_a_request_for_thousands_of_entries_reads(
+def test_a_request_for_thousands_of_entries_on_disk_gets_them_all(
     portion_s: float, deadline_s: float, portions: int
 ) -> None:
     world, count = only(Tier.COLD), 20 * PORTION
@@ -105,7 +105,7 @@ def test_no_more_than_a_window_is_in_flight_and_the_rest_waits() -> None:
     assert all(world.answers[rid][2] == b"v" for rid in rids)
 
 
-def test_what_waits_too_long_for_the_window_is_shed_and_does_not_count() -> None:
+def test_a_read_that_waits_too_long_for_the_window_is_shed_and_does_not_count() -> None:
     world = on_disk(WINDOW + 2 * BATCH)
     world.hold_cold = True
     rids = [world.send(Get((key(number),))) for number in range(WINDOW + BATCH)]
@@ -130,7 +130,7 @@ def test_a_value_that_only_a_failing_disk_took_is_not_stored_and_the_old_one_is_
     assert world.get("k") is None
 
 
-def test_a_full_inbox_of_the_process_counts_for_nothing() -> None:
+def test_a_full_inbox_of_the_cold_process_does_not_count_against_the_tier() -> None:
     world = on_disk(30)
     world.hold_cold = True
     rids = [world.send(Get((key(number),))) for number in range(30)]
@@ -143,7 +143,7 @@ def test_a_full_inbox_of_the_process_counts_for_nothing() -> None:
     assert world.get(0) == b"v"
 
 
-def test_the_process_s_death_ends_all_that_waits() -> None:
+def test_the_death_of_the_cold_process_ends_all_waiting_reads() -> None:
     world = on_disk(1)
     world.hold_cold = True
     rid = world.send(Get((key(0),)))
@@ -155,7 +155,7 @@ def test_the_process_s_death_ends_all_that_waits() -> None:
     assert tripped.kind is FailureKind.DEAD
 
 
-def test_how_long_the_store_takes_is_measured_and_forgotten_while_it_is_out() -> None:
+def test_the_latency_of_the_store_is_measured_and_forgotten_while_it_is_out() -> None:
     world = only(Tier.COLD)
     for number in range(20):
         world.store(number, b"v")
@@ -169,7 +169,7 @@ def test_how_long_the_store_takes_is_measured_and_forgotten_while_it_is_out() ->
     assert world.shard.stats(world.now).paces[2] == IDLE
 
 
-def test_a_deadline_that_was_missed_counts_as_that_long() -> None:
+def test_a_missed_deadline_counts_as_a_latency_of_that_deadline() -> None:
     world = on_disk(1)
     world.hold_cold = True
     world.send(Get((key(0),)))
@@ -233,7 +233,7 @@ def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> Non
 
 
 @pytest.mark.parametrize("below", [(Tier.WARM, Tier.COLD), (Tier.COLD,)])
-def test_writers_that_wait_no_longer_are_refused_before_anything_is_dropped(
+def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
     below: tuple[Tier, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tiering, "MOST_LENT_BYTES", 32 * MiB)
@@ -264,7 +264,7 @@ def test_a_large_value_on_its_way_to_the_disk_holds_up_no_other_write() -> None:
     assert world.store("small", b"v")
 
 
-def test_many_bulk_reads_wait_for_a_disk_that_answers_each_as_long_as_it_can() -> None:
+def test_bulk_reads_stay_queued_for_as_long_as_the_disk_answers() -> None:
     world, count = only(Tier.COLD), 25 * PORTION
     keys = tuple(map(key, range(count)))
     world.ask(Store(0, keys, (1,) * count, bytes(count), (None,)), b"v" * count)
@@ -279,7 +279,9 @@ def test_many_bulk_reads_wait_for_a_disk_that_answers_each_as_long_as_it_can() -
     assert [len(world.answers[rid][2]) for rid in (*rids, last)] == [PORTION] * 24 + [0]
 
 
-def test_no_more_is_lent_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(tiering, "MOST_LENT_BYTES", MiB // 2)
     world = World()
     world.hold_cold = True
@@ -289,7 +291,7 @@ def test_no_more_is_lent_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None
     assert counter(world, "slots_to_fill")
 
 
-def test_a_read_leaves_no_cycle_behind() -> None:
+def test_a_read_leaves_no_reference_cycle_behind() -> None:
     """The collector's full pass is put off: a cycle that has lived for a while stays for good."""
     world = on_disk(100)
     gc.collect()

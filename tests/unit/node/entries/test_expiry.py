@@ -32,7 +32,7 @@ def test_blocks_whose_entries_have_all_expired_are_never_written() -> None:
     assert world.cold_waiting == type(world.cold_waiting)()
 
 
-def test_what_ticks_have_missed_is_swept_by_the_next_but_never_all_at_once() -> None:
+def test_a_late_tick_catches_up_on_the_sweep_but_not_all_at_once() -> None:
     world = World()
     for number in range(500):
         world.store(number, b"v", ttl=1.0)

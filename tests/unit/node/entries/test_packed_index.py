@@ -96,7 +96,7 @@ def test_the_index_takes_its_room_from_the_tiers(index_mib: float, excess_mib: f
 
 
 @pytest.mark.parametrize("tiers", [(Tier.WARM, Tier.COLD), (Tier.WARM,)])
-def test_the_index_forgets_what_no_tier_has_any_more(tiers: tuple[Tier, ...]) -> None:
+def test_the_index_forgets_entries_that_no_tier_has_any_more(tiers: tuple[Tier, ...]) -> None:
     world = only(*tiers, config=settings(cold=MiB))
     fill(world, 200)
     world.tick(0.25, times=SLOTS // 10)

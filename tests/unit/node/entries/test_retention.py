@@ -42,13 +42,13 @@ def selective(world: World) -> World:
 # --- admission ----------------------------------------------------------------------------------
 
 
-def test_keys_that_are_missed_once_do_not_push_the_others_off() -> None:
+def test_keys_that_are_missed_once_do_not_displace_others_from_a_full_disk() -> None:
     world = selective(World())
     read_through(world, range(5000, 5000 + 2 * ROOM))
     assert read_through(world, range(100)) > 80  # LRU has none
 
 
-def test_replicas_do_not_keep_what_their_owner_leaves_out() -> None:
+def test_replicas_drop_entries_that_their_owner_does_not_admit() -> None:
     world = selective(World())
     read_through(world, range(5000, 5100))
     gone = {key(number) for number in range(5000, 5100) if world.place(number) is None}
@@ -56,7 +56,7 @@ def test_replicas_do_not_keep_what_their_owner_leaves_out() -> None:
     assert gone.isdisjoint(world.peer.rows)
 
 
-def test_only_an_owner_leaves_entries_out() -> None:
+def test_only_an_owner_refuses_admission() -> None:
     world = selective(World())
     before = counter(world, "not_admitted")
     world.shard.store.set_slots(2, [1] * SLOTS, 1, bytes(SLOTS))
@@ -71,7 +71,7 @@ def test_a_bulk_load_is_admitted() -> None:
 
 
 @pytest.mark.parametrize("use", [World.get, World.incr, lambda w, name: w.get_meta(name, True)])
-def test_what_was_used_in_hot_is_admitted(use: Callable[[World, str], object]) -> None:
+def test_an_entry_that_was_used_in_hot_is_admitted(use: Callable[[World, str], object]) -> None:
     world = selective(World())
     for name in ("used", "unused"):
         assert world.get(name) is None
@@ -113,7 +113,7 @@ def test_everything_is_admitted_again_when_new_keys_do_return() -> None:
 # --- second chances -----------------------------------------------------------------------------
 
 
-def test_a_read_is_good_for_one_more_round_of_the_disk() -> None:
+def test_a_read_gives_an_entry_one_more_round_on_the_disk() -> None:
     world = World()
     fill(world, 100)
     assert world.get(20)
@@ -133,7 +133,7 @@ def test_a_disk_on_which_all_was_read_is_not_rewritten_for_one_entry() -> None:
     assert 0 < counter(world, "second_chances") < 70
 
 
-def test_a_stop_writes_what_is_in_memory_and_no_more() -> None:
+def test_a_stop_writes_the_entries_in_memory_and_gives_no_second_chances() -> None:
     world = World()
     fill(world, 2 * ROOM)
     read_through(world, [n for n in range(2 * ROOM) if world.place(n) == "cold"][10:])

@@ -209,7 +209,7 @@ def test_a_dead_disk_does_not_stop_prefix_deletes(monkeypatch: pytest.MonkeyPatc
         world.ask(DeletePrefix(key(f"user {number}"), 0))
 
 
-def test_deleting_a_prefix_counts_what_could_be_read() -> None:
+def test_a_prefix_delete_counts_only_entries_that_could_be_read() -> None:
     world = World()
     for number in range(300):
         world.store(number, b"v", ttl=1.0 if number < 100 else None)

@@ -33,7 +33,7 @@ def take_away(world: World, ring: int) -> None:
     world.shard.store.set_slots(ring, [ring] * SLOTS, ring, bytes((1,)) * SLOTS)
 
 
-def test_what_hot_gives_up_is_read_from_warm_and_what_warm_gives_up_from_cold() -> None:
+def test_demoted_entries_are_read_from_warm_and_then_from_cold() -> None:
     world = World(is_alone=True)
     fill(world, 100)
     assert {world.place(number) for number in range(100)} == {"hot", "warm", "cold"}
@@ -69,7 +69,7 @@ def test_a_second_read_promotes() -> None:
 
 
 @pytest.mark.parametrize("warm", [MiB, 2 * MiB], ids=["too large for warm", "fit for warm"])
-def test_without_a_disk_a_read_promotes_only_if_warm_takes_what_it_displaces(warm: int) -> None:
+def test_without_a_disk_a_read_promotes_only_if_warm_has_room_for_the_victim(warm: int) -> None:
     world = World(node_settings(hot=2 * MiB, warm=warm), is_alone=True)
     world.fail(Tier.COLD)
     world.fail(Tier.HOT)
@@ -121,7 +121,7 @@ def test_a_value_too_large_for_hot_and_warm_goes_to_cold() -> None:
     assert world.get("k") == NOISE[:100_000]
 
 
-def test_what_was_written_before_another_node_owned_the_slot_is_gone_in_every_tier() -> None:
+def test_entries_from_before_another_node_owned_the_slot_are_gone_in_every_tier() -> None:
     world = World(is_alone=True)
     fill(world, 100)
     take_away(world, 5)

@@ -49,7 +49,7 @@ def test_many_keys_are_stored_and_read_in_one_request_each() -> None:
     )
 
 
-def test_a_read_without_meta_is_the_same_less_the_meta() -> None:
+def test_a_read_finds_the_same_values_with_and_without_meta() -> None:
     world = World()
     world.store("a", b"1", flags=7)
     assert world.get_meta("a") == (Values((1,), b"\7"), b"1")
@@ -63,7 +63,7 @@ def test_versions_rise_with_each_write_of_any_key() -> None:
 
 
 @pytest.mark.parametrize("ttl", [0.0, -1.0, float("nan")])
-def test_a_ttl_that_is_not_above_zero_has_passed(ttl: float) -> None:
+def test_a_ttl_of_zero_or_less_expires_at_once(ttl: float) -> None:
     world = World()
     world.store("k", b"old")
     world.store("k", b"v", ttl=ttl)
@@ -81,7 +81,7 @@ def test_cas_stores_only_over_the_version_it_names() -> None:
     assert world.get("k") == b"2"
 
 
-def test_delete_with_a_version_spares_another() -> None:
+def test_a_delete_with_a_version_spares_an_entry_of_another_version() -> None:
     world = World()
     version = world.store("k", b"1")
     assert world.ask(Delete((key("k"),), version + 1)) == Flags((False,))
@@ -99,7 +99,7 @@ def test_touch_changes_the_time_left_and_nothing_else() -> None:
     assert world.get("k") == b"1"
 
 
-def test_counters() -> None:
+def test_a_counter_starts_from_its_initial_value_and_counts() -> None:
     world = World()
     assert world.incr("n") == Counter(False, True, 0, 0)
     assert world.incr("n", 2, initial=10).value == 12
@@ -125,7 +125,7 @@ def test_a_counter_never_leaves_64_bits(start: int, delta: int) -> None:
 
 
 @pytest.mark.parametrize("tier", TIERS)
-def test_a_counter_has_the_time_of_its_beginning_in_every_tier(tier: Tier) -> None:
+def test_a_counter_keeps_its_first_ttl_in_every_tier(tier: Tier) -> None:
     world = only(tier)
     counted = []
     for _ in range(9):
@@ -142,7 +142,7 @@ def test_touch_prolongs_a_counter() -> None:
     assert world.ask(Peek((key("n"),))).ttls == (99.0,)  # type: ignore[union-attr]
 
 
-def test_a_counter_that_ends_while_it_is_read_from_disk_restarts() -> None:
+def test_a_counter_that_expires_while_it_is_read_from_disk_restarts() -> None:
     world = only(Tier.COLD)
     world.incr("n", initial=5, ttl=10.0)
     world.hold_cold = True
@@ -209,7 +209,7 @@ def test_an_answer_never_has_a_body_above_the_limit() -> None:
     assert values.sizes == (len(huge),) * 2 + (LEFT_OUT,) * 7  # type: ignore[union-attr]
 
 
-def test_figures_are_counted() -> None:
+def test_hits_misses_and_writes_are_counted() -> None:
     world = World()
     world.store("k", b"v")
     world.get("k")
@@ -220,7 +220,7 @@ def test_figures_are_counted() -> None:
     assert stats.breakers == ("closed",) * 3
 
 
-def test_what_does_not_fit_into_one_answer_is_left_out_and_the_client_asks_again(
+def test_values_that_do_not_fit_into_one_answer_are_left_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(verbs, "MAX_READ_BYTES", 50)
@@ -246,7 +246,7 @@ def test_a_cas_that_keeps_the_ttl_does_not_undo_a_touch() -> None:
     assert world.get("k") == b"2"
 
 
-def test_a_counter_is_not_raised_above_the_most_that_was_asked_for() -> None:
+def test_a_counter_is_not_raised_above_the_maximum_of_the_request() -> None:
     world = World()
     world.incr("n", 2, initial=0)
     assert world.ask(Incr(key("n"), 2, 0, None, most=3)) == Counter(True, True, 4, 0)

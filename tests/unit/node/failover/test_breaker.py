@@ -23,7 +23,7 @@ def tripped(at: float = 0.0) -> Breaker:
     return breaker
 
 
-def test_the_fifth_failure_trips_and_only_it_says_so() -> None:
+def test_the_fifth_failure_trips_and_only_that_one_reports_it() -> None:
     breaker = tripped()
     assert not breaker.record_failure(0.0, IO)
     assert not breaker.allows(0.0)
@@ -66,7 +66,7 @@ def assert_the_fifth_trips(breaker: Breaker, is_write: bool, *, beside: bool) ->
 
 
 @pytest.mark.parametrize("bad", [False, True], ids=["reads", "writes"])
-def test_what_goes_well_one_way_does_not_hide_that_the_other_way_fails(bad: bool) -> None:
+def test_good_writes_do_not_hide_failing_reads_nor_the_reverse(bad: bool) -> None:
     breaker = Breaker(RULES)
     for _ in range(1000):
         breaker.record_success(0.0, is_write=False)
@@ -75,7 +75,7 @@ def test_what_goes_well_one_way_does_not_hide_that_the_other_way_fails(bad: bool
 
 
 @pytest.mark.parametrize("bad", [False, True], ids=["reads", "writes"])
-def test_the_rate_is_that_of_reads_and_that_of_writes(bad: bool) -> None:
+def test_the_failure_rate_is_judged_for_reads_and_writes_separately(bad: bool) -> None:
     breaker = Breaker(RULES)
     for _ in range(1000):
         breaker.record_success(0.0, is_write=not bad)
@@ -160,7 +160,7 @@ def test_failure_of_the_probe_opens_for_another_cooldown() -> None:
     assert breaker.try_probe(2.5) is not None
 
 
-def test_the_herd_does_not_return_through_a_half_open_breaker() -> None:
+def test_a_half_open_breaker_lets_no_ordinary_work_through() -> None:
     breaker = tripped()
     assert breaker.state(1.0) is BreakerState.HALF_OPEN
     assert breaker.try_probe(1.0) is not None
@@ -282,7 +282,7 @@ STEPS = st.lists(
 
 @settings(max_examples=150)
 @given(STEPS)
-def test_whatever_happens_it_trips_only_with_cause_and_never_wedges(
+def test_a_breaker_trips_only_with_cause_and_never_gets_stuck(
     steps: list[tuple[float, str, bool]],
 ) -> None:
     breaker, now, out = Breaker(RULES), 0.0, None

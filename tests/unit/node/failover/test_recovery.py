@@ -141,7 +141,7 @@ def test_a_shrunk_tier_has_its_limit_back_when_the_map_brings_it_back() -> None:
 
 
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM])
-def test_a_memory_tier_without_space_gives_up_entries_and_stores_in_the_same_breath(
+def test_a_memory_tier_without_space_evicts_and_stores_within_one_request(
     tier: Tier,
 ) -> None:
     world = only(tier)
@@ -184,7 +184,7 @@ def test_a_read_only_tier_is_read_and_takes_nothing_new_and_does_not_trip() -> N
     assert counter(world, "degradations") == 1
 
 
-def test_writes_under_way_when_it_became_read_only_do_not_trip_it() -> None:
+def test_writes_under_way_when_a_tier_became_read_only_do_not_trip_it() -> None:
     world = only(Tier.COLD)
     world.store("k", b"v")
     world.hold_cold = True
@@ -197,7 +197,7 @@ def test_writes_under_way_when_it_became_read_only_do_not_trip_it() -> None:
     assert world.get("k") == b"v"
 
 
-def test_what_is_above_a_read_only_cold_stays_above() -> None:
+def test_entries_stay_in_memory_while_cold_is_read_only() -> None:
     world = read_only()
     world.recover(Tier.HOT)
     for number in range(60):
@@ -226,7 +226,7 @@ def test_a_read_only_tier_whose_reads_fail_too_fails_over() -> None:
     assert told(world)[0] == ("degrade", False)
 
 
-def test_a_probe_that_writes_ends_it() -> None:
+def test_a_probe_that_writes_ends_read_only_mode() -> None:
     world = read_only()
     world.tick(0.1, 20)
     probes = sum(isinstance(c, ColdProbe) for c in world.cold.log)
@@ -239,7 +239,7 @@ def test_a_probe_that_writes_ends_it() -> None:
     assert told(world) == [("degrade", True)] * 2
 
 
-def test_the_map_ends_it_too() -> None:
+def test_a_recovery_in_the_map_ends_read_only_mode() -> None:
     world = read_only()
     world.use_map()
     world.set_tier(Tier.COLD, node=OTHER, suspect=True)
@@ -255,7 +255,7 @@ def test_the_map_ends_it_too() -> None:
 
 
 @pytest.mark.parametrize("kind", [K.GONE, K.DEAD])
-def test_one_failure_is_enough_of_a_tier_that_is_not_there(kind: FailureKind) -> None:
+def test_one_failure_trips_a_tier_that_is_gone(kind: FailureKind) -> None:
     world = only(Tier.COLD)
     world.store("k", b"v")
     world.cold.failing = kind
@@ -263,7 +263,7 @@ def test_one_failure_is_enough_of_a_tier_that_is_not_there(kind: FailureKind) ->
     assert trips(world) == [kind]
 
 
-def test_a_failure_of_a_tier_that_is_out_already_says_nothing() -> None:
+def test_a_failure_of_a_tier_that_is_out_already_is_not_reported() -> None:
     world = only(Tier.COLD)
     world.hold_cold = True
     set_(world, "k")
@@ -286,7 +286,7 @@ def without_any_tier() -> World:
     return world
 
 
-def test_with_no_tier_left_nothing_waits() -> None:
+def test_with_no_tier_left_requests_are_answered_at_once() -> None:
     world = without_any_tier()
     assert world.get("k") is None
     assert not is_stored(world, set_(world, "n"))
@@ -295,7 +295,7 @@ def test_with_no_tier_left_nothing_waits() -> None:
     assert counter(world, "emergencies") == 1
 
 
-def test_what_waits_for_the_last_tier_is_answered_when_that_goes() -> None:
+def test_a_read_that_waits_for_the_last_tier_is_answered_when_that_fails() -> None:
     world = only(Tier.COLD)
     world.store("k", b"v")
     world.set_tier(Tier.COLD, node=OTHER, health=Health.DOWN)

@@ -48,13 +48,13 @@ TRIPPED = Context(is_tripped=True)
         (K.TIMEOUT, Context(is_tripped=True, has_other_tier=False), S.EMERGENCY),
     ],
 )
-def test_each_kind_leads_where_the_table_says(
+def test_each_kind_of_failure_gets_the_strategy_of_the_table(
     kind: FailureKind, context: Context, strategy: Strategy
 ) -> None:
     assert decide(kind, context) is strategy
 
 
-def test_the_table_is_whole() -> None:
+def test_the_table_covers_every_kind_of_failure() -> None:
     assert set(RECOVERY) == set(FailureKind)
     assert all(RECOVERY.values())
 
@@ -125,7 +125,7 @@ def test_a_failover_is_done_only_when_its_down_is_applied() -> None:
         (TierMap(), None, 11.0, "no other tier"),
     ],
 )
-def test_a_failover_that_is_not_done_is_false(
+def test_a_failover_that_does_not_complete_is_reported_as_failed(
     tier_map: TierMap, outcome: OutcomeCode | None, now: float, why: str
 ) -> None:
     verdict = attempt_recovery(ATTEMPT, tier_map, outcome, now)
@@ -134,7 +134,7 @@ def test_a_failover_that_is_not_done_is_false(
     assert why in verdict.reason
 
 
-def test_the_last_tier_of_a_cluster_has_nowhere_to_go() -> None:
+def test_the_last_tier_of_a_cluster_has_no_failover_target() -> None:
     down = tuple(TierRecord(t, Health.DOWN) for t in (Tier.HOT, Tier.WARM))
     alone = TierMap(members=(Member("n1", "a:1", tiers=(*down, TierRecord(Tier.COLD))),))
     verdict = attempt_recovery(ATTEMPT, alone, None, 10.0)

@@ -35,7 +35,7 @@ def test_a_tripped_tier_is_left_alone_until_the_map_brings_it_back() -> None:
     assert world.get("k") is None, "its generation went up"
 
 
-def test_what_a_recovered_tier_kept_is_read_again_but_not_what_was_written_meanwhile() -> None:
+def test_a_recovered_tier_serves_its_entries_unless_they_were_overwritten_meanwhile() -> None:
     world = alone()
     world.store("other", b"v")
     trip_hot(world)
@@ -128,7 +128,7 @@ def test_a_probe_may_wait_for_its_sync_but_writes_and_reads_within_their_deadlin
     assert (probed.failure and probed.failure.kind) == failure
 
 
-def test_a_disk_that_spoils_its_reads_is_left_though_it_takes_all_writes() -> None:
+def test_a_disk_that_corrupts_reads_trips_although_it_takes_all_writes() -> None:
     world = only(Tier.COLD)
     for number in range(100):
         world.store(number, b"v")
@@ -179,7 +179,7 @@ def test_an_open_breaker_lets_no_probe_through_and_says_for_how_long() -> None:
     assert breaker(world) == "open"
 
 
-def test_half_open_lets_one_probe_through_and_its_result_answers_all_who_asked() -> None:
+def test_a_half_open_breaker_lets_one_probe_through_for_all_requests() -> None:
     world = World()
     trip_cold(world)
     world.hold_cold = True
@@ -195,7 +195,7 @@ def test_half_open_lets_one_probe_through_and_its_result_answers_all_who_asked()
     assert sent(world) == 2
 
 
-def test_it_stays_half_open_through_all_probes_until_the_map_closes_it() -> None:
+def test_a_breaker_stays_half_open_through_all_probes_until_the_map_closes_it() -> None:
     world = World()
     trip_cold(world)
     world.fail(Tier.COLD)
@@ -211,7 +211,7 @@ def test_it_stays_half_open_through_all_probes_until_the_map_closes_it() -> None
 
 
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.COLD])
-def test_a_probe_that_failed_opens_it_for_another_cooldown(tier: Tier) -> None:
+def test_a_failed_probe_opens_the_breaker_for_another_cooldown(tier: Tier) -> None:
     world = alone()
     trip_cold(world) if tier is Tier.COLD else trip_hot(world)
     world.tick(1.0)
@@ -233,7 +233,7 @@ def test_a_probe_that_failed_opens_it_for_another_cooldown(tier: Tier) -> None:
     assert world.reported(Probed)[-1].failure is None  # type: ignore[union-attr]
 
 
-def test_a_probe_that_nobody_answers_wedges_nothing() -> None:
+def test_an_unanswered_probe_does_not_block_the_next() -> None:
     world = World()
     trip_cold(world)
     world.cold.silent = True

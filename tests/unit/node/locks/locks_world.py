@@ -47,6 +47,8 @@ class Node:
         self.view.advance(MapState(tier_map), now)
         if self.ownership.use_map(tier_map, now) and self.table.use_map(self.ownership, now):
             self.broadcast(now)
+        for name, report in self.table.to_pass_on():
+            self.cluster.passed_on.append((name, report))
 
     def broadcast(self, now: float) -> None:
         report = self.table.report(now)
@@ -63,6 +65,7 @@ class Cluster:
         self.nodes: dict[str, Node] = {}
         self.members: dict[str, Member] = {}
         self.disks: dict[str, tuple[Locks, float]] = {}
+        self.passed_on: list[tuple[str, Locks]] = []  # on their way, each to a member
         self.version = 0
         self.founded = ""
         for name in names:
@@ -119,6 +122,9 @@ class Cluster:
         self.map = TierMap("c", self.version, self.version, members, "", founded=self.founded)
         for node in self.nodes.values():
             node.use(self.map, self.now)
+        while self.passed_on:
+            name, report = self.passed_on.pop()
+            self.nodes[name].table.receive(report, self.now)
         for node in self.nodes.values():
             for name, other in self.nodes.items():
                 if other is not node:

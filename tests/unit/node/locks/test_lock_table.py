@@ -16,7 +16,7 @@ from tiercluster.node.locks import PATIENCE_S, REFUSED
 from tiercluster.tiermap import AdminState, Member, NodeState
 
 
-def test_a_lease_is_held_by_one_and_ends_by_itself() -> None:
+def test_a_lock_has_one_holder_and_expires() -> None:
     cluster = Cluster("n1")
     version = cluster.add(KEYS[0])
     assert cluster.add(KEYS[0]) == REFUSED
@@ -27,7 +27,7 @@ def test_a_lease_is_held_by_one_and_ends_by_itself() -> None:
     assert again > version > 0
 
 
-def test_only_its_holder_extends_and_releases_it() -> None:
+def test_only_its_holder_extends_and_releases_a_lock() -> None:
     cluster, key = Cluster("n1"), KEYS[0]
     version = cluster.add(key)
     assert isinstance(version, int)
@@ -67,7 +67,7 @@ def test_in_a_cluster_that_grows_nothing_is_waited_for_and_nothing_is_granted_tw
     assert cluster.granted() == set(KEYS[30:])
 
 
-def test_after_a_crash_nobody_gets_a_lease_until_those_of_before_have_ended_or_are_back() -> None:
+def test_after_a_crash_no_lock_is_granted_until_earlier_ones_have_ended_or_are_back() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster.later(T)
     theirs = owned(cluster, "n2")
@@ -84,7 +84,7 @@ def test_after_a_crash_nobody_gets_a_lease_until_those_of_before_have_ended_or_a
 
 
 @pytest.mark.parametrize("tells", [True, False])
-def test_a_node_that_is_voted_out_and_runs_on_tells_that_nobody_holds_a_lock(tells: bool) -> None:
+def test_a_node_that_is_voted_out_and_runs_on_reports_that_its_locks_are_free(tells: bool) -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster.later(T)
     theirs = owned(cluster, "n2")
@@ -99,7 +99,23 @@ def test_a_node_that_is_voted_out_and_runs_on_tells_that_nobody_holds_a_lock(tel
     assert cluster.granted(theirs) == (set() if tells else set(theirs) - held)
 
 
-def test_an_owner_that_nobody_asked_for_a_lock_has_nobody_wait_when_it_stops() -> None:
+def test_the_report_of_a_stopped_node_is_passed_on_to_a_member_that_joined_meanwhile() -> None:
+    cluster = Cluster("n1", "n2")
+    theirs = owned(cluster, "n2")
+    held = cluster.granted(theirs[::2], 600.0)
+    stopped = cluster.nodes.pop("n2")  # it applies no further map
+    stopped.table.stop(cluster.now)
+    stopped.broadcast(cluster.now)
+    cluster.join("n3")
+    cluster.crash("n2")  # its stop is committed
+    gained = set(theirs) & set(owned(cluster, "n3"))
+    assert gained & held
+    assert gained - held
+    assert cluster.granted(sorted(gained)) == gained - held
+    assert cluster.nodes["n1"].table.to_pass_on() == []
+
+
+def test_an_owner_that_never_granted_a_lock_makes_nobody_wait_when_it_stops() -> None:
     cluster = Cluster("n1", "n2")
     cluster.later(T)
     cluster.join("n3")
@@ -108,7 +124,7 @@ def test_an_owner_that_nobody_asked_for_a_lock_has_nobody_wait_when_it_stops() -
 
 
 @pytest.mark.parametrize("ttl", [0.1, 3600.0])
-def test_the_wait_after_a_crash_is_one_lease_whatever_is_asked_for(ttl: float) -> None:
+def test_the_wait_after_a_crash_is_one_grace_period_whatever_the_ttl(ttl: float) -> None:
     cluster = Cluster("n1", "n2", "n3")
     theirs = owned(cluster, "n2")
     cluster.crash("n2")
@@ -120,7 +136,7 @@ def test_the_wait_after_a_crash_is_one_lease_whatever_is_asked_for(ttl: float) -
     assert cluster.granted(theirs, ttl) == set(theirs)
 
 
-def test_after_a_crash_holders_put_their_locks_back_for_one_lease() -> None:
+def test_after_a_crash_holders_can_put_their_locks_back_for_one_grace_period() -> None:
     cluster = Cluster("n1", "n2", "n3")
     key, late = owned(cluster, "n2")[:2]
     version, too_late = cluster.add(key, holder=7), cluster.add(late, holder=8)
@@ -171,7 +187,7 @@ def test_restarts_of_the_whole_cluster_keep_the_locks_and_nobody_waits(
     assert cluster.granted() == set(KEYS[30:])
 
 
-def test_what_was_saved_before_a_crash_is_not_believed() -> None:
+def test_records_saved_before_a_crash_are_not_trusted() -> None:
     cluster = Cluster("n1")
     cluster.stop("n1")
     saved = dict(cluster.disks)
@@ -182,7 +198,7 @@ def test_what_was_saved_before_a_crash_is_not_believed() -> None:
     assert not cluster.granted()
 
 
-def test_a_node_that_stops_cleanly_tells_what_it_granted_and_nobody_waits() -> None:
+def test_a_node_that_stops_cleanly_reports_its_locks_and_nobody_waits() -> None:
     cluster = Cluster("n1", "n2", "n3")
     cluster.later(T)
     theirs = owned(cluster, "n2")
@@ -194,7 +210,7 @@ def test_a_node_that_stops_cleanly_tells_what_it_granted_and_nobody_waits() -> N
     assert cluster.granted(sorted(held)) == held
 
 
-def test_a_drain_hands_over_what_was_granted_and_the_way_back_too() -> None:
+def test_locks_move_with_a_drain_and_back_with_a_restore() -> None:
     cluster = Cluster("n1", "n2", "n3")
     theirs = owned(cluster, "n2")
     assert cluster.granted(theirs[:3]) == set(theirs[:3])
@@ -213,7 +229,7 @@ def test_a_drain_hands_over_what_was_granted_and_the_way_back_too() -> None:
     assert cluster.granted(theirs) == set(theirs)
 
 
-def test_what_a_successor_does_not_know_its_own_successor_does_not_know_either() -> None:
+def test_a_slot_in_doubt_stays_in_doubt_when_it_moves_on() -> None:
     cluster = Cluster("n1", "n2", "n3")
     theirs = owned(cluster, "n2")
     cluster.crash("n2")
@@ -300,7 +316,7 @@ def test_each_message_that_is_asked_for_brings_other_locks(monkeypatch: pytest.M
     assert sorted(key for keys in messages for key in keys) == sorted(theirs)
 
 
-def test_a_request_about_slots_in_doubt_gets_on_if_their_old_records_fill_several_messages(
+def test_a_request_about_slots_in_doubt_is_answered_if_old_records_fill_several_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(locks, "MAX_REPORTED", 2)
@@ -325,7 +341,7 @@ def test_a_report_that_there_is_no_room_for_counts_as_none(monkeypatch: pytest.M
     assert not cluster.granted(owned(cluster, "n2"))
 
 
-def test_a_report_of_another_process_or_a_malformed_one_says_nothing() -> None:
+def test_a_report_of_another_process_or_a_malformed_one_is_ignored() -> None:
     cluster = Cluster("n1", "n2", "n3")
     theirs, table = owned(cluster, "n2"), cluster.nodes["n2"].table
     table.stop(cluster.now)
@@ -341,7 +357,7 @@ def test_a_report_of_another_process_or_a_malformed_one_says_nothing() -> None:
     assert not cluster.granted(theirs)
 
 
-def test_a_report_says_nothing_of_what_went_to_another_before() -> None:
+def test_a_report_does_not_vouch_for_slots_that_moved_to_another_node_before() -> None:
     """n2 lost the key to a node that granted it, crashed and restarted at once."""
     cluster = Cluster("n2")
     cluster.join("n1")
@@ -355,10 +371,10 @@ def test_a_report_says_nothing_of_what_went_to_another_before() -> None:
     assert cluster.granted([key]) == {key}
 
 
-def test_a_time_that_a_member_tells_can_be_told_to_the_next() -> None:
+def test_any_time_in_a_received_report_can_be_reported_again() -> None:
     records, slot = locks.Records(), slot_of(KEYS[0])
     report = Locks("n", "i", 1, 0, (slot,), (1,), (1,), (0,), (KEYS[0],), (7,), (1,), (2**63 - 1,))
-    records.hear(report, 0.0)
+    records.receive(report, 0.0)
     assert 0 < records.report(Member("n", ""), 1, [slot], 0.0).left_ms[0] < 2**63
 
 

@@ -22,14 +22,14 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.locks import PATIENCE_S, is_lock
 
 
-def test_names_of_leases_are_told_from_keys() -> None:
+def test_names_of_locks_are_distinguished_from_keys() -> None:
     assert all(map(is_lock, KEYS))
     assert is_lock(Space(b"users").locks().prefix + b"m123")
     assert not is_lock(Space(b"").wire("\0lock:a"))
     assert not is_lock(Space(b"users").wire("x"))
 
 
-def test_one_lease_a_request_with_a_time_to_live() -> None:
+def test_a_request_takes_one_lock_and_needs_a_ttl() -> None:
     world = World()
     bad = (
         Store(1, tuple(KEYS[:2]), (0, 0), b"\0\0", (1.0,)),

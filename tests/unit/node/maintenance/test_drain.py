@@ -14,7 +14,9 @@ from tiercluster.tiermap import TIERS, AdminState, Health, Tier
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
-def test_a_drained_cold_store_is_emptied_and_closed_before_it_is_said(is_alone: bool) -> None:
+def test_a_drained_cold_store_is_emptied_and_closed_before_the_drain_is_reported(
+    is_alone: bool,
+) -> None:
     world = only(Tier.COLD, is_alone=is_alone)
     world.store("k", b"v")
     world.recover(Tier.HOT)
@@ -33,7 +35,7 @@ def test_a_drained_cold_store_is_emptied_and_closed_before_it_is_said(is_alone: 
 
 
 @pytest.mark.parametrize("admin", [AdminState.DRAINING, AdminState.OUT])
-def test_so_is_one_that_has_failed_or_was_drained_while_its_node_was_down(
+def test_a_store_that_failed_or_was_drained_while_its_node_was_down_is_closed(
     admin: AdminState,
 ) -> None:
     world = only(Tier.COLD)
@@ -111,7 +113,7 @@ def test_a_node_that_starts_while_its_cold_tier_is_drained_closes_the_store() ->
     assert (world.place("k"), world.get("k")) == ("cold", b"w")
 
 
-def test_a_drain_is_told_again_until_the_map_shows_it() -> None:
+def test_a_finished_drain_is_reported_again_until_the_map_shows_it() -> None:
     world = World()
     world.set_tier(Tier.HOT, admin=AdminState.DRAINING)
     world.tick(0.1, 45)

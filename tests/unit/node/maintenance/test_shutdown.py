@@ -62,7 +62,7 @@ def test_entries_expire_by_the_wall_clock_through_any_number_of_processes() -> N
         assert values.ttls[0] == pytest.approx(WALL + 200.0 - wall, abs=0.1)
 
 
-def test_what_was_deleted_touched_or_cleared_does_not_come_back_after_a_restart() -> None:
+def test_deletes_touches_and_clears_hold_after_a_restart() -> None:
     world = only(Tier.COLD)
     for name in ("kept", "deleted", "touched", "expired", "cleared"):
         world.store(name, b"v", ttl=1.0 if name == "expired" else None)
@@ -76,7 +76,7 @@ def test_what_was_deleted_touched_or_cleared_does_not_come_back_after_a_restart(
     assert [world.get(name) for name in names] == [b"v", None, None, None, None]
 
 
-def test_only_slots_that_are_still_this_node_s_are_taken_over() -> None:
+def test_only_slots_that_this_node_still_owns_are_adopted() -> None:
     world = only(Tier.COLD)
     fill(world, 50)
     stop(world)
@@ -89,7 +89,7 @@ def test_only_slots_that_are_still_this_node_s_are_taken_over() -> None:
     assert 10 < found < 40
 
 
-def test_what_the_disk_did_not_take_in_time_is_a_miss_after_a_restart() -> None:
+def test_an_entry_that_the_disk_did_not_take_in_time_is_a_miss_after_a_restart() -> None:
     world = World(is_alone=True)
     fill(world, 60)
     world.cold.failing = FailureKind.TIMEOUT
@@ -155,7 +155,7 @@ def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over
     assert world.shard.shutdown.unsaved == 100
 
 
-def test_what_a_full_disk_evicts_during_a_stop_is_not_saved() -> None:
+def test_entries_that_a_full_disk_evicts_during_a_stop_count_as_unsaved() -> None:
     world = World(settings(cold=MiB), is_alone=True)
     fill(world, 100)
     held = world.shard.store.held

@@ -173,7 +173,7 @@ def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> by
     return reply.body if reply.fields.sizes[0] >= 0 else None
 
 
-def test_what_was_this_node_s_own_is_there_after_a_clean_stop_and_a_start() -> None:
+def test_owned_entries_survive_a_clean_restart() -> None:
     """Without this, the other tests would prove nothing."""
     committed = Committed()
     world = Shutdown(committed)
@@ -204,7 +204,7 @@ def test_while_the_store_is_closed_nothing_is_confirmed() -> None:
     assert found_after_a_start(committed, world.disk, name) is None
 
 
-def test_what_an_owner_changed_without_a_node_that_stops_is_not_taken_over() -> None:
+def test_a_copy_that_its_owner_changed_during_the_stop_is_not_adopted() -> None:
     committed = Committed()
     world = Shutdown(committed)
     name = a_key(committed.map, "n3", "n1")

@@ -51,7 +51,7 @@ def test_a_change_is_sent_once_to_each_watcher() -> None:
     assert node.watches.count == 2
 
 
-def test_what_changes_together_is_one_message() -> None:
+def test_keys_that_change_together_are_recalled_in_one_message() -> None:
     node = Node(b"a")
     node.watch(b"a", K, L, M)
     node.fire(K, L)
@@ -60,7 +60,7 @@ def test_what_changes_together_is_one_message() -> None:
     assert node.told() == [(b"a", 2, (M,))]
 
 
-def test_a_read_is_registered_after_all_that_was_told_before() -> None:
+def test_a_watch_is_numbered_after_all_earlier_recalls() -> None:
     """Otherwise the client would mistake earlier invalidations for those of its read, or miss later
     ones."""
     node = Node(b"a")
@@ -72,19 +72,19 @@ def test_a_read_is_registered_after_all_that_was_told_before() -> None:
     assert node.told() == [(b"a", 1, (K,)), (b"a", 2, (K,))]
 
 
-def test_a_lease_counts_all_that_was_told() -> None:
+def test_a_lease_covers_all_earlier_recalls() -> None:
     node = Node(b"a")
     node.watch(b"a", K)
     node.fire(K)
     assert node.renew(b"a", node.subscriptions[b"a"]).seq == 1
 
 
-def test_a_client_that_is_not_known_is_not_told() -> None:
+def test_an_unknown_client_gets_no_recalls() -> None:
     assert Node().watch(b"a", K) == NOT_WATCHING
 
 
 @pytest.mark.parametrize(("subscription", "identity"), [(0, b"a"), (99, b"a"), (None, b"another")])
-def test_another_subscription_or_connection_begins_with_nothing(
+def test_another_subscription_or_connection_begins_without_watches(
     subscription: int | None, identity: bytes
 ) -> None:
     node = Node(b"a")
@@ -98,7 +98,7 @@ def test_another_subscription_or_connection_begins_with_nothing(
     assert node.watches.count == 0
 
 
-def test_the_same_subscription_goes_on() -> None:
+def test_renewing_a_subscription_keeps_its_watches() -> None:
     node = Node(b"a")
     node.watch(b"a", K)
     assert node.renew(b"a", node.subscriptions[b"a"]).subscription == node.subscriptions[b"a"]
@@ -119,7 +119,7 @@ def test_a_client_that_is_silent_is_forgotten() -> None:
     assert node.told() == [(b"b", 1, (K,))]
 
 
-def test_what_was_not_found_is_not_watched() -> None:
+def test_a_key_that_was_not_found_is_not_watched() -> None:
     node = Node(b"a")
     assert node.watch(b"a", K, L).added == {K, L}
     assert node.watch(b"a", L, M).added == {M}
@@ -129,7 +129,7 @@ def test_what_was_not_found_is_not_watched() -> None:
     assert node.watches.count == 0
 
 
-def test_a_prefix_fires_its_keys_whether_they_have_entries_or_not() -> None:
+def test_a_prefix_delete_recalls_its_keys_whether_they_have_entries_or_not() -> None:
     node = Node(b"a")
     node.watch(b"a", b"\0x1", b"\0x2", b"\0y")
     for key in (b"\0x1", b"\0x2", b"\0y"):
@@ -171,7 +171,7 @@ def test_when_all_watch_too_much_the_one_with_the_most_drops_everything(
     assert node.watches.count == 2
 
 
-def test_dropped_watches_go_a_few_at_a_time_and_tell_nobody(
+def test_dropped_watches_go_a_few_at_a_time_and_cause_no_recall(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "TIDY_KEYS", 2)
@@ -203,14 +203,14 @@ def test_a_prefix_with_very_many_watches_makes_all_drop_everything(
     assert node.watches.emptied == 1
 
 
-def test_there_are_only_so_many_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_clients_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_WATCHERS", 1)
     node = Node(b"a")
     assert node.renew(b"b") == NOT_WATCHING
     assert node.renew(b"a", node.subscriptions[b"a"]).subscription == node.subscriptions[b"a"]
 
 
-def test_a_message_holds_only_so_many_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_keys_in_a_recall_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_RECALLED_KEYS", 2)
     node = Node(b"a")
     node.watch(b"a", K, L, M)

@@ -75,7 +75,7 @@ class NearWorld(CoreWorld):
         return [r.fields for _, r in self.sent if isinstance(r.fields, Invalidated)]
 
 
-def test_a_watched_read_says_what_a_copy_needs() -> None:
+def test_a_watched_read_returns_what_a_near_copy_needs() -> None:
     world = NearWorld()
     world.store("k", b"12", ttl=30.0)
     reply = world.watch("k", "other")
@@ -99,7 +99,7 @@ WRITES: list[tuple[Fields, bytes]] = [
 
 
 @pytest.mark.parametrize(("fields", "body"), WRITES, ids=lambda f: type(f).__name__)
-def test_every_write_is_told_before_it_is_answered(fields: Fields, body: bytes) -> None:
+def test_every_write_is_recalled_before_it_is_answered(fields: Fields, body: bytes) -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
@@ -124,7 +124,7 @@ def test_every_write_is_told_before_it_is_answered(fields: Fields, body: bytes) 
     ],
     ids=lambda f: type(f).__name__,
 )
-def test_a_write_is_told_when_the_entry_was_evicted_since(fields: Fields) -> None:
+def test_a_write_is_recalled_also_if_the_entry_was_evicted_since(fields: Fields) -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
@@ -137,7 +137,7 @@ def test_a_write_is_told_when_the_entry_was_evicted_since(fields: Fields) -> Non
     assert [told.keys for told in world.news()] == [(key("k"),)]
 
 
-def test_a_write_that_changes_nothing_is_not_told() -> None:
+def test_a_write_that_changes_nothing_causes_no_recall() -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
@@ -146,7 +146,7 @@ def test_a_write_that_changes_nothing_is_not_told() -> None:
     assert world.news() == []
 
 
-def test_what_was_not_found_is_not_told() -> None:
+def test_a_key_that_was_not_found_is_not_recalled() -> None:
     world = NearWorld()
     world.watch("k")
     world.store("k", b"1")
@@ -161,7 +161,7 @@ def test_a_refused_read_is_not_watched() -> None:
     assert world.news() == []
 
 
-def test_nobody_is_told_whose_lease_was_never_asked_for() -> None:
+def test_a_client_that_never_asked_for_a_lease_gets_no_recalls() -> None:
     world = NearWorld()
     world.store("k", b"1")
     fields = WatchGet((key("k"),), b"stranger")
@@ -194,7 +194,7 @@ def test_a_node_alone_grants_the_longest_lease_and_no_more() -> None:
     assert world.lease().valid_ms == int(NEAR_LEASE_S * 1000)
 
 
-def test_a_node_that_is_closed_lets_no_copy_live() -> None:
+def test_a_node_whose_gate_is_closed_grants_no_time() -> None:
     world = NearWorld()
     world.step(Withhold(frozenset(), False))
     assert world.lease(world.subscription).valid_ms == 0
@@ -212,7 +212,7 @@ def test_another_ring_drops_everything() -> None:
     assert world.lease(world.subscription).seq == 1
 
 
-def test_what_is_told_goes_out_before_the_lease_that_counts_it() -> None:
+def test_a_recall_goes_out_before_the_lease_that_covers_it() -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")

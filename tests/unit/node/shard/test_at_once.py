@@ -20,7 +20,7 @@ def read(world: World, names: list[str | int]) -> tuple[Values, bytes]:
     return values, body
 
 
-def test_what_is_in_memory_is_answered_and_what_is_on_disk_left_out() -> None:
+def test_values_in_memory_are_answered_and_those_on_disk_left_out() -> None:
     world = World(settings(hot=MiB, warm=MiB, cold=16 * MiB))
     fill(world, 150)
     world.tick(times=20)

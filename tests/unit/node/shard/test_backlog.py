@@ -47,7 +47,7 @@ def test_bulk_requests_are_served_in_order_a_few_in_a_turn_and_once_for_a_connec
     assert not waiting.waiting
 
 
-def test_above_the_limit_a_request_is_left_to_be_served_at_once(
+def test_above_the_limit_a_bulk_request_is_not_deferred(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Making room for a large one could mean serving thousands in one turn."""
@@ -73,7 +73,9 @@ def test_reads_wait_while_their_connection_is_clogged() -> None:
     assert not waiting.held
 
 
-def test_above_their_limit_such_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_above_the_limit_reads_of_a_clogged_connection_are_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(backlog_module, "MOST_HELD_BYTES", 1000)
     served: list[int] = []
     waiting = backlog_of(served, {b"a"})

@@ -40,7 +40,9 @@ def counted(world: CoreWorld, name: str) -> int:
     return dict(stats[-1].counters).get(name, 0)
 
 
-def test_near_caches_beyond_their_limits(world: CoreWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_near_caches_beyond_their_limits_are_counted(
+    world: CoreWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(near_cache, "MAX_WATCHERS", 1)
     monkeypatch.setattr(near_cache, "MAX_WATCHES", 1)
     for client in (CLIENT, b"another-"):
@@ -50,20 +52,20 @@ def test_near_caches_beyond_their_limits(world: CoreWorld, monkeypatch: pytest.M
     assert (counted(world, "near_clients_refused"), counted(world, "near_caches_emptied")) == (1, 1)
 
 
-def test_a_subscriber_too_many(world: CoreWorld) -> None:
+def test_a_subscriber_beyond_the_limit_is_counted(world: CoreWorld) -> None:
     world.core._subscribers._limit = 0
     send(world, Kind.SUBSCRIBE, Subscribe(0))
     assert counted(world, "subscribers_refused") == 1
 
 
-def test_a_write_that_is_forgotten_early(world: CoreWorld) -> None:
+def test_a_write_that_is_forgotten_early_is_counted(world: CoreWorld) -> None:
     world.core._requests.retries.answers = writes = RequestDedup(limit=1)
     for rid in range(3):
         writes.begin(CLIENT, rid, world.now + 5, world.now)
     assert counted(world, "writes_forgotten") == 2
 
 
-def test_a_push_that_finds_no_room(world: CoreWorld) -> None:
+def test_a_push_that_finds_no_room_is_counted(world: CoreWorld) -> None:
     world.step(NotSent(ToClient(b"c", Mock(kind=Kind.INVALIDATE))))
     assert counted(world, "pushes_dropped") == 1
 

@@ -38,7 +38,7 @@ def store(value: bytes) -> Store:
     return put(key("k"), value)
 
 
-def test_a_client_that_subscribed_is_told_what_changes_in_the_map() -> None:
+def test_a_subscriber_gets_the_changes_of_the_map() -> None:
     world = CoreWorld()
     subscribe = Request(Kind.SUBSCRIBE, 5, 0, 0, CLIENT, False, Subscribe(0))
     world.step(Requested(b"c", subscribe))
@@ -52,7 +52,9 @@ def test_a_client_that_subscribed_is_told_what_changes_in_the_map() -> None:
 
 
 @pytest.mark.parametrize(("ring_version", "pinged"), [(2, []), (3, [9])])
-def test_only_new_owners_are_confirmed_at_once(ring_version: int, pinged: list[int]) -> None:
+def test_only_a_new_ring_is_confirmed_to_the_peers_at_once(
+    ring_version: int, pinged: list[int]
+) -> None:
     world = CoreWorld()
     with mock.patch.object(world, "send_peer") as send:
         for version in range(3, 10):
@@ -186,7 +188,7 @@ def test_that_the_keys_had_moved_is_said_once() -> None:
     assert world.replies[b"new", 8].status is Status.OK
 
 
-def test_in_a_minority_a_peer_is_not_told_what_it_has_no_copy_of() -> None:
+def test_in_a_minority_the_audit_of_a_peer_is_refused() -> None:
     """It would take its copies for stale; a client is answered."""
     n3 = Member("n3", "a:3", incarnation="y")
     three = replace(WITH_N2, version=3, ring_version=3, members=(*WITH_N2.members, n3), replicas=2)
@@ -202,7 +204,7 @@ def test_in_a_minority_a_peer_is_not_told_what_it_has_no_copy_of() -> None:
     assert world.ask(2, peek).status is Status.OK
 
 
-def test_a_voter_that_is_not_in_the_map_says_whom_it_waits_for() -> None:
+def test_a_voter_that_is_not_in_the_map_reports_whom_it_waits_for() -> None:
     world = CoreWorld(TierMap())
     said = [report.reason for report in world.reports if isinstance(report, ServingChanged)]
     assert said == ["waiting for the other voters: n2"]

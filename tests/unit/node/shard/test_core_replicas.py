@@ -27,7 +27,7 @@ from tiercluster.node.shard.events import TurnBegan, TurnEnded
 from tiercluster.tiermap import Health, Tier
 
 
-def test_a_write_and_a_read_of_it_are_answered_when_the_copy_is_there() -> None:
+def test_a_write_and_a_read_of_it_are_answered_when_the_replica_has_confirmed() -> None:
     world = World()
     name = key_of("n1", "n2")
     written, read = world.begin(1, put(name), b"v"), world.get(2, name)
@@ -65,14 +65,14 @@ def test_a_write_that_only_cold_takes_is_answered_when_the_disk_and_the_replica_
     assert status(later) is Status.OK
 
 
-def test_when_the_copy_goes_down_the_answer_goes_out() -> None:
+def test_a_held_answer_is_sent_when_its_replica_goes_down() -> None:
     world = World()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     world.use(map_of(2, N1, down(N2, 2), N3))
     assert status(written) is Status.OK
 
 
-def test_a_write_that_nobody_else_is_known_to_have_when_its_key_goes_has_moved() -> None:
+def test_an_unconfirmed_write_whose_key_changes_owner_is_answered_with_moved() -> None:
     two = map_of(2, N1, N2, down(N3, 1))
     world = World(two)
     name = key_of("n3", "n1")
@@ -156,7 +156,7 @@ def test_in_a_minority_answers_wait_for_nobody_and_afterwards_the_peers_forget()
     assert status(read) is Status.OK
 
 
-def test_an_audit_that_waits_for_a_copy_is_not_answered_when_the_copies_are_let_go() -> None:
+def test_a_held_audit_is_refused_when_replication_is_suspended() -> None:
     """The peer would compare its copy with a write that it was never sent."""
     world = World(on_quorum_loss="serve")
     name = key_of("n1", "n2")
@@ -190,7 +190,7 @@ def test_a_read_that_ends_a_minority_does_not_wait_for_the_next_timer() -> None:
 
 
 @pytest.mark.parametrize("mode", ["fence", "read_only"])
-def test_where_a_minority_does_not_write_the_copies_are_not_let_go(mode: str) -> None:
+def test_a_minority_that_takes_no_writes_does_not_suspend_replication(mode: str) -> None:
     world = World(on_quorum_loss=mode)
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     for _ in range(20):

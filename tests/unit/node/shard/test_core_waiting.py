@@ -87,7 +87,7 @@ def version_of(world: World, name: bytes, value: bytes) -> int:
 
 
 @pytest.mark.parametrize("is_stored", [True, False])
-def test_of_two_cas_one_of_which_waits_while_another_owner_takes_the_other_one_wins(
+def test_a_cas_that_waits_while_another_owner_takes_a_rival_cas_does_not_also_win(
     is_stored: bool,
 ) -> None:
     world = World(EARLIER)
@@ -162,7 +162,7 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
 
 
 @pytest.mark.parametrize(("turns", "is_given_up"), [(1, False), (28, True)])
-def test_the_disk_is_late_only_by_the_time_in_which_the_shard_listened(
+def test_a_stall_of_the_shard_does_not_count_against_the_disk(
     turns: int, is_given_up: bool
 ) -> None:
     world = World()

@@ -19,7 +19,7 @@ SERVING = ServingChanged(True, "", 0)
 
 @pytest.mark.parametrize("on_quorum_loss", ["serve", "read_only", "fence"])
 @pytest.mark.parametrize("write_ack", ["all", "owner"])
-def test_a_node_tells_what_it_does_without_a_quorum_and_when_it_answers_a_write(
+def test_the_status_has_the_settings_for_quorum_loss_and_write_ack(
     on_quorum_loss: str, write_ack: str
 ) -> None:
     config = replace(settings(), on_quorum_loss=on_quorum_loss, write_ack=write_ack)

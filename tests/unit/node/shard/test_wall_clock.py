@@ -101,7 +101,7 @@ def test_a_lease_is_held_and_served_through_a_jump(wall: float) -> None:
 
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM, Tier.COLD])
 @pytest.mark.parametrize("wall", JUMPS)
-def test_a_time_to_live_is_what_it_was(tier: Tier, wall: float) -> None:
+def test_a_jump_of_the_wall_clock_changes_no_ttl(tier: Tier, wall: float) -> None:
     world = only(tier)
     world.send(Store(0, (key("k"),), (1,), b"\0", (10.0,)), b"v")
     world.tick()

@@ -36,7 +36,9 @@ def misses_over_lru(names: list[int], capacity: int) -> float:
 
 @settings(max_examples=100)
 @given(steps=st.lists(st.tuples(st.sampled_from("aahrdv"), st.integers(0, 9)), max_size=80))
-def test_it_holds_what_was_added_and_not_given_up(steps: list[tuple[str, int]]) -> None:
+def test_the_policy_holds_the_entries_that_were_added_and_not_removed(
+    steps: list[tuple[str, int]],
+) -> None:
     policy = S3Fifo()
     rows: dict[bytes, int] = {}
     costs: dict[bytes, int] = {}
@@ -61,7 +63,7 @@ def test_it_holds_what_was_added_and_not_given_up(steps: list[tuple[str, int]]) 
     assert policy.victim() == policy._small_bytes == 0
 
 
-def test_what_is_read_again_and_again_survives_what_is_not() -> None:
+def test_entries_that_are_read_often_outlive_those_that_are_not() -> None:
     policy = S3Fifo()
     loved = [policy.add(b"loved %d" % n, 1) for n in range(5)]
     for number in range(200):
@@ -72,7 +74,7 @@ def test_what_is_read_again_and_again_survives_what_is_not() -> None:
             assert not evict(policy).startswith(b"loved")
 
 
-def test_a_scan_does_not_wash_out_what_was_read() -> None:
+def test_a_scan_does_not_evict_entries_that_were_read() -> None:
     working_set = [n % 50 for n in range(500)]
     assert misses_over_lru(working_set + list(range(1000, 3000)) + working_set, 100) < 1
 
@@ -89,7 +91,7 @@ def test_a_key_that_comes_back_soon_is_spared_probation() -> None:
 
 
 @pytest.mark.parametrize("pause", [30, 80, 120])
-def test_it_keeps_up_with_lru_where_only_recency_counts(pause: int) -> None:
+def test_the_policy_keeps_up_with_lru_where_only_recency_counts(pause: int) -> None:
     chance = random.Random(pause)
     names: list[int] = []
     for newest in range(10_000):

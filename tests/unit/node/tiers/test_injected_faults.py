@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
 
 
-def test_hang_and_slow_hold_up_as_long_as_they_say() -> None:
+def test_hang_and_slow_delay_an_operation_by_their_time() -> None:
     held: list[float] = []
     faults = Faults(held.append)
     faults.use(FaultPlan("slow", ms=30))
@@ -19,7 +19,7 @@ def test_hang_and_slow_hold_up_as_long_as_they_say() -> None:
     assert held == [0.03, 1.0]
 
 
-def test_a_fault_with_a_time_is_over_by_itself() -> None:
+def test_a_fault_with_a_duration_ends_by_itself() -> None:
     now = [100.0]
     faults = Faults(lambda _: None, lambda: now[0])
     faults.use(FaultPlan("eio", for_ms=1500))
@@ -36,7 +36,7 @@ def test_a_fault_with_a_time_is_over_by_itself() -> None:
 
 
 @given(st.floats(0, 1), st.integers(1, 2000))
-def test_the_rate_is_kept_by_counting(rate: float, calls: int) -> None:
+def test_a_fault_hits_exactly_its_share_of_operations(rate: float, calls: int) -> None:
     plan = FaultPlan("eio", rate=rate)
     assert abs(sum(plan.hits(i) for i in range(calls)) - rate * calls) <= 1
 

@@ -35,7 +35,7 @@ def test_a_fault_of_cold_is_passed_on_and_nonsense_is_refused() -> None:
         assert world.answers[world.send(wrong)][0] is Status.BAD_REQUEST
 
 
-def test_a_fault_in_memory_with_a_time_is_over_by_itself() -> None:
+def test_a_fault_in_memory_with_a_duration_ends_by_itself() -> None:
     world = World()
     world.ask(Fault("hot", "eio", 0.0, 1.0, 500.0))
     hot = world.shard.store.hot.faults

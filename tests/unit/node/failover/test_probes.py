@@ -50,7 +50,7 @@ def test_a_tier_that_is_out_keeps_everything_if_space_comes_back_soon() -> None:
     assert kept(world) == ENTRIES
 
 
-def test_later_it_gives_back_what_is_needed_and_counts_that_as_a_loss() -> None:
+def test_a_disk_that_stays_full_is_trimmed_and_that_counts_as_a_loss() -> None:
     world = with_entries_on_disk()
     world.fail(Tier.COLD)
     world.cold.room_bytes = 0.75 * world.cold.size_bytes
@@ -60,7 +60,7 @@ def test_later_it_gives_back_what_is_needed_and_counts_that_as_a_loss() -> None:
     assert 65 <= kept(world) == ENTRIES - counter(world, "tier_lost") < 75
 
 
-def test_or_everything_if_that_is_not_enough() -> None:
+def test_a_disk_is_trimmed_to_nothing_if_less_does_not_help() -> None:
     world = with_entries_on_disk()
     world.fail(Tier.COLD)
     world.cold.room_bytes = 0
@@ -68,7 +68,7 @@ def test_or_everything_if_that_is_not_enough() -> None:
     assert (world.cold.blocks, counter(world, "tier_lost")) == ({}, ENTRIES)
 
 
-def test_it_gives_back_blocks_whose_entries_were_given_up_before() -> None:
+def test_a_trim_also_frees_blocks_whose_entries_were_given_up_before() -> None:
     world = with_entries_on_disk()
     world.fail(Tier.COLD)
     world.recover(Tier.COLD, keep=False)

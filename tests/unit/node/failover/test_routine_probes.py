@@ -47,7 +47,7 @@ def test_a_disk_that_fails_while_nobody_uses_it_fails_over(kind: FailureKind) ->
 
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM])
 @pytest.mark.parametrize("kind", ["eio", "corrupt", "hang", "enospc"])
-def test_so_does_a_tier_in_memory(tier: Tier, kind: str) -> None:
+def test_a_memory_tier_that_fails_while_nobody_uses_it_fails_over(tier: Tier, kind: str) -> None:
     world = World()
     inject(world, tier, kind)
     idle(world, EACH_S + 2)
@@ -83,7 +83,7 @@ def test_probes_are_held_to_the_rate_of_the_breaker(rate: float, is_out: bool) -
     assert bool(trips(world)) is is_out
 
 
-def test_a_failed_probe_that_an_operator_asked_for_starts_them_too() -> None:
+def test_a_failed_probe_of_an_operator_starts_routine_probes() -> None:
     world = World()
     world.cold.failing = K.IO_ERROR
     world.shard.probes.probe(Tier.COLD, world.now)
