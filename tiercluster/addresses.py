@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import re
 import socket
@@ -80,3 +81,16 @@ def resolve(address: str) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
     found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     family, _, _, _, where = min(found, key=lambda one: one[0] != socket.AF_INET)
     return family, where
+
+
+def port_problem(where: str) -> str:
+    """Why this address cannot be bound now; empty if it is free."""
+    try:
+        family, name = resolve(where)
+        with socket.socket(family, socket.SOCK_STREAM) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(name)
+    except OSError as error:
+        hint = "; is another node running?" if error.errno == errno.EADDRINUSE else ""
+        return (error.strerror or str(error)).lower() + hint
+    return ""

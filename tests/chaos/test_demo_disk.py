@@ -14,7 +14,7 @@ from tests.harness.process import python_output
 SCRIPT = """
 import sys
 from pathlib import Path
-from tiercluster.cli.demo import disk as demo_disk
+from tiercluster.cli.lab.demo import disk as demo_disk
 from tiercluster.node.failures import Failure
 from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.tiers.injected_faults import Faults

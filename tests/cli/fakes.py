@@ -14,8 +14,8 @@ import cbor2
 
 from tests.harness.memory_cluster import Answer, MemoryCluster, joined
 from tiercluster import Client
-from tiercluster.cli.connections import look_through
-from tiercluster.cli.session import Invocation
+from tiercluster.cli.connections import read_view
+from tiercluster.cli.invocation import Invocation
 from tiercluster.cluster.errors import Refused, TierclusterError, Unavailable, UnknownRef
 from tiercluster.cluster.protocol.messages import (
     Decided,
@@ -108,7 +108,7 @@ class FakeCluster(MemoryCluster):
         return status_from(self.status_dict(node))
 
     def view(self) -> View:
-        return look_through(FakeAdmin(self))
+        return read_view(FakeAdmin(self))
 
 
 def status_from(plain: dict[str, Any]) -> NodeStatus:

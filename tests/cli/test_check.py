@@ -68,7 +68,7 @@ def trouble(cluster: FakeCluster, what: str) -> None:
         ("", "--keys /nowhere --no-such", 3, "UNKNOWN - No such option"),
     ],
 )
-def test_one_line_and_its_code(
+def test_check_prints_one_line_and_exits_with_its_level(
     run: Run, cluster: FakeCluster, what: str, arguments: str, code: int, text: str
 ) -> None:
     trouble(cluster, what)
@@ -79,14 +79,14 @@ def test_one_line_and_its_code(
     assert not bar or FIGURES.fullmatch(figures)
 
 
-def test_a_drained_tier_is_named_and_no_alarm(run: Run, cluster: FakeCluster) -> None:
+def test_a_drained_tier_is_listed_without_an_alarm(run: Run, cluster: FakeCluster) -> None:
     assert run("tier", "drain", "n2/cold").code == 0
     cluster.apply(drained("n2/cold"))
     ran = run("check")
     assert (ran.code, ran.out.partition(" | ")[0]) == (0, "TIERCLUSTER OK - n2/cold is DRAINED")
 
 
-def test_it_ends_in_its_time_whatever_hangs() -> None:
+def test_check_ends_within_its_timeout_if_a_call_hangs() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         where = f"127.0.0.1:{silent.getsockname()[1]}"
         command = [sys.executable, "-m", "tiercluster", "check", "-t", "100ms", "--cluster", where]

@@ -22,13 +22,13 @@ def write(tmp_path: Path, text: str) -> Path:
     return file
 
 
-def test_without_anything_the_defaults_hold() -> None:
+def test_the_defaults_hold_without_file_variables_or_flags() -> None:
     effective = load(None, {})
     assert effective.settings == NodeSettings()
     assert set(effective.origins.values()) == {"default"}
 
 
-def test_later_sources_win_and_say_so(tmp_path: Path) -> None:
+def test_later_sources_win_and_are_named_as_the_origin(tmp_path: Path) -> None:
     file = write(tmp_path, 'id = "a"\nweight = 2\n[hot]\nsize = "1MiB"\n')
     effective = load(
         file,
@@ -124,12 +124,12 @@ def test_a_follower_needs_no_raft_address() -> None:
 @pytest.mark.parametrize(
     "text", ["a = " + "[" * 3000, "weight = " + "9" * 5000], ids=["deep", "long"]
 )
-def test_what_is_too_deep_or_too_long_to_be_read_is_no_toml(text: str) -> None:
+def test_excessive_nesting_or_numbers_are_invalid_toml(text: str) -> None:
     with pytest.raises(ConfigError, match="f is not valid TOML"):
         from_toml(text, "f")
 
 
-def test_all_wrong_names_are_told_at_once(tmp_path: Path) -> None:
+def test_all_unknown_names_are_reported_at_once(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         load(write(tmp_path, "lisen = 1\ndatta = 2\n"), {})
     assert len(caught.value.problems) == 2
@@ -140,7 +140,7 @@ def test_an_unknown_variable_is_an_error_with_the_closest_name() -> None:
         load(None, {"TIERCLUSTER_LISEN": "h:1"})
 
 
-def test_variables_of_clients_and_of_kubernetes_are_nobodys_mistake() -> None:
+def test_variables_of_clients_and_of_kubernetes_are_ignored() -> None:
     foreign = {
         "TIERCLUSTER_CLUSTER": "h:1",
         "TIERCLUSTER_NAMESPACE": "x",
@@ -166,7 +166,7 @@ def test_peers_are_a_table_a_list_or_a_text(tmp_path: Path, peers: str) -> None:
     assert settings.peers == (("n2", "h:1"), ("n3", "h:2"))
 
 
-def test_the_raft_port_stands_beside_the_client_port() -> None:
+def test_the_default_raft_port_follows_from_the_client_port() -> None:
     effective = load(None, {}, {"listen": "127.0.0.1:7710"})
     assert effective.settings.raft == "127.0.0.1:7810"
     assert effective.origins["raft"] == "listen + 100"
@@ -184,7 +184,9 @@ def test_the_raft_port_stands_beside_the_client_port() -> None:
         ({"listen": "10.0.0.1:1", "keys": "dir"}, 0),
     ],
 )
-def test_off_loopback_needs_keys_or_a_word(flags: dict[str, Any], open_addresses: int) -> None:
+def test_an_address_off_loopback_needs_keys_or_insecure(
+    flags: dict[str, Any], open_addresses: int
+) -> None:
     assert len(exposed(load(None, {}, flags).settings)) == open_addresses
 
 
@@ -197,14 +199,14 @@ def test_config_check_prints_each_setting_with_its_origin(run: Run, tmp_path: Pa
     assert "96MiB" in run("config", "check", str(file)).out
 
 
-def test_config_check_of_a_bad_file_is_2_and_one_line(run: Run, tmp_path: Path) -> None:
+def test_config_check_of_a_bad_file_exits_2_with_one_line(run: Run, tmp_path: Path) -> None:
     ran = run("config", "check", str(write(tmp_path, "lisen = 1")))
     assert (ran.code, ran.out) == (2, "")
     assert "did you mean listen?" in ran.err
     assert ran.err.count("\n") == 1
 
 
-def test_what_config_check_prints_can_be_written_back(run: Run, tmp_path: Path) -> None:
+def test_the_output_of_config_check_can_be_written_back(run: Run, tmp_path: Path) -> None:
     document = run("config", "check", str(write(tmp_path, 'peers = ["n2=h:1"]')), "--json").json
     given = {name: entry["value"] for name, entry in document.items() if entry["value"] is not None}
     assert load(None, {}, given).settings == load(tmp_path / "node.toml", {}).settings
@@ -214,7 +216,7 @@ PAGE = ROOT / "docs" / "configuration.md"
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-def test_the_page_has_every_setting_with_its_default(name: str) -> None:
+def test_the_docs_list_every_setting_with_its_default(name: str) -> None:
     table, _, key = name.rpartition(".")
     tiers = ("hot", "warm", "cold")
     row = next(line for line in PAGE.read_text().splitlines() if line.startswith(f"| `{key}` |"))
@@ -232,6 +234,6 @@ def _as_on_the_page(value: Any) -> str:
     return f"{value:.4g}" if isinstance(value, float) else str(value)
 
 
-def test_the_example_of_the_page_is_a_configuration() -> None:
+def test_the_example_in_the_docs_is_a_valid_configuration() -> None:
     example = PAGE.read_text().split("```toml\n")[1].split("```")[0]
     assert from_toml(example, "page")["cold.size"].value == "100GiB"

@@ -20,7 +20,7 @@ def everything(client: Client) -> dict[str, Any]:
     return client.get_many(client.scan())
 
 
-def test_what_was_set_is_printed_with_a_line_end(run: Run, client: Client) -> None:
+def test_get_prints_the_value_with_a_newline(run: Run, client: Client) -> None:
     assert run("set", "greeting", "hello", "--ttl", "60").out == ""
     assert 30 < client.ttl("greeting") <= 60
     assert run("get", "greeting").out == "hello\n"
@@ -31,14 +31,14 @@ def test_a_value_is_text_even_if_it_looks_like_a_number(run: Run, client: Client
     assert everything(client) == {"n": "42"}
 
 
-def test_dashes_carry_bytes_exactly(run: Run, client: Client) -> None:
+def test_stdin_and_stdout_carry_bytes_exactly(run: Run, client: Client) -> None:
     content = bytes(range(256)) + b"\n\n"
     assert run("set", "blob", "-", stdin=content).code == 0
     assert client.get("blob") == content
     assert run("get", "blob", "-").raw == content
 
 
-def test_what_is_larger_than_a_value_is_not_read_to_its_end(run: Run) -> None:
+def test_oversized_stdin_is_not_read_to_its_end(run: Run) -> None:
     ran = run("set", "blob", "-", stdin=bytes(MAX_VALUE_BYTES + 1))
     assert ran.code == 2
     assert f"the limit of {MAX_VALUE_BYTES} bytes per value" in ran.err
@@ -55,7 +55,7 @@ def test_text_from_stdin_is_stored_as_text(run: Run, client: Client) -> None:
     assert run("get", "t", "-").raw == "grüße\n".encode()
 
 
-def test_a_miss_is_1_with_nothing_on_stdout(run: Run) -> None:
+def test_a_miss_exits_1_with_nothing_on_stdout(run: Run) -> None:
     ran = run("get", "nothing")
     assert (ran.code, ran.out, ran.err) == (1, "", "error: nothing is not there\n")
 
@@ -74,7 +74,7 @@ def test_a_stored_none_is_no_miss(run: Run, client: Client) -> None:
         (b"\xff", {"base64": "/w=="}),
     ],
 )
-def test_get_json_tells_what_is_known(
+def test_get_json_includes_the_metadata(
     run: Run, client: Client, value: object, shown: object
 ) -> None:
     client.set("k", value)
@@ -89,7 +89,7 @@ def test_get_json_tells_what_is_known(
     }
 
 
-def test_a_value_that_no_tier_took_is_1(
+def test_set_exits_1_if_no_tier_takes_the_value(
     run: Run, served: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(served["n1"].scripts, Kind.STORE, store_nothing)
@@ -98,13 +98,15 @@ def test_a_value_that_no_tier_took_is_1(
     assert "not stored" in ran.err
 
 
-def test_deleting_what_is_not_there_is_4(run: Run, client: Client) -> None:
+def test_deleting_a_missing_key_exits_4(run: Run, client: Client) -> None:
     client.set("k", "v")
     assert run("delete", "k").code == 0
     assert run("delete", "k").code == 4
 
 
-def test_ttl_is_in_seconds_or_never_and_4_if_there_is_no_such_key(run: Run, client: Client) -> None:
+def test_ttl_prints_seconds_or_never_and_exits_4_for_a_missing_key(
+    run: Run, client: Client
+) -> None:
     run("set", "short", "1", "--ttl", "10m")
     run("set", "long", "1")
     assert re.fullmatch(r"(5[7-9]\d|600)\.\d{3}\n", run("ttl", "short").out)
@@ -113,7 +115,7 @@ def test_ttl_is_in_seconds_or_never_and_4_if_there_is_no_such_key(run: Run, clie
     assert run("ttl", "nothing").code == 4
 
 
-def test_incr_begins_at_0_and_prints_what_it_is_now(run: Run, client: Client) -> None:
+def test_incr_begins_at_0_and_prints_the_new_value(run: Run, client: Client) -> None:
     assert run("incr", "visits", "--ttl", "1h").out == "1\n"
     assert run("incr", "visits", "--by", "-3").out == "-2\n"
     assert 3570 < client.ttl("visits") <= 3600

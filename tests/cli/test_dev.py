@@ -13,7 +13,7 @@ import pytest
 from tiercluster.cli.exit_codes import Stop
 from tiercluster.cli.lab.demo.command import HIGHEST_PORT
 from tiercluster.cli.run import dev
-from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopAsked, plans
+from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopRequested, plans
 from tiercluster.cluster.client.options import DEFAULT_PORT
 from tiercluster.node.settings import NodeSettings
 
@@ -45,13 +45,13 @@ def test_h19_default_ports_are_below_the_range_of_outgoing_connections() -> None
     assert max(map(int, named)) < 32768
 
 
-def test_of_more_than_five_nodes_five_vote() -> None:
+def test_only_the_first_five_nodes_vote() -> None:
     seven = plans(7, 7701, Path("/d"))
     assert [" ".join(p.arguments).count("--peer") for p in seven] == [4, 4, 4, 4, 4, 0, 0]
     assert all("--join" in p.arguments for p in seven[5:])
 
 
-def test_no_two_addresses_are_the_same_whatever_the_number() -> None:
+def test_addresses_are_distinct_for_any_number_of_nodes() -> None:
     for count in (1, 3, dev.MAX_NODES):
         made = plans(count, 7701, Path("/d"))
         used = [word for p in made for word in p.arguments if word.startswith("127.0.0.1:")]
@@ -65,26 +65,26 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Nodes:
     return Nodes(command=(sys.executable, "-c", NODE))
 
 
-def news(nodes: Nodes) -> object:
-    return nodes.news.take(20)
+def next_event(nodes: Nodes) -> object:
+    return nodes.events.receive(20)
 
 
 def test_a_node_is_ready_and_stops_when_asked(nodes: Nodes, tmp_path: Path) -> None:
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert news(nodes) == Ready("n1")
+    assert next_event(nodes) == Ready("n1")
     assert nodes.stop_all() == []
-    assert news(nodes) == Ended("n1", -signal.SIGTERM)
+    assert next_event(nodes) == Ended("n1", -signal.SIGTERM)
 
 
 def test_a_node_ends_when_our_end_of_its_input_is_closed(nodes: Nodes, tmp_path: Path) -> None:
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert news(nodes) == Ready("n1")
+    assert next_event(nodes) == Ready("n1")
     stdin = nodes.running["n1"].stdin
     assert stdin is not None
     stdin.close()  # the kernel does this for us when we are killed
-    assert news(nodes) == Ended("n1", 0)
+    assert next_event(nodes) == Ended("n1", 0)
 
 
 def test_a_node_that_does_not_stop_is_killed(
@@ -95,12 +95,12 @@ def test_a_node_that_does_not_stop_is_killed(
     nodes = Nodes(command=(sys.executable, "-c", deaf))
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert news(nodes) == Ready("n1")
+    assert next_event(nodes) == Ready("n1")
     assert nodes.stop_all() == ["n1"]
-    assert news(nodes) == Ended("n1", -signal.SIGKILL)
+    assert next_event(nodes) == Ended("n1", -signal.SIGKILL)
 
 
-def test_a_node_that_ends_before_it_is_ready_ends_it_all_with_its_last_words(
+def test_a_node_that_ends_before_it_is_ready_ends_dev_with_its_last_log_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(dev, "port_problem", lambda _: "")
@@ -117,7 +117,7 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
     monkeypatch.setattr(dev, "port_problem", lambda _: "")
     monkeypatch.setattr(dev, "COMMAND", (sys.executable, "-c", NODE))
     told: list[str] = []
-    words = dev._words
+    words = dev.print_note
 
     def listen(text: str) -> None:
         words(text)
@@ -128,7 +128,7 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
         if "was killed by signal 9" in text:
             os.kill(os.getpid(), signal.SIGTERM)
 
-    monkeypatch.setattr(dev, "_words", listen)
+    monkeypatch.setattr(dev, "print_note", listen)
     assert dev.run(plans(2, 7701, tmp_path), is_kept=True) == 0
     out = capfd.readouterr().out
     redis = "127.0.0.1:8001,127.0.0.1:8002"
@@ -140,11 +140,11 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
 
 def test_a_stop_before_ready_is_no_error() -> None:
     nodes = Nodes(command=("true",))
-    nodes.news.tell(StopAsked())
-    assert dev._until_ready(nodes, plans(1, 7701, Path("/d"))) is False
+    nodes.events.tell(StopRequested())
+    assert nodes.wait_until_ready(plans(1, 7701, Path("/d")), 20.0) is False
 
 
-def test_a_port_in_use_is_said_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_port_in_use_is_reported_before_any_node_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dev, "port_problem", lambda _: "address already in use;")
     with pytest.raises(Stop, match="address already in use"):
         dev.run(plans(1, 7701, Path("/d")), is_kept=True)

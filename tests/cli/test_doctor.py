@@ -17,7 +17,7 @@ from .fakes import UNREACHABLE, FakeCluster, drained, stopped
 
 
 def found(cluster: FakeCluster, now: float = 5000.0) -> dict[str, tuple[str, str]]:
-    lines = doctor.cluster(cluster.view(), cluster.state.events, now)
+    lines = doctor.diagnose_cluster(cluster.view(), cluster.state.events, now)
     return {line.check: (line.level, line.text) for line in lines}
 
 
@@ -83,7 +83,7 @@ def trouble(cluster: FakeCluster, what: str) -> None:
         ("silent", "node n3", "fail", "does not answer at 127.0.0.1:7703"),
     ],
 )
-def test_each_trouble_is_found(
+def test_doctor_finds_each_kind_of_problem(
     cluster: FakeCluster, what: str, check: str, level: str, text: str
 ) -> None:
     trouble(cluster, what)
@@ -93,14 +93,16 @@ def test_each_trouble_is_found(
 
 def test_without_a_quorum_the_silent_voters_are_named(cluster: FakeCluster) -> None:
     cluster.silent, cluster.said = {"n2", "n3"}, {"n1": {"quorum": False}}
-    advice = {f.check: f.advice for f in doctor.cluster(cluster.view(), [], 0.0)}
+    advice = {f.check: f.advice for f in doctor.diagnose_cluster(cluster.view(), [], 0.0)}
     assert advice["quorum"].startswith("start n2, n3, ")
     cluster.silent, cluster.said = set(), {node: {"quorum": False} for node in ("n1", "n2", "n3")}
-    advice = {f.check: f.advice for f in doctor.cluster(cluster.view(), [], 0.0)}
+    advice = {f.check: f.advice for f in doctor.diagnose_cluster(cluster.view(), [], 0.0)}
     assert advice["quorum"].startswith("all voters are running")
 
 
-def test_the_worst_is_said_first_and_where_to_read_on(run: Run, cluster: FakeCluster) -> None:
+def test_doctor_prints_the_worst_first_and_links_the_runbook(
+    run: Run, cluster: FakeCluster
+) -> None:
     cluster.apply(failed("n3/cold"))
     lines = run("doctor").out.splitlines()
     assert lines[1].startswith("fail")
@@ -117,9 +119,9 @@ def test_events_from_the_future_mean_that_clocks_differ() -> None:
     assert found(cluster, now=latest)["clock"][0] == "ok"
 
 
-def test_a_clock_that_no_event_tells_about_is_ok() -> None:
+def test_the_clock_is_ok_if_there_are_no_events() -> None:
     nothing: list[Event] = []
-    levels = [f.level for f in doctor.cluster(FakeCluster().view(), nothing, 0.0)]
+    levels = [f.level for f in doctor.diagnose_cluster(FakeCluster().view(), nothing, 0.0)]
     assert set(levels) == {"ok"}
 
 
@@ -142,7 +144,7 @@ def config(tmp_path: Path) -> Path:
     return file
 
 
-def test_doctor_is_0_if_nothing_fails(
+def test_doctor_exits_0_if_nothing_fails(
     run: Run, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda _: (65536, 65536))
@@ -154,7 +156,7 @@ def test_doctor_is_0_if_nothing_fails(
     }
 
 
-def test_doctor_is_1_if_something_fails_and_says_what_to_do(
+def test_doctor_exits_1_if_something_fails_and_says_what_to_do(
     run: Run, cluster: FakeCluster, config: Path
 ) -> None:
     cluster.trouble = UNREACHABLE
@@ -176,7 +178,7 @@ def test_a_port_that_something_else_uses_is_found(run: Run, config: Path, tmp_pa
     assert taken in lines["port listen"]["text"]
 
 
-def test_a_port_that_the_node_here_uses_is_right_also_if_it_listens_everywhere(
+def test_a_port_of_the_local_node_is_ok_also_with_a_wildcard_address(
     run: Run, config: Path, tmp_path: Path
 ) -> None:
     with socket.create_server(("0.0.0.0", 0)) as own:
@@ -194,9 +196,7 @@ def test_an_etcd_that_does_not_answer_is_a_finding(run: Run, tmp_path: Path) -> 
     assert "etcd cannot be used: 127.0.0.1:1: Connection refused" in said
 
 
-def test_a_data_directory_that_cannot_even_be_looked_at_is_a_finding(
-    run: Run, tmp_path: Path
-) -> None:
+def test_an_inaccessible_data_directory_is_a_finding(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(f'data = "{tmp_path}/{"d" * 300}"\n')
     lines = {line["check"]: line for line in run("doctor", "--config", str(file), "--json").json}

@@ -33,7 +33,7 @@ def test_since_is_the_last_version_already_seen(run: Run, cluster: FakeCluster) 
     assert run("events", "--since", str(seen + 1), "--json").out == ""
 
 
-def test_follow_goes_on_with_what_happens_and_ends_cleanly_on_ctrl_c(
+def test_follow_prints_new_events_and_ends_cleanly_on_ctrl_c(
     run: Run, cluster: FakeCluster
 ) -> None:
     looks = iter(range(3))

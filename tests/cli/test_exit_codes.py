@@ -39,7 +39,9 @@ PROPOSALS = (
 
 
 @pytest.mark.parametrize("command", ADMIN_COMMANDS, ids=" ".join)
-def test_no_member_reachable_is_3(run: Run, cluster: FakeCluster, command: tuple[str, ...]) -> None:
+def test_no_reachable_member_exits_3(
+    run: Run, cluster: FakeCluster, command: tuple[str, ...]
+) -> None:
     cluster.trouble = UNREACHABLE
     ran = run(*command)
     assert (ran.code, ran.out) == (3, "")
@@ -47,7 +49,7 @@ def test_no_member_reachable_is_3(run: Run, cluster: FakeCluster, command: tuple
 
 
 @pytest.mark.parametrize("command", PROPOSALS, ids=" ".join)
-def test_no_quorum_is_3(run: Run, cluster: FakeCluster, command: tuple[str, ...]) -> None:
+def test_no_quorum_exits_3(run: Run, cluster: FakeCluster, command: tuple[str, ...]) -> None:
     cluster.trouble_of_proposals = errors.NoQuorum("1 of 3 voters reach each other")
     ran = run(*command)
     assert (ran.code, ran.err) == (3, "error: 1 of 3 voters reach each other\n")
@@ -67,7 +69,7 @@ def test_no_quorum_is_3(run: Run, cluster: FakeCluster, command: tuple[str, ...]
     ],
     ids=" ".join,
 )
-def test_what_the_map_does_not_have_is_4_and_the_known_ones_are_named(
+def test_an_unknown_node_or_tier_exits_4_and_lists_the_known_ones(
     run: Run, command: tuple[str, ...]
 ) -> None:
     ran = run(*command)
@@ -108,7 +110,7 @@ def test_what_the_map_does_not_have_is_4_and_the_known_ones_are_named(
     ],
     ids=" ".join,
 )
-def test_wrong_usage_is_2_in_one_line(run: Run, command: tuple[str, ...]) -> None:
+def test_wrong_usage_exits_2_with_one_line(run: Run, command: tuple[str, ...]) -> None:
     ran = run(*command)
     assert (ran.code, ran.out) == (2, "")
     assert ran.err.startswith("error: ")
@@ -126,7 +128,7 @@ MAY_BE_EMPTY = {"--namespace", "--http", "--redis"}  # none of it
 
 
 @pytest.mark.parametrize(("command", "flag"), OF_TEXT, ids=" ".join)
-def test_an_empty_text_as_from_a_variable_that_is_not_set_is_wrong_usage(
+def test_an_empty_argument_is_wrong_usage(
     run: Run, command: str, flag: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -140,21 +142,19 @@ def test_an_empty_text_as_from_a_variable_that_is_not_set_is_wrong_usage(
 @pytest.mark.parametrize(
     ("typed", "meant"), [("sett", "set"), ("del", "delete"), ("keys", "scan"), ("statsu", "status")]
 )
-def test_an_unknown_command_is_answered_with_the_one_that_was_meant(
-    run: Run, typed: str, meant: str
-) -> None:
+def test_an_unknown_command_gets_a_suggestion(run: Run, typed: str, meant: str) -> None:
     ran = run(typed, "key")
     assert (ran.code, ran.out) == (2, "")
     assert f"No such command '{typed}'. Did you mean '{meant}'?" in ran.err
 
 
-def test_no_command_at_all_shows_the_help_and_is_2(run: Run) -> None:
+def test_no_command_shows_the_help_and_exits_2(run: Run) -> None:
     ran = run()
     assert (ran.code, ran.out) == (2, "")
     assert "Commands:" in ran.err
 
 
-def test_what_the_guard_refuses_is_6_with_its_reason(run: Run, cluster: FakeCluster) -> None:
+def test_a_refusal_by_the_guard_exits_6_with_its_reason(run: Run, cluster: FakeCluster) -> None:
     cluster.apply(failed("n1/cold"))
     ran = run("tier", "drain", "n2/cold")
     assert ran.code == 6
@@ -166,7 +166,7 @@ def test_force_overrules_the_guard(run: Run, cluster: FakeCluster) -> None:
     assert run("tier", "drain", "n2/cold", "--force").code == 0
 
 
-def test_removing_a_node_that_is_up_is_6(run: Run) -> None:
+def test_removing_a_node_that_is_up_exits_6(run: Run) -> None:
     ran = run("node", "remove", "n2")
     assert (ran.code, ran.err) == (
         6,
@@ -174,7 +174,7 @@ def test_removing_a_node_that_is_up_is_6(run: Run) -> None:
     )
 
 
-def test_faults_without_allow_faults_are_6(run: Run, cluster: FakeCluster) -> None:
+def test_a_fault_without_allow_faults_exits_6(run: Run, cluster: FakeCluster) -> None:
     cluster.allows_faults = False
     for command in (("fault", "inject", "n2/cold", "--kind", "eio"), ("gameday", "--yes")):
         ran = run(*command)
@@ -182,7 +182,7 @@ def test_faults_without_allow_faults_are_6(run: Run, cluster: FakeCluster) -> No
         assert "`tiercluster dev --allow-faults`" in ran.err
 
 
-def test_start_off_loopback_without_keys_is_6_and_tells_how_to_make_them(run: Run) -> None:
+def test_start_off_loopback_without_keys_exits_6_and_says_how_to_make_them(run: Run) -> None:
     ran = run("start", "--listen", "10.0.0.1:7701")
     assert ran.code == 6
     assert "tiercluster keygen --out DIR" in ran.err
@@ -206,7 +206,7 @@ def test_start_off_loopback_without_keys_is_6_and_tells_how_to_make_them(run: Ru
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_each_error_of_the_tree_has_its_code(
+def test_each_error_class_has_its_exit_code(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch, error: Exception, code: int
 ) -> None:
     monkeypatch.setattr(client, "gets", raising(error))
@@ -215,7 +215,7 @@ def test_each_error_of_the_tree_has_its_code(
     assert ran.err.count("\n") == 1
 
 
-def test_a_bug_is_one_line_with_its_type_and_1(
+def test_a_bug_exits_1_with_its_type_in_one_line(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "gets", raising(ZeroDivisionError("a\nb")))

@@ -167,11 +167,11 @@ def test_a_command_exits_0_only_if_it_is_done(
     assert ran.code == int(CODES[state].replace(" ", "")[COMMANDS.index(command)]), ran.err
 
 
-def test_the_table_has_a_step_for_every_wish_and_standing() -> None:
-    assert set(goals.TABLE) == set(goals.Standing)
-    assert {len(row) for row in goals.TABLE.values()} == {len(goals.Wish)}
-    assert set(goals.VOTE_TABLE) == set(goals.Vote)
-    assert {len(row) for row in goals.VOTE_TABLE.values()} == {len(goals.VoteWish)}
+def test_the_table_has_a_step_for_every_intent_and_condition() -> None:
+    assert set(goals.TABLE) == set(goals.TierCondition)
+    assert {len(row) for row in goals.TABLE.values()} == {len(goals.Intent)}
+    assert set(goals.VOTE_TABLE) == set(goals.VoteCondition)
+    assert {len(row) for row in goals.VOTE_TABLE.values()} == {len(goals.VoteIntent)}
 
 
 VOTE_COMMANDS = ("add n2", "remove n2", "replace n1 n2", "replace n2 n3", "recover n2 --force")

@@ -9,7 +9,7 @@ import pytest
 from tests import ROOT
 from tests.harness.process import python_output
 from tiercluster.cli.docs_reference import commands, markdown
-from tiercluster.cli.main import PLACES, load
+from tiercluster.cli.main import COMMANDS, load
 
 from .conftest import Run
 
@@ -54,18 +54,18 @@ def test_every_help_has_an_example(name: str, command: object, context: object) 
     assert re.search(rf"Example:\n +tiercluster {name.split()[0]}", text)
 
 
-@pytest.mark.parametrize("name", PLACES)
-def test_a_command_answers_to_the_name_under_which_it_is_listed(name: str) -> None:
-    assert load(PLACES[name]).name == name
+@pytest.mark.parametrize("name", COMMANDS)
+def test_each_command_has_the_name_under_which_it_is_listed(name: str) -> None:
+    assert load(COMMANDS[name]).name == name
 
 
 def test_help_lists_every_command_with_its_line(run: Run) -> None:
     out = run("--help").out
-    for name, place in PLACES.items():
-        assert re.search(rf"^  {name} +{re.escape(place.short_help)}$", out, re.MULTILINE)
+    for name, lazy in COMMANDS.items():
+        assert re.search(rf"^  {name} +{re.escape(lazy.short_help)}$", out, re.MULTILINE)
 
 
-def test_the_page_of_the_command_line_is_what_help_says() -> None:
+def test_the_docs_of_the_command_line_match_its_help() -> None:
     page = (ROOT / "docs" / "cli.md").read_text()
     assert page == markdown(), "run: python -m tiercluster.cli.docs_reference > docs/cli.md"
 
@@ -75,7 +75,7 @@ def test_pages_name_no_command_that_does_not_exist(file: str) -> None:
     text = (ROOT / file).read_text()
     named = re.findall(r"(?:^|`|\$ )tiercluster ([a-z]+(?: [a-z]+)?)", text, re.MULTILINE)
     known = {name for name, _, _ in ALL}
-    assert [n for n in named if n not in known and n.split()[0] not in PLACES] == []
+    assert [n for n in named if n not in known and n.split()[0] not in COMMANDS] == []
 
 
 def modules_after(statement: str) -> set[str]:
@@ -105,8 +105,8 @@ except SystemExit:
 def test_the_data_path_imports_neither_consensus_nor_tables(name: str) -> None:
     script = f"""
 from tiercluster.cli.main import load
-from tiercluster.cli.main import PLACES
-load(PLACES[{name!r}])
+from tiercluster.cli.main import COMMANDS
+load(COMMANDS[{name!r}])
 """
     assert not modules_after(script) & {"rich", "pysyncobj", "prometheus_client", "structlog"}
 
@@ -114,8 +114,8 @@ load(PLACES[{name!r}])
 def test_no_command_imports_an_interface_library_before_it_needs_it() -> None:
     script = """
 from tiercluster.cli.main import load
-from tiercluster.cli.main import PLACES
-list(map(load, PLACES.values()))
+from tiercluster.cli.main import COMMANDS
+list(map(load, COMMANDS.values()))
 """
     assert not modules_after(script) & {"matplotlib", "textual"}
 
@@ -125,7 +125,7 @@ def test_help_imports_no_client() -> None:
     assert not imported & {"zmq", "asyncio", "cbor2", "xxhash"}
 
 
-def test_what_the_package_promises_is_there_when_asked_for() -> None:
+def test_the_package_imports_its_clients_on_demand() -> None:
     script = (
         "from tiercluster import *; import tiercluster; Client, AsyncClient, tiercluster.errors"
     )

@@ -42,7 +42,7 @@ def test_secrets_are_for_their_owner_only(keys: Path) -> None:
     assert {file.stat().st_mode & 0o077 for file in secrets} == {0}
 
 
-def test_keys_that_are_there_are_kept_and_others_added(run: Run, keys: Path) -> None:
+def test_existing_keys_are_kept_and_missing_ones_added(run: Run, keys: Path) -> None:
     before = load_node_keys(keys, "n1")
     document = run("keygen", "--out", str(keys), "--node", "n4", "--json").json
     assert document["made"] == ["nodes/n4"]
@@ -103,7 +103,7 @@ def test_one_key_can_be_replaced_alone(run: Run, keys: Path) -> None:
     assert after.server == before.server
 
 
-def test_steps_that_do_not_follow_are_refused_in_one_line(run: Run, keys: Path) -> None:
+def test_rotation_steps_out_of_order_are_refused_in_one_line(run: Run, keys: Path) -> None:
     def rotate(step: str, *more: str) -> tuple[int, str]:
         done = run("keygen", "--out", str(keys), "--rotate", step, *more)
         return done.code, done.err
@@ -117,9 +117,7 @@ def test_steps_that_do_not_follow_are_refused_in_one_line(run: Run, keys: Path) 
 
 
 @pytest.mark.parametrize("step", ["start", "switch", "finish"])
-def test_where_there_are_no_keys_no_step_says_that_it_was_done(
-    run: Run, tmp_path: Path, step: str
-) -> None:
+def test_every_rotation_step_is_refused_without_keys(run: Run, tmp_path: Path, step: str) -> None:
     ran = run("keygen", "--out", str(tmp_path), "--rotate", step)
     assert (ran.code, ran.out) == (6, "")
     assert not list(tmp_path.iterdir())

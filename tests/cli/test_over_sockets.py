@@ -31,7 +31,7 @@ def shell() -> Iterator[Shell]:
         yield Shell(cluster)
 
 
-def test_a_value_goes_there_and_back_and_is_deleted(shell: Shell) -> None:
+def test_a_value_is_set_read_and_deleted(shell: Shell) -> None:
     assert shell("set", "greeting", "hello", "--ttl", "60") == (0, "", "")
     assert shell("get", "greeting") == (0, "hello\n", "")
     document = json.loads(shell("get", "greeting", "--json")[1])
@@ -65,7 +65,7 @@ def test_locate_and_the_client_agree(shell: Shell) -> None:
     assert document["tiers"] == {"hot": "n3/hot", "warm": "n3/warm", "cold": "n3/cold"}
 
 
-def test_nobody_reachable_is_3_in_time(shell: Shell) -> None:
+def test_no_reachable_member_exits_3_in_time(shell: Shell) -> None:
     began = time.monotonic()
     for command in (["status"], ["get", "k", "--timeout", "1"], ["tier", "drain", "n1/cold"]):
         code, out, err = shell(*command, at="127.0.0.1:1")
@@ -74,7 +74,7 @@ def test_nobody_reachable_is_3_in_time(shell: Shell) -> None:
     assert time.monotonic() - began < 6
 
 
-def test_no_quorum_is_3_within_two_seconds(shell: Shell) -> None:
+def test_no_quorum_exits_3_within_two_seconds(shell: Shell) -> None:
     for node in shell.cluster.nodes.values():
         node.script(Kind.PROPOSE, lambda _: (Status.NO_QUORUM, Refusal("1 of 3 voters"), b""))
     began = time.monotonic()
@@ -84,7 +84,7 @@ def test_no_quorum_is_3_within_two_seconds(shell: Shell) -> None:
     assert time.monotonic() - began < 2
 
 
-def test_what_the_guard_says_arrives(shell: Shell) -> None:
+def test_a_refusal_by_the_guard_reaches_the_user(shell: Shell) -> None:
     refused = Decided("refused", "refused by the guard: too many", 10)
     for node in shell.cluster.nodes.values():
         node.script(Kind.PROPOSE, lambda _: (Status.OK, refused, b""))
@@ -92,7 +92,7 @@ def test_what_the_guard_says_arrives(shell: Shell) -> None:
     assert (code, err) == (6, "error: refused by the guard: too many\n")
 
 
-def test_the_other_questions_are_asked_as_nodes_understand_them(shell: Shell) -> None:
+def test_nodes_understand_the_other_admin_requests(shell: Shell) -> None:
     assert shell("tier", "probe", "n1/hot")[0] == 0
     assert shell("events")[0] == 0
     assert shell("tier", "why", "n1/hot")[0] == 0

@@ -19,7 +19,7 @@ cli(["talk"], prog_name="tiercluster")
 """
 
 
-def test_a_reader_that_leaves_early_gets_no_complaint() -> None:
+def test_a_closed_pipe_is_no_error() -> None:
     talker = subprocess.Popen(
         [sys.executable, "-c", SCRIPT], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )

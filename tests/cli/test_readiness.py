@@ -31,7 +31,7 @@ def change(cluster: FakeCluster, **changes: Any) -> None:
     cluster.state = replace(cluster.state, map=replace(cluster.map, members=members))
 
 
-def test_the_next_node_may_go_where_all_serve_and_have_their_copies(run: Run) -> None:
+def test_nothing_is_awaited_if_all_serve_and_have_their_copies(run: Run) -> None:
     ran = run("status", *NOW)
     assert (ran.code, ran.err) == (0, "")
     assert "nodes 3/3 UP\n" in ran.out
@@ -51,7 +51,7 @@ def test_the_next_node_may_go_where_all_serve_and_have_their_copies(run: Run) ->
         ({"voting": False, "note": "it catches up"}, "does not vote: it catches up"),
     ],
 )
-def test_what_a_node_has_yet_to_do_is_awaited(
+def test_unfinished_work_in_a_nodes_status_is_awaited(
     run: Run, cluster: FakeCluster, said: dict[str, Any], text: str
 ) -> None:
     cluster.said = {"n2": said}
@@ -64,7 +64,7 @@ def test_what_a_node_has_yet_to_do_is_awaited(
     ("changes", "text"),
     [({"filling": True}, "is syncing"), ({"apart": ("n1",)}, "is not replicating the keys of n1")],
 )
-def test_what_the_map_tells_of_copies_is_awaited(
+def test_missing_copies_in_the_map_are_awaited(
     run: Run, cluster: FakeCluster, changes: dict[str, Any], text: str
 ) -> None:
     change(cluster, **changes)
@@ -83,7 +83,9 @@ def test_nodes_that_are_out_are_awaited(run: Run, cluster: FakeCluster) -> None:
     assert "n2 is DOWN: stopped; n3 does not answer" in run("status", *NOW).err
 
 
-def test_a_drained_node_is_awaited_with_the_way_back(run: Run, cluster: FakeCluster) -> None:
+def test_a_drained_node_is_awaited_with_advice_to_restore_it(
+    run: Run, cluster: FakeCluster
+) -> None:
     run("node", "drain", "n2")
     for tier in ("hot", "warm", "cold"):
         cluster.apply(drained(f"n2/{tier}"))
@@ -91,7 +93,7 @@ def test_a_drained_node_is_awaited_with_the_way_back(run: Run, cluster: FakeClus
     assert "`tiercluster node restore n2` puts it back" in run("doctor").out
 
 
-def test_it_returns_when_the_last_node_is_back_and_has_said_what_it_waited_for(
+def test_status_wait_prints_its_reasons_and_returns_when_the_last_node_is_back(
     run: Run, cluster: FakeCluster
 ) -> None:
     cluster.apply(stopped("n2"))
@@ -101,7 +103,7 @@ def test_it_returns_when_the_last_node_is_back_and_has_said_what_it_waited_for(
     assert (ran.code, ran.err) == (0, "waiting: n2 is DOWN: stopped\n")
 
 
-def test_that_no_member_answers_is_waited_out(run: Run, cluster: FakeCluster) -> None:
+def test_status_wait_goes_on_while_no_member_answers(run: Run, cluster: FakeCluster) -> None:
     cluster.trouble = UNREACHABLE
     ran = run("status", *NOW)
     assert (ran.code, ran.err) == (5, f"error: not ready after 0 s: {UNREACHABLE}\n")
@@ -174,7 +176,7 @@ def test_the_first_line_names_the_nodes_that_serve_nothing(run: Run, cluster: Fa
     assert "nodes 3/3 UP, n2 not serving\n" in run("status").out
 
 
-def test_a_drain_that_loses_entries_wants_force(run: Run, cluster: FakeCluster) -> None:
+def test_a_drain_that_loses_entries_needs_force(run: Run, cluster: FakeCluster) -> None:
     cluster.state = replace(cluster.state, map=replace(cluster.map, replicas=1))
     ran = run("node", "drain", "n2")
     assert ran.code == 6

@@ -11,7 +11,7 @@ from rich.console import Console, RenderableType
 
 from tests.harness.memory_cluster import failed
 from tiercluster.cli import rendering
-from tiercluster.cli.admin.events import pictures
+from tiercluster.cli.admin.events import event_blocks
 from tiercluster.cli.admin.top.command import frame
 from tiercluster.cli.lab.gameday.report import COLUMNS
 
@@ -43,7 +43,7 @@ def test_an_event_has_its_time_of_day_and_its_evidence_on_a_line_of_its_own(
     event = replace(
         cluster.state.events[-1], evidence=(("left_behind", 0), ("silent_s", 0.503)) * 3
     )
-    lines = shown(*pictures([event, event]))
+    lines = shown(*event_blocks([event, event]))
     day, happened, why, *evidence = lines[:5]
     assert len(day) == len("2026-12-17")
     assert "n2/cold  UP -> DOWN  by n2" in happened
@@ -54,7 +54,7 @@ def test_an_event_has_its_time_of_day_and_its_evidence_on_a_line_of_its_own(
     assert max(map(len, lines)) <= WIDTH
 
 
-def test_what_is_too_wide_for_a_table_is_a_line_for_each_value(
+def test_a_table_that_is_too_wide_is_printed_as_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     out = terminal()
@@ -64,7 +64,7 @@ def test_what_is_too_wide_for_a_table_is_a_line_for_each_value(
     assert found["#writes refused"].split() == ["writes", "refused", "7.00", "s"]
 
 
-def test_top_fits(cluster: FakeCluster) -> None:
+def test_a_frame_of_top_fits_the_terminal(cluster: FakeCluster) -> None:
     said = {m.id: cluster.status_dict(m.id) for m in cluster.map.members}
     for node in said.values():
         node["tiers"][0] |= {"entries": 1_234_567, "bytes": 900 << 20, "capacity_bytes": 999 << 20}

@@ -84,7 +84,7 @@ def test_a_command_without_standard_streams_does_its_work() -> None:
     assert (shell.returncode, shell.stderr) == (0, b"")
 
 
-def test_a_port_that_is_lost_at_the_last_moment_is_said_in_one_line(tmp_path: Path) -> None:
+def test_a_port_that_is_lost_at_the_last_moment_is_reported_in_one_line(tmp_path: Path) -> None:
     """Each port is free when checked, so two spellings of one address are not caught earlier."""
     (port,) = free_ports(1)
     twice = ("--listen", f"localhost:{port}", "--http", f"127.0.0.1:{port}")
@@ -108,7 +108,7 @@ def test_an_error_that_cannot_be_written_ends_with_its_own_code() -> None:
         assert subprocess.run(command, stderr=full, env=environment(), check=False).returncode == 2
 
 
-def test_a_full_disk_below_the_output_is_said_once() -> None:
+def test_output_to_a_full_disk_is_reported_once() -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
             [sys.executable, "-m", "tiercluster", "--version"],

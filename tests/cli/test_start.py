@@ -106,7 +106,7 @@ def test_every_flag_reaches_the_node(run: Run, started: list[NodeSettings], tmp_
     assert not settings.insecure
 
 
-def test_insecure_is_a_word_that_must_be_said(run: Run, started: list[NodeSettings]) -> None:
+def test_an_open_address_without_keys_needs_insecure(run: Run, started: list[NodeSettings]) -> None:
     assert run("start", "--listen", "10.0.0.1:7701").code == 6
     assert run("start", "--listen", "10.0.0.1:7701", "--insecure").code == 0
     assert len(started) == 1
@@ -125,7 +125,7 @@ def test_a_node_that_listens_on_all_interfaces_says_where_others_connect_to(
     assert (settings.address, settings.raft_address) == ("n1.cache:17701", "n1.cache:7801")
 
 
-def test_a_port_in_use_is_said_before_anything_is_started(run: Run, tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_before_anything_is_started(run: Run, tmp_path: Path) -> None:
     with socket.socket() as squatter:
         squatter.bind(("127.0.0.1", 0))
         squatter.listen()
@@ -148,7 +148,7 @@ def test_a_second_node_on_the_same_data_is_refused(
     assert "another node runs on" in ran.err
 
 
-def test_data_that_cannot_be_is_no_other_node(
+def test_an_unusable_data_directory_is_not_blamed_on_another_node(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def flock(descriptor: int, operation: int) -> None:

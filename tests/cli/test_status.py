@@ -24,7 +24,9 @@ TIER_FIELDS = {
 }
 
 
-def test_status_tells_what_the_table_does_not_show(run: Run, cluster: FakeCluster) -> None:
+def test_status_prints_the_findings_that_the_table_does_not_show(
+    run: Run, cluster: FakeCluster
+) -> None:
     cluster.said = {
         "n1": {"digest_mismatches": 2},
         "n2": {"serving": False, "serving_reason": "no lease"},
@@ -37,7 +39,7 @@ def test_status_tells_what_the_table_does_not_show(run: Run, cluster: FakeCluste
 
 
 @pytest.mark.parametrize("flags", [(), ("--json",)])
-def test_without_a_quorum_status_is_3_and_counts_only_members_that_answer(
+def test_without_a_quorum_status_exits_3_and_counts_only_members_that_answer(
     run: Run, cluster: FakeCluster, flags: tuple[str, ...]
 ) -> None:
     """Nobody can take the others out of the map, where they are UP."""
@@ -72,7 +74,7 @@ def test_status_names_the_nodes_that_answer_before_their_replicas_confirm(
     assert "write_ack" not in run("status").out, "nobody keeps copies"
 
 
-def test_status_tells_how_much_a_node_still_takes(run: Run, cluster: FakeCluster) -> None:
+def test_status_shows_how_much_a_node_has_yet_to_copy(run: Run, cluster: FakeCluster) -> None:
     cluster.said = {
         "n1": {"counters": {"slots_kept": 1000, "slots_to_fill": 100}},
         "n2": {"counters": {"slots_kept": 600, "slots_to_fill": 402}, "serving": False},
@@ -92,7 +94,7 @@ def test_status_tells_how_much_a_node_still_takes(run: Run, cluster: FakeCluster
     assert "n3 has found 2 copies older than the owner's entry; this is a bug" in out
 
 
-def test_status_json_is_what_the_contract_says(run: Run, cluster: FakeCluster) -> None:
+def test_status_json_has_the_shape_of_the_contract(run: Run, cluster: FakeCluster) -> None:
     document = run("status", "--json").json
     assert set(document) == {"cluster", "version", "leader", "quorum", "nodes"}
     assert (document["cluster"], document["leader"], document["quorum"]) == ("c1", "n1", True)

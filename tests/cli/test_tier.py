@@ -19,7 +19,7 @@ def recovered(ref: str, generation: int) -> TierRecovered:
     )
 
 
-def test_a_drain_is_said_and_another_one_says_already(run: Run) -> None:
+def test_a_drain_prints_the_state_and_a_repeated_one_says_already(run: Run) -> None:
     ran = run("tier", "drain", "n2/cold")
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.startswith("n2/cold is DRAINING ")
@@ -28,7 +28,7 @@ def test_a_drain_is_said_and_another_one_says_already(run: Run) -> None:
     assert "already DRAINING" in again.out
 
 
-def test_wait_returns_when_it_is_drained(run: Run, cluster: FakeCluster) -> None:
+def test_drain_wait_returns_once_the_tier_is_drained(run: Run, cluster: FakeCluster) -> None:
     cluster.later = [drained("n2/cold")]
     ran = run("tier", "drain", "n2/cold", "--wait", "--json")
     assert ran.code == 0
@@ -36,19 +36,19 @@ def test_wait_returns_when_it_is_drained(run: Run, cluster: FakeCluster) -> None
 
 
 @pytest.mark.parametrize("left", [0, 65])
-def test_wait_warns_of_entries_left_behind(run: Run, cluster: FakeCluster, left: int) -> None:
+def test_drain_wait_warns_of_entries_left_behind(run: Run, cluster: FakeCluster, left: int) -> None:
     cluster.later = [replace(drained("n2/cold"), evidence=(("left_behind", left),))]
     ran = run("tier", "drain", "n2/cold", "--wait")
     assert (ran.code, f"n2/cold left {left} entries behind" in ran.err) == (0, left > 0)
 
 
-def test_wait_that_times_out_is_5_and_says_the_state(run: Run) -> None:
+def test_a_wait_that_times_out_exits_5_and_prints_the_state(run: Run) -> None:
     ran = run("tier", "drain", "n2/cold", "--wait", "--timeout", "0")
     assert ran.code == 5
     assert ran.err == "error: not done after 0 s: n2/cold is DRAINING\n"
 
 
-def test_draining_what_is_drained_is_0_with_wait_too(run: Run, cluster: FakeCluster) -> None:
+def test_draining_a_drained_tier_exits_0_also_with_wait(run: Run, cluster: FakeCluster) -> None:
     run("tier", "drain", "n2/cold")
     cluster.apply(drained("n2/cold"))
     ran = run("tier", "drain", "n2/cold", "--wait", "--timeout", "0")
@@ -65,9 +65,7 @@ def test_restore_waits_for_up_through_probes(run: Run, cluster: FakeCluster) -> 
     assert run("tier", "restore", "n2/cold").out.startswith("n2/cold is already UP")
 
 
-def test_wait_is_not_over_by_the_map_of_a_member_that_lags_behind(
-    run: Run, cluster: FakeCluster
-) -> None:
+def test_a_wait_ignores_the_map_of_a_member_that_lags(run: Run, cluster: FakeCluster) -> None:
     before = cluster.map
     cluster.apply(failed("n2/cold"))
     cluster.lagging = [before, before]
@@ -82,7 +80,7 @@ def test_a_star_means_all_tiers_of_the_node(run: Run) -> None:
     assert [tier["ref"] for tier in tiers] == ["n2/hot", "n2/warm", "n2/cold"]
 
 
-def test_node_drain_is_all_its_tiers(run: Run, cluster: FakeCluster) -> None:
+def test_node_drain_drains_all_tiers_of_the_node(run: Run, cluster: FakeCluster) -> None:
     run("node", "drain", "n2")
     document = run("node", "list", "--json").json
     assert document[1]["tiers"] == {"hot": "DRAINING", "warm": "DRAINING", "cold": "DRAINING"}
@@ -96,7 +94,7 @@ def test_a_node_that_is_down_can_be_removed_and_only_once(run: Run, cluster: Fak
     assert "n2/hot" not in run("tier", "list").out
 
 
-def test_why_tells_the_history_with_evidence_newest_last(run: Run, cluster: FakeCluster) -> None:
+def test_why_prints_the_history_with_evidence_newest_last(run: Run, cluster: FakeCluster) -> None:
     cluster.apply(failed("n2/cold"))
     cluster.apply(recovered("n2/cold", 1))
     document = run("tier", "why", "n2/cold", "--json").json
@@ -109,7 +107,9 @@ def test_why_tells_the_history_with_evidence_newest_last(run: Run, cluster: Fake
 
 
 @pytest.mark.parametrize(("ok", "code"), [(True, 0), (False, 1)])
-def test_probe_ends_with_its_result(run: Run, cluster: FakeCluster, ok: bool, code: int) -> None:
+def test_the_exit_code_of_probe_follows_its_result(
+    run: Run, cluster: FakeCluster, ok: bool, code: int
+) -> None:
     failure = {"failure": "" if ok else "io_error", "detail": "" if ok else "EIO"}
     cluster.probe_answer = {"ok": ok, "took_ms": 4.0, **failure}
     ran = run("tier", "probe", "n2/cold", "--json")
@@ -133,7 +133,7 @@ def test_faults_reach_the_tier_they_are_meant_for(run: Run, cluster: FakeCluster
 
 @pytest.mark.parametrize("command", [("tier", "restore", "n3/hot"), ("node", "restore", "n3")])
 @pytest.mark.parametrize("more", [(), ("--wait",)])
-def test_what_is_on_a_node_that_does_not_run_cannot_be_restored(
+def test_tiers_of_a_node_that_is_down_cannot_be_restored(
     run: Run, cluster: FakeCluster, command: tuple[str, ...], more: tuple[str, ...]
 ) -> None:
     cluster.apply(stopped("n3"))
@@ -147,7 +147,7 @@ def test_why_with_a_star_explains_every_tier(run: Run) -> None:
     assert [one["ref"] for one in documents] == ["n2/hot", "n2/warm", "n2/cold"]
 
 
-def test_a_cleared_fault_is_told_as_json(run: Run) -> None:
+def test_a_cleared_fault_is_printed_as_json(run: Run) -> None:
     assert run("fault", "clear", "n2/cold", "--json").json == [{"ref": "n2/cold", "kind": None}]
 
 

@@ -25,12 +25,12 @@ from tiercluster.units import exact_size, parse_seconds, parse_size, short_size,
         ("0.5kib", 512),
     ],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_sizes_are_parsed(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "MiB", "-1MiB", "1M", "1 2MiB", "1e3", "\u0661MiB", "nan"])
-def test_an_invalid_size(text: str) -> None:
+def test_an_invalid_size_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="KiB, MiB or GiB"):
         parse_size(text)
 
@@ -43,7 +43,7 @@ def test_an_exact_size_is_read_back_as_itself(size: int) -> None:
 @pytest.mark.parametrize(
     ("size", "text"), [(0, "0 B"), (999, "999 B"), (2048, "2.0 KiB"), (150 * 2**20, "150 MiB")]
 )
-def test_short_sizes(size: int, text: str) -> None:
+def test_sizes_are_printed_short(size: int, text: str) -> None:
     assert short_size(size) == text
 
 
@@ -60,16 +60,16 @@ def test_short_sizes(size: int, text: str) -> None:
         ("inf", math.inf),
     ],
 )
-def test_times(text: str, seconds: float) -> None:
+def test_times_are_parsed(text: str, seconds: float) -> None:
     assert parse_seconds(text) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "m", "10 weeks", "1h30m", "1,5h"])
-def test_an_invalid_time(text: str) -> None:
+def test_an_invalid_time_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="write a number of seconds"):
         parse_seconds(text)
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0.25, "0.2 s"), (600, "10 min"), (9000, "2.5 h")])
-def test_short_times(seconds: float, text: str) -> None:
+def test_times_are_printed_short(seconds: float, text: str) -> None:
     assert short_time(seconds) == text

@@ -155,7 +155,7 @@ def test_no_vote_is_taken_while_too_few_of_the_others_can_vote(
 
 
 @pytest.mark.parametrize("said", [{"voting": False}, {"quorum": False}, {"version": 1}])
-def test_a_vote_in_the_map_is_not_enough(
+def test_a_new_voter_must_confirm_the_vote_that_the_map_gives_it(
     run: Run, cluster: FakeCluster, said: dict[str, object]
 ) -> None:
     run("voter", "remove", "n2")
@@ -208,7 +208,7 @@ def test_a_recovery_is_not_done_before_a_node_serves(run: Run, lost: FakeCluster
         ("n3", {"quorum": False}, 1, "n3 is UP and does not answer: name one of n1, n2"),
     ],
 )
-def test_no_recovery_against_what_the_members_say(
+def test_a_recovery_is_refused_if_the_statuses_contradict_it(
     run: Run, lost: FakeCluster, node: str, n2: dict[str, object], code: int, says: str
 ) -> None:
     lost.silent, lost.said["n2"] = {"n3"}, n2
@@ -279,7 +279,7 @@ def test_a_recovery_is_not_done_before_the_new_voter_has_decided_something(
     assert (ran.code, "have not agreed yet" in ran.err) == (5, True)
 
 
-def test_node_join_waits_as_long_as_it_is_told(
+def test_node_join_obeys_its_timeout(
     run: Run, cluster: FakeCluster, clock: SimpleNamespace
 ) -> None:
     run("voter", "remove", "n3")

@@ -23,7 +23,7 @@ from typing import Any, Self
 from click.testing import CliRunner
 
 from tiercluster import Client
-from tiercluster.cli.admin.view import state_of
+from tiercluster.cli.admin.documents import state_of
 from tiercluster.cli.main import cli
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable

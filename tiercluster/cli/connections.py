@@ -1,4 +1,4 @@
-"""Opens a command's admin connection and reads the state of the cluster through it."""
+"""Opens a command's connections, and reads the state of the cluster through them."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from tiercluster.node.health.view import View
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .exit_codes import Code, Stop
-from .session import AdminLike, ClientLike, Invocation
+from .invocation import AdminLike, ClientLike, Invocation
 
 CALL_S = 1.5  # per request: "no quorum" must be reported within two seconds
-MAX_ASKING = 16  # concurrent STATUS requests
+MAX_CONCURRENT = 16  # STATUS requests
 
 
-def open_admin(session: Invocation) -> AbstractContextManager[AdminLike]:
+def open_admin(invocation: Invocation) -> AbstractContextManager[AdminLike]:
     """Open an admin connection to any reachable member; it closes at the end of the block."""
-    return session.make_admin(session) if session.make_admin else _admin(session)
+    return invocation.make_admin(invocation) if invocation.make_admin else _admin(invocation)
 
 
 @contextmanager
-def _admin(session: Invocation) -> Iterator[AdminLike]:
+def _admin(invocation: Invocation) -> Iterator[AdminLike]:
     try:
-        admin = Admin(session.addresses, timeout=CALL_S, keys=session.keys)
+        admin = Admin(invocation.addresses, timeout=CALL_S, keys=invocation.keys)
     except ValueError as error:  # unreadable keys
         raise Stop(Code.USAGE, str(error)) from error
     try:
@@ -38,36 +38,59 @@ def _admin(session: Invocation) -> Iterator[AdminLike]:
         admin.close()
 
 
-def look(session: Invocation) -> View:
+def open_client(
+    invocation: Invocation, namespace: str, timeout_s: float
+) -> AbstractContextManager[ClientLike]:
+    """Open a client of the cluster; it closes at the end of the block."""
+    if invocation.make_client is not None:
+        return invocation.make_client(invocation, namespace, timeout_s)
+    return _client(invocation, namespace, timeout_s)
+
+
+@contextmanager
+def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterator[ClientLike]:
+    try:
+        client = Client(
+            invocation.addresses, namespace=namespace, timeout=timeout_s, keys=invocation.keys
+        )
+    except ValueError as error:  # invalid namespace or unreadable keys
+        raise Stop(Code.USAGE, str(error)) from error
+    try:
+        yield client
+    finally:
+        client.close()
+
+
+def fetch_view(invocation: Invocation) -> View:
     """Get the tier map from any member, and the status of every node that is UP."""
-    with open_admin(session) as admin:
-        return look_through(admin)
+    with open_admin(invocation) as admin:
+        return read_view(admin)
 
 
-def look_through(admin: AdminLike) -> View:
+def read_view(admin: AdminLike) -> View:
     tier_map = admin.hello()
-    return View(tier_map, ask_all(admin, up_members(tier_map)))
+    return View(tier_map, read_statuses(admin, up_members(tier_map)))
 
 
 def up_members(tier_map: TierMap) -> list[Member]:
     return [m for m in tier_map.members if m.state is NodeState.UP]
 
 
-def ask_all(admin: AdminLike, members: Iterable[Member]) -> dict[str, NodeStatus]:
+def read_statuses(admin: AdminLike, members: Iterable[Member]) -> dict[str, NodeStatus]:
     """Ask all members for their STATUS at once; omit those that do not answer in time."""
 
-    def ask(member: Member) -> NodeStatus | None:
+    def status_of(member: Member) -> NodeStatus | None:
         try:
             return admin.status_of(member.address)
         except TierclusterError:
             return None
 
-    asked = list(members)
-    if not asked:
+    members = list(members)
+    if not members:
         return {}
-    with ThreadPoolExecutor(min(MAX_ASKING, len(asked))) as pool:
-        answers = list(pool.map(ask, asked))
-    return {m.id: said for m, said in zip(asked, answers, strict=True) if said is not None}
+    with ThreadPoolExecutor(min(MAX_CONCURRENT, len(members))) as pool:
+        statuses = list(pool.map(status_of, members))
+    return {m.id: status for m, status in zip(members, statuses, strict=True) if status is not None}
 
 
 def not_found(what: str, name: str, known: Iterable[str]) -> Stop:
@@ -77,30 +100,3 @@ def not_found(what: str, name: str, known: Iterable[str]) -> Stop:
     hint = f"did you mean {close[0]}? " if close else ""
     listed = ", ".join(names[:30]) + (", ..." if names[30:] else "") or "none"
     return Stop(Code.NOT_FOUND, f"no {what} {name}: {hint}known: {listed}")
-
-
-# --- Client connection ----------------------------------------------------------------------------
-# Opens the client that the data commands use.
-
-
-def open_client(
-    session: Invocation, namespace: str, timeout_s: float
-) -> AbstractContextManager[ClientLike]:
-    """Open a client of the cluster; it closes at the end of the block."""
-    if session.make_client is not None:
-        return session.make_client(session, namespace, timeout_s)
-    return _client(session, namespace, timeout_s)
-
-
-@contextmanager
-def _client(session: Invocation, namespace: str, timeout_s: float) -> Iterator[ClientLike]:
-    try:
-        client = Client(
-            session.addresses, namespace=namespace, timeout=timeout_s, keys=session.keys
-        )
-    except ValueError as error:  # invalid namespace or unreadable keys
-        raise Stop(Code.USAGE, str(error)) from error
-    try:
-        yield client
-    finally:
-        client.close()

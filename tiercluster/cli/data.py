@@ -15,8 +15,8 @@ from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 
 from .connections import open_client
 from .exit_codes import Code, Stop
+from .invocation import ItemLike, invocation_of
 from .options import deadline_flag, integer, json_flag, lifetime, namespace_flag, reach_cluster
-from .session import ItemLike, session_of
 
 MAX_KEYS = 10**9  # the highest --limit
 
@@ -45,7 +45,7 @@ def get(
     """
     if to not in (None, "-"):
         raise click.UsageError(f"only - may follow the key, not {to!r}")
-    with open_client(session_of(ctx), namespace, timeout) as client:
+    with open_client(invocation_of(ctx), namespace, timeout) as client:
         item = client.gets(key)
     if item is None:
         raise Stop(Code.FAILED, f"{key} is not there")
@@ -116,7 +116,7 @@ def set_(
       tiercluster set balance -- -5
     """
     stored = _from_stdin() if value == "-" else _text_or_bytes(os.fsencode(value))
-    with open_client(session_of(ctx), namespace, timeout) as client:
+    with open_client(invocation_of(ctx), namespace, timeout) as client:
         if not client.set(key, stored, ttl=ttl):
             raise Stop(Code.FAILED, f"{key} was not stored: no tier of its owner can take it now")
 
@@ -148,7 +148,7 @@ def delete(ctx: click.Context, key: str, namespace: str, timeout: float) -> None
     Example:
       tiercluster delete greeting
     """
-    with open_client(session_of(ctx), namespace, timeout) as client:
+    with open_client(invocation_of(ctx), namespace, timeout) as client:
         if not client.delete(key):
             raise Stop(Code.NOT_FOUND, f"{key} was not there")
 
@@ -167,7 +167,7 @@ def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: b
     Example:
       tiercluster ttl greeting
     """
-    with open_client(session_of(ctx), namespace, timeout) as client:
+    with open_client(invocation_of(ctx), namespace, timeout) as client:
         left = client.ttl(key)
     if left is None:
         raise Stop(Code.NOT_FOUND, f"{key} is not there")
@@ -205,7 +205,7 @@ def incr(
       tiercluster incr visits
       tiercluster incr stock --by -3
     """
-    with open_client(session_of(ctx), namespace, timeout) as client:
+    with open_client(invocation_of(ctx), namespace, timeout) as client:
         click.echo(str(client.incr(key, by, initial=0, ttl=ttl)))
 
 
@@ -236,7 +236,7 @@ def scan(
       tiercluster scan user: --limit 20
       tiercluster scan --json | jq -r .
     """
-    with open_client(session_of(ctx), namespace, timeout) as client:
+    with open_client(invocation_of(ctx), namespace, timeout) as client:
         for key in client.scan(prefix, limit=limit):
             click.echo(json.dumps(key) if as_json else os.fsencode(key))
 
@@ -253,7 +253,7 @@ def ping(ctx: click.Context, timeout: float, as_json: bool) -> None:
     Example:
       tiercluster ping --cluster 10.0.0.1:7701
     """
-    with open_client(session_of(ctx), "", timeout) as client:
+    with open_client(invocation_of(ctx), "", timeout) as client:
         client.ping()  # connects
         seconds = client.ping()
     click.echo(json.dumps({"seconds": seconds}) if as_json else f"{seconds * 1000:.2f} ms")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import click
 
-from .main import PLACES, cli
+from .main import COMMANDS, cli
 
 WIDTH = 100
 
@@ -43,7 +43,7 @@ where text is stored as text and anything else as bytes. `get KEY` ends the valu
 def commands() -> Iterator[tuple[str, click.Command, click.Context]]:
     """Every command with its full name, each group before its commands."""
     root = click.Context(cli, info_name="tiercluster", **cli.context_settings)
-    for name in PLACES:
+    for name in COMMANDS:
         command = cli.get_command(root, name)
         if command is not None:
             yield from _with_inner(name, command, root)
@@ -70,7 +70,7 @@ def _with_inner(
 def markdown() -> str:
     """The whole page."""
     parts = [_HEAD, "## Commands\n"]
-    parts += [f"- `tiercluster {name}`: {place.short_help}" for name, place in PLACES.items()]
+    parts += [f"- `tiercluster {name}`: {lazy.short_help}" for name, lazy in COMMANDS.items()]
     for name, command, context in commands():
         level = "##" if " " not in name else "###"
         help_text = command.get_help(context)

@@ -76,7 +76,7 @@ def advice_on(error: Exception) -> str:
     return ""
 
 
-def tell(text: str = "") -> None:
+def print_note(text: str = "") -> None:
     """Print a message for people on stderr. Failing to write it is not an error."""
     with suppress(OSError):
         click.echo(text, err=True)

@@ -1,4 +1,4 @@
-"""The `tiercluster` command: its list of commands, and the guard that turns errors into exit codes.
+"""The `tiercluster` command: its list of commands, and the exit code of each error.
 
 Nothing else is imported here, so that `tiercluster --help` is fast.
 """
@@ -10,8 +10,7 @@ import importlib
 import os
 import sys
 import traceback
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Never
 
@@ -19,12 +18,18 @@ import click
 
 from tiercluster import __version__
 
-from .exit_codes import INTERRUPTED, Code, Stop, advice_on, code_of, drop_output, one_line, tell
+from .exit_codes import (
+    INTERRUPTED,
+    Code,
+    Stop,
+    advice_on,
+    code_of,
+    drop_output,
+    one_line,
+    print_note,
+)
+from .invocation import Invocation
 from .options import Location, members
-from .session import Invocation
-
-# --- Lazy -----------------------------------------------------------------------------------------
-# A command group that imports a command only when it runs.
 
 
 class LazyCommand(NamedTuple):
@@ -35,61 +40,18 @@ class LazyCommand(NamedTuple):
     short_help: str
 
 
-class LazyGroup(click.Group):
-    """``places`` has the commands by name, in the order of the help. ``elsewhere`` maps the names
-    that other programs use to ours, for suggestions."""
-
-    def __init__(
-        self,
-        *args: Any,
-        places: Mapping[str, LazyCommand],
-        elsewhere: Mapping[str, str],
-        **kwargs: Any,
-    ) -> None:
-        super().__init__(*args, **kwargs)
-        self.places = places
-        self.elsewhere = elsewhere
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(self.places)
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        place = self.places.get(cmd_name)
-        return load(place) if place else None
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        name = args[0]
-        if not name.startswith("-") and self.get_command(ctx, name) is None:
-            ctx.fail(f"No such command {name!r}." + self._suggestion(name))
-        return super().resolve_command(ctx, args)
-
-    def _suggestion(self, name: str) -> str:
-        close = [self.elsewhere[name]] if name in self.elsewhere else []
-        close = close or difflib.get_close_matches(name, self.places, n=1)
-        return f" Did you mean {close[0]!r}?" if close else ""
-
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, place.short_help) for name, place in self.places.items()])
-
-
-def load(place: LazyCommand) -> click.Command:
+def load(lazy: LazyCommand) -> click.Command:
     """Import the command; TypeError if the path leads to anything else."""
-    module, _, attribute = place.path.partition(":")
+    module, _, attribute = lazy.path.partition(":")
     command = getattr(importlib.import_module(module), attribute)
     if not isinstance(command, click.Command):
-        raise TypeError(f"{place.path} is not a command")
+        raise TypeError(f"{lazy.path} is not a command")
     return command
 
 
-# --- Main -----------------------------------------------------------------------------------------
-
-_HERE = "tiercluster.cli."
-
-PLACES: dict[str, LazyCommand] = {
-    name: LazyCommand(_HERE + path, short_help)
+# In the order of the help.
+COMMANDS: dict[str, LazyCommand] = {
+    name: LazyCommand(f"tiercluster.cli.{path}", short_help)
     for name, path, short_help in (
         ("start", "run.start:start", "Run one node in the foreground."),
         ("dev", "run.dev:dev", "Run a whole local cluster in one command."),
@@ -126,11 +88,11 @@ PLACES: dict[str, LazyCommand] = {
         ("config", "run.config:config", "Check a configuration file."),
         ("doctor", "admin.doctor:doctor", "Diagnose this machine and the cluster."),
         ("check", "admin.check:check", "One line and an exit code for monitors such as Nagios."),
-        ("keygen", "keygen:keygen", "Make keys for nodes, clients and operators."),
+        ("keygen", "run.keygen:keygen", "Make keys for nodes, clients and operators."),
     )
 }
 # Names that other caches and tools use for our commands.
-ELSEWHERE = {
+OTHER_NAMES = {
     "del": "delete",
     "rm": "delete",
     "unlink": "delete",
@@ -154,8 +116,33 @@ class _ReaderLeft(Exception):
     """The reader of our output has closed the pipe."""
 
 
-class Guarded(LazyGroup):
-    """Ends every command with an exit code; shows a traceback only if TIERCLUSTER_DEBUG is 1."""
+class RootGroup(click.Group):
+    """Imports a command only when it runs, and ends every command with an exit code. Shows a
+    traceback only if TIERCLUSTER_DEBUG is 1."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        lazy = COMMANDS.get(cmd_name)
+        return load(lazy) if lazy else None
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name = args[0]
+        if not name.startswith("-") and self.get_command(ctx, name) is None:
+            ctx.fail(f"No such command {name!r}." + self._suggestion(name))
+        return super().resolve_command(ctx, args)
+
+    def _suggestion(self, name: str) -> str:
+        close = [OTHER_NAMES[name]] if name in OTHER_NAMES else []
+        close = close or difflib.get_close_matches(name, COMMANDS, n=1)
+        return f" Did you mean {close[0]!r}?" if close else ""
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, lazy.short_help) for name, lazy in COMMANDS.items()])
 
     def main(  # type: ignore[override]  # click types it with overloads
         self, args: Sequence[str] | None = None, prog_name: str | None = None, **extra: Any
@@ -178,14 +165,14 @@ class Guarded(LazyGroup):
         except (_ReaderLeft, BrokenPipeError):
             return Code.DONE  # `tiercluster events | head` is not a failure
         except click.exceptions.NoArgsIsHelpError as error:
-            tell(error.format_message())
+            print_note(error.format_message())
             return Code.USAGE
         except click.ClickException as error:
-            return _say(_click_text(error), _click_code(error))
+            return _print_error(_click_text(error), _click_code(error))
         except Exception as error:  # noqa: BLE001 - the last line before the user
             return _failed(error)
         finally:
-            _forget_output()
+            _discard_unwritten_output()
         return result if isinstance(result, int) else 0
 
 
@@ -206,13 +193,13 @@ def _failed(error: Exception) -> int:
         traceback.print_exc()
     code = code_of(error)
     if code is not None:
-        return _say(one_line(str(error) + advice_on(error)) or type(error).__name__, code)
+        return _print_error(one_line(str(error) + advice_on(error)) or type(error).__name__, code)
     what = one_line(f"{type(error).__name__}: {error}")
-    return _say(f"unexpected {what}; please report it (TIERCLUSTER_DEBUG=1 shows more)", 1)
+    return _print_error(f"unexpected {what}; please report it (TIERCLUSTER_DEBUG=1 shows more)", 1)
 
 
-def _say(text: str, code: int) -> int:
-    tell(f"error: {text}")
+def _print_error(text: str, code: int) -> int:
+    print_note(f"error: {text}")
     return code
 
 
@@ -228,7 +215,7 @@ def _open_standard_streams() -> None:
             setattr(sys, name, os.fdopen(number, "r" if number == 0 else "w", closefd=False))
 
 
-def _forget_output() -> None:
+def _discard_unwritten_output() -> None:
     """Discard output that cannot be written (a full disk, a closed pipe). Otherwise Python would
     retry at exit, print its own error and change the exit code."""
     for stream in (sys.stdout, sys.stderr):
@@ -239,9 +226,7 @@ def _forget_output() -> None:
 
 
 @click.group(
-    cls=Guarded,
-    places=PLACES,
-    elsewhere=ELSEWHERE,
+    cls=RootGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(__version__, prog_name="tiercluster")
@@ -272,8 +257,8 @@ def cli(ctx: click.Context, cluster: str | None, keys: Path | None) -> None:
       tiercluster status               # in another terminal
       tiercluster tier drain n2/cold --wait
     """
-    session = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
-    ctx.obj = replace(session, cluster=cluster or session.cluster, keys=keys or session.keys)
+    given = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
+    ctx.obj = given.at(cluster, keys)
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The flags that several commands share."""
+"""The flags that several commands share, and their types; an invalid one is a usage error."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import click
 
 from tiercluster.units import exact_size, parse_seconds, parse_size
 
-from .addresses import split_list
-from .session import CLUSTER_META, KEYS_META
-
-# --- Parameters -----------------------------------------------------------------------------------
-# The types of options and arguments; an invalid value is a usage error.
+from .invocation import CLUSTER_META, KEYS_META, split_list
 
 MAX_NAME_BYTES = 64  # the same limit as for node ids
+DEFAULT_WAIT_S = 60.0
+META = {"cluster": CLUSTER_META, "keys": KEYS_META}
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Number(click.FloatRange):
@@ -115,19 +115,13 @@ def members(text: str) -> str:
     return text
 
 
-# --- Options --------------------------------------------------------------------------------------
-
-F = TypeVar("F", bound=Callable[..., Any])
-
-META = {"cluster": CLUSTER_META, "keys": KEYS_META}
-DEFAULT_WAIT_S = 60.0
-
+# --- Flags ----------------------------------------------------------------------------------------
 
 json_flag = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of a table.")
 
 
 def reach_cluster(function: F) -> F:
-    """Add --cluster and --keys, also accepted before the command's name; see `session_of`."""
+    """Add --cluster and --keys, also accepted before the command's name; see `invocation_of`."""
     function = click.option(
         "--keys",
         type=Location(),

@@ -40,7 +40,7 @@ def test_a_percentile_is_never_too_low_and_at_most_a_bucket_too_high(took: list[
         assert latencies.percentile(percent) <= exact * GROWTH * (1 + 1e-9)
 
 
-def test_merged_latencies_are_those_of_all() -> None:
+def test_merged_latencies_count_the_operations_of_both() -> None:
     one, other, both = Latencies(), Latencies(), Latencies()
     for took in (0.001, 0.002, 0.5):
         one.record(took)
@@ -63,7 +63,7 @@ def test_values_of_different_keys_differ() -> None:
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress], ids=["plain", "gzip"])
-def test_a_trace_is_read_packed_or_not(tmp_path: Path, pack: object) -> None:
+def test_a_trace_is_read_with_or_without_gzip(tmp_path: Path, pack: object) -> None:
     file = tmp_path / "trace"
     file.write_bytes(pack(b"a\nb\n\n a b \nc"))  # type: ignore[operator]
     assert list(trace_keys(file)) == ["a", "b", "a b", "c"]
@@ -75,7 +75,7 @@ def test_workers_share_the_keys_without_overlap() -> None:
     assert list(batches(keys, 4)) == [keys[:4], keys[4:8], keys[8:]]
 
 
-def test_popular_keys_come_often_and_the_same_seed_draws_the_same() -> None:
+def test_zipf_keys_are_skewed_and_repeat_with_their_seed() -> None:
     weights = zipf_weights(1000, 0.99)
     drawn = list(itertools.islice(zipf_keys(weights, 1), 5000))
     assert drawn == list(itertools.islice(zipf_keys(weights, 1), 5000))
@@ -103,7 +103,7 @@ def test_a_wrong_value_is_noticed(client: Client, value: object) -> None:
     assert play(client, [["a"], ["a", "b"]], work()).wrong == 2
 
 
-def test_errors_are_counted_and_the_play_goes_on(
+def test_a_worker_counts_errors_and_goes_on(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "get", raising(UNREACHABLE))
@@ -112,7 +112,7 @@ def test_errors_are_counted_and_the_play_goes_on(
     assert tally.last_error.startswith("Unavailable: no member answers")
 
 
-def test_what_was_not_stored_is_counted(
+def test_refused_writes_are_counted(
     client: Client, served: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(served["n1"].scripts, Kind.STORE, store_nothing)
@@ -120,13 +120,13 @@ def test_what_was_not_stored_is_counted(
     assert (tally.writes, tally.not_stored, tally.hits) == (3, 3, 0)
 
 
-def test_it_stops_when_it_is_over(client: Client) -> None:
+def test_a_worker_stops_when_the_run_is_over(client: Client) -> None:
     endless = batches(zipf_keys(zipf_weights(10, 1), 1), 1)
     tally = play(client, endless, work(looks=7))
     assert tally.hits + tally.misses == 7
 
 
-def test_bench_reports_and_clears_what_it_wrote(run: Run, client: Client) -> None:
+def test_bench_reports_and_clears_its_keys(run: Run, client: Client) -> None:
     ran = run("bench", "--requests", "50", "--threads", "3", "--keys-count", "5", "--json")
     assert ran.code == 0
     document = ran.json
@@ -150,13 +150,13 @@ def test_bench_plays_a_trace_to_its_end(run: Run, tmp_path: Path) -> None:
     assert "hit ratio 40.00%" in run("bench", "--trace", str(trace), "--threads", "1").out
 
 
-def test_bench_without_a_cluster_is_3_at_once(run: Run, client: Client) -> None:
+def test_bench_without_a_cluster_exits_3_at_once(run: Run, client: Client) -> None:
     client.close()  # so that every call raises Unavailable
     ran = run("bench", "--requests", "2", "--namespace", "mine")
     assert (ran.code, ran.out) == (3, "")
 
 
-def test_bench_that_is_never_answered_is_1(
+def test_bench_exits_1_if_nothing_is_answered(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "get", raising(UNREACHABLE))
@@ -174,7 +174,7 @@ def damaged(file: Path, kept: int, more: bytes) -> Path:
 
 @pytest.mark.parametrize("more", [b"", b"\xff" * 4000], ids=["cut off", "spoiled"])
 @pytest.mark.parametrize(("kept", "code"), [(12, 2), (30_000, 1)], ids=["at once", "later"])
-def test_a_damaged_trace_is_said_to_be_one(
+def test_a_damaged_trace_is_reported(
     run: Run, tmp_path: Path, kept: int, more: bytes, code: int
 ) -> None:
     ran = run("bench", "--trace", str(damaged(tmp_path / "trace.gz", kept, more)))

@@ -6,19 +6,18 @@ from dataclasses import replace
 
 import pytest
 
+from tiercluster.cli.lab.demo.report import DemoReport, DemoTimes
 from tiercluster.cli.lab.demo.show import trace
 from tiercluster.cli.lab.demo.traffic import (
     PHASES,
     Database,
-    DemoTimes,
-    Findings,
     PhaseTally,
     player_of,
     shares,
     text_of,
 )
 
-GOOD = Findings(
+GOOD = DemoReport(
     fault="pulled",
     ref="n2/cold",
     trace_requests=10,
@@ -44,7 +43,7 @@ def test_a_read_that_began_before_the_write_was_acknowledged_may_be_older() -> N
     assert not database.is_stale("k", floor, old)
 
 
-def test_a_value_of_another_row_or_from_the_future_is_as_bad_as_a_stale_one() -> None:
+def test_a_value_of_another_row_or_from_the_future_counts_as_stale() -> None:
     database = Database()
     assert database.is_stale("k", 0, [1, text_of("other")])
     assert database.is_stale("k", 0, [2, text_of("k")])
@@ -65,7 +64,7 @@ def test_every_key_has_one_player_and_keeps_its_place_in_the_trace() -> None:
         assert share == [key for key in trace if player_of(key, 3) == number]
 
 
-def test_a_good_run_is_good_and_its_intervals_are_right() -> None:
+def test_a_flawless_demo_is_reported_as_good_with_its_intervals() -> None:
     assert GOOD.is_good
     assert GOOD.document()["seconds"] == {
         "break_to_first_error": 0.5,
@@ -100,7 +99,7 @@ def test_a_good_run_is_good_and_its_intervals_are_right() -> None:
         (replace(GOOD, moments=replace(GOOD.moments, enabled=None)), "n2/cold never came back"),
     ],
 )
-def test_each_flaw_is_named(findings: Findings, problem: str) -> None:
+def test_the_report_names_each_flaw(findings: DemoReport, problem: str) -> None:
     assert not findings.is_good
     assert problem in findings.problems()
 

@@ -12,7 +12,8 @@ from tests.cli.conftest import Run
 from tests.cli.fakes import FakeAdmin, FakeCluster
 from tiercluster.cli.lab.demo.play import Play, story
 from tiercluster.cli.lab.demo.show import REF
-from tiercluster.cli.lab.picture.scene import Mark, Scene, Timeline
+from tiercluster.cli.lab.measuring import Timeline
+from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import plans
 from tiercluster.tiermap import TierRef
 
@@ -26,10 +27,10 @@ class Recorded:
 
     def __init__(self) -> None:
         self.done: list[str] = []
-        self.running = {"n2": SimpleNamespace(poll=lambda: self.code, kill=self._kill)}
+        self.running = {"n2": SimpleNamespace(poll=lambda: self.code, kill=self.toggle_node)}
         self.code: int | None = None
 
-    def _kill(self) -> None:
+    def toggle_node(self) -> None:
         self.done.append("kill")
         self.code = -9
 
@@ -60,7 +61,7 @@ def play(recorded: Recorded) -> Play:
 def test_a_tier_is_broken_and_healed_by_the_same_key(play: Play, recorded: Recorded) -> None:
     cluster = FakeCluster()
     for ref in (HOT, REF, HOT, REF):
-        play._break(FakeAdmin(cluster), ref)
+        play.toggle_tier(FakeAdmin(cluster), ref)
     assert recorded.done == ["break", "heal"]  # the disk, for real
     assert [fault[:3] for fault in cluster.faults] == [("n2", "hot", "eio"), ("n2", "hot", "")]
     told = ["n2/hot broken", "n2/cold broken", "n2/hot healed", "n2/cold healed"]
@@ -70,19 +71,19 @@ def test_a_tier_is_broken_and_healed_by_the_same_key(play: Play, recorded: Recor
 
 def test_a_node_is_killed_and_started_by_the_same_key(play: Play, recorded: Recorded) -> None:
     admin = FakeAdmin(FakeCluster())
-    play._break(admin, HOT)
-    play._break(admin, REF)
-    play._kill(admin, HOT)
-    play._kill(admin, HOT)
+    play.toggle_tier(admin, HOT)
+    play.toggle_tier(admin, REF)
+    play.toggle_node(admin, HOT)
+    play.toggle_node(admin, HOT)
     assert recorded.done == ["break", "kill", "start n2"]
     assert play.broken == {REF}, "the process took its injected fault along, not the broken disk"
     play.disk = None  # as with --inject
-    play._kill(admin, HOT)
-    play._kill(admin, HOT)
+    play.toggle_node(admin, HOT)
+    play.toggle_node(admin, HOT)
     assert not play.broken
 
 
-def test_the_story_has_what_was_done_and_what_came_of_it() -> None:
+def test_the_story_lists_the_users_actions_and_the_state_changes() -> None:
     tiers = {"n2/cold": [(9.0, "UP"), (12.5, "DOWN")]}
     marks = [Mark(12.0, "n2/cold broken"), Mark(14.0, "n2/cold healed")]
     scene = Scene("", "0 failed", Timeline(10.0), 20.0, tiers, marks)
@@ -94,7 +95,7 @@ def test_the_story_has_what_was_done_and_what_came_of_it() -> None:
     ]
 
 
-def test_it_needs_a_terminal(run: Run) -> None:
+def test_play_needs_a_terminal(run: Run) -> None:
     ran = run("demo", "--play")
     assert ran.code == 2
     assert "needs a terminal" in ran.err

@@ -11,8 +11,8 @@ from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import Answer, MemoryNode, failed, joined
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
-from tiercluster.cli.lab.gameday.plan import Spot, Wish
-from tiercluster.cli.session import Invocation
+from tiercluster.cli.invocation import Invocation
+from tiercluster.cli.lab.gameday.plan import FaultTarget, PlanRequest
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.protocol.messages import Ack, Kind, Refusal, Request, Status
 from tiercluster.node.settings import MiB, TierSettings
@@ -22,9 +22,9 @@ DURATION_S = 0.2
 NAMESPACE = "gameday-test"
 
 
-def wish(scenario: str, *targets: str, duration_s: float = DURATION_S) -> Wish:
-    spots = tuple(map(Spot.parse, targets))
-    return Wish((scenario,), spots, duration_s, max(1, len(targets)), 2**30, NAMESPACE)
+def wish(scenario: str, *targets: str, duration_s: float = DURATION_S) -> PlanRequest:
+    targets = tuple(map(FaultTarget.parse, targets))
+    return PlanRequest((scenario,), targets, duration_s, max(1, len(targets)), 2**30, NAMESPACE)
 
 
 class Rehearsal(ServedCluster):

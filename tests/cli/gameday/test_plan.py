@@ -49,7 +49,7 @@ def test_a_node_without_allow_faults_is_refused(run: Run, cluster: FakeCluster) 
         (lambda cluster: cluster.said.update(WITHOUT_QUORUM), "there is no quorum"),
     ],
 )
-def test_a_cluster_that_is_not_well_is_left_alone(
+def test_an_unhealthy_cluster_is_refused(
     run: Run, cluster: FakeCluster, trouble: Callable[[FakeCluster], None], told: str
 ) -> None:
     trouble(cluster)
@@ -62,7 +62,7 @@ def test_more_than_the_blast_radius_is_refused(run: Run) -> None:
     assert "n1, n2 are 2 nodes: the blast radius is 1" in told
 
 
-def test_what_the_guard_would_refuse_is_refused(run: Run) -> None:
+def test_a_loss_beyond_the_guards_limit_is_refused(run: Run) -> None:
     two = ("--target", "n1", "--target", "n2", "--blast-radius", "2")
     assert "max_unavailable allows 1" in refused(run, *two)
 
@@ -74,7 +74,9 @@ def test_a_loss_of_the_quorum_is_refused(cluster: FakeCluster) -> None:
         make_plan(view, wish("freeze", "n2"))
 
 
-def test_too_much_to_fill_is_refused(run: Run, cluster: FakeCluster) -> None:
+def test_a_plan_that_writes_more_than_fill_allows_is_refused(
+    run: Run, cluster: FakeCluster
+) -> None:
     assert "must be written to n2" in refused(run, "--target", "n2/cold", "--fill", "1MiB")
     assert run("gameday", "--dry-run", "--target", "n2/hot", "--fill", "1MiB").code == 0
 
@@ -89,7 +91,7 @@ def test_without_a_yes_nothing_is_touched(
     assert cluster.faults == []
 
 
-def test_no_member_reachable_is_3(run: Run, cluster: FakeCluster) -> None:
+def test_no_reachable_member_exits_3(run: Run, cluster: FakeCluster) -> None:
     cluster.trouble = UNREACHABLE
     assert run("gameday", "--yes").code == 3
 
@@ -108,7 +110,7 @@ def test_no_member_reachable_is_3(run: Run, cluster: FakeCluster) -> None:
         (("--fill", "much"), 2),
     ],
 )
-def test_wrong_usage_is_told_in_one_line(run: Run, flags: tuple[str, ...], code: int) -> None:
+def test_wrong_usage_is_reported_in_one_line(run: Run, flags: tuple[str, ...], code: int) -> None:
     ran = run("gameday", "--yes", *flags)
     assert (ran.code, ran.out) == (code, "")
     assert ran.err.count("\n") == 1
@@ -124,7 +126,7 @@ def test_a_dry_run_prints_the_plan_and_does_nothing(run: Run, cluster: FakeClust
     assert cluster.faults == []
 
 
-def test_the_plan_as_a_document(run: Run) -> None:
+def test_a_dry_run_prints_the_plan_as_json(run: Run) -> None:
     flags = ("--scenario", "eio", "--scenario", "freeze", "--target", "n2", "--duration", "3")
     document = run("gameday", "--dry-run", "--json", *flags).json
     assert document["scenarios"] == [
@@ -136,14 +138,14 @@ def test_the_plan_as_a_document(run: Run) -> None:
     assert document["fill_bytes"] == {"n2": 2 * (2**20 - 2048) + 32 * 2**10}
 
 
-def test_all_of_a_tier_are_the_faults_of_tiers(run: Run) -> None:
+def test_scenario_all_on_a_tier_means_all_tier_faults(run: Run) -> None:
     document = run("gameday", "--dry-run", "--json", "--scenario", "all", "--target", "n2/hot").json
     names = {scenario["scenario"] for scenario in document["scenarios"]}
     assert names == {name for name, scenario in SCENARIOS.items() if not scenario.of_node}
     assert document["fill_bytes"] == {}
 
 
-def test_a_node_that_is_not_named_is_not_the_leader_and_allows_faults(
+def test_the_default_target_allows_faults_and_is_not_the_leader(
     run: Run, cluster: FakeCluster
 ) -> None:
     cluster.said = {"n2": {"allows_faults": False}}
@@ -152,7 +154,7 @@ def test_a_node_that_is_not_named_is_not_the_leader_and_allows_faults(
     assert run("gameday", "--dry-run", "--json").json["touched"] == ["n1"]
 
 
-def test_keys_are_on_the_nodes_that_are_meant(cluster: FakeCluster) -> None:
+def test_generated_keys_belong_to_the_named_nodes(cluster: FakeCluster) -> None:
     router = Router(cluster.map)
 
     def owner(key: str) -> str | None:
@@ -165,7 +167,7 @@ def test_keys_are_on_the_nodes_that_are_meant(cluster: FakeCluster) -> None:
     assert {owner(key) for key in mixed[:20]} == {"n2"}
 
 
-def test_its_page_names_every_scenario() -> None:
+def test_the_docs_name_every_scenario() -> None:
     page = (ROOT / "docs" / "gameday.md").read_text()
     assert [name for name in SCENARIOS if f"`{name}`" not in page] == []
 

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from tiercluster.cli.connections import look
+from tiercluster.cli.connections import fetch_view
 from tiercluster.cli.lab.checks import INF, HistoryOp
-from tiercluster.cli.lab.demo.view import Teller
 from tiercluster.cli.lab.gameday.plan import Plan, make_plan
 from tiercluster.cli.lab.gameday.report import DayReport, longest_refusal
 from tiercluster.cli.lab.gameday.run import GameDay
+from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.main import cli
 
 from .rehearsal import DURATION_S, Rehearsal, wish
@@ -27,18 +27,18 @@ def world() -> Iterator[Rehearsal]:
 
 
 def plan_of(world: Rehearsal, *names: str, target: str = "n2/hot") -> Plan:
-    view = look(world.session())
+    view = fetch_view(world.session())
     asked = replace(wish("eio", target), scenarios=names)
     return make_plan(view, asked)
 
 
 def play(world: Rehearsal, *names: str, target: str = "n2/hot") -> DayReport:
     plan = plan_of(world, *names, target=target)
-    day = GameDay(world.session(), plan, 20 if world.recovers else 0.3, Teller(to_stderr=True))
+    day = GameDay(world.session(), plan, 20 if world.recovers else 0.3, Narrator(to_stderr=True))
     return DayReport(plan, list(day.play()))
 
 
-def test_a_day_on_which_everything_holds(world: Rehearsal) -> None:
+def test_a_game_day_is_good_if_every_promise_holds(world: Rehearsal) -> None:
     world.least_calls = 200
     report = play(world, "eio")
     (document,) = report.document()["scenarios"]
@@ -71,7 +71,7 @@ def test_values_lost_with_a_tier_are_written_again(world: Rehearsal) -> None:
 
     world.on_get, world.least_calls = forgetful, 500
     report = play(world, "eio", target="n2/cold")
-    filled = [op.f for op in report.rounds[0].diaries[-1].ops]
+    filled = [op.f for op in report.rounds[0].call_logs[-1].ops]
     assert report.is_good
     assert filled.count("w") > filled.count("r") / 2
 
@@ -96,7 +96,7 @@ def oldest(of: str = "") -> Callable[[str, Any], Any]:
     return on_get
 
 
-def test_a_read_of_the_past_is_found(world: Rehearsal) -> None:
+def test_a_stale_read_is_found(world: Rehearsal) -> None:
     world.on_get, world.least_calls = oldest(), 1000
     report = play(world, "eio")
     (document,) = report.document()["scenarios"]
@@ -107,14 +107,14 @@ def test_a_read_of_the_past_is_found(world: Rehearsal) -> None:
     assert any("NOT GOOD" in line for line in report.lines())
 
 
-def test_keys_with_several_writers_are_judged_by_themselves(world: Rehearsal) -> None:
+def test_keys_with_several_writers_are_checked_for_linearizability(world: Rehearsal) -> None:
     world.on_get, world.least_calls = oldest("contended"), 500
     report = play(world, "eio")
     (document,) = report.document()["scenarios"]
     assert (document["stale_reads"], document["linearizable"], document["ok"]) == (0, False, False)
 
 
-def test_what_does_not_fail_over_is_not_good_where_it_must(world: Rehearsal) -> None:
+def test_a_missing_failover_fails_the_scenarios_that_require_one(world: Rehearsal) -> None:
     world.fails_over = False
     report = play(world, "eio", "enospc")
     eio, enospc = report.rounds
@@ -123,7 +123,7 @@ def test_what_does_not_fail_over_is_not_good_where_it_must(world: Rehearsal) -> 
     assert not report.is_good
 
 
-def test_what_does_not_come_back_ends_the_day(world: Rehearsal) -> None:
+def test_a_failed_recovery_ends_the_game_day(world: Rehearsal) -> None:
     world.recovers = False
     report = play(world, "eio", "slow")
     assert len(report.rounds) == 1
@@ -132,7 +132,7 @@ def test_what_does_not_come_back_ends_the_day(world: Rehearsal) -> None:
     assert report.lines()[-1] == "not played: slow"
 
 
-def test_a_killed_node_that_nobody_restarts_is_told_as_such(world: Rehearsal) -> None:
+def test_a_killed_node_that_nobody_restarts_is_reported(world: Rehearsal) -> None:
     world.recovers = False
     report = play(world, "kill", target="n2")
     assert "nothing has restarted the process that was killed" in report.rounds[0].problems[0]
@@ -148,14 +148,14 @@ def test_writes_that_fail_are_counted_and_timed(world: Rehearsal) -> None:
     assert DURATION_S * 0.5 < document["refused_writes"]["longest_s"] < DURATION_S + 1
 
 
-def test_whatever_ends_it_the_fault_is_ended_and_the_keys_are_removed(
+def test_an_interrupted_game_day_ends_its_fault_and_removes_its_keys(
     world: Rehearsal,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def interrupt(*_: object) -> bool:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(GameDay, "_tell_out", interrupt)
+    monkeypatch.setattr(GameDay, "_report_failover", interrupt)
     with pytest.raises(KeyboardInterrupt):
         play(world, "hang")
     assert world.faults[-1] == ("n2", "hot", "", 0.0, 0.0, 0.0)
@@ -179,7 +179,7 @@ def write(key: str, call: float, ret: float) -> HistoryOp:
     return HistoryOp(0, key, "w", 1, True, call, ret)
 
 
-def test_the_longest_time_for_which_a_key_could_not_be_written() -> None:
+def test_the_longest_refusal_of_writes_is_measured_per_key() -> None:
     writes = [
         write("a", 0, 1),
         write("a", 2, INF),

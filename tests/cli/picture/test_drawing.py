@@ -13,10 +13,10 @@ from tests.cli.conftest import Run
 from tests.cli.fakes import FakeCluster, session
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import failed
-from tiercluster.cli.lab.measuring import Observer
+from tiercluster.cli.lab.measuring import MAX_SLOTS, SLOT_S, Observer, Timeline
 from tiercluster.cli.lab.picture.drawing import IN_THE_DARK, INK, MAX_BANDS, PAPER, draw, flag_rows
 from tiercluster.cli.lab.picture.saving import save
-from tiercluster.cli.lab.picture.scene import MAX_SLOTS, SLOT_S, Mark, Scene, Timeline
+from tiercluster.cli.lab.picture.scene import Mark, Scene
 
 SVG = "{http://www.w3.org/2000/svg}"
 
@@ -49,7 +49,7 @@ def texts(drawn: str) -> list[str]:
     return [element.text or "" for element in ElementTree.fromstring(drawn).iter(f"{SVG}text")]
 
 
-def test_it_shows_reads_errors_latency_states_and_moments() -> None:
+def test_a_picture_shows_reads_errors_latency_states_and_moments() -> None:
     drawn = draw([scene(reads=played(failures=3))])
     assert {"reads per second", "failed reads per second (3 in all)", "latency of reads"} < set(
         texts(drawn)
@@ -60,7 +60,7 @@ def test_it_shows_reads_errors_latency_states_and_moments() -> None:
     assert "tiers that were not always UP: 1 of 2" in texts(drawn)
 
 
-def test_it_needs_nothing_else_and_has_colours_for_the_dark() -> None:
+def test_a_picture_is_self_contained_and_has_dark_colours() -> None:
     drawn = draw([scene(), scene()])
     assert not re.search(r"""(href="|url\()[^#]""", drawn)
     assert "prefers-color-scheme:dark" in drawn
@@ -69,7 +69,7 @@ def test_it_needs_nothing_else_and_has_colours_for_the_dark() -> None:
     assert texts(drawn).count("n2/cold <fails> & comes back") == 2
 
 
-def test_everything_stands_inside() -> None:
+def test_nothing_is_drawn_outside_the_picture() -> None:
     root = ElementTree.fromstring(draw([scene(), scene(marks=(), tiers={})]))
     _, _, width, height = map(float, root.get("viewBox", "").split())
     placed = [e for e in root.iter(f"{SVG}text") if e.get("x")]

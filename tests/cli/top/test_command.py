@@ -47,7 +47,7 @@ def test_the_stream_goes_on_after_a_moment_in_which_nobody_answers(
     assert run("top", "--count", "3", "--json").code == 3
 
 
-def test_lookups_a_second_are_measured_between_two_looks(cluster: FakeCluster) -> None:
+def test_lookups_per_second_are_measured_between_two_refreshes(cluster: FakeCluster) -> None:
     said = {"n1": cluster.status_dict("n1"), "n2": cluster.status_dict("n2")}
     later = {"n1": cluster.status_dict("n1"), "n3": cluster.status_dict("n3")}
     later["n1"]["tiers"][0]["hits"] += 500

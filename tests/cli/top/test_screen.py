@@ -23,14 +23,9 @@ from tests.cli.fakes import NODES, FakeAdmin, FakeCluster
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import failed
 from tests.harness.process import environment
-from tiercluster.cli.admin.top.deeds import DEEDS, Deed, Done, carry_out
 from tiercluster.cli.admin.top.rows import SILENT
-from tiercluster.cli.admin.top.screen import (
-    KEYS,
-    MAX_DEEDS,
-    MAX_FILTER,
-    Top,
-)
+from tiercluster.cli.admin.top.screen import KEYS, MAX_FILTER, MAX_TASKS, Top
+from tiercluster.cli.admin.top.tasks import TASKS, Task, TaskResult, carry_out
 
 GIVE_BACK = "\x1b[?1049l"
 NAMES = {"/": "slash", "?": "question_mark", "esc": "escape"}
@@ -60,12 +55,12 @@ def pressed(
     """Key names, separated by spaces. They arrive all at once, as over a slow connection."""
     orders: list[str] = []
 
-    def recorded(name: str) -> Deed:
-        return lambda _, ref: orders.append(f"{name} {ref}") or Done("")
+    def recorded(name: str) -> Task:
+        return lambda _, ref: orders.append(f"{name} {ref}") or TaskResult("")
 
     async def drive() -> Seen:
-        deeds = {name: recorded(name) for name in DEEDS}
-        top = Top(FakeAdmin(cluster or troubled()), 3600, deeds=deeds, facts=lambda: facts)
+        tasks = {name: recorded(name) for name in TASKS}
+        top = Top(FakeAdmin(cluster or troubled()), 3600, tasks=tasks, facts=lambda: facts)
         top.action_quit = lambda: orders.append("quit")  # type: ignore[method-assign]
         async with top.run_test(size=size) as pilot:
             while not top.table.rows and top.return_code is None:
@@ -126,7 +121,7 @@ def test_keys_move_sort_and_filter(keys: str, chosen: str) -> None:
         ("z", []),
     ],
 )
-def test_what_takes_a_tier_out_of_service_needs_a_yes(keys: str, orders: list[str]) -> None:
+def test_a_drain_from_top_needs_a_yes(keys: str, orders: list[str]) -> None:
     assert pressed(keys)[1] == orders
 
 
@@ -166,15 +161,15 @@ def test_the_filter_has_a_limit() -> None:
     assert f"filter: {'x' * MAX_FILTER}_" in pressed("/" + " x" * (MAX_FILTER + 1)).lines
 
 
-def test_deeds_beyond_the_limit_are_refused() -> None:
+def test_tasks_beyond_the_limit_are_refused() -> None:
     async def drive() -> str:
         top = Top(FakeAdmin(troubled()), 3600)
         async with top.run_test() as pilot:
             while not top.table.rows:
                 await pilot.pause(0)
-            for _ in range(MAX_DEEDS + 1):
+            for _ in range(MAX_TASKS + 1):
                 top.action_do("probe")
-            return top.said
+            return top.message
 
     assert asyncio.run(drive()).startswith("too much at once")
 
@@ -184,13 +179,13 @@ def test_an_unexpected_error_ends_the_screen_and_is_its_result() -> None:
     assert isinstance(asyncio.run(top.run_async(headless=True)), ZeroDivisionError)
 
 
-def test_orders_reach_the_cluster_and_errors_are_told() -> None:
+def test_tasks_reach_the_cluster_and_report_errors() -> None:
     cluster = FakeCluster()
     admin = FakeAdmin(cluster)
 
     def done(kind: str, ref: str) -> str:
-        found = carry_out(admin, DEEDS[kind], ref)
-        return found.said or "\n".join(found.page)
+        found = carry_out(admin, TASKS[kind], ref)
+        return found.message or "\n".join(found.page)
 
     assert done("drain", "n2/cold").startswith("n2/cold is being drained")
     assert done("drain", "n2/cold") == "n2/cold is drained already"
@@ -212,7 +207,7 @@ cli(["top"], obj=session(), prog_name="tiercluster")
 
 
 @pytest.mark.parametrize(("ending", "colours"), [("ctrl-c", {}), ("SIGTERM", {"NO_COLOR": "1"})])
-def test_a_terminal_is_painted_on_obeyed_and_given_back(
+def test_top_draws_on_a_real_terminal_obeys_keys_and_restores_it(
     ending: str, colours: dict[str, str]
 ) -> None:
     ours, theirs = pty.openpty()

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 from tests.simulation.planting import Plant, set_to, wrapped
 from tiercluster.cli.admin import goals
-from tiercluster.cli.admin.goals import Standing, Step, Wish
+from tiercluster.cli.admin.goals import Intent, Step, TierCondition
 from tiercluster.cluster.protocol.node_status import TierReport
 from tiercluster.node.health import findings
 from tiercluster.node.shard import status
@@ -30,9 +30,9 @@ def _changed(table: Any, rows: dict[Any, Any]) -> Plant:
     return lambda stack: stack.enter_context(patch.dict(table, rows))
 
 
-def _steps(step: Step, wishes: tuple[Wish, ...], *standings: Standing) -> Plant:
-    def row(standing: Standing) -> tuple[Step, ...]:
-        return tuple(step if wish in wishes else goals.TABLE[standing][wish] for wish in Wish)
+def _steps(step: Step, wishes: tuple[Intent, ...], *standings: TierCondition) -> Plant:
+    def row(standing: TierCondition) -> tuple[Step, ...]:
+        return tuple(step if wish in wishes else goals.TABLE[standing][wish] for wish in Intent)
 
     return _changed(goals.TABLE, {standing: row(standing) for standing in standings})
 
@@ -45,14 +45,18 @@ def _repeats(original: Any) -> Any:
     return node_status
 
 
-_RESTORES = (Wish.RESTORE, Wish.RESTORE_AND_WAIT)
+_RESTORES = (Intent.RESTORE, Intent.RESTORE_AND_WAIT)
 _NOT_AWAITED = {kind: findings.RULES[kind]._replace(is_awaited=False) for kind in findings.TIER_OUT}
 
 BUGS = {
     "a restore believes the map": Bug(
-        _steps(Step.DONE, _RESTORES, Standing.UP, Standing.FAILING, Standing.UNCONFIRMED), 174, DONE
+        _steps(
+            Step.DONE, _RESTORES, TierCondition.UP, TierCondition.FAILING, TierCondition.UNCONFIRMED
+        ),
+        174,
+        DONE,
     ),
-    "a restore does not probe": Bug(_steps(Step.DONE, _RESTORES, Standing.UP), 175, DONE),
+    "a restore does not probe": Bug(_steps(Step.DONE, _RESTORES, TierCondition.UP), 175, DONE),
     "status --wait overlooks tiers": Bug(_changed(findings.RULES, _NOT_AWAITED), 4, DONE),
     "breakers are not read": Bug(set_to(TierReport, "is_tripped", False), 92, NAMED),
     "a claim of a quorum is repeated": Bug(wrapped(status, "node_status", _repeats), 11, DONE),
@@ -61,7 +65,7 @@ BUGS = {
         2,
         WELL,
     ),
-    "a restore is never content": Bug(_steps(Step.WAIT, _RESTORES, Standing.UP), 0, SAID),
+    "a restore is never content": Bug(_steps(Step.WAIT, _RESTORES, TierCondition.UP), 0, SAID),
 }
 
 

@@ -22,8 +22,8 @@ from tests.simulation.client_model import SimClient
 from tests.simulation.world import World
 from tiercluster.cli import connections
 from tiercluster.cli.admin import proposals
+from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.main import cli
-from tiercluster.cli.session import Invocation
 from tiercluster.cluster.client import admin as admin_module
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.client.session.operations import Operation
@@ -73,7 +73,7 @@ class Terminal:
 
     def look(self, seeds: tuple[str, ...]) -> View:
         with self._process(seeds) as admin:
-            return connections.look_through(admin)
+            return connections.read_view(admin)
 
     @contextmanager
     def _process(self, seeds: tuple[str, ...]) -> Iterator[Admin]:

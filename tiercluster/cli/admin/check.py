@@ -11,20 +11,20 @@ from typing import NamedTuple
 
 import click
 
-from tiercluster.cli.connections import look
+from tiercluster.cli.connections import fetch_view
 from tiercluster.cli.exit_codes import Stop, advice_on, one_line
+from tiercluster.cli.invocation import Invocation, invocation_of
 from tiercluster.cli.options import Seconds, reach_cluster
-from tiercluster.cli.session import Invocation, session_of
 from tiercluster.cluster.errors import TierclusterError, Unauthorized
 from tiercluster.node.health import findings as health
 from tiercluster.node.health.findings import TIER_OUT, Finding, FindingKind, findings
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import AdminState
 
-MOST_TOLD = 5
+MAX_LISTED = 5
 
 
-class Level(IntEnum):
+class PluginLevel(IntEnum):
     """The exit codes that monitors expect."""
 
     OK = 0
@@ -34,7 +34,7 @@ class Level(IntEnum):
 
 
 class CheckResult(NamedTuple):
-    level: Level
+    level: PluginLevel
     text: str
 
 
@@ -44,10 +44,10 @@ class Limits(NamedTuple):
     warning: int
     critical: int
 
-    def level(self, tiers_out: int) -> Level:
+    def level(self, tiers_out: int) -> PluginLevel:
         if tiers_out > self.critical:
-            return Level.CRITICAL
-        return Level.WARNING if tiers_out > self.warning else Level.OK
+            return PluginLevel.CRITICAL
+        return PluginLevel.WARNING if tiers_out > self.warning else PluginLevel.OK
 
 
 class _Plugin(click.Command):
@@ -57,8 +57,8 @@ class _Plugin(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.UsageError as error:
-            click.echo(line(CheckResult(Level.UNKNOWN, error.format_message())))
-            ctx.exit(Level.UNKNOWN)
+            click.echo(line(CheckResult(PluginLevel.UNKNOWN, error.format_message())))
+            ctx.exit(PluginLevel.UNKNOWN)
 
 
 @click.command(cls=_Plugin)
@@ -106,29 +106,31 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
     """
     limits = Limits(warning, critical)
     answers: queue.SimpleQueue[tuple[CheckResult, str]] = queue.SimpleQueue()
-    session = session_of(ctx)
-    asking = threading.Thread(target=lambda: answers.put(_ask(session, limits)), daemon=True)
-    asking.start()
+    invocation = invocation_of(ctx)
+    thread = threading.Thread(
+        target=lambda: answers.put(_check_cluster(invocation, limits)), daemon=True
+    )
+    thread.start()
     try:
         found, figures = answers.get(timeout=timeout)
     except queue.Empty:
-        click.echo(line(CheckResult(Level.CRITICAL, f"no answer within {timeout:g} s")))
+        click.echo(line(CheckResult(PluginLevel.CRITICAL, f"no answer within {timeout:g} s")))
         sys.stdout.flush()
-        os._exit(Level.CRITICAL)  # a hung thread would block a normal exit
+        os._exit(PluginLevel.CRITICAL)  # a hung thread would block a normal exit
     click.echo(line(found, figures))
     ctx.exit(found.level)
 
 
-def _ask(session: Invocation, limits: Limits) -> tuple[CheckResult, str]:
+def _check_cluster(invocation: Invocation, limits: Limits) -> tuple[CheckResult, str]:
     try:
-        view = look(session)
+        view = fetch_view(invocation)
         return judged(view, limits), performance(view, limits)
     except (Stop, Unauthorized) as error:
-        return CheckResult(Level.UNKNOWN, str(error) + advice_on(error)), ""
+        return CheckResult(PluginLevel.UNKNOWN, str(error) + advice_on(error)), ""
     except TierclusterError as error:
-        return CheckResult(Level.CRITICAL, str(error) + advice_on(error)), ""
+        return CheckResult(PluginLevel.CRITICAL, str(error) + advice_on(error)), ""
     except Exception as error:  # noqa: BLE001 - the thread's last line
-        return CheckResult(Level.UNKNOWN, f"{type(error).__name__}: {error}"), ""
+        return CheckResult(PluginLevel.UNKNOWN, f"{type(error).__name__}: {error}"), ""
 
 
 def line(found: CheckResult, figures: str = "") -> str:
@@ -143,17 +145,19 @@ def judged(view: View, limits: Limits) -> CheckResult:
     levels = (CheckResult(_level(one, of_tiers), one.text) for one in findings(view))
     found = sorted(levels, key=lambda one: -one.level)
     if not found:
-        return CheckResult(Level.OK, f"{len(view.map.present)} nodes, {_tiers(view)} tiers up")
-    more = f"; {len(found) - MOST_TOLD} more" if len(found) > MOST_TOLD else ""
-    return CheckResult(found[0].level, "; ".join(one.text for one in found[:MOST_TOLD]) + more)
+        return CheckResult(
+            PluginLevel.OK, f"{len(view.map.present)} nodes, {_tiers(view)} tiers up"
+        )
+    more = f"; {len(found) - MAX_LISTED} more" if len(found) > MAX_LISTED else ""
+    return CheckResult(found[0].level, "; ".join(one.text for one in found[:MAX_LISTED]) + more)
 
 
-def _level(finding: Finding, of_tiers: Level) -> Level:
+def _level(finding: Finding, of_tiers: PluginLevel) -> PluginLevel:
     if finding.kind in TIER_OUT or finding.kind is FindingKind.NODE_DOWN:
         return of_tiers
     if finding.level is health.Level.CRITICAL:
-        return Level.CRITICAL
-    return Level.OK if finding.level is health.Level.NOTE else Level.WARNING
+        return PluginLevel.CRITICAL
+    return PluginLevel.OK if finding.level is health.Level.NOTE else PluginLevel.WARNING
 
 
 def _out(view: View) -> int:

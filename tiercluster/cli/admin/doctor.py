@@ -13,13 +13,13 @@ from pathlib import Path
 
 import click
 
-from tiercluster.cli.addresses import port_problem
-from tiercluster.cli.connections import look_through, open_admin
+from tiercluster.addresses import port_problem
+from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import START_OR_NAME, Code, advice_on
+from tiercluster.cli.invocation import AdminLike, Invocation, invocation_of
 from tiercluster.cli.options import Location, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.run.config import ConfigError, exposed, load
-from tiercluster.cli.session import AdminLike, Invocation, session_of
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.node.health.findings import RULES, FindingKind, Level, Runbook, findings
 from tiercluster.node.health.view import View
@@ -28,6 +28,24 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
 from tiercluster.tiermap import Event
 from tiercluster.tiermap.etcd import EtcdError
+
+OK, WARN, FAIL = "ok", "warn", "fail"
+LEVELS = (FAIL, WARN, OK)  # as they are printed
+CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks differ
+FEW_FILES, ENOUGH_FILES = 1024, 4096
+ASIDE = (FindingKind.DRAINING, FindingKind.NODE_DRAINED)  # these may be about all tiers of a node
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """One line of the diagnosis; ``advice`` is empty if the level is ok. ``see``: the heading of
+    docs/operations.md that says more."""
+
+    level: str
+    check: str
+    text: str
+    advice: str = ""
+    see: str = ""
 
 
 @click.command()
@@ -52,7 +70,7 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
       tiercluster doctor
       tiercluster doctor --config node.toml --cluster 10.0.0.1:7701
     """
-    found = sorted(_all(session_of(ctx), file), key=lambda one: LEVELS.index(one.level))
+    found = sorted(_diagnose(invocation_of(ctx), file), key=lambda one: LEVELS.index(one.level))
     if as_json:
         print_json([asdict(one) for one in found])
     else:
@@ -63,7 +81,7 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     ctx.exit(Code.FAILED if any(one.level == FAIL for one in found) else Code.DONE)
 
 
-def _all(session: Invocation, file: Path | None) -> Iterator[Diagnosis]:
+def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
     try:
         settings = load(file, os.environ).settings
     except ConfigError as error:
@@ -73,13 +91,13 @@ def _all(session: Invocation, file: Path | None) -> Iterator[Diagnosis]:
         yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
     raise_limit()  # as a node does
     yield file_limit(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
-    with open_admin(session) as admin:
+    with open_admin(invocation) as admin:
         if settings is not None:
-            yield from machine(settings, admin)
-        yield from _cluster(session, admin)
+            yield from diagnose_host(settings, admin)
+        yield from _reach_cluster(invocation, admin)
 
 
-def machine(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
+def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
     """Check whether a node with these settings could run on this machine."""
     for where in exposed(settings):
         advice = "`tiercluster keygen --out DIR`, then --keys DIR"
@@ -132,10 +150,10 @@ def _data(directory: Path) -> Diagnosis:
 def _node_at(admin: AdminLike, where: str) -> str:
     """The id of the node that answers at this address; empty if none does."""
     try:
-        said = admin.status_of(where)
+        status = admin.status_of(where)
     except TierclusterError:
         return ""
-    return said.id if said else ""
+    return status.id if status else ""
 
 
 def _port(name: str, where: str, running: str) -> Diagnosis:
@@ -148,9 +166,9 @@ def _port(name: str, where: str, running: str) -> Diagnosis:
     return Diagnosis(FAIL, f"port {name}", f"{where}: {problem.partition(';')[0]}", advice)
 
 
-def _cluster(session: Invocation, admin: AdminLike) -> Iterator[Diagnosis]:
+def _reach_cluster(invocation: Invocation, admin: AdminLike) -> Iterator[Diagnosis]:
     try:
-        view = look_through(admin)
+        view = read_view(admin)
         events = admin.events(0)
     except TierclusterError as error:
         advice = advice_on(error).removeprefix("; ") or START_OR_NAME
@@ -158,34 +176,12 @@ def _cluster(session: Invocation, admin: AdminLike) -> Iterator[Diagnosis]:
         return
     tier_map = view.map
     members = {member.address for member in tier_map.members}
-    for where in session.addresses:
+    for where in invocation.addresses:
         if where not in members and not _node_at(admin, where):
             advice = "remove it from --cluster, or look at that machine"
             yield Diagnosis(WARN, "cluster", f"no answer from {where}", advice)
     yield Diagnosis(OK, "cluster", f"{tier_map.cluster}, {len(tier_map.present)} members")
-    yield from cluster(view, events, time.time())
-
-
-# --- Diagnosis ------------------------------------------------------------------------------------
-# The lines of `doctor`: the cluster's findings, what was found well, and its own checks. Pure.
-
-OK, WARN, FAIL = "ok", "warn", "fail"
-LEVELS = (FAIL, WARN, OK)  # as they are printed
-CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks differ
-FEW_FILES, ENOUGH_FILES = 1024, 4096
-ASIDE = (FindingKind.DRAINING, FindingKind.NODE_DRAINED)  # these may be about all tiers of a node
-
-
-@dataclass(frozen=True, slots=True)
-class Diagnosis:
-    """One line of the diagnosis; ``advice`` is empty if the level is ok. ``see``: the heading of
-    docs/operations.md that says more."""
-
-    level: str
-    check: str
-    text: str
-    advice: str = ""
-    see: str = ""
+    yield from diagnose_cluster(view, events, time.time())
 
 
 def file_limit(limit: int) -> Diagnosis:
@@ -198,9 +194,9 @@ def file_limit(limit: int) -> Diagnosis:
     return Diagnosis(OK, "file limit", text)
 
 
-def cluster(view: View, events: Iterable[Event], now: float) -> Iterator[Diagnosis]:
+def diagnose_cluster(view: View, events: Iterable[Event], now: float) -> Iterator[Diagnosis]:
     """All lines about a cluster that answered."""
-    well = _if_well(view)
+    well = _texts_if_well(view)
     for one in findings(view):
         check = RULES[one.kind].topic.format(one.subject)
         well.pop(check, None)
@@ -210,7 +206,7 @@ def cluster(view: View, events: Iterable[Event], now: float) -> Iterator[Diagnos
     yield _clock(events, now)
 
 
-def _if_well(view: View) -> dict[str, str]:
+def _texts_if_well(view: View) -> dict[str, str]:
     """What to say of a topic without a finding."""
     sick = {one.node for one in findings(view) if one.subject != one.node or one.kind in ASIDE}
     return {

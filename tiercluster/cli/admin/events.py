@@ -12,10 +12,10 @@ from rich.padding import Padding
 from rich.text import Text
 
 from tiercluster.cli.connections import open_admin
-from tiercluster.cli.exit_codes import tell
+from tiercluster.cli.exit_codes import print_note
+from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.rendering import console, print_json, print_table, styled
-from tiercluster.cli.session import AdminLike, session_of
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.tiermap import Event, event_to_json
 
@@ -31,13 +31,13 @@ def print_events(found: Iterable[Event]) -> None:
     """Print events as they arrive on a terminal (see `pictures`), elsewhere all in one table."""
     out = console()
     if out.is_terminal:
-        for picture in pictures(found):
-            out.print(picture)
+        for block in event_blocks(found):
+            out.print(block)
     else:
         print_table(EVENT_COLUMNS, [event_row(event) for event in found])
 
 
-def pictures(found: Iterable[Event]) -> Iterator[Group]:
+def event_blocks(found: Iterable[Event]) -> Iterator[Group]:
     """Events as text for any terminal width. Each day has a heading; each change has its time, with
     the reason and evidence below."""
     last_day = ""
@@ -102,18 +102,18 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
       tiercluster events --since 40
       tiercluster events --follow --json | jq -c '[.ref, .from, .to, .reason]'
     """
-    session = session_of(ctx)
-    with open_admin(session) as admin:
+    invocation = invocation_of(ctx)
+    with open_admin(invocation) as admin:
         found = admin.events(since)
         if not follow:
             _print_all(found, as_json)
             return
-        news = following(admin, found, since)
+        stream = following(admin, found, since)
         try:
             if as_json or not console().is_terminal:
-                _print_lines(news, as_json)
+                _print_lines(stream, as_json)
             else:
-                print_events(news)
+                print_events(stream)
         except KeyboardInterrupt:
             return
 
@@ -125,22 +125,22 @@ def following(admin: AdminLike, found: list[Event], since: int) -> Iterator[Even
         for event in found:
             seen = max(seen, event.version)
             yield event
-        watched = max(seen, _wait_for_news(admin, watched))
-        found = _asked(admin, seen)
+        watched = max(seen, _wait_for_map(admin, watched))
+        found = _events_since(admin, seen)
 
 
-def _wait_for_news(admin: AdminLike, version: int) -> int:
+def _wait_for_map(admin: AdminLike, version: int) -> int:
     """Wait for a newer map and return its version. Not every version has an event, so this may be
     higher than the version of the last event."""
     try:
         return admin.watch(version, FOLLOW_S).version
     except (Unavailable, DeadlineExceeded) as error:
-        tell(f"waiting for the cluster: {error}")
+        print_note(f"waiting for the cluster: {error}")
         time.sleep(RETRY_S)
         return version
 
 
-def _asked(admin: AdminLike, seen: int) -> list[Event]:
+def _events_since(admin: AdminLike, seen: int) -> list[Event]:
     try:
         return admin.events(seen)
     except (Unavailable, DeadlineExceeded):  # the next wait reports it

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from tiercluster.cli.connections import open_admin
+from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Number, Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
-from tiercluster.cli.session import AdminLike, session_of
 
 from . import proposals
 from .proposals import Target, parse_target
@@ -71,11 +71,11 @@ def inject(
       tiercluster fault inject n1/cold --kind slow --ms 400 --rate 0.2 --for 30
     """
     target = parse_target(ref)
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         _set(admin, target, kind, ms, rate, for_s)
     if as_json:
-        said = {"kind": kind, "ms": ms, "rate": rate, "for_s": for_s or None}
-        print_json([{"ref": str(ref), **said} for ref in target.refs])
+        injected = {"kind": kind, "ms": ms, "rate": rate, "for_s": for_s or None}
+        print_json([{"ref": str(ref), **injected} for ref in target.refs])
     else:
         until = f" for {for_s:g} s" if for_s else ""
         click.echo(f"{target}: {kind} in {rate:.0%} of its operations{until}")
@@ -94,7 +94,7 @@ def clear(ctx: click.Context, ref: str, as_json: bool) -> None:
       tiercluster fault clear n2/cold
     """
     target = parse_target(ref)
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         _set(admin, target, "", 0.0, 0.0, 0.0)
     if as_json:
         print_json([{"ref": str(r), "kind": None} for r in target.refs])

@@ -17,7 +17,7 @@ from tiercluster.node.health.view import View
 from tiercluster.tiermap import Member, NodeState, Tier, TierRef, TierState
 
 
-class Wish(IntEnum):
+class Intent(IntEnum):
     """The columns of TABLE."""
 
     DRAIN = 0
@@ -27,8 +27,8 @@ class Wish(IntEnum):
     REMOVE = 4
 
 
-class Standing(Enum):
-    """How a tier is found, by the map and by its node's own word."""
+class TierCondition(Enum):
+    """How a tier is found, in the map and in its node's status."""
 
     UP = auto()
     FAILING = auto()  # UP in the map
@@ -51,17 +51,17 @@ class Step(IntEnum):
 
 
 DONE, PROBE, WAIT, FAIL = Step
-TABLE: Mapping[Standing, tuple[Step, Step, Step, Step, Step]] = {
+TABLE: Mapping[TierCondition, tuple[Step, Step, Step, Step, Step]] = {
     # drain, with --wait, restore, with --wait, remove
-    Standing.UP: (FAIL, FAIL, PROBE, PROBE, FAIL),
-    Standing.FAILING: (FAIL, FAIL, FAIL, WAIT, FAIL),
-    Standing.UNCONFIRMED: (FAIL, FAIL, WAIT, WAIT, FAIL),
-    Standing.DOWN: (FAIL, FAIL, FAIL, WAIT, FAIL),
-    Standing.RECOVERING: (FAIL, FAIL, DONE, WAIT, FAIL),
-    Standing.DRAINING: (DONE, WAIT, FAIL, FAIL, FAIL),
-    Standing.DRAINED: (DONE, DONE, FAIL, FAIL, FAIL),
-    Standing.NODE_DOWN: (FAIL, FAIL, DONE, WAIT, FAIL),
-    Standing.REMOVED: (FAIL, FAIL, FAIL, FAIL, DONE),
+    TierCondition.UP: (FAIL, FAIL, PROBE, PROBE, FAIL),
+    TierCondition.FAILING: (FAIL, FAIL, FAIL, WAIT, FAIL),
+    TierCondition.UNCONFIRMED: (FAIL, FAIL, WAIT, WAIT, FAIL),
+    TierCondition.DOWN: (FAIL, FAIL, FAIL, WAIT, FAIL),
+    TierCondition.RECOVERING: (FAIL, FAIL, DONE, WAIT, FAIL),
+    TierCondition.DRAINING: (DONE, WAIT, FAIL, FAIL, FAIL),
+    TierCondition.DRAINED: (DONE, DONE, FAIL, FAIL, FAIL),
+    TierCondition.NODE_DOWN: (FAIL, FAIL, DONE, WAIT, FAIL),
+    TierCondition.REMOVED: (FAIL, FAIL, FAIL, FAIL, DONE),
 }
 # With --wait, these must be over as well. A node whose disk is out is not waited for (NO_ROOM):
 # that disk may be the very one that was drained.
@@ -82,7 +82,7 @@ UNSETTLED = frozenset(
 class Goal:
     """``version``: of the map in which the command was decided. ``is_new``: it changed that map."""
 
-    wish: Wish
+    intent: Intent
     node: str
     tiers: tuple[Tier, ...]
     version: int
@@ -90,14 +90,14 @@ class Goal:
 
     @property
     def waits(self) -> bool:
-        return self.wish in (Wish.DRAIN_AND_WAIT, Wish.RESTORE_AND_WAIT)
+        return self.intent in (Intent.DRAIN_AND_WAIT, Intent.RESTORE_AND_WAIT)
 
     @property
     def restores(self) -> bool:
-        return self.wish in (Wish.RESTORE, Wish.RESTORE_AND_WAIT)
+        return self.intent in (Intent.RESTORE, Intent.RESTORE_AND_WAIT)
 
 
-class Verdict(NamedTuple):
+class Progress(NamedTuple):
     """``reasons``: why it is not done. ``probes``: the tiers to probe, if that is the step."""
 
     step: Step
@@ -105,26 +105,30 @@ class Verdict(NamedTuple):
     probes: tuple[TierRef, ...] = ()
 
 
-def judge(goal: Goal, view: View) -> Verdict:
+def judge(goal: Goal, view: View) -> Progress:
     member = view.map.member(goal.node)
-    # A member that lags shows the state from before the command, which may be the wanted one: a
-    # tier that was UP, then failed, and is being restored.
+    # The member that answers may lag, and show the wanted state for the wrong reason:
+    #   1. A tier is UP in version 7, and DOWN in version 8.
+    #   2. The operator's restore is decided in version 9. The probes have yet to succeed.
+    #   3. We ask a member that still has version 7, find the tier UP, and would call it restored.
     if view.map.version < goal.version or member is None:
-        return Verdict(WAIT, (f"the member that answers has no map of version {goal.version} yet",))
+        return Progress(
+            WAIT, (f"the member that answers has no map of version {goal.version} yet",)
+        )
     if goal.restores and member.state is NodeState.DOWN and not goal.is_new:
-        return Verdict(FAIL, (f"{member.id} is DOWN: start it, and its tiers come back with it",))
+        return Progress(FAIL, (f"{member.id} is DOWN: start it, and its tiers come back with it",))
     found = findings(view)
     refs = [TierRef(goal.node, tier) for tier in goal.tiers]
-    standings = {ref: _standing(view, member, ref, found) for ref in refs}
-    steps = {ref: TABLE[standing][goal.wish] for ref, standing in standings.items()}
+    conditions = {ref: _condition(view, member, ref, found) for ref in refs}
+    steps = {ref: TABLE[condition][goal.intent] for ref, condition in conditions.items()}
     step = max(steps.values())
     if step >= WAIT:
-        unmet = [_said(ref, standings[ref], found) for ref in refs if steps[ref] is step]
+        unmet = [_describe(ref, conditions[ref], found) for ref in refs if steps[ref] is step]
         causes = _holding_up(goal, view, member) if step is WAIT else []
-        return Verdict(step, tuple(dict.fromkeys([*unmet, *causes])))
+        return Progress(step, tuple(dict.fromkeys([*unmet, *causes])))
     if goal.waits and (unsettled := [one.text for one in found if _is_unsettled(goal, one)]):
-        return Verdict(WAIT, tuple(unsettled))
-    return Verdict(step, probes=tuple(ref for ref in refs if steps[ref] is PROBE))
+        return Progress(WAIT, tuple(unsettled))
+    return Progress(step, probes=tuple(ref for ref in refs if steps[ref] is PROBE))
 
 
 def lacks_of_others(view: View, node: str) -> list[str]:
@@ -133,35 +137,35 @@ def lacks_of_others(view: View, node: str) -> list[str]:
     return [one.text for one in findings(view) if one.kind in kinds and one.node not in ("", node)]
 
 
-def _standing(view: View, member: Member, ref: TierRef, found: list[Finding]) -> Standing:
+def _condition(view: View, member: Member, ref: TierRef, found: list[Finding]) -> TierCondition:
     record, status = member.tier(ref.tier), view.statuses.get(member.id)
     if member.state is NodeState.LEFT:
-        return Standing.REMOVED
+        return TierCondition.REMOVED
     if member.state is NodeState.DOWN and record.state is not TierState.DRAINED:
-        return Standing.NODE_DOWN
+        return TierCondition.NODE_DOWN
     if record.state is not TierState.UP:
-        return Standing[record.state.name]
+        return TierCondition[record.state.name]
     if status is None or status.version < record.since_version:
-        return Standing.UNCONFIRMED
+        return TierCondition.UNCONFIRMED
     is_failing = any(
         one.kind is FindingKind.TIER_FAILING and one.subject == str(ref) for one in found
     )
-    return Standing.FAILING if is_failing else Standing.UP
+    return TierCondition.FAILING if is_failing else TierCondition.UP
 
 
-def _said(ref: TierRef, standing: Standing, found: list[Finding]) -> str:
-    match standing:
-        case Standing.FAILING | Standing.DOWN:
+def _describe(ref: TierRef, condition: TierCondition, found: list[Finding]) -> str:
+    match condition:
+        case TierCondition.FAILING | TierCondition.DOWN:
             kinds = (FindingKind.TIER_FAILING, FindingKind.TIER_DOWN)
             return next(one.text for one in found if one.subject == str(ref) and one.kind in kinds)
-        case Standing.UNCONFIRMED:
+        case TierCondition.UNCONFIRMED:
             return f"{ref} is UP in the map, which {ref.node} has not confirmed"
-        case Standing.NODE_DOWN:
+        case TierCondition.NODE_DOWN:
             return f"{ref.node} is DOWN"
-        case Standing.REMOVED:
+        case TierCondition.REMOVED:
             return f"{ref.node} was removed"
         case _:
-            return f"{ref} is {standing.name}"
+            return f"{ref} is {condition.name}"
 
 
 def _is_unsettled(goal: Goal, finding: Finding) -> bool:
@@ -192,19 +196,19 @@ def _earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:
     ]
 
 
-# --- votes --------------------------------------------------------------------------------------
+# --- Votes ----------------------------------------------------------------------------------------
 
 
-class VoteWish(IntEnum):
-    """The columns of VOTE_TABLE. `voter replace` has two wishes."""
+class VoteIntent(IntEnum):
+    """The columns of VOTE_TABLE. `voter replace` has two intents."""
 
     GIVE = 0
     TAKE = 1
     RECOVER = 2
 
 
-class Vote(Enum):
-    """How a node's vote is found, by the map and by its own word."""
+class VoteCondition(Enum):
+    """How a node's vote is found, in the map and in its status."""
 
     VOTES = auto()
     UNCONFIRMED = auto()  # a voter in the map; it does not say that it votes with a majority
@@ -214,54 +218,55 @@ class Vote(Enum):
 
 
 # The probe is a decision of the resulting voters.
-VOTE_TABLE: Mapping[Vote, tuple[Step, Step, Step]] = {
+VOTE_TABLE: Mapping[VoteCondition, tuple[Step, Step, Step]] = {
     # give, take, recover
-    Vote.VOTES: (PROBE, FAIL, PROBE),
-    Vote.UNCONFIRMED: (WAIT, FAIL, WAIT),
-    Vote.TO_GET: (WAIT, FAIL, FAIL),
-    Vote.TO_LOSE: (FAIL, WAIT, FAIL),
-    Vote.NONE: (FAIL, PROBE, FAIL),
+    VoteCondition.VOTES: (PROBE, FAIL, PROBE),
+    VoteCondition.UNCONFIRMED: (WAIT, FAIL, WAIT),
+    VoteCondition.TO_GET: (WAIT, FAIL, FAIL),
+    VoteCondition.TO_LOSE: (FAIL, WAIT, FAIL),
+    VoteCondition.NONE: (FAIL, PROBE, FAIL),
 }
 
 
-def judge_votes(wishes: Mapping[str, VoteWish], version: int, view: View) -> Verdict:
-    """``wishes``: by node. ``version``: of the map in which the last of them was decided."""
+def judge_votes(intents: Mapping[str, VoteIntent], version: int, view: View) -> Progress:
+    """``intents``: by node. ``version``: of the map in which the last of them was decided."""
     if view.map.version < version:
-        return Verdict(WAIT, (f"the member that answers has no map of version {version} yet",))
-    votes = {node: _vote(view, node) for node in wishes}
-    steps = {node: VOTE_TABLE[votes[node][0]][wish] for node, wish in wishes.items()}
+        return Progress(WAIT, (f"the member that answers has no map of version {version} yet",))
+    votes = {node: _vote(view, node) for node in intents}
+    steps = {node: VOTE_TABLE[votes[node][0]][intent] for node, intent in intents.items()}
     step = max(steps.values())
     if step >= WAIT:
-        return Verdict(step, tuple(votes[node][1] for node in wishes if steps[node] is step))
-    if VoteWish.RECOVER in wishes.values() and (idle := _not_serving(view, version)):
-        return Verdict(WAIT, (idle,))
-    return Verdict(step)
+        return Progress(step, tuple(votes[node][1] for node in intents if steps[node] is step))
+    if VoteIntent.RECOVER in intents.values() and (idle := _not_serving(view, version)):
+        return Progress(WAIT, (idle,))
+    return Progress(step)
 
 
-def _vote(view: View, node: str) -> tuple[Vote, str]:
-    """The standing, and a sentence that says it."""
+def _vote(view: View, node: str) -> tuple[VoteCondition, str]:
+    """The condition, and a sentence that says it."""
     tier_map, member = view.map, view.map.member(node)
     if tier_map.voter_change.node == node:
         late = [m.id for m in tier_map.next_voters if not tier_map.is_ready_to_vote(m)]
         late = [node] if node in late else late  # the others wait for a learner
         why = "; ".join(_not_voting(view, one, 0) or f"{one} is not ready" for one in late)
-        return Vote.TO_GET if tier_map.voter_change.raft else Vote.TO_LOSE, why or "undecided"
+        condition = VoteCondition.TO_GET if tier_map.voter_change.raft else VoteCondition.TO_LOSE
+        return condition, why or "undecided"
     if member is None or not member.votes:
-        return Vote.NONE, f"{node} has no vote"
+        return VoteCondition.NONE, f"{node} has no vote"
     why = _not_voting(view, node, tier_map.voters_since)
-    return (Vote.UNCONFIRMED, why) if why else (Vote.VOTES, f"{node} votes")
+    return (VoteCondition.UNCONFIRMED, why) if why else (VoteCondition.VOTES, f"{node} votes")
 
 
 def _not_voting(view: View, node: str, version: int) -> str:
     """Why the member does not vote, with a map of at least this version; empty if it does."""
-    said, member = view.statuses.get(node), view.map.member(node)
+    status, member = view.statuses.get(node), view.map.member(node)
     if member is not None and member.state is not NodeState.UP:
         return f"{node} is {member.state}"
-    if said is None:
+    if status is None:
         return f"{node} does not answer"
-    if not said.voting:
-        return f"{node} does not vote: {said.note}"
-    if not said.quorum or said.version < version:
+    if not status.voting:
+        return f"{node} does not vote: {status.note}"
+    if not status.quorum or status.version < version:
         return f"{node} does not hear the leader"
     return ""
 
@@ -269,11 +274,11 @@ def _not_voting(view: View, node: str, version: int) -> str:
 def _not_serving(view: View, version: int) -> str:
     """What is lacking until the members that are UP serve under the map of this version."""
     for member in view.map.members:
-        told = view.statuses.get(member.id)
+        status = view.statuses.get(member.id)
         if member.state is not NodeState.UP:
             continue
-        if told is None or told.version < version:
+        if status is None or status.version < version:
             return f"{member.id} does not have the new map"
-        if member.serves and not (told.serving and told.hears_quorum):
-            return f"{member.id} does not serve with a quorum: {told.serving_reason}"
+        if member.serves and not (status.serving and status.hears_quorum):
+            return f"{member.id} does not serve with a quorum: {status.serving_reason}"
     return "" if view.map.serving else "no member serves: if one is drained, `node restore` it"

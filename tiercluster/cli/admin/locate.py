@@ -7,9 +7,9 @@ from typing import Any
 import click
 
 from tiercluster.cli.connections import open_client
+from tiercluster.cli.invocation import ItemLike, invocation_of
 from tiercluster.cli.options import deadline_flag, json_flag, namespace_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.session import ItemLike, session_of
 from tiercluster.tiermap import TIERS
 
 
@@ -31,7 +31,7 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
       tiercluster locate user:42
       tiercluster locate user:42 --json | jq -r .owner
     """
-    with open_client(session_of(ctx), namespace, timeout) as client:
+    with open_client(invocation_of(ctx), namespace, timeout) as client:
         placement = client.explain(key)
         item = None if as_json else client.gets(key)
     if as_json:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import click
 
-from tiercluster.cli.connections import look, look_through, open_admin
+from tiercluster.cli.connections import fetch_view, open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.session import session_of
 from tiercluster.node.health.findings import new_voter_for
 from tiercluster.node.health.view import View
-from tiercluster.tiermap import LEAST_FOR_COPIES, NodeState, RemoveNode
+from tiercluster.tiermap import LEAST_FOR_COPIES, NodeState, OutcomeCode, RemoveNode
 
 from . import proposals, voter
-from .goals import Wish, lacks_of_others
-from .view import node_list_document
+from .documents import node_list_document
+from .goals import Intent, lacks_of_others
 
 
 @click.group()
@@ -40,7 +40,7 @@ def list_(ctx: click.Context, as_json: bool) -> None:
     Example:
       tiercluster node list
     """
-    document = node_list_document(look(session_of(ctx)))
+    document = node_list_document(fetch_view(invocation_of(ctx)))
     if as_json:
         print_json(document)
         return
@@ -75,7 +75,7 @@ def drain(
     """
     wait_s = timeout if wait else None
     target = proposals.whole_node(id_)
-    proposals.drain(session_of(ctx), target, force=force, wait_s=wait_s, as_json=as_json)
+    proposals.drain(invocation_of(ctx), target, force=force, wait_s=wait_s, as_json=as_json)
 
 
 @node.command()
@@ -92,7 +92,7 @@ def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: b
       tiercluster node restore n2 --wait --timeout 30
     """
     wait_s = timeout if wait else None
-    proposals.restore(session_of(ctx), proposals.whole_node(id_), wait_s=wait_s, as_json=as_json)
+    proposals.restore(invocation_of(ctx), proposals.whole_node(id_), wait_s=wait_s, as_json=as_json)
 
 
 @node.command()
@@ -114,19 +114,19 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
     Example:
       tiercluster node remove n3           # after `voter replace n3 n4`, if it had a vote
     """
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         member = proposals.find_member(admin.hello(), id_)
         if member.votes and member.state is NodeState.DOWN and not force:
             text = f"{id_} has a vote, which would still be counted: first run {new_voter_for(id_)}"
             raise Stop(Code.REFUSED, text)
         if member.state is NodeState.DOWN and not force:
-            _check_loses_nothing(look_through(admin), id_)
-        command = RemoveNode(node=id_, force=force, **proposals.envelope())  # type: ignore[arg-type]
+            _check_loses_nothing(read_view(admin), id_)
+        command = RemoveNode(node=id_, force=force, **proposals.envelope())
         decided, tier_map = proposals.achieve(
-            admin, command, proposals.whole_node(id_), Wish.REMOVE
+            admin, command, proposals.whole_node(id_), Intent.REMOVE
         )
     member = proposals.find_member(tier_map, id_)
-    already = decided.code == "noop"
+    already = decided.code == OutcomeCode.NOOP
     if as_json:
         version = {"version": decided.version, "already": already}
         print_json({**version, "id": member.id, "state": str(member.state)})
@@ -179,7 +179,7 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
     Example:
       tiercluster node replace n3 n4
     """
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
         leaves, comes = (proposals.find_member(tier_map, id_) for id_ in (old, new))
         if leaves.state is NodeState.UP:

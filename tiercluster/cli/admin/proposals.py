@@ -6,17 +6,17 @@ import getpass
 import socket
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypedDict
 
 import click
 
-from tiercluster.cli.connections import look_through, not_found, open_admin
-from tiercluster.cli.exit_codes import Code, Stop, tell
+from tiercluster.cli.connections import not_found, open_admin, read_view
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.rendering import print_json
-from tiercluster.cli.session import AdminLike, Invocation
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.node.health.view import View
@@ -33,10 +33,11 @@ from tiercluster.tiermap import (
     TierState,
 )
 
-from .goals import Goal, Step, Wish, judge
-from .view import state_of
+from .documents import state_of
+from .goals import Goal, Intent, Step, judge
 
 CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and probes succeed
+POLL_S = 0.5  # between two checks of the cluster, unless the map changes
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +89,13 @@ def find_target(tier_map: TierMap, target: Target) -> Member:
     return member
 
 
-def envelope() -> dict[str, str | float]:
+class Envelope(TypedDict):
+    id: str
+    by: str
+    time: float
+
+
+def envelope() -> Envelope:
     """Id, proposer and time of a new command."""
     who = f"{_user()}@{socket.gethostname()}"[:120]
     return {"id": f"cli-{uuid.uuid4().hex}", "by": who, "time": time.time()}
@@ -116,23 +123,25 @@ def propose(admin: AdminLike, command: Command, what: str) -> Decided:
 
 
 def achieve(
-    admin: AdminLike, command: Command, target: Target, wish: Wish, timeout_s: float = CONFIRM_S
+    admin: AdminLike, command: Command, target: Target, intent: Intent, timeout_s: float = CONFIRM_S
 ) -> tuple[Decided, TierMap]:
-    """Propose the command, and return once `goals` finds the wish fulfilled, with the map that
+    """Propose the command, and return once `goals` finds the intent fulfilled, with the map that
     shows it; Stop if it is not."""
-    decided = propose(admin, command, target.node if wish is Wish.REMOVE else str(target))
-    goal = Goal(wish, target.node, target.tiers, decided.version, decided.code == OutcomeCode.DONE)
+    decided = propose(admin, command, target.node if intent is Intent.REMOVE else str(target))
+    goal = Goal(
+        intent, target.node, target.tiers, decided.version, decided.code == OutcomeCode.DONE
+    )
 
     def missing(view: View) -> tuple[str, ...]:
-        verdict = judge(goal, view)
-        if verdict.step is Step.FAIL:
-            raise Stop(Code.FAILED, "; ".join(verdict.reasons))
-        errors = {ref: failure_of(admin.probe(ref.node, str(ref.tier))) for ref in verdict.probes}
+        progress = judge(goal, view)
+        if progress.step is Step.FAIL:
+            raise Stop(Code.FAILED, "; ".join(progress.reasons))
+        errors = {ref: failure_of(admin.probe(ref.node, str(ref.tier))) for ref in progress.probes}
         failed = (f"{ref} fails its probe: {why}" for ref, why in errors.items() if why)
-        return (*verdict.reasons, *failed)
+        return (*progress.reasons, *failed)
 
     wanted = "done" if goal.waits else "confirmed"
-    return decided, wait_until_none(missing, admin, timeout_s, wanted, is_asked_for=goal.waits).map
+    return decided, wait_until_none(missing, admin, timeout_s, wanted, has_wait_flag=goal.waits).map
 
 
 def failure_of(probed: Mapping[str, Any]) -> str:
@@ -153,60 +162,54 @@ def _print_result(tier_map: TierMap, target: Target, decided: Decided, as_json: 
     if as_json:
         print_json({"version": tier_map.version, "already": already, "tiers": rows})
         return
-    for line in _lines(rows, already, tier_map.version):
-        click.echo(line)
-
-
-def _lines(rows: Iterable[dict[str, str]], already: bool, version: int) -> list[str]:
     word = "already " if already else ""
-    return [f"{row['ref']} is {word}{row['state']} (map version {version})" for row in rows]
+    for row in rows:
+        click.echo(f"{row['ref']} is {word}{row['state']} (map version {tier_map.version})")
 
 
 def drain(
-    session: Invocation, target: Target, *, force: bool, wait_s: float | None, as_json: bool
+    invocation: Invocation, target: Target, *, force: bool, wait_s: float | None, as_json: bool
 ) -> None:
     """`tier drain` and `node drain`."""
-    wish = Wish.DRAIN if wait_s is None else Wish.DRAIN_AND_WAIT
-    _carry_out(session, target, drain_of(target, force=force), wish, wait_s, as_json)
+    intent = Intent.DRAIN if wait_s is None else Intent.DRAIN_AND_WAIT
+    _carry_out(invocation, target, drain_of(target, force=force), intent, wait_s, as_json)
 
 
 def drain_of(target: Target, *, force: bool = False) -> Drain:
     """The command to drain these tiers."""
-    return Drain(node=target.node, tiers=target.tiers, force=force, **envelope())  # type: ignore[arg-type]
+    return Drain(node=target.node, tiers=target.tiers, force=force, **envelope())
 
 
-def restore(session: Invocation, target: Target, *, wait_s: float | None, as_json: bool) -> None:
+def restore(invocation: Invocation, target: Target, *, wait_s: float | None, as_json: bool) -> None:
     """`tier restore` and `node restore`."""
-    command = Restore(node=target.node, tiers=target.tiers, **envelope())  # type: ignore[arg-type]
-    wish = Wish.RESTORE if wait_s is None else Wish.RESTORE_AND_WAIT
-    _carry_out(session, target, command, wish, wait_s, as_json)
+    intent = Intent.RESTORE if wait_s is None else Intent.RESTORE_AND_WAIT
+    _carry_out(invocation, target, restore_of(target), intent, wait_s, as_json)
+
+
+def restore_of(target: Target) -> Restore:
+    """The command to restore these tiers."""
+    return Restore(node=target.node, tiers=target.tiers, **envelope())
 
 
 def _carry_out(
-    session: Invocation,
+    invocation: Invocation,
     target: Target,
     command: Command,
-    wish: Wish,
+    intent: Intent,
     wait_s: float | None,
     as_json: bool,
 ) -> None:
     """Propose, check the result for up to ``wait_s`` if given, and print the states."""
-    with open_admin(session) as admin:
+    with open_admin(invocation) as admin:
         find_target(admin.hello(), target)
         timeout_s = CONFIRM_S if wait_s is None else wait_s
-        decided, tier_map = achieve(admin, command, target, wish, timeout_s)
+        decided, tier_map = achieve(admin, command, target, intent, timeout_s)
     _print_result(tier_map, target, decided, as_json)
     for ref in target.refs:
         record = tier_map.record(ref)
         if record and (left := dict(record.evidence).get("left_behind")):
-            said = f"{ref} left {left} entries behind; those that no other node has are lost"
-            click.echo(f"warning: {said}", err=True)
-
-
-# --- Readiness ------------------------------------------------------------------------------------
-# Looks at the cluster again and again until nothing is missing.
-
-AGAIN_S = 0.5  # between two checks, unless the map changes
+            text = f"{ref} left {left} entries behind; those that no other node has are lost"
+            click.echo(f"warning: {text}", err=True)
 
 
 def wait_until_none(
@@ -215,17 +218,17 @@ def wait_until_none(
     timeout_s: float,
     wanted: str = "ready",
     *,
-    is_asked_for: bool = True,
+    has_wait_flag: bool = True,
 ) -> View:
     """Wait until ``missing`` returns nothing and return that view. Keeps waiting while no member
     answers: the only address given may be that of the node being restarted.
 
-    ``is_asked_for``: the user said --wait. Then the reasons are printed on stderr whenever they
+    ``has_wait_flag``: the user said --wait. Then the reasons are printed on stderr whenever they
     change, and the exit code after ``timeout_s`` is 5; otherwise it is 1."""
-    deadline, told = time.monotonic() + timeout_s, ""
+    deadline, printed = time.monotonic() + timeout_s, ""
     while True:
         try:
-            view = look_through(admin)
+            view = read_view(admin)
             text = "; ".join(missing(view))
             if not text:
                 return view
@@ -233,12 +236,12 @@ def wait_until_none(
             view, text = None, str(error)
         left = deadline - time.monotonic()
         if left <= 0:
-            code = Code.TIMED_OUT if is_asked_for else Code.FAILED
+            code = Code.TIMED_OUT if has_wait_flag else Code.FAILED
             raise Stop(code, f"not {wanted} after {timeout_s:.3g} s: {text}")
-        if is_asked_for and text != told:
-            tell(f"waiting: {text}")
-        told = text
-        _pause(admin, view, min(left, AGAIN_S))
+        if has_wait_flag and text != printed:
+            print_note(f"waiting: {text}")
+        printed = text
+        _pause(admin, view, min(left, POLL_S))
 
 
 def _pause(admin: AdminLike, view: View | None, pause_s: float) -> None:

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import click
 
-from tiercluster.cli.connections import look, open_admin
+from tiercluster.cli.connections import fetch_view, open_admin
 from tiercluster.cli.exit_codes import Code
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.session import session_of
 from tiercluster.node.health.findings import IDLE, FindingKind, awaited, findings
 from tiercluster.node.health.view import View
 from tiercluster.units import short_size
 
+from .documents import cluster_document, hit_ratio
 from .proposals import wait_until_none
-from .view import cluster_document, hit_ratio
+
+# The headline or the table says these.
+SHOWN = (FindingKind.NO_QUORUM, FindingKind.DRAINING, FindingKind.TIER_DRAINED)
+# With one more column they still fit into 80 characters.
+TIER_COLUMNS = ("ref", "state", "#gen", "#entries", "#size", "#of", "#hit ratio")
 
 
 @click.command()
@@ -39,12 +44,12 @@ def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> Non
       tiercluster status --wait --timeout 300    # between two nodes of a rolling restart
       tiercluster status --json | jq -r '.nodes[].tiers[] | select(.state != "UP") | .ref'
     """
-    session = session_of(ctx)
+    invocation = invocation_of(ctx)
     if wait:
-        with open_admin(session) as admin:
+        with open_admin(invocation) as admin:
             view = wait_until_none(lambda view: [one.text for one in awaited(view)], admin, timeout)
     else:
-        view = look(session)
+        view = fetch_view(invocation)
     if as_json:
         print_json(cluster_document(view))
     else:
@@ -58,12 +63,6 @@ def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> Non
         print_table(TIER_COLUMNS, tier_rows(view))
     if not view.has_quorum:
         ctx.exit(Code.UNREACHABLE)
-
-
-# The headline or the table says these.
-SHOWN = (FindingKind.NO_QUORUM, FindingKind.DRAINING, FindingKind.TIER_DRAINED)
-# With one more column they still fit into 80 characters.
-TIER_COLUMNS = ("ref", "state", "#gen", "#entries", "#size", "#of", "#hit ratio")
 
 
 def headline(view: View) -> str:

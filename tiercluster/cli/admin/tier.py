@@ -7,11 +7,11 @@ from typing import Any
 
 import click
 
-from tiercluster.cli.connections import look, look_through, open_admin
+from tiercluster.cli.connections import fetch_view, open_admin, read_view
 from tiercluster.cli.exit_codes import Code
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.session import session_of
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
@@ -31,9 +31,9 @@ from tiercluster.tiermap import (
 from tiercluster.units import short_size
 
 from . import proposals
+from .documents import hit_ratio, reason_of, state_of, tier_list_document
 from .events import print_events
 from .proposals import Target, parse_target
-from .view import hit_ratio, reason_of, state_of, tier_list_document
 
 
 @click.group()
@@ -61,7 +61,7 @@ def list_(ctx: click.Context, as_json: bool) -> None:
       tiercluster tier list
       tiercluster tier list --json | jq -r '.[] | [.ref, .state] | @tsv'
     """
-    document = tier_list_document(look(session_of(ctx)))
+    document = tier_list_document(fetch_view(invocation_of(ctx)))
     if as_json:
         print_json(document)
         return
@@ -119,14 +119,14 @@ def drain(
     if dry_run:
         _dry_run(ctx, target, force, as_json)
         return
-    proposals.drain(session_of(ctx), target, force=force, wait_s=wait_s, as_json=as_json)
+    proposals.drain(invocation_of(ctx), target, force=force, wait_s=wait_s, as_json=as_json)
 
 
 def _dry_run(ctx: click.Context, target: Target, force: bool, as_json: bool) -> None:
     if len(target.tiers) > 1:
         raise click.UsageError("--dry-run takes one tier at a time, such as n2/cold")
-    with open_admin(session_of(ctx)) as admin:
-        view = look_through(admin)
+    with open_admin(invocation_of(ctx)) as admin:
+        view = read_view(admin)
     member = proposals.find_target(view.map, target)
     found = preview(view, member, proposals.drain_of(target, force=force))
     if as_json:
@@ -154,7 +154,7 @@ def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: b
       tiercluster tier restore n2/cold --wait
     """
     wait_s = timeout if wait else None
-    proposals.restore(session_of(ctx), parse_target(ref), wait_s=wait_s, as_json=as_json)
+    proposals.restore(invocation_of(ctx), parse_target(ref), wait_s=wait_s, as_json=as_json)
 
 
 @tier.command()
@@ -174,7 +174,7 @@ def probe(ctx: click.Context, ref: str, as_json: bool) -> None:
       tiercluster tier probe n2/cold
     """
     target = parse_target(ref)
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         proposals.find_target(admin.hello(), target)
         found = [_probed(admin.probe(r.node, str(r.tier)), r) for r in target.refs]
     if as_json:
@@ -184,8 +184,8 @@ def probe(ctx: click.Context, ref: str, as_json: bool) -> None:
     ctx.exit(Code.DONE if all(p["ok"] for p in found) else Code.FAILED)
 
 
-def _probed(said: dict[str, Any], ref: TierRef) -> dict[str, Any]:
-    return {"ref": str(ref), "ok": bool(said.get("ok")), **said}
+def _probed(report: dict[str, Any], ref: TierRef) -> dict[str, Any]:
+    return {"ref": str(ref), "ok": bool(report.get("ok")), **report}
 
 
 def _probe_row(probed: dict[str, Any]) -> tuple[object, ...]:
@@ -209,7 +209,7 @@ def why(ctx: click.Context, ref: str, as_json: bool) -> None:
       tiercluster tier why n2/cold
     """
     target = parse_target(ref)
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
         proposals.find_target(tier_map, target)
         history = admin.events(0)
@@ -260,14 +260,14 @@ def _print_why(found: dict[str, Any]) -> None:
     print_events(found["history"])
 
 
-# --- Drain preview --------------------------------------------------------------------------------
-# `tier drain --dry-run`: what a drain would do, without doing it. Pure.
+# --- `tier drain --dry-run` -----------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """``refused``: why the cluster would not do it; empty if it would. ``goes_to``: the tier that
-    takes the entries, or a description of their fate. ``status``: None if the node is silent."""
+    """What a drain would do. ``refused``: why the cluster would not do it; empty if it would.
+    ``goes_to``: the tier that takes the entries, or a description of their fate. ``status``: None
+    if the node is silent."""
 
     ref: TierRef
     refused: str

@@ -7,21 +7,21 @@ from collections.abc import Iterator, Mapping
 
 import click
 
-from tiercluster.cli.connections import ask_all, look_through, open_admin, up_members
+from tiercluster.cli.connections import open_admin, read_statuses, read_view, up_members
 from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import DEFAULT_WAIT_S, Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
-from tiercluster.cli.session import AdminLike, session_of
 from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, Unavailable
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.tiermap import MAX_VOTERS, Barrier, ChangeVoters, NodeState, RecoverVoters, TierMap
 
 from . import proposals
-from .goals import Step, VoteWish, judge_votes
+from .goals import Step, VoteIntent, judge_votes
 
-Wishes = Mapping[str, VoteWish]
+Intents = Mapping[str, VoteIntent]
 
-AGAIN_S = 0.2
+POLL_S = 0.2
 ANSWER_S = 5.0
 WARNING = (
     "{node} becomes the only voter, and {lost} will be given up.\n"
@@ -72,10 +72,10 @@ def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
     Example:
       tiercluster voter add n4
     """
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         raft = _raft_of(admin, admin.hello(), id_, timeout)
         _change(admin, id_, raft, timeout)
-        _tell(admin.hello(), as_json)
+        _print_voters(admin.hello(), as_json)
 
 
 @voter.command()
@@ -93,9 +93,9 @@ def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
     Example:
       tiercluster voter remove n5
     """
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         _change(admin, id_, "", timeout)
-        _tell(admin.hello(), as_json, old=id_)
+        _print_voters(admin.hello(), as_json, old=id_)
 
 
 @voter.command()
@@ -112,9 +112,9 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
     Example:
       tiercluster voter replace n3 n4
     """
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         pass_vote(admin, old, new, timeout)
-        _tell(admin.hello(), as_json, old=old)
+        _print_voters(admin.hello(), as_json, old=old)
 
 
 @voter.command()
@@ -139,33 +139,33 @@ def recover(
       tiercluster voter recover n1             # says what would happen; exit 6
       tiercluster voter recover n1 --force
     """
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
         command = _recovery(admin, tier_map, id_, forget)
         click.echo(_warning(tier_map, command), err=True)
         if not force:
             raise Stop(Code.REFUSED, "nothing was changed: add --force to do it")
         version = proposals.propose(admin, command, id_).version
-        if why := _achieve(admin, {id_: VoteWish.RECOVER}, version, timeout):
+        if why := _achieve(admin, {id_: VoteIntent.RECOVER}, version, timeout):
             raise Stop(Code.TIMED_OUT, why)
-        _tell(admin.hello(), as_json)
+        _print_voters(admin.hello(), as_json)
 
 
 def _recovery(admin: AdminLike, tier_map: TierMap, node: str, forget: bool) -> RecoverVoters:
     """The command, if the members that answer show that it is needed."""
     member = proposals.find_member(tier_map, node)
-    said = ask_all(admin, up_members(tier_map))
-    if node not in said:
-        running = f"name one of {', '.join(said)}" if said else "no member that is UP does"
+    statuses = read_statuses(admin, up_members(tier_map))
+    if node not in statuses:
+        running = f"name one of {', '.join(statuses)}" if statuses else "no member that is UP does"
         raise Stop(Code.FAILED, f"{node} is {member.state} and does not answer: {running}")
-    if deciding := [other for other in said if said[other].hears_quorum]:
+    if deciding := [other for other in statuses if statuses[other].hears_quorum]:
         raise Stop(Code.REFUSED, f"{deciding[0]} has a quorum: use `tiercluster voter replace`")
-    known = said[node].version
-    if newer := [other for other in said if said[other].version > known]:
+    known = statuses[node].version
+    if newer := [other for other in statuses if statuses[other].version > known]:
         raise Stop(Code.REFUSED, f"{newer[0]} has a newer map than {node}: name that node")
-    raft, survivors = said[node].raft, () if forget else tuple(said)
+    raft, survivors = statuses[node].raft, () if forget else tuple(statuses)
     envelope = proposals.envelope()
-    return RecoverVoters(node=node, raft=raft, known=known, survivors=survivors, **envelope)  # type: ignore[arg-type]
+    return RecoverVoters(node=node, raft=raft, known=known, survivors=survivors, **envelope)
 
 
 def _warning(tier_map: TierMap, command: RecoverVoters) -> str:
@@ -186,9 +186,9 @@ def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
     changes = [(new, _raft_of(admin, tier_map, new, timeout)), (old, "")]
     if old == new or is_out or len(tier_map.voters) == MAX_VOTERS:
         changes.reverse()
-    wishes = _change(admin, *changes[0], timeout)
+    intents = _change(admin, *changes[0], timeout)
     try:
-        _change(admin, *changes[1], timeout, also=wishes)
+        _change(admin, *changes[1], timeout, also=intents)
     except Stop as error:
         half = f"{new} has got a vote" if changes[0][1] else f"{old} has lost its vote"
         voters = ", ".join(m.id for m in admin.hello().voters)
@@ -201,60 +201,59 @@ def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> 
     member = proposals.find_member(tier_map, node)
     until = time.monotonic() + min(timeout, ANSWER_S)
     while member.state is NodeState.UP:
-        said = admin.status_of(member.address)
-        if said is not None:
-            return said.raft
+        if (status := admin.status_of(member.address)) is not None:
+            return status.raft
         if time.monotonic() >= until:
             break
-        time.sleep(AGAIN_S)
+        time.sleep(POLL_S)
     text = f"{node} is {member.state} and does not answer: start it with --join, then try again"
     raise Stop(Code.FAILED, text)
 
 
 def _change(
-    admin: AdminLike, node: str, raft: str, timeout: float, also: Wishes | None = None
-) -> Wishes:
-    """Returns its wish once `goals` finds that fulfilled, and ``also`` still so. A change that the
-    resulting voters are not ready for in time is called off."""
-    wishes = {**(also or {}), node: VoteWish.GIVE if raft else VoteWish.TAKE}
+    admin: AdminLike, node: str, raft: str, timeout: float, also: Intents | None = None
+) -> Intents:
+    """Returns its intent once `goals` finds that fulfilled, and ``also`` still so. A change that
+    the resulting voters are not ready for in time is called off."""
+    intents = {**(also or {}), node: VoteIntent.GIVE if raft else VoteIntent.TAKE}
     before = proposals.find_member(admin.hello(), node).raft
-    version = _ask(admin, node, raft).version
-    if not (why := _achieve(admin, wishes, version, timeout)):
-        return wishes
+    version = _propose_change(admin, node, raft).version
+    if not (why := _achieve(admin, intents, version, timeout)):
+        return intents
     tier_map = admin.hello()
     if tier_map.version < version or tier_map.voter_change.node == node:
-        _ask(admin, node, before)
+        _propose_change(admin, node, before)
         why = f"the change is called off after {timeout:g} s: {why}"
     raise Stop(Code.TIMED_OUT, why)
 
 
-def _ask(admin: AdminLike, node: str, raft: str) -> Decided:
-    command = ChangeVoters(node=node, raft=raft, **proposals.envelope())  # type: ignore[arg-type]
+def _propose_change(admin: AdminLike, node: str, raft: str) -> Decided:
+    command = ChangeVoters(node=node, raft=raft, **proposals.envelope())
     try:
         return proposals.propose(admin, command, node)
     except NoQuorum as error:
         raise Stop(Code.UNREACHABLE, f"{error}: {_missing(admin)}") from error
 
 
-def _achieve(admin: AdminLike, wishes: Wishes, version: int, timeout: float) -> str:
-    """Wait until the wishes are fulfilled, or the time is up; returns what is still lacking."""
+def _achieve(admin: AdminLike, intents: Intents, version: int, timeout: float) -> str:
+    """Wait until the intents are fulfilled, or the time is up; returns what is still lacking."""
     until = time.monotonic() + timeout
     while True:
         try:
-            verdict = judge_votes(wishes, version, look_through(admin))
-            why = _undecided(admin) if verdict.step is Step.PROBE else "; ".join(verdict.reasons)
-            if verdict.step is Step.FAIL:
+            progress = judge_votes(intents, version, read_view(admin))
+            why = _undecided(admin) if progress.step is Step.PROBE else "; ".join(progress.reasons)
+            if progress.step is Step.FAIL:
                 raise Stop(Code.FAILED, f"somebody has made another change meanwhile: {why}")
         except (Unavailable, DeadlineExceeded) as error:
             why = str(error)
         if not why or time.monotonic() >= until:
             return why
-        time.sleep(AGAIN_S)
+        time.sleep(POLL_S)
 
 
 def _undecided(admin: AdminLike) -> str:
     try:
-        admin.propose(Barrier(**proposals.envelope()))  # type: ignore[arg-type]
+        admin.propose(Barrier(**proposals.envelope()))
     except NoQuorum:
         return f"the voters were changed and have not agreed yet: {_missing(admin)}"
     return ""
@@ -264,14 +263,14 @@ def _missing(admin: AdminLike) -> str:
     """A message that names the voters and those that do not answer."""
     voters = admin.hello().voters
     silent = [m.id for m in voters if admin.status_of(m.address) is None]
-    told = f"the voters are {', '.join(m.id for m in voters)}"
+    named = f"the voters are {', '.join(m.id for m in voters)}"
     if not silent:
-        return f"{told}, and all of them answer: try again"
+        return f"{named}, and all of them answer: try again"
     missing = ", ".join(silent)
-    return f"{told}, more than half of them must run, and there is no answer from {missing}"
+    return f"{named}, more than half of them must run, and there is no answer from {missing}"
 
 
-def _tell(tier_map: TierMap, as_json: bool, old: str = "") -> None:
+def _print_voters(tier_map: TierMap, as_json: bool, old: str = "") -> None:
     """Print the current voters. ``old``: the node that has just lost its vote."""
     voters = [m.id for m in tier_map.voters]
     if as_json:

@@ -22,12 +22,13 @@ from typing import Any
 import click
 
 from tiercluster.cli.connections import open_client
-from tiercluster.cli.exit_codes import Code, Stop, tell
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.invocation import ClientLike, invocation_of
+from tiercluster.cli.lab.measuring import Timeline
 from tiercluster.cli.lab.picture.saving import picture_flag, save
-from tiercluster.cli.lab.picture.scene import Scene, Timeline
+from tiercluster.cli.lab.picture.scene import Scene
 from tiercluster.cli.options import Location, Number, Seconds, json_flag, reach_cluster, size
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.session import ClientLike, session_of
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_VALUE_BYTES
 
@@ -36,6 +37,9 @@ from .measuring import Latencies, observed
 MAX_THREADS = 256
 MAX_BATCH = 10_000
 PERCENTILES = (50, 90, 99, 99.9)
+GZIP_MAGIC = b"\x1f\x8b"
+_DIGEST_BYTES = 32
+_LINE_BYTES = MAX_KEY_BYTES + len(b"\r\n")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +66,7 @@ class BenchPlan:
         # Worker 0 also plays the remainder.
         part, rest = divmod(self.requests, self.threads)
         counts = [part + (rest if worker == 0 else 0) for worker in range(self.threads)]
-        return list(map(_first, found, counts))
+        return list(map(itertools.islice, found, counts))
 
     def _sources(self) -> list[Iterator[str]]:
         workers = range(self.threads)
@@ -70,10 +74,6 @@ class BenchPlan:
             return [share(trace_keys(self.trace), worker, self.threads) for worker in workers]
         weights = zipf_weights(self.keys, self.skew)
         return [zipf_keys(weights, self.seed + worker) for worker in workers]
-
-
-def _first(source: Iterator[list[str]], count: int) -> Iterator[list[str]]:
-    return (batch for _, batch in zip(range(count), source, strict=False))
 
 
 @click.command()
@@ -176,10 +176,10 @@ def bench(
     params["keys"] = params.pop("keys_count")
     plan = _plan(params)
     space = namespace if namespace is not None else f"bench-{uuid.uuid4().hex[:8]}"
-    session = session_of(ctx)
-    with open_client(session, space, timeout) as client, ExitStack() as stack:
+    invocation = invocation_of(ctx)
+    with open_client(invocation, space, timeout) as client, ExitStack() as stack:
         client.explain("anything")  # an unreachable cluster is reported at once
-        observer = stack.enter_context(observed(session)) if picture else None
+        observer = stack.enter_context(observed(invocation)) if picture else None
         began = time.monotonic()
         try:
             tally = run(client, plan, time.monotonic)
@@ -195,7 +195,7 @@ def bench(
     else:
         _show(document)
     if tally.last_error:
-        tell(f"last error: {tally.last_error}")
+        print_note(f"last error: {tally.last_error}")
     ctx.exit(Code.FAILED if tally.wrong or not tally.operations else Code.DONE)
 
 
@@ -215,7 +215,7 @@ def _clear(client: ClientLike, space: str) -> None:
     try:
         client.clear()
     except TierclusterError as error:
-        tell(f"the keys of namespace {space} are still there: {error}")
+        print_note(f"the keys of namespace {space} are still there: {error}")
 
 
 def _plan(params: dict[str, Any]) -> BenchPlan:
@@ -261,14 +261,14 @@ def run(client: ClientLike, plan: BenchPlan, clock: Callable[[], float]) -> Tall
 
 def report(tally: Tally, took_s: float) -> dict[str, Any]:
     """The output of `bench --json`; latencies are per request, in ms."""
-    asked = tally.hits + tally.misses
+    lookups = tally.hits + tally.misses
     return {
         "seconds": round(took_s, 3),
         "operations": tally.operations,
         "operations_per_s": round(tally.operations / took_s, 1) if took_s else 0.0,
         "hits": tally.hits,
         "misses": tally.misses,
-        "hit_ratio": round(tally.hits / asked, 4) if asked else None,
+        "hit_ratio": round(tally.hits / lookups, 4) if lookups else None,
         "writes": tally.writes,
         "not_stored": tally.not_stored,
         "errors": tally.errors,
@@ -309,10 +309,7 @@ def _show(document: dict[str, Any]) -> None:
         print_table(("request", "#count", "#mean ms", *percents, "#max ms"), rows)
 
 
-# --- Load -----------------------------------------------------------------------------------------
-# One worker of the load generator: it reads through a cache, as an application does.
-#
-# After a miss it writes the value, which an application would load from its database.
+# --- One worker -----------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
@@ -357,7 +354,8 @@ class Work:
 
 
 def play(client: ClientLike, batches: Iterable[list[str]], work: Work) -> Tally:
-    """Play batches of keys until there are no more or ``is_over`` returns True."""
+    """Play batches of keys until there are no more or ``is_over`` returns True. After a miss it
+    writes the value, which an application would load from its database."""
     tally = Tally(Timeline(work.began))
     for keys in batches:
         if work.is_over():
@@ -373,7 +371,7 @@ def play(client: ClientLike, batches: Iterable[list[str]], work: Work) -> Tally:
 def _read(client: ClientLike, keys: list[str], work: Work, tally: Tally) -> None:
     began = work.clock()
     try:
-        found = _asked(client, keys)
+        found = _get(client, keys)
     except TierclusterError:
         tally.reads.fail(work.clock())
         raise
@@ -391,7 +389,7 @@ def _is_right(key: str, value: Any) -> bool:
     return isinstance(value, bytes) and value == value_of(key, len(value))
 
 
-def _asked(client: ClientLike, keys: list[str]) -> dict[str, Any]:
+def _get(client: ClientLike, keys: list[str]) -> dict[str, Any]:
     if len(keys) > 1:
         return client.get_many(keys)
     value = client.get(keys[0], None)
@@ -410,12 +408,7 @@ def _write(client: ClientLike, keys: list[str], work: Work, tally: Tally) -> Non
     tally.not_stored += refused
 
 
-# --- Workload -------------------------------------------------------------------------------------
-# The load of `bench`: keys from a trace or a distribution, and values derived from their key.
-
-GZIP_MAGIC = b"\x1f\x8b"
-_DIGEST_BYTES = 32
-_LINE_BYTES = MAX_KEY_BYTES + len(b"\r\n")
+# --- Keys and values ------------------------------------------------------------------------------
 
 
 def value_of(key: str, size: int) -> bytes:

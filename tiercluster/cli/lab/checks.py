@@ -1,6 +1,19 @@
 """Checkers for recorded answers of a cluster. Pure functions.
 
 They know what the cluster promises, not how it works, so they share none of its mistakes.
+
+    check       linearizability, key by key, with the semantics of a cache; for any writers
+    breaches    stale reads, in one sweep; for keys with one writer
+
+A history is a list of calls. ``ret=INF`` means the outcome is unknown (a time-out, a crash): the
+operation may take effect at any moment after its call, or never.
+
+    f       arg           out            effect
+    "w"     value         -              the key holds value
+    "r"     -             value or None  none; None is a miss
+    "c"     (old, new)    bool           the key holds new if it held old
+    "d"     -             -              the key is gone
+    "i"     (by, first)   number         the key holds number: old value + by, or first if gone
 """
 
 from __future__ import annotations
@@ -10,23 +23,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-# --- Lincheck -------------------------------------------------------------------------------------
-# Linearizability of key-value histories, checked key by key, with the semantics of a cache.
-#
-# A history is a list of calls. ``ret=INF`` means the outcome is unknown (a time-out, a crash): the
-# operation may take effect at any moment after its call, or never. The engine, `jit`, searches
-# breadth first over the configurations at each return: linear in the length for bounded
-# concurrency.
-#
-#     f       arg           out            effect
-#     "w"     value         -              the key holds value
-#     "r"     -             value or None  none; None is a miss
-#     "c"     (old, new)    bool           the key holds new if it held old
-#     "d"     -             -              the key is gone
-#     "i"     (by, first)   number         the key holds number: old value + by, or first if gone
-
 INF = float("inf")
 MAX_CONFIGURATIONS = 200_000
+_CALL, _RETURN = 0, 1
 
 State = Any  # what a key holds: any hashable value, or None
 
@@ -85,15 +84,16 @@ def cache(state: State, op: HistoryOp) -> tuple[bool, State]:
 
 def jit(ops: Sequence[HistoryOp], model: Model, init: State) -> list[HistoryOp] | None:
     """None if a valid order exists, else the operations around the first that could not be
-    placed. Raises TooConcurrent above MAX_CONFIGURATIONS."""
+    placed. Searches breadth first over the configurations at each return, which is linear in the
+    length for bounded concurrency. Raises TooConcurrent above MAX_CONFIGURATIONS."""
     steps = sorted(
-        [(o.call, 0, i) for i, o in enumerate(ops)]
-        + [(o.ret, 1, i) for i, o in enumerate(ops) if o.ret != INF]
+        [(o.call, _CALL, i) for i, o in enumerate(ops)]
+        + [(o.ret, _RETURN, i) for i, o in enumerate(ops) if o.ret != INF]
     )
     pending: set[int] = set()
     configs: set[tuple[frozenset[int], State]] = {(frozenset(), init)}
     for _, kind, i in steps:
-        if kind == 0:
+        if kind == _CALL:
             pending.add(i)
             continue
         configs = _returned(ops, model, configs, pending, i)
@@ -194,29 +194,22 @@ def check(
     history: Iterable[HistoryOp], model: Model = cache, init: State = None, engine: Engine = jit
 ) -> tuple[str | int, list[HistoryOp]] | None:
     """None if the history is linearizable, else the key and the operations that clash."""
-    keys: dict[str | int, list[HistoryOp]] = defaultdict(list)
-    for op in history:
-        keys[op.key].append(op)
     pruned = prune_cache if model is cache else prune
-    for key, ops in keys.items():
+    for key, ops in _by_key(history).items():
         clash = engine(pruned(ops), model, init)
         if clash is not None:
             return key, clash
     return None
 
 
-# --- Promise --------------------------------------------------------------------------------------
-# Checks the guarantee against stale reads on histories with one writer per key.
-#
-# The writer of a key writes 1, 2, 3, ...; a delete takes a number too. A read must not return
-#
-# - a number below that of a write or delete that was acknowledged before the read began (stale),
-# - a number below one that another read had returned before this one began (stale: time went back),
-# - a number whose write had not begun when the read ended (invented).
-#
-# A miss is always right: a cache may forget.
+def _by_key(history: Iterable[HistoryOp]) -> dict[str | int, list[HistoryOp]]:
+    keys: dict[str | int, list[HistoryOp]] = defaultdict(list)
+    for op in history:
+        keys[op.key].append(op)
+    return keys
 
-_CALL, _RETURN = 0, 1
+
+# --- One writer per key ---------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,12 +233,13 @@ class Breach:
 
 
 def breaches(history: Iterable[HistoryOp]) -> list[Breach]:
-    """The reads that broke the promise, by key and time. ``arg`` is the number of a write or
-    delete, ``out`` that of a read (None: a miss); ``ret=INF`` means that the outcome is unknown."""
-    keys: dict[str | int, list[HistoryOp]] = defaultdict(list)
-    for op in history:
-        keys[op.key].append(op)
-    return [breach for ops in keys.values() for breach in _of_key(ops)]
+    """The reads that broke the promise, by key and time. The writer of a key writes 1, 2, 3, ...,
+    and a delete takes a number too; that is its ``arg``. A read may miss, but must not return
+
+    - a number below that of a write or delete that was acknowledged before the read began (stale),
+    - a number below one that another read had returned before this one began (stale, too),
+    - a number whose write had not begun when the read ended (invented)."""
+    return [breach for ops in _by_key(history).values() for breach in _of_key(ops)]
 
 
 def _of_key(ops: list[HistoryOp]) -> Iterator[Breach]:

@@ -1,4 +1,4 @@
-"""Watches the tier map in the background, and records when each state was seen."""
+"""What the experiments share: their progress lines, the maps that they saw, and their latencies."""
 
 from __future__ import annotations
 
@@ -8,21 +8,41 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from tiercluster.cli.admin.view import state_of
+import click
+
+from tiercluster.cli.admin.documents import state_of
 from tiercluster.cli.connections import open_admin
-from tiercluster.cli.session import Invocation
+from tiercluster.cli.invocation import Invocation
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.tiermap import NodeState, TierMap, TierRef
 
 WATCH_S = 0.25  # longest wait for a newer map in one request
-AGAIN_S = 0.05
-MAX_SIGHTS = 10_000  # maps; above this the oldest are dropped, except the first
+RETRY_S = 0.05
+MAX_SEEN_MAPS = 10_000  # maps; above this the oldest are dropped, except the first
+LEAST_S = 1e-6
+GROWTH = 1.05
+BUCKETS = 400  # up to about 300 s
+_LOG_GROWTH = math.log(GROWTH)
+SLOT_S = 0.1
+MAX_SLOTS = 512  # above this, slots are merged in pairs
+
+
+class Narrator:
+    """Prints one line per event, with the seconds since the start. Uses stderr if stdout is for a
+    JSON document."""
+
+    def __init__(self, *, to_stderr: bool) -> None:
+        self._began = time.monotonic()
+        self._to_stderr = to_stderr
+
+    def say(self, text: str) -> None:
+        click.echo(f"{time.monotonic() - self._began:6.1f} s  {text}", err=self._to_stderr)
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
+class SeenMap:
     """A map, and when it was first seen (``at``, monotonic seconds)."""
 
     at: float
@@ -30,17 +50,17 @@ class Sight:
 
 
 class Observer(threading.Thread):
-    """Watches the map through its own connection and appends each newer one to ``sights``."""
+    """Watches the map through its own connection and appends each newer one to ``seen_maps``."""
 
-    def __init__(self, session: Invocation, first: TierMap) -> None:
+    def __init__(self, invocation: Invocation, first: TierMap) -> None:
         super().__init__(name="observer", daemon=True)
-        self._session = session
+        self._session = invocation
         self._stopping = threading.Event()
-        self.sights = [Sight(time.monotonic(), first)]
+        self.seen_maps = [SeenMap(time.monotonic(), first)]
 
     @property
     def map(self) -> TierMap:
-        return self.sights[-1].map
+        return self.seen_maps[-1].map
 
     def stop(self) -> None:
         self._stopping.set()
@@ -51,33 +71,33 @@ class Observer(threading.Thread):
                 try:
                     seen = admin.watch(self.map.version, WATCH_S)
                 except TierclusterError:  # the member asked may be the one with the fault
-                    self._stopping.wait(AGAIN_S)
+                    self._stopping.wait(RETRY_S)
                     continue
                 if seen.version > self.map.version:
-                    self.sights.append(Sight(time.monotonic(), seen))
-                    del self.sights[1:-MAX_SIGHTS]
+                    self.seen_maps.append(SeenMap(time.monotonic(), seen))
+                    del self.seen_maps[1:-MAX_SEEN_MAPS]
 
     def first(self, is_it: Callable[[TierMap], bool]) -> float | None:
         """When the first matching map was seen; None if there was none."""
-        return next((sight.at for sight in self.sights if is_it(sight.map)), None)
+        return next((one.at for one in self.seen_maps if is_it(one.map)), None)
 
     @property
     def states(self) -> dict[str, list[tuple[float, str]]]:
         """Each tier's states, oldest first, with the time at which each was first seen."""
         found: dict[str, list[tuple[float, str]]] = {}
-        for sight in list(self.sights):
-            for ref, state in _states(sight.map).items():
+        for one in list(self.seen_maps):
+            for ref, state in _states(one.map).items():
                 seen = found.setdefault(ref, [])
                 if not seen or seen[-1][1] != state:
-                    seen.append((sight.at, state))
+                    seen.append((one.at, state))
         return found
 
 
 @contextmanager
-def observed(session: Invocation) -> Iterator[Observer]:
+def observed(invocation: Invocation) -> Iterator[Observer]:
     """Watch the map until the end of the block."""
-    with open_admin(session) as admin:
-        observer = Observer(session, admin.hello())
+    with open_admin(invocation) as admin:
+        observer = Observer(invocation, admin.hello())
     observer.start()
     try:
         yield observer
@@ -95,17 +115,9 @@ def _states(tier_map: TierMap) -> dict[str, str]:
     }
 
 
-# --- Latencies ------------------------------------------------------------------------------------
-# Latencies of any number of operations in constant space, counted in buckets 5 % apart.
-
-LEAST_S = 1e-6
-GROWTH = 1.05
-BUCKETS = 400  # up to about 300 s
-_LOG_GROWTH = math.log(GROWTH)
-
-
 class Latencies:
-    """A percentile is the upper bound of its bucket: at most 5 % too high, never too low."""
+    """Latencies of any number of operations in constant space, counted in buckets 5 % apart. A
+    percentile is the upper bound of its bucket: at most 5 % too high, never too low."""
 
     __slots__ = ("_counts", "count", "longest_s", "total_s")
 
@@ -141,3 +153,68 @@ def _bucket(took_s: float) -> int:
     if took_s <= LEAST_S:
         return 0
     return min(BUCKETS - 1, math.ceil(math.log(took_s / LEAST_S) / _LOG_GROWTH))
+
+
+@dataclass(slots=True)
+class Slot:
+    """The reads that ended within one slot: their latencies, and the number that failed."""
+
+    took: Latencies = field(default_factory=Latencies)
+    failed: int = 0
+
+    def add(self, other: Slot) -> None:
+        self.took.merge(other.took)
+        self.failed += other.failed
+
+
+@dataclass(slots=True)
+class Timeline:
+    """Reads over time, in constant space: counted in slots that grow wider as time goes on. Slot i
+    covers ``slot_s`` seconds from ``began + i * slot_s``. Those without reads are not kept."""
+
+    began: float
+    slot_s: float = SLOT_S
+    slots: dict[int, Slot] = field(default_factory=dict)
+
+    def record(self, ended: float, took_s: float) -> None:
+        """Count an answered read; ``ended`` is in seconds of the clock of ``began``."""
+        self._slot(self._number(ended)).took.record(took_s)
+
+    def fail(self, ended: float) -> None:
+        """Count a read that failed."""
+        self._slot(self._number(ended)).failed += 1
+
+    @property
+    def took(self) -> Latencies:
+        """How long all answered reads took."""
+        total = Slot()
+        for slot in self.slots.values():
+            total.add(slot)
+        return total.took
+
+    @property
+    def failed(self) -> int:
+        return sum(slot.failed for slot in self.slots.values())
+
+    def _number(self, at: float) -> int:
+        return int((at - self.began) / self.slot_s)
+
+    def _slot(self, number: int) -> Slot:
+        while number >= MAX_SLOTS:
+            self._widen()
+            number //= 2
+        return self.slots.setdefault(max(0, number), Slot())
+
+    def _widen(self) -> None:
+        before, self.slots = self.slots, {}
+        self.slot_s *= 2
+        for number, slot in before.items():
+            self.slots.setdefault(number // 2, Slot()).add(slot)
+
+    def merge(self, other: Timeline) -> None:
+        """Add the reads of a timeline that began at the same time."""
+        while self.slot_s < other.slot_s:
+            self._widen()
+        ratio = round(self.slot_s / other.slot_s)
+        for number, slot in other.slots.items():
+            self._slot(number // ratio).add(slot)

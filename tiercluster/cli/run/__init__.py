@@ -1,1 +1,1 @@
-"""The commands that run nodes, and their configuration."""
+"""The commands that run nodes, and make their configuration and keys."""

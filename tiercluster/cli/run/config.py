@@ -19,8 +19,8 @@ from typing import Any, get_type_hints
 
 import click
 
-from tiercluster.cli import addresses
-from tiercluster.cli.exit_codes import Code, Stop, tell
+from tiercluster import addresses
+from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, json_flag
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.net.curve_keys import check_directory
@@ -28,8 +28,76 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.units import exact_size, parse_size
 
-# --- Setting readers ------------------------------------------------------------------------------
-# Reads one setting's value from TOML, a variable or a flag; ValueError if it is invalid.
+ENV_PREFIX = "TIERCLUSTER_"
+MAX_FILE_BYTES = 2**20
+# Variables of the client and of other commands, not settings of a node.
+OTHER_ENV = frozenset(
+    ENV_PREFIX + name
+    for name in (
+        "CLUSTER",
+        "CONFIG",
+        "DEBUG",
+        "DEFAULT_TTL",
+        "NAMESPACE",
+        "NEAR_CACHE",
+        "ON_ERROR",
+        "SERIALIZER",
+        "TIMEOUT",
+    )
+)
+# Kubernetes sets these in every pod if there is a service called "tiercluster".
+_FOREIGN_ENV = re.compile(ENV_PREFIX + r"(SERVICE_\w+|PORT(_\w+)?)")
+
+# Setting names that users understand better than the field's name.
+_RENAMED = {"cluster": "cluster_name", "capacity_bytes": "size"}
+_SIZES = ("hot", "warm", "cold")
+
+
+class ConfigError(ValueError):
+    """Invalid settings; ``problems`` has one line for each reason."""
+
+    def __init__(self, problems: Iterable[str]) -> None:
+        self.problems = tuple(problems)
+        super().__init__("; ".join(self.problems))
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One setting: its name (``hot.size``), its path in NodeSettings and its reader."""
+
+    name: str
+    path: tuple[str, ...]
+    read: Callable[[Any], Any]
+
+    @property
+    def env(self) -> str:
+        return ENV_PREFIX + self.name.replace(".", "_").upper()
+
+
+@dataclass(frozen=True, slots=True)
+class Given:
+    """A value as given, and its origin: a file name, a variable or a flag."""
+
+    value: Any
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
+class Effective:
+    """The effective settings, and the origin of each by name."""
+
+    settings: NodeSettings
+    origins: Mapping[str, str]
+
+    def rows(self) -> list[tuple[str, Any, str]]:
+        """(name, value in its written form, origin) of every setting."""
+        return [
+            (s.name, _written(s, _field(self.settings, s.path)), self.origins[s.name])
+            for s in SETTINGS.values()
+        ]
+
+
+# --- Reading one value, from any source; ValueError if it is invalid ------------------------------
 
 
 def read_text(value: Any) -> str:
@@ -125,77 +193,6 @@ def _peer(text: str) -> tuple[str, str]:
     return node, read_address(where)
 
 
-# --- Node settings --------------------------------------------------------------------------------
-
-ENV_PREFIX = "TIERCLUSTER_"
-MAX_FILE_BYTES = 2**20
-# Variables of the client and of other commands, not settings of a node.
-OTHER_ENV = frozenset(
-    ENV_PREFIX + name
-    for name in (
-        "CLUSTER",
-        "CONFIG",
-        "DEBUG",
-        "DEFAULT_TTL",
-        "NAMESPACE",
-        "NEAR_CACHE",
-        "ON_ERROR",
-        "SERIALIZER",
-        "TIMEOUT",
-    )
-)
-# Kubernetes sets these in every pod if there is a service called "tiercluster".
-_FOREIGN_ENV = re.compile(ENV_PREFIX + r"(SERVICE_\w+|PORT(_\w+)?)")
-
-# Setting names that users understand better than the field's name.
-_RENAMED = {"cluster": "cluster_name", "capacity_bytes": "size"}
-_SIZES = ("hot", "warm", "cold")
-
-
-class ConfigError(ValueError):
-    """Invalid settings; ``problems`` has one line for each reason."""
-
-    def __init__(self, problems: Iterable[str]) -> None:
-        self.problems = tuple(problems)
-        super().__init__("; ".join(self.problems))
-
-
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """One setting: its name (``hot.size``), its path in NodeSettings and its reader."""
-
-    name: str
-    path: tuple[str, ...]
-    read: Callable[[Any], Any]
-
-    @property
-    def env(self) -> str:
-        return ENV_PREFIX + self.name.replace(".", "_").upper()
-
-
-@dataclass(frozen=True, slots=True)
-class Given:
-    """A value as given, and its origin: a file name, a variable or a flag."""
-
-    value: Any
-    origin: str
-
-
-@dataclass(frozen=True, slots=True)
-class Effective:
-    """The effective settings, and the origin of each by name."""
-
-    settings: NodeSettings
-    origins: Mapping[str, str]
-
-    def rows(self) -> list[tuple[str, Any, str]]:
-        """(name, value in its written form, origin) of every setting."""
-        return [
-            (s.name, _written(s, _field(self.settings, s.path)), self.origins[s.name])
-            for s in SETTINGS.values()
-        ]
-
-
 _READERS: dict[Any, Callable[[Any], Any]] = {
     str: read_text,
     int: read_count,
@@ -236,7 +233,7 @@ _BY_ENV = {s.env: s for s in SETTINGS.values()} | {
 _TABLES = {s.path[0] for s in SETTINGS.values() if len(s.path) > 1}
 
 
-# --- the three sources --------------------------------------------------------------------------
+# --- The sources ----------------------------------------------------------------------------------
 
 
 def from_toml(text: str, origin: str) -> dict[str, Given]:
@@ -290,7 +287,7 @@ def _unknown(what: str, name: str, known: Iterable[str]) -> str:
     return f"unknown {what} {name}: {hint}"
 
 
-# --- all together -------------------------------------------------------------------------------
+# --- All sources together -------------------------------------------------------------------------
 
 
 def load(
@@ -449,8 +446,7 @@ def _written(setting: Setting, value: Any) -> Any:
     return str(value) if isinstance(value, Path) else value
 
 
-# --- Config ---------------------------------------------------------------------------------------
-# `tiercluster config`: check a configuration file before a node is started with it.
+# --- `tiercluster config` -------------------------------------------------------------------------
 
 
 @click.group()
@@ -477,20 +473,21 @@ def check(file: Path, as_json: bool) -> None:
       TIERCLUSTER_HOT_SIZE=1GiB tiercluster config check node.toml --json
     """
     effective = load_or_stop(file, {})
+    rows = effective.rows()
     if as_json:
-        rows = effective.rows()
         print_json({name: {"value": value, "origin": origin} for name, value, origin in rows})
     else:
-        rows = effective.rows()
         print_table(("setting", "value", "origin"), [(n, _shown(v), o) for n, v, o in rows])
     why = open_to_redis_clients(effective.settings)
     if why:
-        tell(f"note: redis {effective.settings.redis} {why}: start will require --redis-secrets")
+        print_note(
+            f"note: redis {effective.settings.redis} {why}: start will require --redis-secrets"
+        )
     for where in exposed(effective.settings):
-        tell(f"note: {where} is open to the network: start will require keys")
+        print_note(f"note: {where} is open to the network: start will require keys")
 
 
-def load_or_stop(file: Path | None, flags: dict[str, object]) -> Effective:
+def load_or_stop(file: Path | None, flags: Mapping[str, object]) -> Effective:
     """Load the effective settings; invalid ones end the command with exit code 2."""
     try:
         return load(file, os.environ, flags)

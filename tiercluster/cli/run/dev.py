@@ -1,4 +1,9 @@
-"""`tiercluster dev`: a whole local cluster in one command, with one process per node."""
+"""`tiercluster dev`: a whole local cluster in one command, with one process per node.
+
+The nodes are started with ordinary `tiercluster start` flags. Each has its own session, so ctrl-c
+reaches only us and we stop them in order. Each also reads a pipe from us (`start --until-eof`), so
+they stop by themselves if we are killed.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +21,9 @@ from pathlib import Path
 
 import click
 
-from tiercluster.cli.addresses import DEFAULT_CLUSTER, port_problem
-from tiercluster.cli.exit_codes import Code, Stop, tell
+from tiercluster.addresses import port_problem
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.invocation import DEFAULT_CLUSTER
 from tiercluster.cli.options import Location
 from tiercluster.node.inbox import Inbox
 
@@ -29,6 +35,144 @@ MAX_VOTERS = 5
 READY_S = 60.0
 RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET = 100, 200, 300
 OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET
+MAX_EVENTS = 1000  # unread messages; a node sends two
+STOP_S = 15.0  # for a clean stop; then the process is killed
+LOG = "log"
+LAST_BYTES = 64 * 1024  # read from the end of a log
+UNTIL_EOF = "--until-eof"
+COMMAND = (sys.executable, "-m", "tiercluster", "start")
+
+
+@dataclass(frozen=True, slots=True)
+class NodePlan:
+    """One node to start. ``arguments`` are those of `tiercluster start`."""
+
+    id: str
+    listen: str
+    http: str
+    redis: str
+    data: Path
+    arguments: tuple[str, ...]
+
+    @property
+    def log(self) -> Path:
+        return self.data / LOG
+
+    @property
+    def command(self) -> str:
+        """The shell command that runs this node alone; ctrl-c stops it."""
+        arguments = [argument for argument in self.arguments if argument != UNTIL_EOF]
+        return shlex.join(("tiercluster", "start", *arguments))
+
+
+@dataclass(frozen=True, slots=True)
+class Ready:
+    """The node serves."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """The node's process has ended; a negative code is the signal that killed it."""
+
+    node: str
+    code: int
+
+
+@dataclass(frozen=True, slots=True)
+class StopRequested:
+    """A signal asked us to stop."""
+
+
+ProcessEvent = Ready | Ended | StopRequested
+
+
+@dataclass(slots=True)
+class Nodes:
+    """The running node processes. ``command`` replaces COMMAND if it is given."""
+
+    command: Sequence[str] = ()
+    events: Inbox[ProcessEvent] = field(default_factory=lambda: Inbox(MAX_EVENTS))
+    running: dict[str, subprocess.Popen[str]] = field(default_factory=dict)
+
+    def start(self, plan: NodePlan) -> int:
+        """Start the node's process and return its id; OSError if that fails."""
+        plan.data.mkdir(parents=True, exist_ok=True)
+        with plan.log.open("ab") as log:
+            process = subprocess.Popen(
+                [*(self.command or COMMAND), *plan.arguments],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
+                start_new_session=True,
+            )
+        self.running[plan.id] = process
+        threading.Thread(target=self._read_output, args=(plan.id, process), daemon=True).start()
+        return process.pid
+
+    def _read_output(self, node: str, process: subprocess.Popen[str]) -> None:
+        assert process.stdout is not None
+        with process.stdout as lines:
+            for line in lines:
+                if line.startswith("ready "):
+                    self.events.tell(Ready(node))
+        self.events.tell(Ended(node, process.wait()))
+
+    def wait_until_ready(self, cluster: Sequence[NodePlan], timeout_s: float) -> bool:
+        """True once these nodes serve, False if we are asked to stop. Stop if one ends first."""
+        waiting = {plan.id: plan for plan in cluster}
+        deadline = time.monotonic() + timeout_s
+        while waiting:
+            match self.events.receive(deadline - time.monotonic()):
+                case Ready(node):
+                    waiting.pop(node, None)
+                case Ended(node, code):
+                    log = next(p.log for p in cluster if p.id == node)
+                    raise Stop(Code.FAILED, f"{node} {_how_it_ended(code)}: {_last_line(log)}")
+                case StopRequested():
+                    return False
+                case None:
+                    late = ", ".join(f"{plan.id} (see {plan.log})" for plan in waiting.values())
+                    raise Stop(Code.FAILED, f"not ready after {timeout_s:g} s: {late}")
+        return True
+
+    def stop_all(self) -> list[str]:
+        """Stop all nodes; kill those that are late, and return their ids."""
+        for process in self.running.values():
+            process.terminate()
+        deadline = time.monotonic() + STOP_S
+        killed = [n for n, p in self.running.items() if not _ended_by(p, deadline)]
+        for process in self.running.values():
+            if process.stdin is not None:
+                process.stdin.close()
+        return killed
+
+
+def _ended_by(process: subprocess.Popen[str], deadline: float) -> bool:
+    try:
+        process.wait(max(0.0, deadline - time.monotonic()))
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+        return False
+    return True
+
+
+def _last_line(log: Path) -> str:
+    """The last line in the log of a node that ended; empty if there is none."""
+    try:
+        with log.open("rb") as stream:
+            stream.seek(max(0, log.stat().st_size - LAST_BYTES))
+            lines = stream.read(LAST_BYTES).decode(errors="replace").split("\n")
+    except OSError:
+        return ""
+    return next((line.strip() for line in reversed(lines) if line.strip()), "")
+
+
+def _how_it_ended(code: int) -> str:
+    return f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
 
 
 def plans(nodes: int, port: int, data: Path, extra: Sequence[str] = ()) -> tuple[NodePlan, ...]:
@@ -99,11 +243,13 @@ def dev(
       tiercluster dev
       tiercluster dev --nodes 5 --data ./cluster --cold 1GiB --allow-faults
     """
-    given = {"hot.size": hot, "warm.size": warm, "cold.size": cold, "replicas": replicas}
+    flags = {"hot.size": hot, "warm.size": warm, "cold.size": cold, "replicas": replicas}
+    given = {name: value for name, value in flags.items() if value is not None}
     # Report invalid settings once, before any node starts.
-    load_or_stop(None, {name: value for name, value in given.items() if value is not None})
-    extra = common([(f"--{name.removesuffix('.size')}", value) for name, value in given.items()])
-    extra += ("--allow-faults",) if allow_faults else ()
+    load_or_stop(None, given)
+    extra = ["--allow-faults"] if allow_faults else []
+    for name, value in given.items():
+        extra += [f"--{name.removesuffix('.size')}", value]
     directory = data or Path(tempfile.mkdtemp(prefix="tiercluster-dev-"))
     try:
         ctx.exit(run(plans(nodes, port, directory.resolve(), extra), is_kept=data is not None))
@@ -118,14 +264,14 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
     nodes = Nodes()
     previous = {s: signal.getsignal(s) for s in (signal.SIGTERM, signal.SIGINT)}
     for number in previous:
-        signal.signal(number, lambda *_: nodes.news.tell(StopAsked()))
+        signal.signal(number, lambda *_: nodes.events.tell(StopRequested()))
     try:
-        with nodes.news.woken_by_signals():
+        with nodes.events.woken_by_signals():
             _run_until_stopped(nodes, cluster, is_kept)
     finally:
-        _words("stopping")
+        print_note("stopping")
         for node in nodes.stop_all():
-            _words(f"{node} did not stop in time and was killed")
+            print_note(f"{node} did not stop in time and was killed")
         for number, handler in previous.items():
             signal.signal(number, handler)
     return Code.DONE
@@ -135,24 +281,20 @@ def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool)
     for plan in cluster:
         pid = nodes.start(plan)
         where = f"listen={plan.listen} http={plan.http} redis={plan.redis}"
-        _words(f"{plan.id} pid={pid} {where} log={plan.log}")
-    if _until_ready(nodes, cluster):
+        print_note(f"{plan.id} pid={pid} {where} log={plan.log}")
+    if nodes.wait_until_ready(cluster, READY_S):
         click.echo(_ready_line(cluster))
         sys.stdout.flush()
-        _words(f"the cluster in a browser: http://{cluster[0].http}/")
-        _words("data is kept" if is_kept else "data is temporary and removed at the end")
-        _words(f"ctrl-c stops all; in another terminal try {_try(cluster[0].listen)}")
+        print_note(f"the cluster in a browser: http://{cluster[0].http}/")
+        print_note("data is kept" if is_kept else "data is temporary and removed at the end")
+        print_note(f"ctrl-c stops all; in another terminal try {_next_command(cluster[0].listen)}")
         _watch(nodes, cluster)
 
 
-def _try(listen: str) -> str:
+def _next_command(listen: str) -> str:
     """The command to try next; it names the cluster's address unless that is the default."""
     export = "" if listen == DEFAULT_CLUSTER else f"export TIERCLUSTER_CLUSTER={listen}; "
     return f"`{export}tiercluster status`"
-
-
-def _words(text: str) -> None:
-    tell(text)
 
 
 def _ready_line(cluster: Sequence[NodePlan]) -> str:
@@ -169,167 +311,16 @@ def _check_ports(cluster: Sequence[NodePlan]) -> None:
                 raise Stop(Code.FAILED, f"{where}: {problem} Another --port may be free")
 
 
-def _until_ready(nodes: Nodes, cluster: Sequence[NodePlan]) -> bool:
-    """True once all nodes serve, False if we are asked to stop. Stop if a node ends before that."""
-    waiting = {plan.id: plan for plan in cluster}
-    deadline = time.monotonic() + READY_S
-    while waiting:
-        match nodes.news.receive(deadline - time.monotonic()):
-            case Ready(node):
-                waiting.pop(node, None)
-            case Ended(node, code):
-                log = next(p.log for p in cluster if p.id == node)
-                raise Stop(Code.FAILED, f"{node} {how_it_ended(code)}: {last_line(log)}")
-            case StopAsked():
-                return False
-            case None:
-                late = ", ".join(f"{plan.id} (see {plan.log})" for plan in waiting.values())
-                raise Stop(Code.FAILED, f"not ready after {READY_S:g} s: {late}")
-    return True
-
-
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
     alive = {plan.id: plan for plan in cluster}
     while alive:
-        match nodes.news.receive():
+        match nodes.events.receive():
             case Ended(node, code):
                 plan = alive.pop(node)
-                _words(f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}")
-                _words(f"to start it again: {plan.command}")
-            case StopAsked():
+                print_note(
+                    f"{node} {_how_it_ended(code)}; the others keep running. Its log: {plan.log}"
+                )
+                print_note(f"to start it again: {plan.command}")
+            case StopRequested():
                 return
     raise Stop(Code.FAILED, "no node is left")
-
-
-# --- Processes ------------------------------------------------------------------------------------
-# Starts, watches and stops the nodes of a local cluster, with ordinary `tiercluster start` flags.
-#
-# Each child has its own session, so ctrl-c reaches only us and we stop the children in order. Each
-# also reads a pipe from us (`start --until-eof`), so they stop by themselves if we are killed.
-
-MAX_NEWS = 1000  # unread messages; a node sends two
-STOP_S = 15.0  # for a clean stop; then the process is killed
-LOG = "log"
-LAST_BYTES = 64 * 1024  # read from the end of a log
-UNTIL_EOF = "--until-eof"
-COMMAND = (sys.executable, "-m", "tiercluster", "start")
-
-
-@dataclass(frozen=True, slots=True)
-class NodePlan:
-    """One node to start. ``arguments`` are those of `tiercluster start`."""
-
-    id: str
-    listen: str
-    http: str
-    redis: str
-    data: Path
-    arguments: tuple[str, ...]
-
-    @property
-    def log(self) -> Path:
-        return self.data / LOG
-
-    @property
-    def command(self) -> str:
-        """The shell command that runs this node alone; ctrl-c stops it."""
-        arguments = [argument for argument in self.arguments if argument != UNTIL_EOF]
-        return shlex.join(("tiercluster", "start", *arguments))
-
-
-@dataclass(frozen=True, slots=True)
-class Ready:
-    """The node serves."""
-
-    node: str
-
-
-@dataclass(frozen=True, slots=True)
-class Ended:
-    """The node's process has ended; a negative code is the signal that killed it."""
-
-    node: str
-    code: int
-
-
-@dataclass(frozen=True, slots=True)
-class StopAsked:
-    """A signal asked us to stop."""
-
-
-News = Ready | Ended | StopAsked
-
-
-@dataclass(slots=True)
-class Nodes:
-    """The running node processes; their events arrive in ``news``. ``command`` replaces COMMAND if
-    it is given."""
-
-    command: Sequence[str] = ()
-    news: Inbox[News] = field(default_factory=lambda: Inbox(MAX_NEWS))
-    running: dict[str, subprocess.Popen[str]] = field(default_factory=dict)
-
-    def start(self, plan: NodePlan) -> int:
-        """Start the node's process and return its id; OSError if that fails."""
-        plan.data.mkdir(parents=True, exist_ok=True)
-        with plan.log.open("ab") as log:
-            process = subprocess.Popen(
-                [*(self.command or COMMAND), *plan.arguments],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                start_new_session=True,
-            )
-        self.running[plan.id] = process
-        threading.Thread(target=self._listen, args=(plan.id, process), daemon=True).start()
-        return process.pid
-
-    def _listen(self, node: str, process: subprocess.Popen[str]) -> None:
-        assert process.stdout is not None
-        with process.stdout as lines:
-            for line in lines:
-                if line.startswith("ready "):
-                    self.news.tell(Ready(node))
-        self.news.tell(Ended(node, process.wait()))
-
-    def stop_all(self) -> list[str]:
-        """Stop all nodes; kill those that are late, and return their ids."""
-        for process in self.running.values():
-            process.terminate()
-        deadline = time.monotonic() + STOP_S
-        killed = [n for n, p in self.running.items() if not _ended_by(p, deadline)]
-        for process in self.running.values():
-            if process.stdin is not None:
-                process.stdin.close()
-        return killed
-
-
-def _ended_by(process: subprocess.Popen[str], deadline: float) -> bool:
-    try:
-        process.wait(max(0.0, deadline - time.monotonic()))
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
-        return False
-    return True
-
-
-def last_line(log: Path) -> str:
-    """The last line in the log of a node that ended; empty if there is none."""
-    try:
-        with log.open("rb") as stream:
-            stream.seek(max(0, log.stat().st_size - LAST_BYTES))
-            lines = stream.read(LAST_BYTES).decode(errors="replace").split("\n")
-    except OSError:
-        return ""
-    return next((line.strip() for line in reversed(lines) if line.strip()), "")
-
-
-def how_it_ended(code: int) -> str:
-    return f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
-
-
-def common(flags: Sequence[tuple[str, str | None]]) -> tuple[str, ...]:
-    """The flags that were given, as command-line arguments."""
-    return tuple(part for flag, value in flags if value is not None for part in (flag, value))

@@ -11,10 +11,10 @@ from typing import Any
 
 import click
 
-from tiercluster.cli.addresses import port_problem
+from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop, drop_output
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location
-from tiercluster.cli.session import session_of
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import StartError, WrongSettings, run_node
 
@@ -115,7 +115,7 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
           --keys keys --join n1.example:7701
     """
     if params["keys"] is None:
-        params["keys"] = session_of(ctx).keys
+        params["keys"] = invocation_of(ctx).keys
     settings = load_or_stop(file, _flags(params)).settings
     _refuse_exposed(settings)
     _refuse_open_etcd(settings)
@@ -124,14 +124,14 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     if until_eof:
         threading.Thread(target=_stop_at_eof, name="stdin", daemon=True).start()
     try:
-        code = run_node(settings, lambda _: _say_ready(settings))
+        code = run_node(settings, lambda _: _print_ready(settings))
     except StartError as error:
         code = Code.USAGE if isinstance(error, WrongSettings) else Code.FAILED
         raise Stop(code, str(error)) from error
     ctx.exit(code)
 
 
-def _say_ready(settings: NodeSettings) -> None:
+def _print_ready(settings: NodeSettings) -> None:
     try:
         click.echo(ready_line(settings))
         sys.stdout.flush()

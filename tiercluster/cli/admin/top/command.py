@@ -10,13 +10,13 @@ import click
 from rich.console import Group
 from rich.text import Text
 
+from tiercluster.cli.admin.documents import cluster_document
 from tiercluster.cli.admin.status import TIER_COLUMNS, headline, notes, tier_rows
-from tiercluster.cli.admin.view import cluster_document
-from tiercluster.cli.connections import look_through, open_admin
-from tiercluster.cli.exit_codes import tell
+from tiercluster.cli.connections import open_admin, read_view
+from tiercluster.cli.exit_codes import print_note
+from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import console, has_full_screen, print_json, table
-from tiercluster.cli.session import AdminLike, session_of
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.health.view import View
 
@@ -49,7 +49,7 @@ def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -
       tiercluster top
       tiercluster top --interval 5 --count 12 --json >> status.jsonl
     """
-    with open_admin(session_of(ctx)) as admin:
+    with open_admin(invocation_of(ctx)) as admin:
         try:
             if as_json:
                 _stream(admin, interval, count)
@@ -65,24 +65,24 @@ def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -
 
 
 def _stream(admin: AdminLike, interval: float, count: int | None) -> None:
-    for view, trouble in _looks(admin, interval, count):
-        if trouble:
-            tell(trouble)
+    for view, problem in _refreshes(admin, interval, count):
+        if problem:
+            print_note(problem)
         else:
             print_json(cluster_document(view), one_line=True)
             sys.stdout.flush()
 
 
-def _looks(admin: AdminLike, interval: float, count: int | None) -> Iterator[tuple[View, str]]:
+def _refreshes(admin: AdminLike, interval: float, count: int | None) -> Iterator[tuple[View, str]]:
     """Yield the view at each refresh, or the previous one and the error if no member answers."""
-    view = look_through(admin)  # an unreachable cluster is reported at once
+    view = read_view(admin)  # an unreachable cluster is reported at once
     yield view, ""
-    looks = 1
-    while looks != count:
+    refreshes = 1
+    while refreshes != count:
         time.sleep(interval)
-        looks += 1
+        refreshes += 1
         try:
-            view = look_through(admin)
+            view = read_view(admin)
             yield view, ""
         except (Unavailable, DeadlineExceeded) as error:
             yield view, f"no member answers: {error}"
@@ -94,10 +94,10 @@ def _print_frames(admin: AdminLike, interval: float, count: int | None) -> None:
     last: Group | None = None
     before, before_at = None, 0.0
     try:
-        for view, trouble in _looks(admin, interval, count):
+        for view, problem in _refreshes(admin, interval, count):
             now = time.monotonic()
             rates = lookups_per_s(before or view, view, now - before_at)
-            last, before, before_at = frame(view, rates if before else {}, trouble), view, now
+            last, before, before_at = frame(view, rates if before else {}, problem), view, now
             if out.is_terminal:
                 out.print(last, "")
     finally:
@@ -105,13 +105,13 @@ def _print_frames(admin: AdminLike, interval: float, count: int | None) -> None:
             out.print(last)
 
 
-def frame(view: View, rates: dict[str, float], trouble: str = "") -> Group:
+def frame(view: View, rates: dict[str, float], problem: str = "") -> Group:
     """One frame: headline, notes and tiers."""
     rows = [(*row, _rate(rates.get(str(row[0])))) for row in tier_rows(view)]
     lines = [Text(headline(view), style="bold")]
     lines += [Text(note, style="yellow") for note in notes(view)]
-    if trouble:
-        lines.append(Text(trouble, style="bold red"))
+    if problem:
+        lines.append(Text(problem, style="bold red"))
     return Group(*lines, Text(""), table((*TIER_COLUMNS, "#lookups/s"), rows))
 
 

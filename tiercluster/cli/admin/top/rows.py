@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from tiercluster.cli.admin.view import cluster_document, hit_ratio, tier_list_document
+from tiercluster.cli.admin.documents import cluster_document, hit_ratio, tier_list_document
 from tiercluster.node.health.view import View
 from tiercluster.units import short_size
 

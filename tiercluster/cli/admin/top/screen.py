@@ -28,19 +28,19 @@ from textual.widgets import Static
 from textual.worker import Worker
 
 from tiercluster.cli.admin.status import headline, notes
-from tiercluster.cli.connections import look_through
+from tiercluster.cli.connections import read_view
+from tiercluster.cli.invocation import AdminLike
 from tiercluster.cli.rendering import STYLES
-from tiercluster.cli.session import AdminLike
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.node.health.view import View
 
-from .deeds import DEEDS, Deed, carry_out, drain_question
 from .rows import COLUMNS, SILENT, Column, Row, lookups_per_s, rows_of, shown
+from .tasks import TASKS, Task, carry_out, drain_question
 
-# --- Screen ---------------------------------------------------------------------------------------
-
-MAX_DEEDS = 4  # at once; asyncio has at least five threads, which leaves one for refreshes
+MAX_TASKS = 4  # at once; asyncio has at least five threads, which leaves one for refreshes
 MAX_FILTER = 40  # letters
+REASON_FROM = 100  # terminal width from which each row shows its reason
+STATES = STYLES | {SILENT: "bold red"}
 MOVES = (
     ("up,k", -1, "the tier above"),
     ("down,j", 1, "the tier below"),
@@ -75,7 +75,7 @@ class Mode(Enum):
 
 class Top(App[Exception]):
     """Refreshes every ``interval_s``, at most ``count`` times. ``facts``: extra lines above the
-    table. ``keys``: further keys, each with the name of its deed and its help."""
+    table. ``keys``: further keys, each with the name of its task and its help."""
 
     CSS = """
     Screen, #page { overflow: hidden hidden; }
@@ -97,22 +97,22 @@ class Top(App[Exception]):
         interval_s: float,
         count: int | None = None,
         keys: Sequence[tuple[str, str, str]] = (),
-        deeds: Mapping[str, Deed] = DEEDS,
+        tasks: Mapping[str, Task] = TASKS,
         facts: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         super().__init__(ansi_color=True)  # or NO_COLOR would give black on black
         self.theme = "ansi-dark"  # the terminal's own colours, light or dark
         self.admin, self.interval_s, self.count = admin, interval_s, count
-        more = (Binding(key, f"do('{deed}')", deed, tooltip=text) for key, deed, text in keys)
-        self.keys, self.deeds, self.facts = (*more, *KEYS), deeds, facts
+        more = (Binding(key, f"do('{task}')", task, tooltip=text) for key, task, text in keys)
+        self.keys, self.tasks, self.facts = (*more, *KEYS), tasks, facts
         for binding in Binding.make_bindings(self.keys):
             self.bind(binding.key, binding.action)
         self.table = Table()
         self.page = VerticalScroll(Static(id="text"), id="page", can_focus=False)
         self.mode = Mode.LIST
-        self.said = ""  # the result of the last deed
+        self.message = ""  # the result of the last task
         self.to_drain = ""
-        self.pending = 0  # deeds
+        self.pending = 0  # tasks
         self.is_outdated = asyncio.Event()
 
     def show(self) -> None:
@@ -164,7 +164,7 @@ class Top(App[Exception]):
         self._write("reason", f"{row.ref}: {row.reason}" if row and row.reason else "")
         match self.mode:
             case Mode.LIST:
-                self._write("prompt", self.said or self.table.summary)
+                self._write("prompt", self.message or self.table.summary)
                 self.query_one("#keys", Static).update(self._key_line())
             case Mode.FILTER:
                 self._write("prompt", f"filter: {self.table.wanted}_", style="bold")
@@ -198,7 +198,7 @@ class Top(App[Exception]):
         """Runs before the bindings, which apply only to the list."""
         if event.key.startswith(("left_", "right_")):
             return  # some terminals report shift and its kind as keys of their own
-        self.said = ""
+        self.message = ""
         if self.mode is not Mode.LIST:
             event.prevent_default()
         match self.mode, event.key:
@@ -213,7 +213,7 @@ class Top(App[Exception]):
                 self.mode = Mode.LIST
                 self._do("drain", self.to_drain)
             case Mode.CONFIRM, _:
-                self.mode, self.said = Mode.LIST, "not done"
+                self.mode, self.message = Mode.LIST, "not done"
             case Mode.PAGE, key if key in STEPS:
                 self.call_after_refresh(self._scroll, STEPS[key])  # a new page has no size yet
             case _:
@@ -241,9 +241,9 @@ class Top(App[Exception]):
             self.mode, self.to_drain = Mode.CONFIRM, row.ref
             self._write("prompt", drain_question(row), style="bold")
 
-    def action_do(self, deed: str) -> None:
+    def action_do(self, task: str) -> None:
         if row := self.table.row:
-            self._do(deed, row.ref)
+            self._do(task, row.ref)
 
     # --- the cluster ----------------------------------------------------------------------------
 
@@ -256,30 +256,30 @@ class Top(App[Exception]):
 
         _: Worker[None] = self.run_worker(guarded)
 
-    def _do(self, deed: str, ref: str) -> None:
+    def _do(self, task: str, ref: str) -> None:
         async def do() -> None:
-            done = await asyncio.to_thread(carry_out, self.admin, self.deeds[deed], ref)
+            done = await asyncio.to_thread(carry_out, self.admin, self.tasks[task], ref)
             self.pending -= 1
-            self.said = done.said
+            self.message = done.message
             if done.page and self.mode is Mode.LIST:
                 self._open_page(done.page)
             self.is_outdated.set()
             self._redraw()
 
-        if self.pending == MAX_DEEDS:
-            self.said = "too much at once: wait for the earlier commands"
+        if self.pending == MAX_TASKS:
+            self.message = "too much at once: wait for the earlier commands"
             return
         self.pending += 1
-        self.said = f"{deed} {ref} ..."
+        self.message = f"{task} {ref} ..."
         self._start(do)
 
     async def _watch(self) -> None:
         before: View | None = None
-        before_at, looks = 0.0, 0
+        before_at, refreshes = 0.0, 0
         while True:
             self.is_outdated.clear()
             try:
-                view = await asyncio.to_thread(look_through, self.admin)
+                view = await asyncio.to_thread(read_view, self.admin)
             except TierclusterError as error:
                 self._write("notes", f"no member answers: {error}", *self.facts())
             else:
@@ -289,18 +289,14 @@ class Top(App[Exception]):
                 self._write("headline", headline(view))
                 self._write("notes", *self.facts(), *notes(view))
                 self._redraw()
-            looks += 1
-            if looks == self.count:
+            refreshes += 1
+            if refreshes == self.count:
                 return self.exit()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.is_outdated.wait(), self.interval_s)
 
 
-# --- Table ----------------------------------------------------------------------------------------
-# The table of `top`: the tiers, sorted and filtered, with a cursor that stays on its tier.
-
-REASON_FROM = 100  # terminal width from which each row shows its reason
-STATES = STYLES | {SILENT: "bold red"}
+# --- The table ------------------------------------------------------------------------------------
 
 
 def printable(text: str) -> str:
@@ -309,7 +305,8 @@ def printable(text: str) -> str:
 
 
 class Table(Widget):
-    """``chosen``: the ref under the cursor. ``wanted``: the filter. ``column``: the sorted one."""
+    """The tiers, sorted and filtered, with a cursor that stays on its tier. ``chosen``: the ref
+    under the cursor. ``wanted``: the filter. ``column``: the sorted one."""
 
     rows: tuple[Row, ...] = ()
     chosen = wanted = ""

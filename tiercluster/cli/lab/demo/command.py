@@ -6,25 +6,25 @@ import os
 import random
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
 import click
 
-from tiercluster.cli.addresses import port_problem
+from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.lab.picture.saving import picture_flag, save
 from tiercluster.cli.options import json_flag
 from tiercluster.cli.rendering import has_full_screen, print_json
 from tiercluster.cli.run import dev
-from tiercluster.cli.run.dev import Ended, NodePlan, Nodes, Ready, how_it_ended, last_line
+from tiercluster.cli.run.dev import NodePlan, Nodes
 
 from .disk import real_disk
 from .play import Play, story
+from .report import print_report
 from .show import REF, Show
-from .view import Teller, account
 
 # Small memory tiers: most of the trace's 26 MB must live in the cold tiers.
 SIZES = ("--hot", "1MiB", "--warm", "1MiB", "--cold", "64MiB", "--allow-faults")
@@ -62,12 +62,12 @@ def demo(
     """
     if is_played and (as_json or not has_full_screen()):
         raise click.UsageError("--play needs a terminal, and prints no JSON")
-    teller = Teller(to_stderr=as_json)
+    narrator = Narrator(to_stderr=as_json)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiercluster-")))
-        teller.say(f"all files are in {directory} and will be removed at the end")
+        narrator.say(f"all files are in {directory} and will be removed at the end")
         if not inject:
-            teller.say(
+            narrator.say(
                 f"if this machine allows it, {REF} gets a private disk, "
                 "so that it can be broken for real"
             )
@@ -75,22 +75,22 @@ def demo(
         disk = None if inject else real_disk(directory / REF.node / REF.tier, directory)
         if disk is not None:
             stack.callback(disk.close)
-        _say_if_busy(teller)
+        _warn_if_busy(narrator)
         cluster = dev.plans(3, free_base_port(), directory, SIZES)
-        nodes = _start(cluster, stack, teller)
+        nodes = _start(cluster, stack, narrator)
         if is_played:
             play = Play(cluster, nodes, disk)
             scene, is_good = play.run(), not play.seen.stale_reads
         else:
-            show = Show(cluster, disk, teller)
-            findings = show.run()
-            scene, is_good = show.scene(findings), findings.is_good
+            show = Show(cluster, disk, narrator)
+            report = show.run()
+            scene, is_good = show.scene(report), report.is_good
     if is_played:
         click.echo("\n".join(story(scene)))
     elif as_json:
-        print_json(findings.document())
+        print_json(report.document())
     else:
-        account(findings)
+        print_report(report)
     if picture is None and sys.stdout.isatty():
         picture = PICTURE
     if picture is not None:
@@ -107,29 +107,20 @@ def free_base_port() -> int:
     raise Stop(Code.FAILED, "found no free ports for three nodes")
 
 
-def _say_if_busy(teller: Teller) -> None:
+def _warn_if_busy(narrator: Narrator) -> None:
     load, processors = os.getloadavg()[0], os.cpu_count() or 1
     if load > processors:
-        teller.say(
+        narrator.say(
             f"this machine is busy (load {load:.0f} on {processors} processors): "
             "the demo will take longer than usual"
         )
 
 
-def _start(cluster: Sequence[NodePlan], stack: ExitStack, teller: Teller) -> Nodes:
+def _start(cluster: Sequence[NodePlan], stack: ExitStack, narrator: Narrator) -> Nodes:
     nodes = Nodes()
     stack.callback(nodes.stop_all)
     for plan in cluster:
-        teller.say(f"starting {plan.id} at {plan.listen}, process {nodes.start(plan)}")
-    waiting, deadline = {plan.id: plan for plan in cluster}, time.monotonic() + READY_S
-    while waiting:
-        match nodes.news.receive(deadline - time.monotonic()):
-            case Ready(node):
-                waiting.pop(node, None)
-            case Ended(node, code):
-                why = last_line(next(p.log for p in cluster if p.id == node))
-                raise Stop(Code.FAILED, f"{node} {how_it_ended(code)}: {why}")
-            case None:
-                raise Stop(Code.FAILED, f"not ready in {READY_S:g} s: {', '.join(waiting)}")
-    teller.say("all three nodes are serving")
+        narrator.say(f"starting {plan.id} at {plan.listen}, process {nodes.start(plan)}")
+    nodes.wait_until_ready(cluster, READY_S)
+    narrator.say("all three nodes are serving")
     return nodes

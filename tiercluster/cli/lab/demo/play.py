@@ -8,19 +8,29 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from tiercluster.cli.admin.top.deeds import DEEDS, Done
+from tiercluster.cli.admin.top.tasks import TASKS, TaskResult
+from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.lab.measuring import Observer, observed
 from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import NodePlan, Nodes
-from tiercluster.cli.session import AdminLike, Invocation
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.tiermap import TierRef
 
 from .disk import Disk
 from .show import REF, REQUESTS, trace
-from .traffic import PHASES, Database, DemoClient, PhaseTally, Stage, crowd, merged, playing, total
+from .traffic import (
+    PHASES,
+    Database,
+    DemoClient,
+    PhaseTally,
+    Stage,
+    make_clients,
+    merged,
+    playing,
+    total,
+)
 
-LOOK_S = 0.5
+REFRESH_S = 0.5
 MAX_MARKS = 200  # the newest
 KEYS = (
     ("b", "break", "break this tier, or heal it"),
@@ -41,18 +51,18 @@ class Play:
     marks: deque[Mark] = field(default_factory=lambda: deque(maxlen=MAX_MARKS))
     broken: set[TierRef] = field(default_factory=set)
     workers: Sequence[DemoClient] = ()
-    _told: tuple[float, int] = (0.0, 0)
+    _last_count: tuple[float, int] = (0.0, 0)
 
     def run(self) -> Scene:
         """Play until the user quits; return the scene to draw."""
         from tiercluster.cli.admin.top.screen import Top  # noqa: PLC0415 - Textual is slow to import
 
         addresses = ",".join(plan.listen for plan in self.cluster)
-        deeds = {**DEEDS, "break": self._break, "kill": self._kill}
+        tasks = {**TASKS, "break": self.toggle_tier, "kill": self.toggle_node}
         with Admin(addresses) as admin, observed(Invocation(addresses)) as observer:
             self.stage.began = time.monotonic()
-            self.workers = crowd(addresses, self.database, self.stage, trace()[:REQUESTS])
-            screen = Top(admin, LOOK_S, keys=KEYS, deeds=deeds, facts=self._facts)
+            self.workers = make_clients(addresses, self.database, self.stage, trace()[:REQUESTS])
+            screen = Top(admin, REFRESH_S, keys=KEYS, tasks=tasks, facts=self._facts)
             with playing(self.stage, self.workers), suppress(KeyboardInterrupt):
                 screen.show()
         return self._scene(observer)
@@ -63,7 +73,7 @@ class Play:
 
     # --- the keys -------------------------------------------------------------------------------
 
-    def _break(self, admin: AdminLike, ref: TierRef) -> Done:
+    def toggle_tier(self, admin: AdminLike, ref: TierRef) -> TaskResult:
         is_broken = ref in self.broken
         if self.disk is not None and ref == REF:
             self.disk.heal() if is_broken else self.disk.break_()
@@ -71,30 +81,30 @@ class Play:
             admin.fault(ref.node, str(ref.tier), "" if is_broken else "eio", 0.0, 1.0)
         self.broken ^= {ref}
         if is_broken:
-            return self._did(f"{ref} healed")
-        return self._did(f"{ref} broken", "; its node notices when it next uses it")
+            return self._mark(f"{ref} healed")
+        return self._mark(f"{ref} broken", "; its node notices when it next uses it")
 
-    def _kill(self, _: AdminLike, ref: TierRef) -> Done:
+    def toggle_node(self, _: AdminLike, ref: TierRef) -> TaskResult:
         process = self.nodes.running[ref.node]
         if process.poll() is None:
             process.kill()
-            return self._did(f"{ref.node} killed")
+            return self._mark(f"{ref.node} killed")
         self.nodes.start(next(plan for plan in self.cluster if plan.id == ref.node))
         # Injected faults ended with the process; a broken disk did not.
         lasting = REF if self.disk is not None else None
         self.broken -= {one for one in self.broken if one.node == ref.node and one != lasting}
-        return self._did(f"{ref.node} started")
+        return self._mark(f"{ref.node} started")
 
-    def _did(self, what: str, more: str = "") -> Done:
+    def _mark(self, what: str, more: str = "") -> TaskResult:
         self.marks.append(Mark(time.monotonic(), what))
-        return Done(what + more)
+        return TaskResult(what + more)
 
     # --- output ---------------------------------------------------------------------------------
 
     def _facts(self) -> list[str]:
         """Status lines: the traffic since the last call, and the broken tiers."""
         seen, now = self.seen, time.monotonic()
-        (before, reads), self._told = self._told, (now, seen.reads)
+        (before, reads), self._last_count = self._last_count, (now, seen.reads)
         rate = (seen.reads - reads) / (now - before) if before else 0.0
         counts = f"{seen.failed_reads} failed, {seen.stale_reads} stale"
         broken = ", ".join(sorted(map(str, self.broken)))

@@ -9,33 +9,22 @@ from dataclasses import dataclass, field, replace
 from importlib import resources
 
 from tiercluster.cli.exit_codes import Code, Stop
-from tiercluster.cli.lab.measuring import observed
-from tiercluster.cli.lab.picture.scene import Mark, Scene, Timeline
+from tiercluster.cli.invocation import Invocation
+from tiercluster.cli.lab.measuring import Narrator, Timeline, observed
+from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import NodePlan
-from tiercluster.cli.session import Invocation
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.client.client import Client
 from tiercluster.tiermap import Health, TierMap, TierRecord, TierRef, TierState
 
 from .disk import Disk, Injected
-from .traffic import (
-    PHASES,
-    Database,
-    DemoClient,
-    DemoTimes,
-    Findings,
-    Stage,
-    crowd,
-    merged,
-    playing,
-    total,
-)
-from .view import Teller
+from .report import DemoReport, DemoTimes
+from .traffic import PHASES, Database, DemoClient, Stage, make_clients, merged, playing, total
 
 REF = TierRef.parse("n2/cold")
 FAILOVER_S, RETURN_S = 45.0, 90.0  # for a busy machine; usually a second or two each
 WARM_UP_S, STEADY_S, DURING_S = 12.0, 4.0, 4.0  # the warm-up ends with the trace, if sooner
-TELL_S = 3.0  # between progress lines
+PROGRESS_S = 3.0  # between progress lines
 REQUESTS = 10_000  # of the trace, then from its start again
 NOTICE_S = 10.0  # for the last client to route around the tier
 
@@ -52,7 +41,7 @@ class Show:
 
     cluster: Sequence[NodePlan]
     disk: Disk | None
-    teller: Teller
+    narrator: Narrator
     database: Database = field(default_factory=Database)
     stage: Stage = field(default_factory=Stage)
     reads: Timeline = field(default_factory=lambda: Timeline(0.0))
@@ -60,7 +49,7 @@ class Show:
     phase_seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(PHASES, 0.0))
     entered: float = field(default_factory=time.monotonic)
 
-    def run(self) -> Findings:
+    def run(self) -> DemoReport:
         addresses = ",".join(plan.listen for plan in self.cluster)
         requests = trace()[:REQUESTS]
         with (
@@ -68,30 +57,30 @@ class Show:
             observed(Invocation(addresses)) as observer,
         ):
             self.stage.began = self.entered = time.monotonic()
-            workers = crowd(addresses, self.database, self.stage, requests)
+            workers = make_clients(addresses, self.database, self.stage, requests)
             with playing(self.stage, workers):
                 moments, how = self._acts(admin, addresses, workers)
         self.states, self.reads = observer.states, merged(workers, self.stage)
         phases = {name: total(w.tallies[name] for w in workers) for name in PHASES}
         for error in [e for w in workers for e in w.errors]:
-            self.teller.say(f"client error: {error}")
-        return Findings(
+            self.narrator.say(f"client error: {error}")
+        return DemoReport(
             how, str(REF), len(requests), len(workers), phases, self.phase_seconds, moments
         )
 
-    def scene(self, findings: Findings) -> Scene:
+    def scene(self, report: DemoReport) -> Scene:
         """The scene to draw."""
-        seen, moments = findings.total, findings.moments
-        told = max(moments.routed) if len(moments.routed) == findings.clients else None
+        seen, moments = report.total, report.moments
+        last = max(moments.routed) if len(moments.routed) == report.clients else None
         named = (
             (moments.first_error, "first error"),
             (moments.committed, "committed"),
-            (told, "last client told"),
+            (last, "last client told"),
             (moments.healed, "healed"),
             (moments.enabled, "in service"),
         )
         summary = (
-            f"{findings.clients} clients, {seen.reads:,} reads: {seen.failed_reads} failed, "
+            f"{report.clients} clients, {seen.reads:,} reads: {seen.failed_reads} failed, "
             f"{seen.stale_reads} stale"
         )
         marks = [Mark(at, text) for at, text in named if at is not None]
@@ -109,12 +98,12 @@ class Show:
     def _acts(
         self, admin: Admin, addresses: str, workers: Sequence[DemoClient]
     ) -> tuple[DemoTimes, str]:
-        self.teller.say(f"{len(workers)} clients play the trace, the cold tiers fill up")
+        self.narrator.say(f"{len(workers)} clients play the trace, the cold tiers fill up")
         self._warm_up(workers)
         self._enter("before")
-        self.teller.say(f"measuring the healthy cluster for {STEADY_S:g} s")
+        self.narrator.say(f"measuring the healthy cluster for {STEADY_S:g} s")
         time.sleep(STEADY_S)
-        disk = self.disk or self._hook(admin)
+        disk = self.disk or self._injected_disk(admin)
         self._enter("during")
         moments = self._break(admin, addresses, workers, disk)
         time.sleep(DURING_S)
@@ -126,15 +115,15 @@ class Show:
 
     def _warm_up(self, workers: Sequence[DemoClient]) -> None:
         """Wait until each player has replayed its share once, to make hit ratios comparable."""
-        deadline, told = time.monotonic() + WARM_UP_S, time.monotonic()
+        deadline, last = time.monotonic() + WARM_UP_S, time.monotonic()
         while (now := time.monotonic()) < deadline and not all(w.is_through for w in workers):
             time.sleep(0.1)
-            if now - told >= TELL_S:
+            if now - last >= PROGRESS_S:
                 reads = sum(w.tallies[self.stage.phase].reads for w in workers)
-                self.teller.say(f"{reads} reads so far")
-                told = now
+                self.narrator.say(f"{reads} reads so far")
+                last = now
 
-    def _hook(self, admin: Admin) -> Disk:
+    def _injected_disk(self, admin: Admin) -> Disk:
         return Injected(
             lambda: admin.fault(REF.node, str(REF.tier), "eio", 0.0, 1.0),
             lambda: admin.fault(REF.node, str(REF.tier), "", 0.0, 0.0),
@@ -147,33 +136,33 @@ class Show:
         self.stage.ref, self.stage.watched = str(REF), key_of(addresses, REF)
         broken = time.monotonic()
         disk.break_()
-        self.teller.say(f"BROKEN: {REF}: {disk.how}")
-        found = until(admin, seen, lambda r: r.health is not Health.UP, FAILOVER_S)
+        self.narrator.say(f"BROKEN: {REF}: {disk.how}")
+        found = _wait_for_record(admin, seen, lambda r: r.health is not Health.UP, FAILOVER_S)
         if found is None:
             return DemoTimes(broken)
         at, record = found
         self._wait_for_routes(workers)
         routed = tuple(w.routed_at for w in workers if w.routed_at is not None)
         evidence = ", ".join(f"{k} {v}" for k, v in record.evidence)
-        self.teller.say(f"FAILED OVER: {REF} is {record.state}: {record.reason} ({evidence})")
-        self.teller.say(f"{len(routed)} of {len(workers)} clients route around it")
+        self.narrator.say(f"FAILED OVER: {REF} is {record.state}: {record.reason} ({evidence})")
+        self.narrator.say(f"{len(routed)} of {len(workers)} clients route around it")
         return DemoTimes(broken, first_error(admin, seen.version, broken), at, routed)
 
     def _wait_for_routes(self, workers: Sequence[DemoClient]) -> None:
-        until_ = time.monotonic() + NOTICE_S
-        while any(w.routed_at is None for w in workers) and time.monotonic() < until_:
+        deadline = time.monotonic() + NOTICE_S
+        while any(w.routed_at is None for w in workers) and time.monotonic() < deadline:
             time.sleep(0.01)
 
     def _heal(self, admin: Admin, moments: DemoTimes, disk: Disk) -> DemoTimes:
         healed = time.monotonic()
         disk.heal()
-        self.teller.say(f"HEALED: {REF}; its node probes it")
+        self.narrator.say(f"HEALED: {REF}; its node probes it")
         if moments.committed is None:
             return replace(moments, healed=healed)
-        found = until(admin, None, lambda r: r.state is TierState.UP, RETURN_S)
+        found = _wait_for_record(admin, None, lambda r: r.state is TierState.UP, RETURN_S)
         if found is None:
             return replace(moments, healed=healed)
-        self.teller.say(f"BACK: {REF} is UP: {found[1].reason}")
+        self.narrator.say(f"BACK: {REF} is UP: {found[1].reason}")
         return replace(moments, healed=healed, enabled=found[0])
 
     def _enter(self, phase: str) -> None:
@@ -191,7 +180,7 @@ def key_of(addresses: str, ref: TierRef) -> str:
     raise Stop(Code.FAILED, f"no key is served by {ref}")
 
 
-def until(
+def _wait_for_record(
     admin: Admin, seen: TierMap | None, done: Callable[[TierRecord], bool], patience_s: float
 ) -> tuple[float, TierRecord] | None:
     """Wait until ``done`` accepts the tier's record; return the time and the record, or None."""

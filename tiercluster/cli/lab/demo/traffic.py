@@ -2,7 +2,8 @@
 
 A player reads a key; on a miss it loads the row from the database and caches it. One request in
 UPDATE_EACH changes the row first. The auditor has its own client and only reads what the players
-wrote.
+wrote. Every read is checked: one that starts after a write was acknowledged must return that write,
+a later one, or a miss.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from tiercluster.cli.lab.picture.scene import Timeline
+from tiercluster.cli.lab.measuring import Timeline
 from tiercluster.cluster.client.client import Client
 from tiercluster.cluster.errors import TierclusterError
 
-# --- Ledger ---------------------------------------------------------------------------------------
-# The demo's records: the database behind the cache, and the result of every read.
-#
-# The promise to check: a read that starts after a write was acknowledged returns that write, a
-# later one, or a miss.
-
 SMALLEST, SPREAD = 1000, 3000  # characters of a value
 PHASES = ("warm-up", "before", "during", "after")
+PLAYERS = 3
+UPDATE_EACH = 40  # requests
+REQUEST_S = 0.001  # each player's pace: the demo shows a cluster, not a saturated laptop
+STORE_TRIES = 20
+TRY_AGAIN_S = 0.05
+TIMEOUT_S = 10.0  # per call with its retries: a busy machine is not a cluster failure
 
 
 class Database:
@@ -117,107 +118,6 @@ def total(tallies: Iterable[PhaseTally]) -> PhaseTally:
     for tally in tallies:
         summed.add(tally)
     return summed
-
-
-@dataclass(frozen=True, slots=True)
-class DemoTimes:
-    """The times of the events in monotonic seconds; None if one did not happen. ``routed`` has one
-    entry for each client that has routed around the tier."""
-
-    broken: float
-    first_error: float | None = None
-    committed: float | None = None
-    routed: tuple[float, ...] = ()
-    healed: float | None = None
-    enabled: float | None = None
-
-    def figures(self, clients: int) -> dict[str, float | None]:
-        """The intervals to report, in seconds."""
-        last = max(self.routed) if len(self.routed) == clients else None
-        return {
-            "break_to_first_error": _between(self.broken, self.first_error),
-            "first_error_to_commit": _between(self.first_error, self.committed),
-            "first_error_to_last_client": _between(self.first_error, last),
-            "healed_to_enabled": _between(self.healed, self.enabled),
-        }
-
-
-def _between(start: float | None, end: float | None) -> float | None:
-    return None if start is None or end is None else round(max(0.0, end - start), 4)
-
-
-@dataclass(frozen=True, slots=True)
-class Findings:
-    """All measurements of the demo."""
-
-    fault: str
-    ref: str
-    trace_requests: int
-    clients: int
-    phases: dict[str, PhaseTally]
-    phase_seconds: dict[str, float]
-    moments: DemoTimes
-
-    @property
-    def total(self) -> PhaseTally:
-        return total(self.phases.values())
-
-    @property
-    def is_good(self) -> bool:
-        """No read failed or was stale, and the tier failed over and came back."""
-        return not self.problems()
-
-    def problems(self) -> list[str]:
-        seen = self.total
-        figures = self.moments.figures(self.clients)
-        checks: Sequence[tuple[bool, str]] = (
-            (seen.reads == 0, "nothing was read"),
-            (seen.failed_reads > 0, f"{seen.failed_reads} reads failed"),
-            (seen.stale_reads > 0, f"{seen.stale_reads} reads were stale"),
-            (self.moments.committed is None, f"{self.ref} never failed over"),
-            (figures["first_error_to_last_client"] is None, "a client kept using the tier"),
-            (self.moments.enabled is None, f"{self.ref} never came back"),
-        )
-        return [text for wrong, text in checks if wrong]
-
-    def document(self) -> dict[str, Any]:
-        """For ``--json``."""
-        seen = self.total
-        return {
-            "ok": self.is_good,
-            "problems": self.problems(),
-            "fault": {"ref": self.ref, "how": self.fault},
-            "trace": {"name": "web07", "requests": self.trace_requests},
-            "clients": self.clients,
-            "reads": seen.reads,
-            "writes": seen.writes,
-            "failed_reads": seen.failed_reads,
-            "stale_reads": seen.stale_reads,
-            "failed_writes": seen.failed_writes,
-            "seconds": self.moments.figures(self.clients),
-            "phases": {name: self._phase(name) for name in PHASES},
-        }
-
-    def _phase(self, name: str) -> dict[str, Any]:
-        tally, seconds = self.phases[name], self.phase_seconds[name]
-        return {
-            "seconds": round(seconds, 2),
-            "reads": tally.reads,
-            "reads_per_s": round(tally.reads / seconds) if seconds else 0,
-            "hit_ratio": round(tally.hit_ratio, 4),
-            "read_p50_us": round(tally.percentile_us(0.50)),
-            "read_p99_us": round(tally.percentile_us(0.99)),
-        }
-
-
-# --- Traffic --------------------------------------------------------------------------------------
-
-PLAYERS = 3
-UPDATE_EACH = 40  # requests
-REQUEST_S = 0.001  # each player's pace: the demo shows a cluster, not a saturated laptop
-STORE_TRIES = 20
-TRY_AGAIN_S = 0.05
-TIMEOUT_S = 10.0  # per call with its retries: a busy machine is not a cluster failure
 
 
 @dataclass(slots=True)
@@ -358,7 +258,7 @@ class RandomReader(DemoClient):
         self.read(key, tally)
 
 
-def crowd(
+def make_clients(
     addresses: str, database: Database, stage: Stage, requests: Sequence[str]
 ) -> list[DemoClient]:
     """All clients: the players share the requests, the auditor reads any of them."""
@@ -384,7 +284,7 @@ def playing(stage: Stage, workers: Sequence[DemoClient]) -> Iterator[None]:
 
 def merged(workers: Sequence[DemoClient], stage: Stage) -> Timeline:
     """The combined timeline of all workers' reads."""
-    total = Timeline(stage.began)
+    timeline = Timeline(stage.began)
     for worker in workers:
-        total.merge(worker.timeline)
-    return total
+        timeline.merge(worker.timeline)
+    return timeline

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import click
 
-from tiercluster.cli.connections import look
-from tiercluster.cli.exit_codes import Code, Stop, tell
-from tiercluster.cli.lab.demo.view import Teller
+from tiercluster.cli.connections import fetch_view
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.invocation import Invocation, invocation_of
+from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.lab.picture.saving import picture_flag, save
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster, size
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.session import Invocation, session_of
 
-from .plan import ALL, SCENARIOS, Plan, Spot, Wish, make_plan
+from .plan import ALL, SCENARIOS, FaultTarget, Plan, PlanRequest, make_plan
 from .report import COLUMNS, DayReport, Round, scene
 from .run import GameDay
 
@@ -106,23 +106,23 @@ def gameday(
       tiercluster gameday --scenario eio --target n2/cold --yes
       tiercluster gameday --scenario all --target n2 --json --yes > report.json
     """
-    session = session_of(ctx)
-    wish = Wish(
+    invocation = invocation_of(ctx)
+    request = PlanRequest(
         scenarios=scenarios,
-        targets=tuple(map(Spot.parse, targets)),
+        targets=tuple(map(FaultTarget.parse, targets)),
         duration_s=duration,
         blast_radius=blast_radius,
         fill_limit=fill,
         namespace=f"gameday-{uuid.uuid4().hex[:8]}",
     )
-    plan = make_plan(look(session), wish)
+    plan = make_plan(fetch_view(invocation), request)
     if dry_run:
         _show_plan(plan, as_json)
         return
     for line in plan.lines():
         click.echo(line, err=as_json)
-    _ask(yes)
-    report = _play(session, plan, timeout, as_json)
+    _confirm(yes)
+    report = _play(invocation, plan, timeout, as_json)
     if picture is not None:
         save(picture, list(map(scene, report.rounds)))
     if as_json:
@@ -140,21 +140,21 @@ def _show_plan(plan: Plan, as_json: bool) -> None:
         click.echo(line)
 
 
-def _ask(is_sure: bool) -> None:
+def _confirm(is_sure: bool) -> None:
     if is_sure:
         return
     try:
         is_sure = click.confirm("Go?", err=True)
     except click.Abort:  # nobody is there to answer
-        tell()
+        print_note()
     if not is_sure:
         raise Stop(Code.REFUSED, "not confirmed, nothing was touched; --yes skips the prompt")
 
 
-def _play(session: Invocation, plan: Plan, timeout_s: float, as_json: bool) -> DayReport:
-    teller = Teller(to_stderr=as_json)
+def _play(invocation: Invocation, plan: Plan, timeout_s: float, as_json: bool) -> DayReport:
+    narrator = Narrator(to_stderr=as_json)
     with _interruptible():
-        rounds: list[Round] = list(GameDay(session, plan, timeout_s, teller).play())
+        rounds: list[Round] = list(GameDay(invocation, plan, timeout_s, narrator).play())
     return DayReport(plan, rounds)
 
 

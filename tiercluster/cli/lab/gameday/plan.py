@@ -65,7 +65,7 @@ SCENARIOS: dict[str, Scenario] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Spot:
+class FaultTarget:
     """The target of a fault: a tier or a whole node."""
 
     node: str
@@ -75,7 +75,7 @@ class Spot:
         return self.node if self.tier is None else f"{self.node}/{self.tier}"
 
     @classmethod
-    def parse(cls, text: str) -> Spot:
+    def parse(cls, text: str) -> FaultTarget:
         """``n2`` or ``n2/cold``; a usage error for anything else."""
         if text and "/" not in text:
             return cls(text)
@@ -102,10 +102,10 @@ class Step:
     """One scenario on all its targets at once."""
 
     scenario: Scenario
-    spots: tuple[Spot, ...]
+    targets: tuple[FaultTarget, ...]
 
     def __str__(self) -> str:
-        return f"{self.scenario.name} on {', '.join(map(str, self.spots))}"
+        return f"{self.scenario.name} on {', '.join(map(str, self.targets))}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +133,7 @@ class Plan:
             "duration_s": self.duration_s,
             "fill_bytes": dict(self.fill),
             "scenarios": [
-                {"scenario": s.scenario.name, "targets": list(map(str, s.spots))}
+                {"scenario": s.scenario.name, "targets": list(map(str, s.targets))}
                 for s in self.steps
             ],
         }
@@ -154,48 +154,48 @@ class Plan:
         ]
 
     def _line(self, step: Step) -> str:
-        scenario, spots = step.scenario, ", ".join(map(str, step.spots))
+        scenario, targets = step.scenario, ", ".join(map(str, step.targets))
         lasts = f", for {self.duration_s:g} s at most" if scenario.ends else ""
-        return f"  {scenario.name:<12} {spots}: {scenario.what}{lasts}"
+        return f"  {scenario.name:<12} {targets}: {scenario.what}{lasts}"
 
     def _filling(self) -> str:
         written = (f"{short_size(size)} to {node}" for node, size in self.fill)
-        told = ", ".join(written)
-        return f"; first writes {told}, so that the tier has work" if told else ""
+        listed = ", ".join(written)
+        return f"; first writes {listed}, so that the tier has work" if listed else ""
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class PlanRequest:
     """The request from the command line."""
 
     scenarios: tuple[str, ...]
-    targets: tuple[Spot, ...]
+    targets: tuple[FaultTarget, ...]
     duration_s: float
     blast_radius: int
     fill_limit: int
     namespace: str
 
 
-def make_plan(view: View, wish: Wish) -> Plan:
+def make_plan(view: View, request: PlanRequest) -> Plan:
     """Make the plan; Stop (6) gives the reason if it would be unsafe."""
     check_health(view)
-    spots = wish.targets or (_choose(view),)
-    _check_targets(view, spots)
-    _check_radius(spots, wish.blast_radius)
-    steps = _steps(wish.scenarios, spots)
+    targets = request.targets or (_choose(view),)
+    _check_targets(view, targets)
+    _check_radius(targets, request.blast_radius)
+    steps = _steps(request.scenarios, targets)
     for step in steps:
         _check_loss(view.map, step)
-    nodes = tuple(dict.fromkeys(spot.node for spot in spots))
+    nodes = tuple(dict.fromkeys(target.node for target in targets))
     present = (m.id for m in view.map.present)
     return Plan(
         cluster=view.map.cluster,
-        namespace=wish.namespace,
+        namespace=request.namespace,
         steps=steps,
         nodes=nodes,
         others=tuple(node for node in present if node not in nodes),
-        duration_s=wish.duration_s,
-        blast_radius=wish.blast_radius,
-        fill=_fill(view, steps, wish.fill_limit),
+        duration_s=request.duration_s,
+        blast_radius=request.blast_radius,
+        fill=_fill(view, steps, request.fill_limit),
     )
 
 
@@ -204,8 +204,8 @@ def check_health(view: View) -> None:
     problems = [one.text for one in findings(view) if one.kind in UNWELL]
     if problems:
         more = f" (and {len(problems) - 3} more)" if problems[3:] else ""
-        told = "; ".join(problems[:3]) + more
-        raise Stop(Code.REFUSED, f"the cluster is not healthy: {told}. See `tiercluster status`")
+        listed = "; ".join(problems[:3]) + more
+        raise Stop(Code.REFUSED, f"the cluster is not healthy: {listed}. See `tiercluster status`")
 
 
 def is_all_up(tier_map: TierMap) -> bool:
@@ -213,40 +213,40 @@ def is_all_up(tier_map: TierMap) -> bool:
     return not any(one.kind in NOT_UP for one in findings(View(tier_map)))
 
 
-def _choose(view: View) -> Spot:
+def _choose(view: View) -> FaultTarget:
     """A node that allows faults, preferably not the leader, whose loss also costs an election."""
     allowing = [m.id for m in view.map.members if _allows(view, m.id)]
     if not allowing:
         raise Stop(Code.REFUSED, f"no node was started with --allow-faults; {TRY_FAULTS}")
     leader = view.leader
-    return Spot(next((node for node in allowing if node != leader), allowing[0]))
+    return FaultTarget(next((node for node in allowing if node != leader), allowing[0]))
 
 
 def _allows(view: View, node: str) -> bool:
     return node in view.statuses and view.statuses[node].allows_faults
 
 
-def _check_targets(view: View, spots: Iterable[Spot]) -> None:
-    for spot in spots:
-        member = view.map.member(spot.node)
+def _check_targets(view: View, targets: Iterable[FaultTarget]) -> None:
+    for target in targets:
+        member = view.map.member(target.node)
         if member is None or member.state is NodeState.LEFT:
-            raise not_found("node", spot.node, (m.id for m in view.map.present))
-        if not _allows(view, spot.node):
-            text = f"{spot.node} was started without --allow-faults: restart it with that flag"
+            raise not_found("node", target.node, (m.id for m in view.map.present))
+        if not _allows(view, target.node):
+            text = f"{target.node} was started without --allow-faults: restart it with that flag"
             raise Stop(Code.REFUSED, text)
 
 
-def _check_radius(spots: Iterable[Spot], radius: int) -> None:
-    nodes = list(dict.fromkeys(spot.node for spot in spots))
+def _check_radius(targets: Iterable[FaultTarget], radius: int) -> None:
+    nodes = list(dict.fromkeys(target.node for target in targets))
     if len(nodes) > radius:
         text = f"{', '.join(nodes)} are {len(nodes)} nodes: the blast radius is {radius}"
         raise Stop(Code.REFUSED, f"{text}; name fewer, or allow it with --blast-radius")
 
 
-def _steps(names: Sequence[str], spots: tuple[Spot, ...]) -> tuple[Step, ...]:
+def _steps(names: Sequence[str], targets: tuple[FaultTarget, ...]) -> tuple[Step, ...]:
     """The steps in the order of SCENARIOS. If a target is a tier, ``all`` means all tier faults.
     Tier faults on a whole node hit its cold tier."""
-    of_tiers = any(spot.tier is not None for spot in spots)
+    of_tiers = any(target.tier is not None for target in targets)
     chosen = [
         scenario
         for scenario in SCENARIOS.values()
@@ -255,18 +255,18 @@ def _steps(names: Sequence[str], spots: tuple[Spot, ...]) -> tuple[Step, ...]:
     wrong = next((s.name for s in chosen if s.of_node and of_tiers), None)
     if wrong is not None:
         raise click.UsageError(f"{wrong} is a fault of a whole node: name it as --target NODE")
-    return tuple(Step(s, spots if s.of_node else tuple(map(_tier_of, spots))) for s in chosen)
+    return tuple(Step(s, targets if s.of_node else tuple(map(_tier_of, targets))) for s in chosen)
 
 
-def _tier_of(spot: Spot) -> Spot:
-    return spot if spot.tier is not None else Spot(spot.node, Tier.COLD)
+def _tier_of(target: FaultTarget) -> FaultTarget:
+    return target if target.tier is not None else FaultTarget(target.node, Tier.COLD)
 
 
 def _check_loss(tier_map: TierMap, step: Step) -> None:
     """Check the targets one after the other, as the cluster will decide on them."""
     guard, before = Guard.of(tier_map), tier_map
-    for spot in step.spots:
-        after = spot.without(before)
+    for target in step.targets:
+        after = target.without(before)
         reason = guard.refusal(before, after, is_planned=True) or _no_quorum(after)
         if reason:
             raise Stop(Code.REFUSED, f"{step}: {reason}")
@@ -285,19 +285,19 @@ def _fill(view: View, steps: Iterable[Step], limit: int) -> tuple[tuple[str, int
     """The bytes to write to each node: the free space above its target tier, and a margin. Entries
     move down to warm only when hot is full, and to cold only when warm is full."""
     needed: dict[str, int] = {}
-    for spot in (spot for step in steps for spot in step.spots):
-        if spot.tier in (Tier.WARM, Tier.COLD):
-            size = _free_above(view, spot) + FILL_MARGIN
-            needed[spot.node] = max(size, needed.get(spot.node, 0))
+    for target in (target for step in steps for target in step.targets):
+        if target.tier in (Tier.WARM, Tier.COLD):
+            size = _free_above(view, target) + FILL_MARGIN
+            needed[target.node] = max(size, needed.get(target.node, 0))
     for node, size in needed.items():
         if size > limit:
             raise Stop(Code.REFUSED, _too_much(node, size, limit))
     return tuple(needed.items())
 
 
-def _free_above(view: View, spot: Spot) -> int:
-    above = (Tier.HOT,) if spot.tier is Tier.WARM else (Tier.HOT, Tier.WARM)
-    reports = (view.tier(spot.node, tier) for tier in above)
+def _free_above(view: View, target: FaultTarget) -> int:
+    above = (Tier.HOT,) if target.tier is Tier.WARM else (Tier.HOT, Tier.WARM)
+    reports = (view.tier(target.node, tier) for tier in above)
     return sum(max(0, report.capacity_bytes - report.bytes) for report in reports)
 
 

@@ -9,13 +9,14 @@ from functools import cached_property
 from typing import Any
 
 from tiercluster.cli.lab.checks import INF, Breach, HistoryOp, TooConcurrent, breaches, check
-from tiercluster.cli.lab.picture.scene import Mark, Scene, Timeline
+from tiercluster.cli.lab.measuring import Timeline
+from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.tiermap import Event
 
 from .plan import Plan, Step
-from .traffic import CONTENDED, Diary, FailedCall
+from .traffic import CONTENDED, CallLog, FailedCall
 
-MAX_TOLD = 3  # problems of one kind that are listed
+MAX_LISTED = 3  # problems of one kind that are listed
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +40,7 @@ class Round:
     duration_s: float
     moments: Moments
     decisions: tuple[Event, ...]
-    diaries: tuple[Diary, ...]
+    call_logs: tuple[CallLog, ...]
     committed: tuple[float, tuple[float, ...]] | None
     states: Mapping[str, Sequence[tuple[float, str]]] = field(default_factory=dict)
     earlier: tuple[HistoryOp, ...] = ()
@@ -49,11 +50,11 @@ class Round:
 
     @cached_property
     def ops(self) -> list[HistoryOp]:
-        return [op for diary in self.diaries for op in diary.ops]
+        return [op for call_log in self.call_logs for op in call_log.ops]
 
     @cached_property
-    def troubles(self) -> list[FailedCall]:
-        return sorted((t for d in self.diaries for t in d.troubles), key=lambda t: t.at)
+    def failures(self) -> list[FailedCall]:
+        return sorted((t for d in self.call_logs for t in d.failures), key=lambda t: t.at)
 
     @cached_property
     def breaches(self) -> list[Breach]:
@@ -73,13 +74,13 @@ class Round:
         if found is None:
             return ""
         key, ops = found
-        calls = "; ".join(_told(op) for op in ops[:MAX_TOLD])
+        calls = "; ".join(_describe(op) for op in ops[:MAX_LISTED])
         return f"{key}: no order of its calls explains their results ({calls} ...)"
 
     @property
     def errors(self) -> Counter[str]:
         return Counter(
-            f"{'read' if trouble.is_read else 'write'}: {trouble.kind}" for trouble in self.troubles
+            f"{'read' if failure.is_read else 'write'}: {failure.kind}" for failure in self.failures
         )
 
     @property
@@ -93,9 +94,9 @@ class Round:
     def seconds(self) -> dict[str, float | None]:
         """Seconds since the start of the fault; the recovery counts from its end."""
         moments, injected = self.moments, self.moments.injected
-        first_error = next((t.at for t in self.troubles if t.at >= injected), None)
+        first_error = next((t.at for t in self.failures if t.at >= injected), None)
         commit, routed = self.committed or (None, ())
-        last = max(routed) if len(routed) == len(self.diaries) and routed else None
+        last = max(routed) if len(routed) == len(self.call_logs) and routed else None
         return {
             "to_first_error": _between(injected, first_error),
             "to_failover": _between(injected, commit),
@@ -113,28 +114,28 @@ class Round:
         found = [f"a client ended early: {text}" for text in self.ended_early]
         if not any(op.ret != INF for op in self.ops):
             found.append("nothing was answered at all")
-        found += [str(breach) for breach in self.breaches[:MAX_TOLD]]
-        if self.breaches[MAX_TOLD:]:
-            found.append(f"{len(self.breaches) - MAX_TOLD} more reads like these")
+        found += [str(breach) for breach in self.breaches[:MAX_LISTED]]
+        if self.breaches[MAX_LISTED:]:
+            found.append(f"{len(self.breaches) - MAX_LISTED} more reads like these")
         found += [self.clash] if self.clash else []
         return [*found, *self._missing()]
 
     def _missing(self) -> list[str]:
-        spots = ", ".join(map(str, self.step.spots))
+        targets = ", ".join(map(str, self.step.targets))
         found = []
         if self.step.scenario.must_fail_over and self.committed is None:
-            found.append(f"{spots} did not fail over within {self.duration_s:g} s")
+            found.append(f"{targets} did not fail over within {self.duration_s:g} s")
         elif self.committed is not None and self.seconds["to_last_client"] is None:
             found.append("not every client learned of the failover")
         if self.moments.recovered is None:
-            found.append(self._not_back(spots))
+            found.append(self._not_back(targets))
         return found
 
-    def _not_back(self, spots: str) -> str:
+    def _not_back(self, targets: str) -> str:
         if not self.step.scenario.ends:
             return (
-                f"{spots} did not come back within {self.timeout_s:g} s: nothing has restarted the "
-                "process that was killed; start it"
+                f"{targets} did not come back within {self.timeout_s:g} s: nothing has restarted "
+                "the process that was killed; start it"
             )
         return f"not everything was UP again within {self.timeout_s:g} s: see `tiercluster status`"
 
@@ -151,14 +152,14 @@ class Round:
         key, refused_s = self.refused_s
         return {
             "scenario": self.step.scenario.name,
-            "targets": list(map(str, self.step.spots)),
+            "targets": list(map(str, self.step.targets)),
             "ok": self.is_good,
             "problems": self.problems,
             "operations": len(self.ops),
             "reads": len(reads),
             "hits": sum(op.out is not None for op in reads),
             "writes": len(self.ops) - len(reads),
-            "clients": len(self.diaries),
+            "clients": len(self.call_logs),
             "errors": dict(self.errors),
             "refused_writes": {"key": key or None, "longest_s": round(refused_s, 3)},
             "seconds": self.seconds,
@@ -192,7 +193,7 @@ def _is_contended(op: HistoryOp) -> bool:
     return str(op.key).startswith(CONTENDED)
 
 
-def _told(op: HistoryOp) -> str:
+def _describe(op: HistoryOp) -> str:
     out = "unknown" if op.ret == INF else op.out
     return f"client {op.client} {op.f} {op.arg if op.f != 'r' else ''} -> {out}"
 
@@ -272,9 +273,9 @@ def _row(played: Round) -> tuple[object, ...]:
     seconds = played.seconds
     return (
         played.step.scenario.name,
-        ", ".join(map(str, played.step.spots)),
+        ", ".join(map(str, played.step.targets)),
         len(played.ops),
-        len(played.troubles),
+        len(played.failures),
         _time(seconds["to_first_error"]),
         _time(seconds["to_failover"]),
         _time(seconds["to_last_client"]),
@@ -304,14 +305,13 @@ def _lines(played: Round) -> list[str]:
     return found
 
 
-# --- Scene ----------------------------------------------------------------------------------------
-# Builds the picture of one game day scenario. Pure.
+# --- The picture of one scenario ------------------------------------------------------------------
 
 
 def scene(played: Round) -> Scene:
     """The reads and the tiers during this scenario, with its moments."""
     summary = (
-        f"{len(played.ops):,} calls, {len(played.troubles)} failed, "
+        f"{len(played.ops):,} calls, {len(played.failures)} failed, "
         f"{len(played.breaches)} reads stale: {played.word}"
     )
     answered = [op.ret for op in played.ops if op.ret != INF]
@@ -324,21 +324,24 @@ def _reads(played: Round) -> Timeline:
     for op in played.ops:
         if op.f == "r" and op.ret != INF:
             reads.record(op.ret, op.ret - op.call)
-    for trouble in played.troubles:
-        if trouble.is_read:
-            reads.fail(trouble.at)
+    for failure in played.failures:
+        if failure.is_read:
+            reads.fail(failure.at)
     return reads
 
 
 def _marks(played: Round) -> list[Mark]:
     moments = played.moments
-    errors = (t.at for t in played.troubles if t.at >= moments.injected)
-    committed, told = played.committed or (None, ())
+    errors = (t.at for t in played.failures if t.at >= moments.injected)
+    committed, routed = played.committed or (None, ())
     named = (
         (moments.injected, "fault"),
         (next(errors, None), "first failed call"),
         (committed, "committed"),
-        (max(told, default=None) if len(told) == len(played.diaries) else None, "last client told"),
+        (
+            max(routed, default=None) if len(routed) == len(played.call_logs) else None,
+            "last client told",
+        ),
         (moments.ended if played.step.scenario.ends else None, "healed"),
         (moments.recovered, "in service"),
     )

@@ -10,13 +10,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from tiercluster.cli.connections import open_admin, open_client
-from tiercluster.cli.lab.demo.view import Teller
-from tiercluster.cli.lab.measuring import AGAIN_S, Observer
-from tiercluster.cli.session import AdminLike, Invocation
+from tiercluster.cli.invocation import AdminLike, Invocation
+from tiercluster.cli.lab.measuring import RETRY_S, Narrator, Observer
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.tiermap import Event, NodeState, Tier, TierMap
 
-from .plan import FILL_MARGIN, Plan, Spot, Step, is_all_up
+from .plan import FILL_MARGIN, FaultTarget, Plan, Step, is_all_up
 from .report import Moments, Round
 from .traffic import (
     CONTENDED,
@@ -44,21 +43,21 @@ FILL_TIMEOUT_S = 5.0
 class GameDay:
     """Plays a plan. ``timeout_s`` is how long to wait for recovery after each fault."""
 
-    session: Invocation
+    invocation: Invocation
     plan: Plan
     timeout_s: float
-    teller: Teller
+    narrator: Narrator
     filling: Filling = field(default_factory=Filling)
 
     def play(self) -> Iterator[Round]:
         """Play each scenario and yield its result; stop after one that does not recover. In any
         case, end all faults and remove the namespace's keys."""
-        with open_admin(self.session) as admin, self._cleaned_up():
+        with open_admin(self.invocation) as admin, self._cleaned_up():
             for step in self.plan.steps:
                 played = self._round(admin, step)
                 yield played
                 if played.moments.recovered is None:
-                    self.teller.say("the cluster has not recovered: no more faults")
+                    self.narrator.say("the cluster has not recovered: no more faults")
                     return
 
     @contextmanager
@@ -66,27 +65,29 @@ class GameDay:
         try:
             yield
         finally:
-            self.teller.say(f"removing the keys of {self.plan.namespace}")
+            self.narrator.say(f"removing the keys of {self.plan.namespace}")
             try:
-                with open_client(self.session, self.plan.namespace, FILL_TIMEOUT_S) as client:
+                with open_client(self.invocation, self.plan.namespace, FILL_TIMEOUT_S) as client:
                     client.clear()
             except TierclusterError as error:
-                self.teller.say(f"they could not be removed, and expire by themselves: {error}")
+                self.narrator.say(f"they could not be removed, and expire by themselves: {error}")
 
     def _fill(self, step: Step, tier_map: TierMap) -> list[str]:
         """Write until the target tiers below hot have work, and return keys that they hold. Each
         scenario fills them again, because an earlier one may have emptied them."""
-        low = [spot for spot in step.spots if spot.tier in (Tier.WARM, Tier.COLD)]
+        low = [target for target in step.targets if target.tier in (Tier.WARM, Tier.COLD)]
         if not low:
             return []
-        self.teller.say(f"{step}: giving the tier work")
-        with open_client(self.session, self.plan.namespace, FILL_TIMEOUT_S) as client:
-            for spot in low:
-                size = dict(self.plan.fill)[spot.node] if step is self._first else FILL_MARGIN
-                prefix = f"fill-{step.scenario.name}-{spot.node}-"
-                keys = keys_on(tier_map, self.plan.namespace, prefix, (spot.node,))
-                self.filling.pour(client, keys, size)
-            return [key for spot in low for key in self.filling.found_in(client, str(spot.tier))]
+        self.narrator.say(f"{step}: giving the tier work")
+        with open_client(self.invocation, self.plan.namespace, FILL_TIMEOUT_S) as client:
+            for target in low:
+                size = dict(self.plan.fill)[target.node] if step is self._first else FILL_MARGIN
+                prefix = f"fill-{step.scenario.name}-{target.node}-"
+                keys = keys_on(tier_map, self.plan.namespace, prefix, (target.node,))
+                self.filling.write(client, keys, size)
+            return [
+                key for target in low for key in self.filling.found_in(client, str(target.tier))
+            ]
 
     @property
     def _first(self) -> Step:
@@ -97,8 +98,8 @@ class GameDay:
     def _round(self, admin: AdminLike, step: Step) -> Round:
         seen = admin.hello()
         held = self._fill(step, seen)
-        self.teller.say(f"{step}: traffic begins")
-        observer = Observer(self.session, seen)
+        self.narrator.say(f"{step}: traffic begins")
+        observer = Observer(self.invocation, seen)
         begun = threading.Event()
         workers = self._workers(step, seen, held, begun)
         earlier = list(self.filling.ops)
@@ -106,8 +107,8 @@ class GameDay:
             time.sleep(BEFORE_S)
             begun.set()
             moments = self._acts(admin, step, observer, workers)
-        ops = [op for worker in workers for op in worker.diary.ops]
-        self.filling.went_on(ops)
+        ops = [op for worker in workers for op in worker.call_log.ops]
+        self.filling.record(ops)
         decisions = _decisions(admin, step, seen.version)
         made = Round(
             step=step,
@@ -115,46 +116,47 @@ class GameDay:
             duration_s=self.plan.duration_s,
             moments=moments,
             decisions=decisions,
-            diaries=tuple(worker.diary for worker in workers),
+            call_logs=tuple(worker.call_log for worker in workers),
             states=observer.states,
             earlier=tuple(earlier),
             committed=_committed(decisions, step, observer, workers),
             ended_early=tuple(worker.problem for worker in workers if worker.problem),
         )
-        self.teller.say(f"{step}: {made.word}")
+        self.narrator.say(f"{step}: {made.word}")
         return made
 
     def _acts(
         self, admin: AdminLike, step: Step, observer: Observer, workers: Sequence[TrafficClient]
     ) -> Moments:
-        with _ended(admin, step, self.teller):
+        with _ended(admin, step, self.narrator):
             injected = time.monotonic()
             self._inject(admin, step)
-            self.teller.say(f"FAULT: {step}")
-            told = False
+            self.narrator.say(f"FAULT: {step}")
+            is_reported = False
             while (now := time.monotonic()) < injected + self.plan.duration_s:
-                told = told or self._tell_out(step, observer.map, now - injected)
-                time.sleep(AGAIN_S)
+                if not is_reported:
+                    is_reported = self._report_failover(step, observer.map, now - injected)
+                time.sleep(RETRY_S)
         healed = time.monotonic()
         is_over = "the fault is over; " if step.scenario.ends else ""
-        self.teller.say(f"{is_over}waiting until everything is UP")
+        self.narrator.say(f"{is_over}waiting until everything is UP")
         recovered = self._until_steady(observer, workers)
         return Moments(injected, healed if step.scenario.ends else injected, recovered)
 
     def _inject(self, admin: AdminLike, step: Step) -> None:
         for_ms = self.plan.duration_s * 1000
         scenario = step.scenario
-        for spot in step.spots:
-            if spot.tier is not None:
+        for target in step.targets:
+            if target.tier is not None:
                 kind, ms = scenario.name, scenario.ms
-                admin.fault(spot.node, str(spot.tier), kind, ms, 1.0, for_ms + CLEAR_GRACE_MS)
+                admin.fault(target.node, str(target.tier), kind, ms, 1.0, for_ms + CLEAR_GRACE_MS)
             else:
-                admin.node_fault(spot.node, scenario.name, for_ms)
+                admin.node_fault(target.node, scenario.name, for_ms)
 
-    def _tell_out(self, step: Step, tier_map: TierMap, after_s: float) -> bool:
-        is_out = any(_is_out(spot, tier_map) for spot in step.spots)
+    def _report_failover(self, step: Step, tier_map: TierMap, after_s: float) -> bool:
+        is_out = any(_is_out(target, tier_map) for target in step.targets)
         if is_out:
-            self.teller.say(f"FAILED OVER after {after_s:.2f} s (map {tier_map.version})")
+            self.narrator.say(f"FAILED OVER after {after_s:.2f} s (map {tier_map.version})")
         return is_out
 
     def _until_steady(self, observer: Observer, workers: Sequence[TrafficClient]) -> float | None:
@@ -162,7 +164,7 @@ class GameDay:
         recovered, or None if not in time. A tier that fails late must also recover."""
         until = time.monotonic() + self.timeout_s
         while (recovered := self._await_recovery(observer, workers, until)) is not None:
-            self.teller.say("everything is UP")
+            self.narrator.say("everything is UP")
             time.sleep(AFTER_S)
             if is_all_up(observer.map):
                 return recovered
@@ -173,10 +175,10 @@ class GameDay:
     ) -> float | None:
         """When everything was UP, in a map at least as new as any client's; None if not in time."""
         while time.monotonic() < until:
-            known = max((v for w in workers for _, v in w.diary.versions[-1:]), default=0)
+            known = max((v for w in workers for _, v in w.call_log.versions[-1:]), default=0)
             if observer.map.version >= known and is_all_up(observer.map):
-                return observer.sights[-1].at
-            time.sleep(AGAIN_S)
+                return observer.seen_maps[-1].at
+            time.sleep(RETRY_S)
         return None
 
     # --- traffic --------------------------------------------------------------------------------
@@ -186,8 +188,8 @@ class GameDay:
     ) -> list[TrafficClient]:
         """Create the clients. ``held``: keys now in the target tier; ``begun``: set with the
         fault."""
-        session, space = self.session, self.plan.namespace
-        nodes = tuple(spot.node for spot in step.spots)
+        invocation, space = self.invocation, self.plan.namespace
+        nodes = tuple(target.node for target in step.targets)
 
         def keys(role: str, total: int) -> list[str]:
             return mixed_keys(seen, space, f"{role}-{step.scenario.name}-", nodes, total)
@@ -197,13 +199,17 @@ class GameDay:
         contended = keys(CONTENDED, CONTENDED_KEYS)
         seeds = itertools.count()
         writers = [
-            Writer(session, space, next(seeds), numbers=dict.fromkeys(one, 0), others=written)
+            Writer(invocation, space, next(seeds), numbers=dict.fromkeys(one, 0), others=written)
             for one in own
         ]
-        contenders = [Contender(session, space, next(seeds), contended) for _ in range(CONTENDERS)]
-        reader = Reader(session, space, next(seeds), written)
+        contenders = [
+            Contender(invocation, space, next(seeds), contended) for _ in range(CONTENDERS)
+        ]
+        reader = Reader(invocation, space, next(seeds), written)
         shares = [held[i::LOW_READERS] for i in range(LOW_READERS)]
-        lower = [LowReader(session, space, next(seeds), share, begun) for share in shares if share]
+        lower = [
+            LowReader(invocation, space, next(seeds), share, begun) for share in shares if share
+        ]
         return [*writers, *contenders, reader, *lower, *self._filler(next(seeds))]
 
     def _filler(self, seed: int) -> list[TrafficClient]:
@@ -214,7 +220,7 @@ class GameDay:
             return []
         return [
             Writer(
-                self.session,
+                self.invocation,
                 self.plan.namespace,
                 seed,
                 numbers=numbers,
@@ -240,32 +246,32 @@ def _running(threads: list[Observer | TrafficClient]) -> Iterator[None]:
 
 
 @contextmanager
-def _ended(admin: AdminLike, step: Step, teller: Teller) -> Iterator[None]:
+def _ended(admin: AdminLike, step: Step, narrator: Narrator) -> Iterator[None]:
     """End the step's faults on exit, also after an error, as far as we can."""
     try:
         yield
     finally:
-        for spot in step.spots:
+        for target in step.targets:
             try:
-                _end(admin, step, spot)
+                _end(admin, step, target)
             except TierclusterError as error:
-                teller.say(f"{spot}: the fault ends by itself ({type(error).__name__})")
+                narrator.say(f"{target}: the fault ends by itself ({type(error).__name__})")
 
 
-def _end(admin: AdminLike, step: Step, spot: Spot) -> None:
-    if spot.tier is not None:
-        admin.fault(spot.node, str(spot.tier), "", 0.0, 0.0)
+def _end(admin: AdminLike, step: Step, target: FaultTarget) -> None:
+    if target.tier is not None:
+        admin.fault(target.node, str(target.tier), "", 0.0, 0.0)
     elif step.scenario.name == "partition":
-        member = admin.hello().member(spot.node)
+        member = admin.hello().member(target.node)
         if member is not None and member.state is NodeState.UP:
-            admin.node_fault(spot.node, "")
+            admin.node_fault(target.node, "")
 
 
-def _is_out(spot: Spot, tier_map: TierMap) -> bool:
-    member = tier_map.member(spot.node)
+def _is_out(target: FaultTarget, tier_map: TierMap) -> bool:
+    member = tier_map.member(target.node)
     if member is None or member.state is not NodeState.UP:
         return True
-    return spot.tier is not None and not member.tier(spot.tier).is_usable
+    return target.tier is not None and not member.tier(target.tier).is_usable
 
 
 def _decisions(admin: AdminLike, step: Step, since: int) -> tuple[Event, ...]:
@@ -274,15 +280,15 @@ def _decisions(admin: AdminLike, step: Step, since: int) -> tuple[Event, ...]:
         events = admin.events(since)
     except TierclusterError:
         return ()
-    found = (_first_about(events, spot) for spot in step.spots)
+    found = (_first_about(events, target) for target in step.targets)
     return tuple(event for event in found if event is not None)
 
 
-def _first_about(events: list[Event], spot: Spot) -> Event | None:
+def _first_about(events: list[Event], target: FaultTarget) -> Event | None:
     """The first change of this target. For a node, UP counts too: if it restarts before it is found
     to be down, its restart is the only event."""
-    about = (e for e in events if e.ref == str(spot))
-    return next((e for e in about if spot.tier is None or e.to_state != "UP"), None)
+    about = (e for e in events if e.ref == str(target))
+    return next((e for e in about if target.tier is None or e.to_state != "UP"), None)
 
 
 def _committed(
@@ -290,10 +296,10 @@ def _committed(
 ) -> tuple[float, tuple[float, ...]] | None:
     """When the last failover was first seen by anyone, and by each client that learned of it. None
     if not all failovers were committed."""
-    if len(decisions) < len(step.spots):
+    if len(decisions) < len(step.targets):
         return None
     version = max(event.version for event in decisions)
-    known = [at for w in workers if (at := w.diary.knew(version)) is not None]
+    known = [at for w in workers if (at := w.call_log.knew(version)) is not None]
     seen = observer.first(lambda tier_map: tier_map.version >= version)
     first = min([*known, *([seen] if seen is not None else [])], default=None)
     return None if first is None else (first, tuple(known))

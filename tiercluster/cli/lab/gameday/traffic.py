@@ -16,22 +16,27 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import count, islice
 from typing import Any
 
 from tiercluster.cli.connections import open_client
+from tiercluster.cli.invocation import ClientLike, Invocation
 from tiercluster.cli.lab.checks import INF, HistoryOp
-from tiercluster.cli.session import ClientLike, Invocation
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.protocol.messages import wire_key
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.tiermap import TierMap
 
 PACE_S = 0.01  # per client: a game day observes a cluster, it does not load it
-AGAIN_S = 0.02  # after a write that failed
+RETRY_S = 0.02  # after a write that failed
 TIMEOUT_S = 1.0  # per call: the client's own default
 TTL_S = 900.0  # of every value, in case the clean-up fails
 WRITES, DELETES = 0.4, 0.05
+VALUE_BYTES = 16 * 2**10
+BATCH = 32  # most values in one call: half a MiB
+BATCHES = 128  # minimum number of batches: a tier drops entries if it gets too much at once
+SAMPLE, ENOUGH = 4000, 300  # keys to look at, and to find, to keep a tier busy
+FILLER = -1  # the client number of filling writes
+CONTENDED = "contended"  # prefix of the keys that have several writers
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,11 +50,11 @@ class FailedCall:
 
 
 @dataclass(slots=True)
-class Diary:
+class CallLog:
     """One client's calls and answers. ``versions``: when it first knew each map version."""
 
     ops: list[HistoryOp] = field(default_factory=list)
-    troubles: list[FailedCall] = field(default_factory=list)
+    failures: list[FailedCall] = field(default_factory=list)
     versions: list[tuple[float, int]] = field(default_factory=list)
 
     def knew(self, version: int) -> float | None:
@@ -60,13 +65,13 @@ class Diary:
 class TrafficClient(threading.Thread):
     """One client. ``problem`` is the error that ended it, if any."""
 
-    def __init__(self, session: Invocation, namespace: str, seed: int) -> None:
+    def __init__(self, invocation: Invocation, namespace: str, seed: int) -> None:
         super().__init__(name=f"{type(self).__name__}-{seed}".lower(), daemon=True)
-        self._session, self._namespace = session, namespace
+        self._invocation, self._namespace = invocation, namespace
         self._number = seed
         self._rng = random.Random(seed)
         self._stopping = threading.Event()
-        self.diary = Diary()
+        self.call_log = CallLog()
         self.problem = ""
 
     def stop(self) -> None:
@@ -74,7 +79,7 @@ class TrafficClient(threading.Thread):
 
     def run(self) -> None:
         try:
-            with open_client(self._session, self._namespace, TIMEOUT_S) as client:
+            with open_client(self._invocation, self._namespace, TIMEOUT_S) as client:
                 while not self._stopping.wait(self._rng.uniform(0.5, 1.5) * PACE_S):
                     self.step(client)
                     self._note_version(client)
@@ -85,7 +90,7 @@ class TrafficClient(threading.Thread):
         raise NotImplementedError
 
     def _note_version(self, client: ClientLike) -> None:
-        version, versions = client.stats().map_version, self.diary.versions
+        version, versions = client.stats().map_version, self.call_log.versions
         if not versions or version > versions[-1][1]:
             versions.append((time.monotonic(), version))
 
@@ -97,12 +102,12 @@ class TrafficClient(threading.Thread):
         except TierclusterError as error:
             now = time.monotonic()
             text = f"{type(error).__name__}: {error}"
-            self.diary.troubles.append(FailedCall(now, f == "r", type(error).__name__, text))
-            self.diary.ops.append(HistoryOp(self._number, key, f, arg, None, began, INF))
+            self.call_log.failures.append(FailedCall(now, f == "r", type(error).__name__, text))
+            self.call_log.ops.append(HistoryOp(self._number, key, f, arg, None, began, INF))
             return False
         is_known = f != "w" or out is True  # a refused write may have removed the old value
         ended = time.monotonic() if is_known else INF
-        self.diary.ops.append(HistoryOp(self._number, key, f, arg, out, began, ended))
+        self.call_log.ops.append(HistoryOp(self._number, key, f, arg, out, began, ended))
         return is_known
 
 
@@ -118,7 +123,7 @@ class Writer(TrafficClient):
 
     def __init__(
         self,
-        session: Invocation,
+        invocation: Invocation,
         namespace: str,
         seed: int,
         *,
@@ -129,7 +134,7 @@ class Writer(TrafficClient):
         deletes: float = DELETES,
         refills: bool = False,
     ) -> None:
-        super().__init__(session, namespace, seed)
+        super().__init__(invocation, namespace, seed)
         self._numbers = numbers
         self._own = list(numbers)
         self._all = [*self._own, *others]
@@ -147,14 +152,14 @@ class Writer(TrafficClient):
 
     def _read(self, client: ClientLike, key: str) -> None:
         is_known = self.call(key, "r", None, lambda: number_in(client.get(key)))
-        if self._refills and is_known and self.diary.ops[-1].out is None:
+        if self._refills and is_known and self.call_log.ops[-1].out is None:
             self._until_done(client, key, self._write_next)
 
     def _until_done(
         self, client: ClientLike, key: str, act: Callable[[ClientLike, str], bool]
     ) -> None:
         """Retry until it succeeds, to measure for how long the key's writes are refused."""
-        while not act(client, key) and not self._stopping.wait(AGAIN_S):
+        while not act(client, key) and not self._stopping.wait(RETRY_S):
             self._note_version(client)
 
     def _write_next(self, client: ClientLike, key: str) -> bool:
@@ -173,8 +178,10 @@ class Writer(TrafficClient):
 class Contender(TrafficClient):
     """One of several writers of the same keys."""
 
-    def __init__(self, session: Invocation, namespace: str, seed: int, keys: Sequence[str]) -> None:
-        super().__init__(session, namespace, seed)
+    def __init__(
+        self, invocation: Invocation, namespace: str, seed: int, keys: Sequence[str]
+    ) -> None:
+        super().__init__(invocation, namespace, seed)
         self._keys = keys
         self._count = 0
 
@@ -191,8 +198,10 @@ class Contender(TrafficClient):
 class Reader(TrafficClient):
     """Reads the writers' keys."""
 
-    def __init__(self, session: Invocation, namespace: str, seed: int, keys: Sequence[str]) -> None:
-        super().__init__(session, namespace, seed)
+    def __init__(
+        self, invocation: Invocation, namespace: str, seed: int, keys: Sequence[str]
+    ) -> None:
+        super().__init__(invocation, namespace, seed)
         self._keys = keys
 
     def step(self, client: ClientLike) -> None:
@@ -208,13 +217,13 @@ class LowReader(Reader):
 
     def __init__(
         self,
-        session: Invocation,
+        invocation: Invocation,
         namespace: str,
         seed: int,
         keys: Sequence[str],
         begun: threading.Event,
     ) -> None:
-        super().__init__(session, namespace, seed, keys)
+        super().__init__(invocation, namespace, seed, keys)
         self._begun = begun
         self._next_keys = itertools.cycle(keys)
 
@@ -223,15 +232,7 @@ class LowReader(Reader):
             self.read(client, next(self._next_keys))
 
 
-# --- Keys -----------------------------------------------------------------------------------------
-# The keys of a game day: chosen by their owner, and enough of them to keep a tier busy.
-
-VALUE_BYTES = 16 * 2**10
-BATCH = 32  # most values in one call: half a MiB
-BATCHES = 128  # minimum number of batches: a tier drops entries if it gets too much at once
-SAMPLE, ENOUGH = 4000, 300  # keys to look at, and to find, to keep a tier busy
-FILLER = -1  # the client number of filling writes
-CONTENDED = "contended"  # prefix of the keys that have several writers
+# --- Keys, chosen by their owner, and enough of them to keep a tier busy --------------------------
 
 
 def keys_on(
@@ -240,7 +241,7 @@ def keys_on(
     """Generate keys owned by these nodes, forever; any keys if none of the nodes serves."""
     router, space = Router(tier_map), namespace.encode()
     nodes = [m.id for m in tier_map.members if m.id in nodes and m.serves]
-    for number in count():
+    for number in itertools.count():
         key = f"{prefix}{number}"
         if not nodes or router.owner_of(wire_key(space, key.encode())) in nodes:
             yield key
@@ -252,7 +253,7 @@ def mixed_keys(
     """``total`` keys: half of them owned by these nodes, the others by any node."""
     on_them = keys_on(tier_map, namespace, f"{prefix}there-", nodes)
     anywhere = keys_on(tier_map, namespace, f"{prefix}any-")
-    return [*islice(on_them, total // 2), *islice(anywhere, total - total // 2)]
+    return [*itertools.islice(on_them, total // 2), *itertools.islice(anywhere, total - total // 2)]
 
 
 @dataclass(slots=True)
@@ -262,12 +263,12 @@ class Filling:
     numbers: dict[str, int] = field(default_factory=dict)
     ops: list[HistoryOp] = field(default_factory=list)
 
-    def pour(self, client: ClientLike, keys: Iterator[str], size_bytes: int) -> None:
+    def write(self, client: ClientLike, keys: Iterator[str], size_bytes: int) -> None:
         """Write ``size_bytes`` of values that cannot be compressed."""
         left = max(1, size_bytes // VALUE_BYTES)
         at_once = max(1, min(BATCH, left // BATCHES))
         while left > 0:
-            batch = list(islice(keys, min(at_once, left)))
+            batch = list(itertools.islice(keys, min(at_once, left)))
             self._store(client, batch)
             left -= len(batch)
 
@@ -283,10 +284,10 @@ class Filling:
     def found_in(self, client: ClientLike, tier: str) -> list[str]:
         """Some keys that this tier holds now; reading them keeps it busy. Looks at the oldest keys,
         which have moved down furthest."""
-        oldest = islice(list(self.numbers), SAMPLE)
+        oldest = itertools.islice(list(self.numbers), SAMPLE)
         there = (key for key in oldest if (item := client.gets(key)) and item.tier == tier)
-        return list(islice(there, ENOUGH))
+        return list(itertools.islice(there, ENOUGH))
 
-    def went_on(self, ops: list[HistoryOp]) -> None:
+    def record(self, ops: list[HistoryOp]) -> None:
         """Record later writes to these keys."""
         self.ops += [op for op in ops if op.f != "r" and op.key in self.numbers]

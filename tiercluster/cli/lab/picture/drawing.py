@@ -16,7 +16,9 @@ from matplotlib import style
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from .scene import Mark, Scene, Slot
+from tiercluster.cli.lab.measuring import Slot
+
+from .scene import Mark, Scene
 
 WIDTH, GAP, ROW = 630, 30, 16  # points: of a panel, between two, of a line of flags or a band
 LETTER = 5.4 / WIDTH  # an average letter, as a share of the time axis

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from tiercluster.cli.exit_codes import tell
+from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.options import Location
 
 from .scene import Scene
@@ -40,12 +40,12 @@ def save(path: Path, scenes: Sequence[Scene]) -> bool:
     try:
         from .drawing import draw  # noqa: PLC0415 - matplotlib is optional, and slow to import
     except ImportError as error:
-        tell(f"{NEEDS_EXTRA} ({error})")
+        print_note(f"{NEEDS_EXTRA} ({error})")
         return False
     try:
         path.write_text(draw(scenes), encoding="utf-8")
     except OSError as error:
-        tell(f"the picture could not be written: {error}")
+        print_note(f"the picture could not be written: {error}")
         return False
-    tell(f"the picture is in {path}")
+    print_note(f"the picture is in {path}")
     return True

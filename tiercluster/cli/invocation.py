@@ -1,7 +1,6 @@
 """The context of every command: the cluster's addresses, the keys, and how to connect.
 
-Tests replace the connections: a session may carry its own functions to open an admin or a client
-connection.
+Tests replace the connections: an invocation may carry its own functions to open them.
 """
 
 from __future__ import annotations
@@ -14,12 +13,16 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import click
 
-from .addresses import DEFAULT_CLUSTER, split_list
+from tiercluster.addresses import join, split
 
 if TYPE_CHECKING:
     from tiercluster.cluster.protocol.messages import Decided
     from tiercluster.cluster.protocol.node_status import NodeStatus
     from tiercluster.tiermap import Command, Event, TierMap
+
+DEFAULT_PORT = 7701
+DEFAULT_CLUSTER = f"127.0.0.1:{DEFAULT_PORT}"
+CLUSTER_META, KEYS_META = "tiercluster.cluster", "tiercluster.keys"  # set by the flags
 
 
 class AdminLike(Protocol):
@@ -102,8 +105,6 @@ class ClientLike(Protocol):
     def close(self) -> None: ...
 
 
-CLUSTER_META, KEYS_META = "tiercluster.cluster", "tiercluster.keys"  # set by the flags
-
 AdminMaker = Callable[["Invocation"], AbstractContextManager[AdminLike]]
 ClientMaker = Callable[["Invocation", str, float], AbstractContextManager[ClientLike]]
 
@@ -123,11 +124,19 @@ class Invocation:
         return split_list(self.cluster)
 
     def at(self, cluster: str | None, keys: Path | None) -> Invocation:
-        """This session, with a command's own flags applied."""
+        """This invocation, with a command's own flags applied."""
         return replace(self, cluster=cluster or self.cluster, keys=keys or self.keys)
 
 
-def session_of(ctx: click.Context) -> Invocation:
-    """The session of the root command, with this command's flags applied."""
-    session = ctx.find_object(Invocation) or Invocation()
-    return session.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(KEYS_META))
+def invocation_of(ctx: click.Context) -> Invocation:
+    """The invocation of the root command, with this command's flags applied."""
+    invocation = ctx.find_object(Invocation) or Invocation()
+    return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(KEYS_META))
+
+
+def split_list(text: str) -> tuple[str, ...]:
+    """Parse and check a comma-separated list of addresses; the port defaults to DEFAULT_PORT."""
+    parts = [part.strip() for part in text.split(",") if part.strip()]
+    if not parts:
+        raise ValueError("an address is needed: HOST:PORT[,HOST:PORT...]")
+    return tuple(join(*split(part, DEFAULT_PORT)) for part in parts)

@@ -1,0 +1,155 @@
+"""The results of the demo: figures and verdict, as a document and for people."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from tiercluster.cli.rendering import print_table
+
+from .traffic import PHASES, REQUEST_S, PhaseTally, total
+
+_LABELS = {
+    "break_to_first_error": "fault to its first error",
+    "first_error_to_commit": "first error to the committed failover",
+    "first_error_to_last_client": "first error to the last client routed around it",
+    "healed_to_enabled": "healed to in service again",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class DemoTimes:
+    """The times of the events in monotonic seconds; None if one did not happen. ``routed`` has one
+    entry for each client that has routed around the tier."""
+
+    broken: float
+    first_error: float | None = None
+    committed: float | None = None
+    routed: tuple[float, ...] = ()
+    healed: float | None = None
+    enabled: float | None = None
+
+    def figures(self, clients: int) -> dict[str, float | None]:
+        """The intervals to report, in seconds."""
+        last = max(self.routed) if len(self.routed) == clients else None
+        return {
+            "break_to_first_error": _between(self.broken, self.first_error),
+            "first_error_to_commit": _between(self.first_error, self.committed),
+            "first_error_to_last_client": _between(self.first_error, last),
+            "healed_to_enabled": _between(self.healed, self.enabled),
+        }
+
+
+def _between(start: float | None, end: float | None) -> float | None:
+    return None if start is None or end is None else round(max(0.0, end - start), 4)
+
+
+@dataclass(frozen=True, slots=True)
+class DemoReport:
+    """All measurements of the demo."""
+
+    fault: str
+    ref: str
+    trace_requests: int
+    clients: int
+    phases: dict[str, PhaseTally]
+    phase_seconds: dict[str, float]
+    moments: DemoTimes
+
+    @property
+    def total(self) -> PhaseTally:
+        return total(self.phases.values())
+
+    @property
+    def is_good(self) -> bool:
+        """No read failed or was stale, and the tier failed over and came back."""
+        return not self.problems()
+
+    def problems(self) -> list[str]:
+        seen = self.total
+        figures = self.moments.figures(self.clients)
+        checks: Sequence[tuple[bool, str]] = (
+            (seen.reads == 0, "nothing was read"),
+            (seen.failed_reads > 0, f"{seen.failed_reads} reads failed"),
+            (seen.stale_reads > 0, f"{seen.stale_reads} reads were stale"),
+            (self.moments.committed is None, f"{self.ref} never failed over"),
+            (figures["first_error_to_last_client"] is None, "a client kept using the tier"),
+            (self.moments.enabled is None, f"{self.ref} never came back"),
+        )
+        return [text for wrong, text in checks if wrong]
+
+    def document(self) -> dict[str, Any]:
+        """For ``--json``."""
+        seen = self.total
+        return {
+            "ok": self.is_good,
+            "problems": self.problems(),
+            "fault": {"ref": self.ref, "how": self.fault},
+            "trace": {"name": "web07", "requests": self.trace_requests},
+            "clients": self.clients,
+            "reads": seen.reads,
+            "writes": seen.writes,
+            "failed_reads": seen.failed_reads,
+            "stale_reads": seen.stale_reads,
+            "failed_writes": seen.failed_writes,
+            "seconds": self.moments.figures(self.clients),
+            "phases": {name: self._phase(name) for name in PHASES},
+        }
+
+    def _phase(self, name: str) -> dict[str, Any]:
+        tally, seconds = self.phases[name], self.phase_seconds[name]
+        return {
+            "seconds": round(seconds, 2),
+            "reads": tally.reads,
+            "reads_per_s": round(tally.reads / seconds) if seconds else 0,
+            "hit_ratio": round(tally.hit_ratio, 4),
+            "read_p50_us": round(tally.percentile_us(0.50)),
+            "read_p99_us": round(tally.percentile_us(0.99)),
+        }
+
+
+def print_report(report: DemoReport) -> None:
+    """Print the results for people."""
+    document = report.document()
+    print_table(
+        ("phase", "#seconds", "#reads", "#reads/s", "#hit ratio", "#p50", "#p99"),
+        [_phase_row(name, document["phases"][name]) for name in PHASES],
+    )
+    click.echo()
+    print_table(("measured", "#"), _rows(report, document))
+    click.echo()
+    for problem in report.problems():
+        click.echo(f"NOT GOOD: {problem}")
+    pace = f"at most {1 / REQUEST_S:.0f} times per second, to leave CPU time for the nodes"
+    click.echo(f"Each client asked {pace};\n`tiercluster bench` measures speed.")
+    if report.is_good:
+        click.echo("No read failed, none was stale; the tier failed over and came back.")
+
+
+def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:
+    return (
+        name,
+        phase["seconds"],
+        phase["reads"],
+        phase["reads_per_s"],
+        f"{phase['hit_ratio']:.1%}",
+        f"{phase['read_p50_us']} us",
+        f"{phase['read_p99_us']} us",
+    )
+
+
+def _rows(report: DemoReport, document: dict[str, Any]) -> list[tuple[object, ...]]:
+    counts: list[tuple[object, ...]] = [
+        ("failed reads", document["failed_reads"]),
+        ("stale reads", document["stale_reads"]),
+        ("reads, writes", f"{document['reads']}, {document['writes']}"),
+        ("writes retried", document["failed_writes"]),
+    ]
+    times = [
+        (_LABELS[name], "never" if seconds is None else f"{seconds:.3f} s")
+        for name, seconds in report.moments.figures(report.clients).items()
+    ]
+    return [*counts, *times]

@@ -1,0 +1,231 @@
+"""`tiercluster keygen`: the keys of a cluster, its nodes, its operator and its clients.
+
+For a rotation, each folder of keys may have two subfolders with files of the same names:
+
+    start    makes the key pairs in next/        (after SIGHUP, nodes accept both)
+    switch   moves next/ into place and keeps the previous public keys in old/
+    finish   removes old/                        (after SIGHUP, nodes reject the old keys)
+
+Each file is replaced atomically, so a concurrent reader always finds a key.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import click
+import zmq
+
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.options import Location, file_name, json_flag
+from tiercluster.cli.rendering import print_json
+from tiercluster.cluster.net.curve_keys import CLIENT, NEXT, OLD, SERVER, make_keys
+from tiercluster.node.security import CLIENTS, NODES, PUBLIC
+
+START, SWITCH, FINISH = "start", "switch", "finish"
+STEPS = (START, SWITCH, FINISH)
+DEFAULT_NODES = ("n1", "n2", "n3")
+_DONE = {
+    START: "made the next",
+    SWITCH: "switched",
+    FINISH: "removed the old",
+}
+
+
+class OutOfOrder(Exception):
+    """The step is out of order; the message says what to do."""
+
+
+@click.command()
+@click.option(
+    "--out",
+    type=Location(file_okay=False),
+    default=Path("tiercluster-keys"),
+    show_default=True,
+    metavar="DIR",
+    help="Where to write them.",
+)
+@click.option(
+    "--node", "nodes", type=file_name, multiple=True, metavar="ID", help="[default: n1, n2 and n3]"
+)
+@click.option(
+    "--client", "clients", type=file_name, multiple=True, metavar="NAME", help="An application."
+)
+@click.option(
+    "--rotate",
+    "step",
+    type=click.Choice(STEPS),
+    help="Replace keys without downtime.",
+)
+@json_flag
+def keygen(
+    out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], step: str | None, as_json: bool
+) -> None:
+    """Make CURVE keys for nodes, the operator and clients.
+
+    Existing keys are kept, so more can be added to the same directory. DIR itself is for nodes and
+    the operator, and grants full access. DIR/clients/NAME is self-contained and lets one
+    application read and write.
+
+    Rotation takes three steps: --rotate start creates the next keys (all, or only those named),
+    --rotate switch puts them in place, and --rotate finish removes the old ones. After each step,
+    distribute DIR and send SIGHUP to every node (docs/security.md).
+
+    \b
+    Example:
+      tiercluster keygen --out keys --node n1 --node n2 --node n3 --client web
+      tiercluster start --id n1 --listen 10.0.0.1:7701 --keys keys
+      tiercluster status --cluster 10.0.0.1:7701 --keys keys
+      tiercluster keygen --out keys --rotate start
+    """
+    if not zmq.has("curve"):
+        raise Stop(Code.FAILED, "this libzmq was built without CURVE; install pyzmq's own wheel")
+    if step is not None:
+        _rotate(out, nodes, clients, step, as_json)
+        return
+    is_new = not out.exists()
+    ids = nodes or (DEFAULT_NODES if is_new else ())
+    wanted = [
+        SERVER,
+        CLIENT,
+        *(f"{NODES}/{node}" for node in ids),
+        *(f"{CLIENTS}/{name}/{CLIENT}" for name in clients),
+    ]
+    made = [stem for stem in wanted if _make(out / stem)]
+    for name in clients:
+        shutil.copyfile(out / f"{SERVER}{PUBLIC}", out / CLIENTS / name / f"{SERVER}{PUBLIC}")
+    kept = [stem for stem in wanted if stem not in made]
+    if as_json:
+        print_json({"directory": str(out), "made": made, "kept": kept})
+        return
+    for word, those in (("made", made), ("kept", kept)):
+        for stem in those:
+            click.echo(f"{word} {out / stem}{PUBLIC}")
+
+
+def _rotate(
+    out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], step: str, as_json: bool
+) -> None:
+    try:
+        if step == START:
+            changed = _start_rotation(out, _stems(out, nodes, clients))
+        elif step == SWITCH:
+            changed = _switch_keys(out)
+        else:
+            changed = _finish_rotation(out)
+    except OutOfOrder as error:
+        raise Stop(Code.REFUSED, str(error)) from error
+    names = [str(stem.relative_to(out)) for stem in changed]
+    if as_json:
+        print_json({"directory": str(out), "step": step, "keys": names})
+        return
+    if not names:
+        print_note("the next keys already exist")
+    for name in names:
+        click.echo(f"{_DONE[step]} {out / name}{PUBLIC}")
+    print_note(f"now distribute {out} and send SIGHUP to every node")
+
+
+def _make(stem: Path) -> bool:
+    """Create a key pair and return True; False if it already exists."""
+    stem.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    try:
+        make_keys(stem.parent, stem.name)
+    except FileExistsError:
+        return False
+    return True
+
+
+# --- Rotation -------------------------------------------------------------------------------------
+
+
+def _stems(out: Path, nodes: Iterable[str], clients: Iterable[str]) -> list[Path]:
+    """Key files, without suffix, of these nodes and clients; of all if none are named."""
+    named = [out / NODES / node for node in nodes]
+    named += [out / CLIENTS / name / CLIENT for name in clients]
+    if named:
+        return named
+    found = (file.with_suffix("") for folder in _folders(out) for file in _keys(folder))
+    return [stem for stem in found if stem.name != SERVER or stem.parent == out]
+
+
+def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
+    """Make the next key pairs and return the stems of the new ones. NotNow if a key does not exist
+    yet, if there are no keys, or if the last rotation is not finished."""
+    wanted = list(wanted)
+    _refuse_unfinished(out)
+    if not wanted:
+        raise OutOfOrder(f"there are no keys in {out} to replace: create them without --rotate")
+    for stem in wanted:
+        if not _public(stem).exists():
+            raise OutOfOrder(f"there is no {_public(stem)} to replace: create it without --rotate")
+    made = [stem for stem in wanted if _make(stem.parent / NEXT / stem.name)]
+    server = _public(out / NEXT / SERVER)
+    if server.exists():
+        for folder in _applications(out):
+            (folder / NEXT).mkdir(mode=0o700, exist_ok=True)
+            shutil.copyfile(server, _public(folder / NEXT / SERVER))
+    return made
+
+
+def _switch_keys(out: Path) -> list[Path]:
+    """Put the next keys in place and return the stems of the changed keys."""
+    _refuse_unfinished(out)
+    changed = []
+    for folder in _folders(out):
+        for file in _keys(folder / NEXT):
+            stem = folder / file.stem
+            (folder / OLD).mkdir(mode=0o700, exist_ok=True)
+            shutil.copyfile(_public(stem), _public(folder / OLD / file.stem))
+            for part in (*file.parent.glob(f"{file.stem}{PUBLIC}_secret"), file):
+                os.replace(part, folder / part.name)
+            changed.append(stem)
+        _remove(folder / NEXT)
+    if not changed:
+        raise OutOfOrder("there are no next keys: begin with `--rotate start`")
+    return changed
+
+
+def _finish_rotation(out: Path) -> list[Path]:
+    """Remove the old keys and return their stems."""
+    gone = []
+    for folder in _folders(out):
+        gone += [folder / file.stem for file in _keys(folder / OLD)]
+        _remove(folder / OLD)
+    if not gone:
+        raise OutOfOrder("there are no old keys to remove")
+    return gone
+
+
+def _refuse_unfinished(out: Path) -> None:
+    for folder in _folders(out):
+        if (folder / OLD).exists():
+            raise OutOfOrder(
+                f"{folder / OLD} holds keys of the last rotation: `--rotate finish` first"
+            )
+
+
+def _folders(out: Path) -> Iterator[Path]:
+    yield out
+    yield out / NODES
+    yield from _applications(out)
+
+
+def _applications(out: Path) -> list[Path]:
+    return sorted(path for path in (out / CLIENTS).glob("*") if path.is_dir())
+
+
+def _keys(folder: Path) -> list[Path]:
+    return sorted(folder.glob(f"*{PUBLIC}"))
+
+
+def _public(stem: Path) -> Path:
+    return stem.with_name(stem.name + PUBLIC)
+
+
+def _remove(folder: Path) -> None:
+    if folder.exists():
+        shutil.rmtree(folder)
