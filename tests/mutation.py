@@ -23,10 +23,11 @@ PARTS = {
     "cli": [f"tiercluster/cli/**/{name}.py" for name in COMMANDS.split()],
 }
 MUTATED = [pattern for patterns in PARTS.values() for pattern in patterns]
-CLI_TESTS = "check doctor exit_codes goals readiness status tier voter"
+CLI_TESTS = "check doctor goals readiness status tier voter"
 TESTS = [
     *(f"tests/unit/{part}" for part in PARTS if part != "cli"),
-    *(f"tests/cli/test_{name}.py" for name in CLI_TESTS.split()),
+    *(f"tests/cli/admin/test_{name}.py" for name in CLI_TESTS.split()),
+    "tests/cli/test_exit_codes.py",
 ]
 CONFIG = f"""
 [tool.mutmut]

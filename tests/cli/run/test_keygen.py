@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.conftest import Run
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.node.security import load_node_keys
-
-from .conftest import Run
 
 
 @pytest.fixture

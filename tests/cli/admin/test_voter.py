@@ -6,13 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.cli.conftest import Run
+from tests.cli.fakes import NODES, FakeCluster, stopped
 from tests.harness.memory_cluster import joined
 from tiercluster.cli.admin import voter
 from tiercluster.cluster.errors import NoQuorum
 from tiercluster.tiermap import ChangeVoters, Command, apply
-
-from .conftest import Run
-from .fakes import NODES, FakeCluster, stopped
 
 
 def test_a_vote_is_taken_and_given_again(run: Run, cluster: FakeCluster) -> None:
@@ -237,7 +236,7 @@ def test_a_node_that_is_busy_is_asked_again_but_not_for_long(
     run("voter", "remove", "n3")
     cluster.silent = {"n3"}
     assert run("voter", "add", "n3").code == 1
-    assert clock.now == pytest.approx(voter.ANSWER_S, abs=2 * voter.AGAIN_S)
+    assert clock.now == pytest.approx(voter.ANSWER_S, abs=2 * voter.POLL_S)
     clock.then = cluster.silent.clear
     assert run("voter", "add", "n3", "--json").json["voters"] == ["n1", "n2", "n3"]
 

@@ -8,6 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.cli.conftest import Run
+from tests.cli.fakes import NODES, FakeCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import goals, proposals
 from tiercluster.cluster.errors import NoQuorum
@@ -23,9 +25,6 @@ from tiercluster.tiermap import (
     TierRef,
     TierState,
 )
-
-from .conftest import Run
-from .fakes import NODES, FakeCluster, drained, stopped
 
 REF = "n2/cold"
 TRIPPED = {"tiers": [{"tier": "cold", "breaker": "open"}]}

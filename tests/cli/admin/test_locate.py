@@ -6,11 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.cli.conftest import Run
 from tests.harness.memory_cluster import failed
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
-
-from .conftest import Run
 
 KEY = "user:42"  # its preference is n2, n3, n1
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.cli.conftest import Run
+from tests.cli.fakes import FakeCluster
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import events
 from tiercluster.cluster.errors import Unavailable
-
-from .conftest import Run
-from .fakes import FakeCluster
 
 FIELDS = ["version", "time", "ref", "from", "to", "by", "reason", "evidence"]
 

@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
+from tests.cli.conftest import Run
+from tests.cli.fakes import UNREACHABLE, FakeCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import doctor
 from tiercluster.tiermap import Drain, Event, Tier
-
-from .conftest import Run
-from .fakes import UNREACHABLE, FakeCluster, drained, stopped
 
 
 def found(cluster: FakeCluster, now: float = 5000.0) -> dict[str, tuple[str, str]]:

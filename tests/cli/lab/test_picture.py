@@ -114,7 +114,7 @@ def test_the_states_of_tiers_are_those_of_the_maps_seen() -> None:
     cluster.apply(failed("n2/cold"))
     observer.start()
     try:
-        wait_until(lambda: len(observer.sights) == 2, "the newer map was seen")
+        wait_until(lambda: len(observer.seen_maps) == 2, "the newer map was seen")
     finally:
         observer.stop()
         observer.join()

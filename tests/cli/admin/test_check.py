@@ -9,11 +9,10 @@ import sys
 
 import pytest
 
+from tests.cli.conftest import Run
+from tests.cli.fakes import UNREACHABLE, FakeCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.errors import Unauthorized
-
-from .conftest import Run
-from .fakes import UNREACHABLE, FakeCluster, drained, stopped
 
 TRIPPED = {"tier": "cold", "breaker": "open"}
 FIGURES = re.compile(r"(\w+=\d+(B|c)?(;\d+){0,4})( \w+=\d+(B|c)?(;\d+){0,4})*")

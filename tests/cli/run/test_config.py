@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 
 from tests import ROOT
+from tests.cli.conftest import Run
 from tiercluster.cli.run.config import SETTINGS, ConfigError, exposed, from_env, from_toml, load
 from tiercluster.node.settings import NodeSettings
-
-from .conftest import Run
 
 MiB = 2**20
 

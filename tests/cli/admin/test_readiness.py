@@ -8,13 +8,12 @@ from typing import Any
 
 import pytest
 
+from tests.cli.conftest import Run
+from tests.cli.fakes import UNREACHABLE, FakeCluster, drained, stopped
 from tests.harness.memory_cluster import failed, joined
 from tiercluster.cli.admin import proposals
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.tiermap import Drain, Member, Tier
-
-from .conftest import Run
-from .fakes import UNREACHABLE, FakeCluster, drained, stopped
 
 NOW = ("--wait", "--timeout", "0")
 NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
@@ -201,7 +200,7 @@ def test_a_member_that_restarts_during_the_wait_is_asked_again_after_a_pause(
 
     monkeypatch.setattr(proposals, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=come_back))
     cluster.said, cluster.on_watch = {"n2": {"serving": False}}, go_away
-    assert (run("status", "--wait").code, pauses) == (0, [proposals.AGAIN_S])
+    assert (run("status", "--wait").code, pauses) == (0, [proposals.POLL_S])
 
 
 @pytest.mark.parametrize(

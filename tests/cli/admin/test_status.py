@@ -6,10 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from tests.cli.conftest import Run
+from tests.cli.fakes import FakeCluster, stopped
 from tests.harness.memory_cluster import failed
-
-from .conftest import Run
-from .fakes import FakeCluster, stopped
 
 TIER_FIELDS = {
     "ref",

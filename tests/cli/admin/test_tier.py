@@ -6,11 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from tests.cli.conftest import Run
+from tests.cli.fakes import FakeCluster, drained, stopped
 from tests.harness.memory_cluster import failed, joined
 from tiercluster.tiermap import TierRecovered, TierRef, apply
-
-from .conftest import Run
-from .fakes import FakeCluster, drained, stopped
 
 
 def recovered(ref: str, generation: int) -> TierRecovered:

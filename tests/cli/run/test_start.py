@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.conftest import Run
 from tiercluster.cli.run import start
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.raft import lock_directory
-
-from .conftest import Run
 
 
 @pytest.fixture
