@@ -436,6 +436,7 @@ class Completeness:
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
         self.incomplete: set[int] = set()
         self.postponed: dict[int, float] = {}
+        self._written_off: set[int] = set()
         self.ticket = 0
 
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
@@ -452,6 +453,7 @@ class Completeness:
         self.postponed.clear()
         if not is_kept:
             self.lose(hidden)
+        self._written_off &= self.incomplete
 
     def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
         """Make up for the losses in these slots: all, or those up to ``ticket``."""
@@ -464,8 +466,16 @@ class Completeness:
             if ticket is None or newest <= ticket:
                 self.incomplete.remove(slot)
                 self.postponed.pop(slot, None)
+                self._written_off.discard(slot)
                 for losses in self._losses.values():
                     losses.pop(slot, None)
+
+    def write_off(self, slots: Iterable[int]) -> int:
+        """No other node has what these slots lack. Returns for how many that is news: a slot is
+        written off only once until it is complete again."""
+        new = set(slots) - self._written_off
+        self._written_off |= new & self.incomplete
+        return len(new)
 
     def due(self, now: float) -> list[int]:
         """The incomplete slots that are worth a refill now, in order."""

@@ -104,13 +104,19 @@ class ReplicaState:
             return False
         self._signature, self.since_version = signature, new.version
         before, self.table = self.table, holders(new)
-        self._count_losses(before, {m.incarnation for m in old.members})
+        lost = self._lost_slots(before, {m.incarnation for m in old.members})
         self._compare(before, has_gap)
+        self.count_lost(lost)
         return True
 
-    def _count_losses(self, before: Choices, incarnations: set[str]) -> None:
-        """Count the slots that this node lacks entries of, and whose other holders have all gone
-        with theirs. Only the owner counts a slot that it did not hold."""
+    def count_lost(self, slots: Iterable[int]) -> None:
+        """The last other node that may have had all entries of these slots has gone."""
+        self.slots_lost += self._completeness.write_off(slots)
+
+    def _lost_slots(self, before: Choices, incarnations: set[str]) -> list[int]:
+        """The slots that this node lacks entries of, and whose other holders have all gone with
+        theirs. Only the owner counts a slot that it did not hold."""
+        lost = []
         stayed = {m.id for m in self._map.members if m.incarnation in incarnations}
         for slot, was in enumerate(before):
             kept_by = self.table[slot]
@@ -118,8 +124,9 @@ class ReplicaState:
                 lacks = slot in self._completeness.incomplete and self._node in kept_by
             else:
                 lacks = kept_by[:1] == (self._node,)
-            if lacks and len(was) > 1:
-                self.slots_lost += not stayed.intersection(was, kept_by) - {self._node}
+            if lacks and len(was) > 1 and stayed.intersection(was, kept_by) <= {self._node}:
+                lost.append(slot)
+        return lost
 
     def _drop_all(self) -> bool:
         had_any = self.incarnation != ""

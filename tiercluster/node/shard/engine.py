@@ -159,7 +159,7 @@ class ShardEngine:
         replicas_of = self.sender.replicas_of
         lacking = list(filter(replicas_of, self.store.completeness.incomplete))
         self.sender.suspend(nodes)
-        self.replica_state.slots_lost += sum(not replicas_of(slot) for slot in lacking)
+        self.replica_state.count_lost(slot for slot in lacking if not replicas_of(slot))
 
     @property
     def is_whole(self) -> bool:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.node.maps import down, map_of
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of
-from tiercluster.node.entries.store import NOBODYS
+from tiercluster.node.entries.store import NOBODYS, Completeness
 from tiercluster.node.replication.replica_state import NEW_S, ReplicaState
 from tiercluster.tiermap import Member, TierMap
 
@@ -247,3 +247,20 @@ def test_the_new_owner_counts_the_slots_that_lost_both_holders_at_once() -> None
         replica_state.filled(owner, tuple(range(SLOTS)))
     replica_state.use_map(map_of(2, down(N1, 2), down(N2, 2), N3))
     assert replica_state.slots_lost == len(both)
+
+
+@pytest.mark.parametrize("is_refilled", [False, True])
+def test_a_slot_is_counted_as_lost_once_until_it_is_complete_again(is_refilled: bool) -> None:
+    """In a minority the node has given up the other holder, which is then voted out."""
+    completeness = Completeness()
+    replica_state = ReplicaState("n3", f"{node}-boot", completeness)
+    replica_state.use_map(map_of(1, *ALL))
+    shared = slots_where(replica_state, "n3", "n1")
+    completeness.complete(range(SLOTS))
+    completeness.lose(shared)
+    replica_state.count_lost(shared)
+    if is_refilled:
+        completeness.complete(shared)
+        completeness.lose(shared)
+    replica_state.use_map(map_of(2, down(N1, 2), N2, N3, N4))
+    assert replica_state.slots_lost == len(shared) * (1 + is_refilled) > 0
