@@ -51,6 +51,7 @@ class Origin:
     under: int = 0
     prior: int = 0
     done: Sequence[int] = ()
+    is_in_doubt: bool = False  # an earlier owner may have applied it, and twice would do harm
 
 
 @dataclass(slots=True)

@@ -38,6 +38,7 @@ AT_ONCE_BYTES = 2**20  # unpacked in one round; `block_reads` takes turns for mo
 NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
 
 _NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
+_MAY_BE_APPLIED = Status.UNKNOWN_OUTCOME, Refusal("a replica had a write of the last owner"), b""
 
 # FAILED: no copy can be read, because of a fault. LATER: ask again.
 Outcome = Found | Unknown | None
@@ -120,6 +121,11 @@ class Lookup:
             self._replicas.forget(query.from_replicas)
             self._outbox.answer(origin, _NOT_OWNED)
             return
+        # What came from a replica may be the earlier attempt of this very write (`Retries`).
+        if origin and origin.is_in_doubt and self._replicas.is_new([s for _, s in query.keys], now):
+            self._replicas.forget(query.from_replicas)
+            self._outbox.answer(origin, _MAY_BE_APPLIED)
+            return
         # Each round starts from the key again, not from what was fetched:
         # 1. A GET finds x = 1 on disk, and waits.
         # 2. A SET of x = 2 is acknowledged.
@@ -155,6 +161,9 @@ class Replicas(Protocol):
     ) -> bool:
         """Put the replicas' entries into ``from_replicas``, then call ``then``; False if there
         is nobody to ask. Until `forget`, a key is removed from there as soon as it changes."""
+
+    def is_new(self, slots: Sequence[int], now: float) -> bool:
+        """Whether these slots may hold recent writes of which this node knows no names."""
 
     def forget(self, from_replicas: ReplicaEntries) -> None: ...
 

@@ -44,6 +44,7 @@ from tiercluster.node.entries.walk import END, Listing, Walk, position_of
 from tiercluster.node.peer_requests import PeerRequests
 from tiercluster.node.tiers.entry import NEVER, ORPHAN, REMOTE
 
+from .replica_state import ReplicaState
 from .sender import ReplicationSender
 from .tail import Tail
 
@@ -56,13 +57,20 @@ class ReplicaReads:
     """The owner's side. A replica that answers no ping for ``silent_s`` counts as failed."""
 
     def __init__(
-        self, sender: ReplicationSender, tiering: Tiering, peers: PeerRequests, silent_s: float
+        self,
+        sender: ReplicationSender,
+        state: ReplicaState,
+        tiering: Tiering,
+        peers: PeerRequests,
+        silent_s: float,
     ) -> None:
         self._sender = sender
         self._tiering = tiering
         self._peers = peers
         self._silent_s = silent_s
+        self._state = state
         self.forget = sender.unwatch
+        self.is_new = state.is_new
 
     def exist(self, slot: int) -> bool:
         return bool(self._sender.replicas_of(slot))
@@ -120,6 +128,11 @@ class ReplicaReads:
         slot = slot_of(key)
         self._tiering.place_copy(orphan.record(key), slot, orphan.expires, now)
         self._sender.put(slot, key, *orphan[:4])
+        # From now on this node cannot tell whether a write in doubt was applied:
+        # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
+        # 2. We cannot read our own copy of the counter, and adopt that replica's.
+        # 3. The retry of the INCR finds its name unknown here, and would count again.
+        self._state.adopted(slot, now)
 
     def keys(
         self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float

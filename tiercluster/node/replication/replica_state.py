@@ -216,6 +216,12 @@ class ReplicaState:
             self._forget_writes(slot)
             self._completeness.lose((slot,))
 
+    def adopted(self, slot: int, now: float) -> None:
+        """This node has taken over an earlier owner's write in this slot, without its name."""
+        self.era += 1
+        self._forget_writes(slot)
+        self.note_time(now)
+
     def missed_writes(self, owner: str, now: float) -> None:
         """Some writes of this owner have not reached this node: start again with its slots."""
         self.era += 1

@@ -85,7 +85,9 @@ class ShardEngine:
         recovery.watch((store.hot, store.packed.warm, store.packed.disk), tiering.evict)
         self._reads = BlockReads(store, queue)
         self._second_chance = SecondChance(store, tiering, queue, writer)
-        replicas = ReplicaReads(sender, tiering, peers, settings.detector.down_after_s)
+        replicas = ReplicaReads(
+            sender, self.replica_state, tiering, peers, settings.detector.down_after_s
+        )
         lookup = Lookup(store, self._reads, replicas, outbox)
         walk = Walk(store, self._reads, replicas)
         self._purge = Purge(store, walk)

@@ -55,7 +55,7 @@ from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.node.near_cache import NEAR_LEASE_S, watched
 
 from .engine import ShardEngine
-from .retries import Retries, SavedAnswer, answer_for_all, is_set, rest_of
+from .retries import Retries, SavedAnswer, answer_for_all, is_repeatable, is_set, rest_of
 from .status import LONGEST_CALL_S, StatusReports
 
 WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
@@ -172,6 +172,7 @@ class Requests:
         """Handle any other write that an earlier owner may have applied."""
         earlier = self.retries.earlier_answer(request, slots, now)
         if earlier is None:
+            origin.is_in_doubt = not is_repeatable(request)
             self._apply(origin, request, slots, deadline, now)
         elif isinstance(earlier.fields, Refusal):
             self._turn_down(origin, request, earlier.status, earlier.fields.text, now)

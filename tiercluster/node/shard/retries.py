@@ -265,7 +265,7 @@ class Retries:
         )
         if known is not None and known.status is Status.OK and is_kept:
             return known
-        if _is_repeatable(request):
+        if is_repeatable(request):
             return None
         # A refusal by this process says nothing about other nodes. Any other saved answer means
         # that the write was here, and that its key has moved since.
@@ -335,7 +335,7 @@ def is_set(request: Request) -> bool:
     return isinstance(request.fields, Store) and request.fields.mode == Mode.SET
 
 
-def _is_repeatable(request: Request) -> bool:
+def is_repeatable(request: Request) -> bool:
     """For a write that is no SET: whether applying it twice does the same as applying it once."""
     return not isinstance(request.fields, Incr | Store)
 

@@ -28,13 +28,16 @@ from tiercluster.cluster.protocol.messages import (
     Kind,
     Mode,
     Replicate,
+    Reply,
     Request,
     Status,
     Stored,
+    Values,
 )
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.replication.replica_state import NEW_S
-from tiercluster.node.shard.events import Requested
+from tiercluster.node.shard.events import PeerReplied, Requested
+from tiercluster.node.tiers.entry import HOT, ORPHAN
 from tiercluster.tiermap import NodeState
 
 
@@ -238,4 +241,53 @@ def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again(
     world.now += 0.1
     world.granted()
     again = world.begin(1, Incr(counter, 1, 1, None), prior=70, began=began)
+    assert status(again) is Status.UNKNOWN_OUTCOME
+
+
+class LosesOwner(World):
+    """n1 has long replicated the keys of n3, together with n2, but is incomplete. n3 dies."""
+
+    def __init__(self) -> None:
+        self.tokens: list[int] = []
+        super().__init__(map_of(1, N1, N2, N3, replicas=3))
+        replicated(self, key_of("n3", "n1", 1), b"v", b"")
+        self.now += NEW_S
+        self.began = self.now
+        self.use(map_of(2, N1, N2, down(N3, 2), replicas=3))
+        self.now += 0.1
+        self.granted()
+
+    def send_peer(
+        self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
+    ) -> bool:
+        if kind is Kind.REPLICA_GET:
+            self.tokens.append(rid)
+        return super().send_peer(node, kind, rid, version, fields, body)
+
+    def n2_answers(self, value: bytes, place: int) -> None:
+        values = Values((len(value),), b"\0", (7,), (None,), bytes([place]))
+        reply = Reply(Kind.REPLICA_GET, self.tokens.pop(), 2, 0, Status.OK, values, value)
+        self.step(PeerReplied("n2", reply))
+        self.confirm()
+
+
+@pytest.mark.parametrize(("place", "answer"), [(ORPHAN, Status.UNKNOWN_OUTCOME), (HOT, Status.OK)])
+def test_the_retry_of_an_incr_does_not_count_on_top_of_an_orphan(
+    place: int, answer: Status
+) -> None:
+    world = LosesOwner()
+    again = world.begin(1, Incr(key_of("n3", "n1"), 1, 1, None), prior=70, began=world.began)
+    world.n2_answers(b"6", place)
+    assert status(again) is answer
+
+
+@pytest.mark.parametrize("counts", [False, True])
+def test_a_retry_is_unknown_once_a_read_has_adopted_an_orphan(counts: bool) -> None:
+    world, name = LosesOwner(), key_of("n3", "n1")
+    read = world.get(1, name)
+    world.n2_answers(b"6", ORPHAN)
+    assert status(read) is Status.OK
+    asked: Fields = Incr(name, 1, 1, None) if counts else put(name, b"6")
+    again = world.begin(2, asked, b"" if counts else b"6", prior=70, began=world.began)
+    world.confirm()
     assert status(again) is Status.UNKNOWN_OUTCOME
