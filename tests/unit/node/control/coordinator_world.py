@@ -138,7 +138,10 @@ class World:
                     heard = PingReceived(node, member.incarnation, self.now, its.version, "", False)
                     lacking = self.lacking.get(node, 0)
                     self.tell(replace(heard, digest=its.digest, lacking=lacking))
-            self._do(self.node.tick(self.now, WALL))
+            self.tick()
+
+    def tick(self) -> None:
+        self._do(self.node.tick(self.now, WALL))
 
     def of(self, kind: type[O]) -> list[O]:
         """The proposals, orders or actions of this kind."""

@@ -31,7 +31,7 @@ from tiercluster.tiermap import (
 from tiercluster.tiermap.raft import BarrierDone, RaftCounters
 
 
-def test_it_joins_when_it_has_caught_up_and_is_ready_when_the_shard_serves() -> None:
+def test_a_node_joins_after_catching_up_and_is_ready_when_its_shard_serves() -> None:
     world = World()
     assert [c.incarnation for c in world.of(NodeJoined)] == ["t#1"]
     assert world.of(Withhold)[-1] == Withhold(frozenset(), ready=True)
@@ -41,7 +41,7 @@ def test_it_joins_when_it_has_caught_up_and_is_ready_when_the_shard_serves() -> 
     assert world.node.view().ready
 
 
-def test_without_a_barrier_it_neither_joins_nor_grants_and_asks_again() -> None:
+def test_a_node_neither_joins_nor_grants_until_a_barrier_succeeds() -> None:
     node = Coordinator(SETTINGS, "t", lambda: "id", lambda: 0.5, 0.0)
     asked = []
     for step in range(1, 5):
@@ -56,7 +56,9 @@ def test_without_a_barrier_it_neither_joins_nor_grants_and_asks_again() -> None:
 
 
 @pytest.mark.parametrize("caught_up_at", [0.1, 10.0])
-def test_it_waits_for_the_cold_store_before_it_joins_but_not_for_ever(caught_up_at: float) -> None:
+def test_a_node_waits_a_limited_time_for_its_cold_store_before_it_joins(
+    caught_up_at: float,
+) -> None:
     """Nor for too short a time, where a busy host has taken long to get so far."""
     node = Coordinator(SETTINGS, "t", lambda: "id", lambda: 0.5, 0.0)
     actions = [*node.tick(0.0, 0.0), *node.tick(caught_up_at, 0.0)]
@@ -87,7 +89,7 @@ def test_cold_data_is_kept_only_of_the_last_incarnation_and_generation(
     assert world.tier().generation == (1 if keeps else 2)
 
 
-def test_voted_out_it_comes_back_with_a_new_incarnation_and_keeps_nothing() -> None:
+def test_a_node_that_is_voted_out_rejoins_as_a_new_empty_incarnation() -> None:
     world = World("n2", "n3", cold=ColdReady(True, "t", 1, None))
     world.run(2)
     vote_out(world, "t#1")
@@ -102,7 +104,7 @@ def test_voted_out_it_comes_back_with_a_new_incarnation_and_keeps_nothing() -> N
     assert member.state is NodeState.UP
 
 
-def test_one_that_is_voted_out_again_and_again_comes_back_once_a_second() -> None:
+def test_a_node_rejoins_at_most_once_a_second() -> None:
     world = World("n2", "n3")
     for number in range(1, 4):
         vote_out(world, f"t#{number}")
@@ -112,7 +114,7 @@ def test_one_that_is_voted_out_again_and_again_comes_back_once_a_second() -> Non
         assert len(world.of(NodeJoined)) == number + 1
 
 
-def test_what_an_operator_removed_stays_out_until_it_is_restarted() -> None:
+def test_a_removed_node_stays_out_until_it_is_restarted() -> None:
     world = World("n2")
     world.commit(RemoveNode(id="x", by="op", node="n1", force=True))
     world.run(5)
@@ -134,7 +136,7 @@ def test_a_proposal_that_is_lost_is_made_again_under_its_id() -> None:
     assert len(world.logged("proposed")) == 2, "one line for a decision, not for each try"
 
 
-def test_h15_a_proposal_of_unknown_fate_that_is_applied_late_and_again_counts_once() -> None:
+def test_h15_a_proposal_that_is_applied_late_and_twice_counts_once() -> None:
     """Only applied state counts, not the consensus's reports about a proposal."""
     world = World("n2", "n3")
     world.commits = False
@@ -161,7 +163,7 @@ def test_a_silent_member_is_reported_after_its_grants_were_stopped() -> None:
     assert {(c.node, c.by_incarnation) for c in world.of(ReportUnreachable)} == {("n2", "t#1")}
 
 
-def test_a_report_of_unknown_fate_is_settled_before_anything_is_granted_again() -> None:
+def test_grants_resume_only_when_the_outcome_of_a_report_is_known() -> None:
     world = World("n2", "n3", "n4")
     world.silent, world.commits = {"n2"}, False
     world.run(0.7)
@@ -181,7 +183,7 @@ def test_a_report_of_unknown_fate_is_settled_before_anything_is_granted_again() 
     assert member.unreachable_by == (), "a late copy of the report took effect"
 
 
-def test_maps_that_differ_at_one_version_are_a_critical_line_and_a_counter() -> None:
+def test_different_maps_of_one_version_are_logged_as_critical_and_counted() -> None:
     world = World("n2")
     version = world.state.map.version
     for _ in range(5):
@@ -194,14 +196,14 @@ def test_maps_that_differ_at_one_version_are_a_critical_line_and_a_counter() -> 
     assert world.of(ConsensusReport)[-1].digest_mismatches == 3
 
 
-def test_a_second_process_of_the_same_id_is_answered_by_a_new_incarnation() -> None:
+def test_a_node_rejoins_when_another_process_takes_its_id() -> None:
     world = World("n2")
     world.commit(replace(join("n1", 7, expected="t#1"), id="intruder"))
     world.run(2)
     assert [j.incarnation for j in world.of(NodeJoined)] == ["t#1", "t#2"]
 
 
-def test_while_all_is_well_only_the_next_silence_is_due() -> None:
+def test_an_idle_coordinator_sleeps_until_the_next_possible_silence() -> None:
     world = World("n2", "n3")
     world.run(5.0)
     assert world.node.pause_s(world.now) == CALM_S
@@ -211,12 +213,12 @@ def test_while_all_is_well_only_the_next_silence_is_due() -> None:
     assert pause_s == pytest.approx(SETTINGS.detector.down_after_s - LEAD_S - 0.4)
     assert not world.withheld
     world.now += pause_s + 0.001
-    world._do(world.node.tick(world.now, 1e9))
+    world.tick()
     assert world.withheld == {"n2", "n3"}
     assert world.node.pause_s(world.now) == TICK_S
 
 
-def test_while_a_proposal_has_no_outcome_it_is_asked_often() -> None:
+def test_the_coordinator_ticks_often_while_a_proposal_is_in_flight() -> None:
     world = World("n2", "n3")
     world.run(5.0)
     world.commits = False

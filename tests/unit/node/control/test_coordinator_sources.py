@@ -39,7 +39,7 @@ from tiercluster.tiermap import (
 from tiercluster.tiermap.raft import Applied, Healed, LeaderStatus, Sick, Stalled
 
 
-def test_the_shard_learns_of_every_map_and_of_the_standing() -> None:
+def test_the_shard_gets_every_map_and_the_state_of_the_consensus() -> None:
     world = World("n2")
     assert world.of(UseMap)[-1].state == world.state
     world.tell(Sick("the disk of DATA/raft is full"))
@@ -64,7 +64,7 @@ def test_while_its_raft_worker_is_out_a_node_follows_the_others() -> None:
     assert world.other_actions[1:] == [LeaveFeed()]
 
 
-def test_what_the_feed_told_of_the_quorum_is_past_when_the_raft_worker_takes_part_again() -> None:
+def test_the_quorum_of_the_feed_is_ignored_once_the_raft_worker_is_back() -> None:
     """The Raft worker reports only changes, and the feed's last report may be late."""
     world = World("n2")
     world.tell(Sick("the disk of DATA/raft is full"))
@@ -97,7 +97,7 @@ def followed(world: World) -> list[Action]:
     return [a for a in world.other_actions if isinstance(a, FollowFeed | LeaveFeed)]
 
 
-def test_a_voter_that_the_leader_does_not_reach_follows_a_member_that_it_does() -> None:
+def test_a_voter_cut_off_from_the_leader_follows_a_member_with_a_newer_map() -> None:
     """n1 and n3 do not reach each other, and n3 leads: n2 reports maps that n1 never gets."""
     world = World("n2", "n3")
     world.tell(LOST)
@@ -126,7 +126,7 @@ def test_a_node_that_has_a_quorum_or_hears_of_nothing_newer_follows_nobody() -> 
     assert followed(world) == []
 
 
-def test_a_node_that_is_alone_for_long_asks_whomever_it_knows_for_a_newer_map() -> None:
+def test_a_node_long_without_a_quorum_asks_known_members_for_a_newer_map() -> None:
     """The others now vote without it. They came back under new names, so it hears none of them."""
     world = World("n2", "n3")
     world.silent = {"n2", "n3"}
@@ -187,7 +187,7 @@ def take_vote_of_n3(world: World) -> None:
     world.tell(Applied(world.state))
 
 
-def test_a_node_that_follows_a_member_when_the_voters_change_follows_it_again_if_need_be() -> None:
+def test_a_node_can_follow_a_member_again_after_the_voters_changed() -> None:
     """It stops following to take part with the next voters, and does not hear their leader."""
     world = World("n2", "n3")
     world.tell(LOST)
@@ -200,7 +200,7 @@ def test_a_node_that_follows_a_member_when_the_voters_change_follows_it_again_if
     assert followed(world)[1:] == [FollowFeed(world.state, "n2:1")]
 
 
-def test_a_raft_worker_that_was_out_when_the_voters_changed_says_nothing_of_the_next_one() -> None:
+def test_a_sick_raft_worker_is_forgotten_when_the_voters_change() -> None:
     world = World("n2", "n3")
     world.tell(Sick("the voters have changed; this node votes once it has caught up"))
     take_vote_of_n3(world)
@@ -211,7 +211,7 @@ def test_a_raft_worker_that_was_out_when_the_voters_changed_says_nothing_of_the_
     assert followed(world)[-1] == FollowFeed(world.state, "n2:1")
 
 
-def test_orders_that_were_lost_are_told_again() -> None:
+def test_lost_orders_are_sent_to_the_shard_again() -> None:
     world = World("n2")
     world.orders.clear()
     world.node.order_lost()
@@ -232,7 +232,7 @@ def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:
     assert len(world.of(NodeJoined)) == 1, "it joined again while it stopped"
 
 
-def test_while_it_stops_it_reports_nobody_and_does_not_come_back() -> None:
+def test_a_stopping_node_reports_nobody_and_does_not_rejoin() -> None:
     world = World("n2", "n3")
     world.run(2)
     world.tell(StopRequested())
@@ -244,7 +244,7 @@ def test_while_it_stops_it_reports_nobody_and_does_not_come_back() -> None:
     assert len(world.of(NodeJoined)) == 1
 
 
-def test_a_stop_without_quorum_ends_all_the_same() -> None:
+def test_a_stop_finishes_without_a_quorum() -> None:
     world = World("n2")
     world.commits = False
     world.tell(StopRequested())
@@ -255,7 +255,7 @@ def test_a_stop_without_quorum_ends_all_the_same() -> None:
     assert [f.ok for f in world.of(Finish)] == [True]
 
 
-def test_a_stopping_shard_is_waited_for_until_it_hangs_and_that_is_no_clean_stop() -> None:
+def test_a_shard_that_hangs_while_stopping_makes_the_stop_unclean() -> None:
     world = World()
     world.tell(StopRequested())
     world.run(SILENT_SHARD_S + 1.0)
@@ -298,7 +298,7 @@ def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:
     assert world.logged("others_lack_copies") == [{"slots": {"n2": 100}, "quorum": True}]
 
 
-def test_slots_that_come_and_go_are_no_progress() -> None:
+def test_slots_gained_and_lost_again_do_not_prolong_a_hand_over() -> None:
     assert stopping_while_n2_lacks(5, 6, 5).logged("others_lack_copies")
 
 
@@ -321,7 +321,7 @@ def test_a_hand_over_waits_for_as_long_as_a_member_that_lacks_copies_has_its_dis
     assert world.logged("others_lack_copies")
 
 
-def test_it_does_not_if_this_node_has_no_disk_either() -> None:
+def test_a_hand_over_does_not_wait_for_a_drained_disk_if_this_node_has_none() -> None:
     world = stopping_while_n2_lacks(700)
     for node in ("n1", "n2"):
         drain_disk(world, node)
@@ -329,7 +329,7 @@ def test_it_does_not_if_this_node_has_no_disk_either() -> None:
     assert world.logged("others_lack_copies")
 
 
-def test_a_shard_that_ends_by_itself_ends_the_node_and_not_well() -> None:
+def test_a_shard_that_ends_by_itself_ends_the_node_with_an_error() -> None:
     world = World("n2")
     world.tell(ShardStopped("ZeroDivisionError: division by zero"))
     world.run(0.1)

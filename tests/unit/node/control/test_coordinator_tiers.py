@@ -52,7 +52,7 @@ def test_a_tier_that_was_out_while_others_owned_its_keys_keeps_nothing() -> None
     assert world.tier().health is Health.UP
 
 
-def test_a_tripped_tier_is_down_in_the_map_and_the_attempt_says_true_only_then() -> None:
+def test_a_failover_succeeds_only_when_the_map_shows_the_tier_down() -> None:
     world = World("n2", "n3")
     world.commits = False
     world.trip()
@@ -68,7 +68,7 @@ def test_a_tripped_tier_is_down_in_the_map_and_the_attempt_says_true_only_then()
     assert evidence["kind"] == "io_error"
 
 
-def test_an_attempt_without_quorum_is_false_in_time_and_still_made_good_later() -> None:
+def test_a_failover_without_a_quorum_fails_in_time_and_is_committed_later() -> None:
     world = World("n2", "n3")
     world.commits = False
     world.trip()
@@ -80,7 +80,7 @@ def test_an_attempt_without_quorum_is_false_in_time_and_still_made_good_later() 
     assert world.tier().health is Health.DOWN
 
 
-def test_a_refused_down_is_an_attempt_that_failed_and_probes_bring_the_tier_back() -> None:
+def test_a_refused_failover_counts_as_failed_and_probes_bring_the_tier_back() -> None:
     world = World("n2")
     world.commit(
         TierFailed(id="first", by="n2", ref=TierRef("n2", Tier.COLD), generation=1, reason="x")
@@ -111,7 +111,7 @@ def test_a_damaged_tier_comes_back_empty(kind: FailureKind) -> None:
     assert (world.tier().health, world.tier().generation) == (Health.UP, 2)
 
 
-def test_nor_does_the_map_say_that_data_is_kept_on_a_disk_that_came_back_empty() -> None:
+def test_a_disk_that_came_back_empty_is_not_recovered_with_its_data() -> None:
     world = World("n2", "n3")
     world.trip()
     world.tell(Probed(Tier.COLD, None, 0.001, is_emptied=True))
@@ -188,14 +188,14 @@ def test_an_operators_command_is_answered_with_its_outcome() -> None:
     assert found[4].status is Status.OK
 
 
-def test_bytes_that_are_no_command_are_a_bad_request() -> None:
+def test_an_undecodable_command_is_a_bad_request() -> None:
     world = World()
     request = Request(Kind.PROPOSE, 1, 0, 0, b"c" * 8, False, Propose(b"\xff\x00"))
     world.tell(AdminRequested(1, request))
     assert answers(world)[1].status is Status.BAD_REQUEST
 
 
-def test_no_quorum_is_said_fast_and_at_once_when_it_is_old_news() -> None:
+def test_a_missing_quorum_is_reported_soon_and_at_once_if_long_known() -> None:
     world = World("n2", "n3")
     world.commits = False
     ask(world, Drain(id="a", by="op", node="n1", tiers=(Tier.HOT,)), 1)
@@ -236,7 +236,7 @@ def reports(world: World) -> dict[int, dict[str, object]]:
     return {t: cbor2.loads(f.data) for t, f in found.items() if isinstance(f, Report)}
 
 
-def test_a_probe_that_may_not_go_yet_is_ordered_again_for_the_operator_who_waits() -> None:
+def test_a_denied_probe_is_ordered_again_for_a_waiting_operator() -> None:
     world = World()
     ask_probe(world, 1)
     world.tell(ProbeDenied(Tier.COLD, 0.8))
@@ -254,7 +254,7 @@ def test_a_probe_that_may_not_go_yet_is_ordered_again_for_the_operator_who_waits
     assert world.of(RunProbe) == [RunProbe(Tier.COLD)]
 
 
-def test_an_operator_who_cannot_wait_so_long_is_told_not_now_at_once() -> None:
+def test_a_probe_request_that_cannot_wait_for_the_breaker_is_answered_at_once() -> None:
     world = World()
     ask_probe(world, 1)
     world.tell(ProbeDenied(Tier.COLD, 8.0))

@@ -66,7 +66,7 @@ class Run:
         return findings
 
 
-def test_a_silent_member_is_reported_after_the_timeout_and_the_heard_one_is_not() -> None:
+def test_only_a_silent_member_is_reported_after_the_timeout() -> None:
     run = Run(a_map(N2, N3))
     assert run.run(0.45, "n3") == ()
     (found,) = run.run(0.15, "n3")
@@ -81,9 +81,7 @@ def newcomer_on_etcd() -> Run:
     return Run(TierMap(members=(me, replace(N2, raft="etcd", since_version=1))))
 
 
-def test_on_etcd_a_member_that_may_think_itself_alone_has_time_to_notice_that_it_lost_etcd() -> (
-    None
-):
+def test_on_etcd_a_member_that_was_alone_gets_time_to_notice_its_isolation() -> None:
     run = newcomer_on_etcd()
     assert run.run(ETCD_BLIND_S - 0.1) == ()
     assert [found.node for found in run.run(0.2)] == ["n2"]
@@ -112,7 +110,7 @@ def test_a_report_is_made_until_the_map_shows_it_and_never_again() -> None:
     assert run.detector.withheld == {"n2"}
 
 
-def test_a_member_heard_again_is_withdrawn_and_granted_only_when_that_is_applied() -> None:
+def test_a_report_is_withdrawn_after_a_ping_and_grants_wait_for_the_withdrawal() -> None:
     run = Run(a_map(REPORTED, N3))
     assert run.run(0.1, "n2", "n3") == (BACK,)
     assert run.detector.withheld == {"n2"}
@@ -130,7 +128,7 @@ def test_a_stall_of_our_own_withdraws_no_report() -> None:
     assert run.run(0.1, "n2", "n3") == (BACK,)
 
 
-def test_while_a_report_is_under_way_there_is_no_grant_whatever_is_heard() -> None:
+def test_a_member_gets_no_grant_while_a_report_of_it_is_in_flight() -> None:
     run = Run(a_map(N2))
     run.detector.ping_received(ping("n2", "n2#1", run.now, False))
     assert run.tick(frozenset({"n2"})) == ()
@@ -168,7 +166,7 @@ def test_a_node_that_stalled_itself_restarts_its_timers() -> None:
     assert len(run.run(0.2)) == 2
 
 
-def test_a_node_that_joins_late_does_not_report_whom_it_could_not_hear() -> None:
+def test_a_node_counts_silence_only_from_its_own_join() -> None:
     others = (N2, N3)
     run = Run(TierMap(members=others))
     run.run(5)
@@ -258,7 +256,7 @@ def test_a_late_tick_withholds_first_and_reports_only_at_the_next() -> None:
     assert len(run.run(0.05)) == 1
 
 
-def test_a_shard_that_has_not_obeyed_yet_holds_the_report_back() -> None:
+def test_a_report_waits_until_the_shard_confirms_that_it_withholds() -> None:
     run = Run(a_map(N2))
     run.run(0.4)
     for _ in range(20):
@@ -268,7 +266,7 @@ def test_a_shard_that_has_not_obeyed_yet_holds_the_report_back() -> None:
     assert run.detector.withheld == {"n2"}
 
 
-def test_a_shard_that_was_stopped_heard_nobody_and_says_nothing_about_them() -> None:
+def test_a_stall_of_the_shard_restarts_the_timers() -> None:
     run = Run(a_map(N2))
     run.run(0.3)
     for _ in range(10):  # the shard is stuck, the control worker is not

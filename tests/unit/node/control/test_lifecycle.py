@@ -27,13 +27,13 @@ class Process:
         return self._lifecycle.is_stopping
 
 
-def test_an_old_map_ends_no_process() -> None:
+def test_a_removal_in_an_old_map_does_not_stop_the_node() -> None:
     process = Process()
     assert not process.is_stopped_by(7, NodeState.LEFT, is_caught_up=False)
     assert not process.is_stopped_by(8, NodeState.DOWN, is_caught_up=True)
 
 
-def test_the_newest_map_does() -> None:
+def test_a_removal_in_the_newest_map_stops_the_node() -> None:
     process = Process()
     assert not process.is_stopped_by(7, NodeState.LEFT, is_caught_up=False)
     assert process.is_stopped_by(7, NodeState.LEFT, is_caught_up=True)

@@ -12,7 +12,7 @@ from tiercluster.tiermap import Tier
 
 
 @pytest.mark.parametrize(("ok", "level"), [(True, "info"), (False, "error")])
-def test_a_strategy_that_ended_is_logged_and_counted(ok: bool, level: str) -> None:
+def test_a_finished_recovery_attempt_is_logged_and_counted(ok: bool, level: str) -> None:
     coordinator = Coordinator(NodeSettings(), "t", lambda: "id", lambda: 0.5, 0.0)
     report = RecoveryAttempted(
         Tier.COLD, "degrade", "read_only", ok, (("note", "a read succeeded"),)

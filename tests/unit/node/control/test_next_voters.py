@@ -32,7 +32,7 @@ def test_a_voter_is_ready_while_its_raft_worker_works(
     assert said(world) == [True, False]
 
 
-def test_a_voter_speaks_after_the_learner() -> None:
+def test_a_voter_says_that_it_is_ready_only_after_the_learner() -> None:
     world = World()
     world.commit(join("n2"))
     world.commit(ChangeVoters(id="c", by="operator", node="n2", raft="n2:2"))

@@ -15,7 +15,7 @@ def serving(*, is_alone: bool = False) -> World:
     return world
 
 
-def test_a_node_that_is_well_finds_nothing_although_it_has_asked_nobody() -> None:
+def test_a_healthy_node_has_no_findings_without_asking_others() -> None:
     assert serving().node.view().findings() == []
 
 

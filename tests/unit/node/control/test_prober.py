@@ -165,7 +165,7 @@ def test_too_many_relapses_latch_until_an_operator_restores() -> None:
     assert world.prober.hold_down_s(Tier.COLD) == 1.0
 
 
-def test_relapses_of_another_hour_do_not_latch() -> None:
+def test_relapses_outside_the_window_do_not_latch() -> None:
     world = World(replace(RULES, latch_relapses=2, latch_window_s=100.0))
     for _ in range(6):
         world.fail()
@@ -173,7 +173,7 @@ def test_relapses_of_another_hour_do_not_latch() -> None:
     assert world.phase is Phase.IN_USE
 
 
-def test_a_suspect_tier_is_never_latched_for_no_operator_could_restore_it() -> None:
+def test_a_suspect_tier_is_never_latched() -> None:
     world = World(replace(RULES, latch_relapses=1))
     for _ in range(4):
         world.is_tripped = True
@@ -205,7 +205,7 @@ def test_a_restore_is_answered_by_a_probe_at_once_even_in_the_hold_down() -> Non
     assert world.record.health is Health.DOWN
 
 
-def test_our_own_recovering_that_comes_late_is_no_restore() -> None:
+def test_a_late_recovering_command_of_our_own_is_not_taken_for_a_restore() -> None:
     world = World()
     world.disk_works = False
     world.fail()
@@ -217,7 +217,7 @@ def test_our_own_recovering_that_comes_late_is_no_restore() -> None:
     assert world.record.health is Health.DOWN
 
 
-def test_what_an_operator_drained_is_not_probed() -> None:
+def test_a_drained_tier_is_not_probed() -> None:
     world = World()
     world.fail()
     world.change(admin=AdminState.OUT)
@@ -236,7 +236,7 @@ def test_a_tier_that_fails_during_its_drain_comes_back() -> None:
     assert len(world.recovered) == 1
 
 
-def test_a_probe_without_an_answer_has_failed_and_the_next_one_goes() -> None:
+def test_an_unanswered_probe_counts_as_failed_and_is_repeated() -> None:
     world = World()
     world.answers = False
     world.fail()
@@ -247,7 +247,7 @@ def test_a_probe_without_an_answer_has_failed_and_the_next_one_goes() -> None:
     assert len(world.recovered) == 1
 
 
-def test_an_answer_that_nobody_waits_for_changes_nothing() -> None:
+def test_an_unexpected_probe_result_is_ignored() -> None:
     world = World(replace(RULES, successes=6, stable_s=0.1))
     world.fail()
     world.run(1.1)
@@ -258,7 +258,7 @@ def test_an_answer_that_nobody_waits_for_changes_nothing() -> None:
     assert not world.recovered
 
 
-def test_a_probe_that_was_denied_goes_when_the_breaker_is_half_open_and_is_no_relapse() -> None:
+def test_a_denied_probe_is_repeated_when_the_breaker_is_half_open_and_is_no_relapse() -> None:
     world = World()
     world.answers = False
     world.fail()
@@ -307,7 +307,7 @@ def test_successes_count_only_over_the_stable_time() -> None:
         max_size=12,
     )
 )
-def test_no_flapping_beyond_the_hold_down(steps: list[tuple[str, float]]) -> None:
+def test_a_tier_never_returns_before_its_hold_down(steps: list[tuple[str, float]]) -> None:
     world = World()
     restored_at = [-100.0]
     out_at: list[float] = []

@@ -8,7 +8,7 @@ from tiercluster.tiermap import MapState, Outcome, OutcomeCode, ReportReachable
 WANTED = Proposal("peer:n2", "up", ReportReachable(id="", by="n1", node="n2", incarnation="n2#1"))
 
 
-def test_a_wish_is_settled_once_though_its_outcome_is_told_twice() -> None:
+def test_a_proposal_is_settled_once_even_if_its_outcome_comes_twice() -> None:
     """It was proposed again while the first answer was on its way."""
     proposer = Proposer(lambda: "id-1")
     assert [c.id for c, _ in proposer.due([WANTED], 10.0, 0.0)] == ["id-1"]
@@ -19,7 +19,7 @@ def test_a_wish_is_settled_once_though_its_outcome_is_told_twice() -> None:
     assert proposer.applied(MapState(outcomes=(told, told)), 10.6) == []
 
 
-def test_a_settled_wish_is_wanted_again_under_another_id_after_a_pause() -> None:
+def test_a_settled_proposal_is_repeated_under_another_id_after_a_pause() -> None:
     ids = iter(("id-1", "id-2"))
     proposer = Proposer(lambda: next(ids))
     proposer.due([WANTED], 10.0, 0.0)

@@ -1,4 +1,4 @@
-"""What a node makes of the word of its Raft worker and of its feed."""
+"""The state of the consensus, from the reports of the Raft worker and of the feed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_a_barrier_is_asked_for_at_intervals_until_one_succeeds() -> None:
     assert not status.barrier_wanted(100.0)
 
 
-def test_a_raft_worker_that_is_out_is_no_witness_of_a_quorum() -> None:
+def test_a_sick_raft_worker_reports_no_first_hand_quorum() -> None:
     status = QuorumStatus("t", "", 0.0, "")
     for event in (LEADS, Sick("its disk is full")):
         status.handle(event, MapState(), 1.0)
@@ -33,7 +33,7 @@ def test_a_voter_whose_raft_worker_is_out_before_any_map_follows_its_seed() -> N
     assert FollowFeed(MapState(), "seed:7701") in node.handle(Sick("its disk is full"), 1.0, 1.0)
 
 
-def test_decisions_that_the_raft_worker_could_not_apply_are_told() -> None:
+def test_commands_that_the_raft_worker_could_not_apply_are_reported() -> None:
     status = QuorumStatus("t", "", 0.0, "")
     status.handle(RaftCounters(failed_frames=2), MapState(), 1.0)
     assert status.report(0).failed_frames == 2

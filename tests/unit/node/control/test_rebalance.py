@@ -18,11 +18,11 @@ from tiercluster.tiermap.raft import Applied
 def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], moves: bool) -> None:
     new = Member("n3", "c:1", filling=True, unreachable_by=reported_by)
     members = Member("n1", "a:1"), Member("n2", "b:1"), new
-    watch = Rebalancer("n1")
+    rebalancer = Rebalancer("n1")
     for member in members:
-        watch.note(member.id, member.incarnation, 9, is_whole=True)
+        rebalancer.note(member.id, member.incarnation, 9, is_whole=True)
     tier_map = TierMap("c", 9, 9, members, old_ring=(("n1", 1.0), ("n2", 1.0)))
-    assert bool(watch.proposals(tier_map)) is moves
+    assert bool(rebalancer.proposals(tier_map)) is moves
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], mov
         (True, False, ("n1",), False),
     ],
 )
-def test_a_node_that_stops_hands_over_once_all_others_say_that_they_have_its_keys(
+def test_a_stopping_node_hands_over_once_all_others_are_whole(
     whole: bool, leaving: bool, apart: tuple[str, ...], hands_over: bool
 ) -> None:
     world = World()

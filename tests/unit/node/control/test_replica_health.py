@@ -40,58 +40,58 @@ def turn(at: float, *unreachable: str, whole: bool | None = None) -> ShardTurn:
 
 
 def wanted(
-    watch: ReplicaHealth, tier_map: TierMap, now: float, incarnation: str = "i1"
+    health: ReplicaHealth, tier_map: TierMap, now: float, incarnation: str = "i1"
 ) -> list[Command]:
-    return [proposal.command for proposal in watch.proposals(tier_map, incarnation, now, 0.5)]
+    return [proposal.command for proposal in health.proposals(tier_map, incarnation, now, 0.5)]
 
 
-def test_a_node_that_fills_serves_when_all_is_here() -> None:
-    watch, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
-    watch.shard_turned(turn(1.0))
-    assert wanted(watch, tier_map, 1.0) == []
-    watch.shard_turned(turn(2.0, whole=True))
-    [filled] = wanted(watch, tier_map, 2.0)
+def test_a_filling_node_serves_once_it_is_whole() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
+    health.shard_turned(turn(1.0))
+    assert wanted(health, tier_map, 1.0) == []
+    health.shard_turned(turn(2.0, whole=True))
+    [filled] = wanted(health, tier_map, 2.0)
     assert isinstance(filled, NodeFilled)
     assert (filled.node, filled.incarnation, filled.evidence) == ("n1", "i1", (("whole", 1),))
-    assert wanted(watch, map_of(N1, N2, N3), 3.0) == []
+    assert wanted(health, map_of(N1, N2, N3), 3.0) == []
 
 
-def test_a_node_that_cannot_be_filled_serves_with_what_it_has_in_the_end() -> None:
-    watch, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
-    watch.shard_turned(turn(10.0))
-    assert wanted(watch, tier_map, 10.0) == []
-    assert wanted(watch, tier_map, 10.0 + FILL_PATIENCE_S) == []
-    [filled] = wanted(watch, tier_map, 10.1 + FILL_PATIENCE_S)
+def test_a_node_that_cannot_be_filled_serves_after_a_timeout() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
+    health.shard_turned(turn(10.0))
+    assert wanted(health, tier_map, 10.0) == []
+    assert wanted(health, tier_map, 10.0 + FILL_PATIENCE_S) == []
+    [filled] = wanted(health, tier_map, 10.1 + FILL_PATIENCE_S)
     assert isinstance(filled, NodeFilled)
     assert filled.evidence == (("whole", 0),)
 
 
-def test_the_patience_restarts_with_each_incarnation() -> None:
-    watch = ReplicaHealth("n1")
-    wanted(watch, map_of(FILLING, N2, N3), 10.0)
+def test_the_fill_timeout_restarts_with_each_incarnation() -> None:
+    health = ReplicaHealth("n1")
+    wanted(health, map_of(FILLING, N2, N3), 10.0)
     restarted = map_of(replace(FILLING, incarnation="i1b"), N2, N3)
-    assert wanted(watch, restarted, 11.0 + FILL_PATIENCE_S, "i1b") == []
+    assert wanted(health, restarted, 11.0 + FILL_PATIENCE_S, "i1b") == []
 
 
 def test_a_node_that_lacks_entries_waits_before_it_gives_up_a_replica() -> None:
-    watch, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
+    health, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
     for now, count in (1.0, 0), (0.9 + SPARED_S, 0), (1.0 + SPARED_S, 1):
-        watch.shard_turned(turn(now, "n2", whole=False))
-        assert len(wanted(watch, tier_map, now)) == count
+        health.shard_turned(turn(now, "n2", whole=False))
+        assert len(wanted(health, tier_map, now)) == count
 
 
-def test_that_wait_begins_when_the_quorum_is_back() -> None:
-    watch, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
-    watch.shard_turned(turn(1.0, "n2", whole=False))
-    watch.without_quorum(9.0)
-    assert wanted(watch, tier_map, 8.9 + SPARED_S) == []
-    assert len(wanted(watch, tier_map, 9.0 + SPARED_S)) == 1
+def test_the_wait_of_an_incomplete_owner_begins_when_the_quorum_is_back() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
+    health.shard_turned(turn(1.0, "n2", whole=False))
+    health.without_quorum(9.0)
+    assert wanted(health, tier_map, 8.9 + SPARED_S) == []
+    assert len(wanted(health, tier_map, 9.0 + SPARED_S)) == 1
 
 
 def test_a_silent_replica_is_put_apart_and_taken_back_after_a_while_without_silence() -> None:
-    watch = ReplicaHealth("n1")
-    watch.shard_turned(turn(5.0, "n2"))
-    [apart] = wanted(watch, map_of(N1, N2, N3), 5.0)
+    health = ReplicaHealth("n1")
+    health.shard_turned(turn(5.0, "n2"))
+    [apart] = wanted(health, map_of(N1, N2, N3), 5.0)
     assert isinstance(apart, CopiesApart)
     assert (apart.node, apart.incarnation, apart.by, apart.by_incarnation) == (
         "n2",
@@ -99,73 +99,73 @@ def test_a_silent_replica_is_put_apart_and_taken_back_after_a_while_without_sile
         "n1",
         "i1",
     )
-    assert wanted(watch, map_of(N1, APART, N3), 5.1) == []
-    watch.shard_turned(turn(6.0))
-    assert wanted(watch, map_of(N1, APART, N3), 5.0 + TOGETHER_AFTER_S) == []
-    [together] = wanted(watch, map_of(N1, APART, N3), 5.1 + TOGETHER_AFTER_S)
+    assert wanted(health, map_of(N1, APART, N3), 5.1) == []
+    health.shard_turned(turn(6.0))
+    assert wanted(health, map_of(N1, APART, N3), 5.0 + TOGETHER_AFTER_S) == []
+    [together] = wanted(health, map_of(N1, APART, N3), 5.1 + TOGETHER_AFTER_S)
     assert isinstance(together, CopiesTogether)
-    watch.shard_turned(turn(6.2, "n2"))
-    assert wanted(watch, map_of(N1, APART, N3), 6.2) == []
-    assert wanted(watch, map_of(N1, N2, N3), 6.3) != []
+    health.shard_turned(turn(6.2, "n2"))
+    assert wanted(health, map_of(N1, APART, N3), 6.2) == []
+    assert wanted(health, map_of(N1, N2, N3), 6.3) != []
 
 
-def quiet_until_together(watch: ReplicaHealth, at: float) -> float:
+def quiet_until_together(health: ReplicaHealth, at: float) -> float:
     """Seconds from the last silence, at ``at``, until n2 is proposed as together again."""
-    watch.shard_turned(turn(at, "n2"))
-    wanted(watch, map_of(N1, N2, N3), at)
-    watch.shard_turned(turn(at + 0.01))
+    health.shard_turned(turn(at, "n2"))
+    wanted(health, map_of(N1, N2, N3), at)
+    health.shard_turned(turn(at + 0.01))
     waits = [0.25 * i for i in range(1, 400)]
-    found = next(w for w in waits if wanted(watch, map_of(N1, APART, N3), at + w))
-    wanted(watch, map_of(N1, N2, N3), at + found)
+    found = next(w for w in waits if wanted(health, map_of(N1, APART, N3), at + w))
+    wanted(health, map_of(N1, N2, N3), at + found)
     return found
 
 
-def test_a_peer_that_comes_and_goes_waits_longer_each_time_until_it_has_been_calm() -> None:
-    watch, at, waits = ReplicaHealth("n1"), 5.0, []
+def test_a_flapping_peer_is_taken_back_later_each_time_until_it_has_been_calm() -> None:
+    health, at, waits = ReplicaHealth("n1"), 5.0, []
     for _ in range(8):
-        waits.append(quiet_until_together(watch, at) - 0.25)
+        waits.append(quiet_until_together(health, at) - 0.25)
         at += 100.0
     assert waits == [TOGETHER_AFTER_S * 2**i for i in range(6)] + [LONGEST_AFTER_S] * 2
-    wanted(watch, map_of(N1, N2, N3), at + CALM_S)
-    assert quiet_until_together(watch, at + CALM_S) - 0.25 == TOGETHER_AFTER_S
+    wanted(health, map_of(N1, N2, N3), at + CALM_S)
+    assert quiet_until_together(health, at + CALM_S) - 0.25 == TOGETHER_AFTER_S
 
 
-def test_it_says_nothing_of_others_complaints_or_of_members_that_are_out() -> None:
-    watch = ReplicaHealth("n1")
-    watch.shard_turned(turn(5.0, "n2"))
-    assert wanted(watch, map_of(N1, replace(N2, state=NodeState.DOWN), N3), 5.0) == []
-    assert wanted(watch, map_of(N1, N2, replace(N3, apart=("n2",))), 9.0) != []
+def test_members_that_are_down_or_apart_from_other_owners_get_no_proposal() -> None:
+    health = ReplicaHealth("n1")
+    health.shard_turned(turn(5.0, "n2"))
+    assert wanted(health, map_of(N1, replace(N2, state=NodeState.DOWN), N3), 5.0) == []
+    assert wanted(health, map_of(N1, N2, replace(N3, apart=("n2",))), 9.0) != []
     other = replace(N3, apart=("n2",))
-    assert [c.node for c in wanted(watch, map_of(N1, N2, other), 9.0)] == ["n2"]  # type: ignore[union-attr]
+    assert [c.node for c in wanted(health, map_of(N1, N2, other), 9.0)] == ["n2"]  # type: ignore[union-attr]
 
 
-def test_without_copies_or_as_another_incarnation_it_wants_nothing() -> None:
-    watch = ReplicaHealth("n1")
-    watch.shard_turned(turn(5.0, "n2", whole=True))
-    assert wanted(watch, map_of(FILLING, N2, N3, replicas=1), 5.0) == []
-    assert wanted(watch, map_of(FILLING, N2, N3), 5.0, "i1b") == []
-    assert wanted(watch, map_of(N2, N3), 5.0) == []
+def test_nothing_is_proposed_without_replicas_or_for_another_incarnation() -> None:
+    health = ReplicaHealth("n1")
+    health.shard_turned(turn(5.0, "n2", whole=True))
+    assert wanted(health, map_of(FILLING, N2, N3, replicas=1), 5.0) == []
+    assert wanted(health, map_of(FILLING, N2, N3), 5.0, "i1b") == []
+    assert wanted(health, map_of(N2, N3), 5.0) == []
 
 
 @pytest.mark.parametrize("me", [replace(N1, raft="etcd"), replace(N1, unreachable_by=("n2",))])
 def test_a_node_that_is_cut_off_keeps_its_replicas(me: Member) -> None:
     """It may reach etcd or the leader without its peers, and they may still vote it out."""
-    watch, tier_map = ReplicaHealth("n1"), map_of(me, N2, N3)
-    watch.shard_turned(turn(1.0, "n2", "n3"))
-    assert wanted(watch, tier_map, 1.0) == []
-    watch.shard_turned(turn(2.0, "n2"))
-    assert [command.node for command in wanted(watch, tier_map, 2.0)] == ["n2"]
+    health, tier_map = ReplicaHealth("n1"), map_of(me, N2, N3)
+    health.shard_turned(turn(1.0, "n2", "n3"))
+    assert wanted(health, tier_map, 1.0) == []
+    health.shard_turned(turn(2.0, "n2"))
+    assert [command.node for command in wanted(health, tier_map, 2.0)] == ["n2"]
 
 
 def test_a_node_that_nobody_reports_replaces_all_replicas_that_confirm_nothing() -> None:
-    watch = ReplicaHealth("n1")
-    watch.shard_turned(turn(1.0, "n2", "n3"))
-    assert len(wanted(watch, map_of(N1, N2, N3), 1.0)) == 2
+    health = ReplicaHealth("n1")
+    health.shard_turned(turn(1.0, "n2", "n3"))
+    assert len(wanted(health, map_of(N1, N2, N3), 1.0)) == 2
 
 
 def test_a_node_without_room_serves_only_if_those_that_serve_lack_nothing() -> None:
-    watch, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
-    watch.shard_turned(replace(turn(10.0), is_full=True))
+    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
+    health.shard_turned(replace(turn(10.0), is_full=True))
     for now in (10.0, 11.0 + FILL_PATIENCE_S):
-        assert watch.proposals(tier_map, "i1", now, 0.5, others_have_all=False) == []
-        assert len(wanted(watch, tier_map, now)) == 1
+        assert health.proposals(tier_map, "i1", now, 0.5, others_have_all=False) == []
+        assert len(wanted(health, tier_map, now)) == 1

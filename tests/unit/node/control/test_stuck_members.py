@@ -28,7 +28,7 @@ def test_a_member_that_stays_at_its_map_is_reported_until_it_follows_again() -> 
     assert [report.node for report in world.of(ReportReachable)] == ["n2"]
 
 
-def test_it_is_not_reported_while_a_grant_to_it_lasts() -> None:
+def test_a_stuck_member_is_not_reported_while_a_grant_to_it_lasts() -> None:
     world = with_n2_stuck()
     world.run(STUCK_S + 0.2)
     version = world.stuck["n2"].version
@@ -49,7 +49,7 @@ def test_a_member_that_is_always_late_but_goes_on_is_not_reported() -> None:
     assert not world.of(ReportUnreachable)
 
 
-def test_without_a_quorum_its_grants_still_count() -> None:
+def test_a_stuck_member_still_gets_grants_without_a_quorum() -> None:
     world = with_n2_stuck()
     world.tell(LOST)
     world.run(2 * STUCK_S)

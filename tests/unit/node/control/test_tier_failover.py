@@ -57,7 +57,7 @@ def test_a_trip_is_over_once_the_map_has_brought_the_tier_back(
     assert tiers.is_tripped(Tier.COLD) is not is_back
 
 
-def test_it_may_rest_only_as_a_member_whose_tiers_all_work() -> None:
+def test_the_failover_is_idle_only_for_a_member_whose_tiers_all_work() -> None:
     tiers = TierFailover("n1", SETTINGS.recovery)
     for member in (None, ME, with_cold(**DOWN), with_cold(suspect=True)):
         tiers.use_member(member, 0.0, 0.5)

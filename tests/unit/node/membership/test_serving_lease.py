@@ -160,7 +160,7 @@ def test_a_follower_needs_a_majority_of_the_voters():
         (1, 3, 1, False, False),
     ],
 )
-def test_without_etcd_all_others_must_grant(
+def test_a_node_cut_off_from_etcd_needs_grants_from_all_others(
     up: int, out: int, grants: int, with_etcd: bool, without: bool
 ) -> None:
     names = [f"m{i}" for i in range(up + out)]
@@ -176,7 +176,7 @@ def test_without_etcd_all_others_must_grant(
 
 @pytest.mark.parametrize("arrives_late", [False, True])
 @pytest.mark.parametrize("under", [1, 2, 3])
-def test_what_a_member_granted_before_it_restarted_is_void(under: int, arrives_late: bool) -> None:
+def test_grants_from_before_a_members_restart_are_void(under: int, arrives_late: bool) -> None:
     lease = lease_of("n2", "n3")
     if not arrives_late:
         lease.pong("n2", 10.0, 8 * LEASE_S, under, 10.0, trusted=True)

@@ -71,7 +71,7 @@ def test_a_confirmation_of_another_incarnation_does_not_count():
     assert not ownership.is_settled
 
 
-def test_what_was_served_and_is_kept_stays_served_while_gains_settle():
+def test_kept_slots_stay_served_while_gained_ones_settle():
     ownership = settled("n1")
     kept = {s for s in range(SLOTS) if ownership.slots[s] == SlotState.SERVED}
     down = replace(THREE[1], state=NodeState.DOWN)
@@ -96,7 +96,7 @@ def test_lost_slots_stop_at_once_and_come_back_with_a_higher_floor():
     assert all(ownership.slots[s] == SlotState.SETTLING for s in lost)
 
 
-def test_a_new_incarnation_of_itself_starts_with_nothing():
+def test_a_new_incarnation_starts_without_slots():
     ownership = settled("n1")
     again = member("n1", incarnation="n1#1")
     ownership.use_map(tier_map(9, again, *THREE[1:]), 0.0)
@@ -104,7 +104,7 @@ def test_a_new_incarnation_of_itself_starts_with_nothing():
     assert all(ownership.gained[s] == 9 for s in range(SLOTS) if ownership.slots[s])
 
 
-def test_the_map_of_another_process_with_its_id_gives_it_nothing():
+def test_a_node_gets_no_slots_of_another_process_with_its_id():
     ownership = settled("n1")
     ownership.use_map(tier_map(9, member("n1", incarnation="stranger#0"), *THREE[1:]), 0.0)
     assert not any(ownership.slots)
@@ -124,7 +124,7 @@ def test_a_member_removed_while_up_is_given_time_to_stop():
     assert waits(ownership, 10.0)
 
 
-def test_one_voted_out_by_members_that_it_had_not_heard_of_is_given_the_time_of_a_lease():
+def test_a_successor_waits_a_lease_if_the_owner_did_not_know_all_who_voted():
     ownership = settled("n1", 1, THREE[:2])
     ownership.use_map(tier_map(2, THREE[0], THREE[1], replace(THREE[2], since_version=2)), 5.0)
     ownership.confirm("n3", THREE[2].incarnation, 2, 5.0)
@@ -134,7 +134,7 @@ def test_one_voted_out_by_members_that_it_had_not_heard_of_is_given_the_time_of_
     assert waits(ownership, 6.0)
 
 
-def test_one_voted_out_together_with_another_is_given_the_time_of_a_lease():
+def test_a_successor_waits_a_lease_if_two_members_went_out_together():
     """n1 and n3 report n2, n1 alone reports n3. When n2 goes, that one report is a majority, too,
     but n2 may have granted to n3 to the last. Then n2 comes back, and n3 has heard of nothing."""
     ownership = settled("n1")
@@ -146,7 +146,7 @@ def test_one_voted_out_together_with_another_is_given_the_time_of_a_lease():
     assert waits(ownership, 5.0)
 
 
-def test_one_voted_out_that_knew_all_who_voted_is_replaced_at_once():
+def test_a_successor_serves_at_once_if_the_owner_knew_all_who_voted():
     ownership = settled("n1", 1, THREE)
     down = replace(THREE[1], state=NodeState.DOWN, since_version=2)
     ownership.use_map(tier_map(2, THREE[0], down, THREE[2]), 6.0)
@@ -154,7 +154,7 @@ def test_one_voted_out_that_knew_all_who_voted_is_replaced_at_once():
     assert ownership.is_settled
 
 
-def test_one_that_was_voted_out_alone_serves_at_once_when_it_is_back():
+def test_a_returning_member_does_not_wait_for_its_own_old_lease():
     ownership = settled("n1")
     down = replace(THREE[0], state=NodeState.DOWN, since_version=2)
     ownership.use_map(tier_map(2, down, *THREE[1:]), 6.0)
@@ -178,7 +178,7 @@ def test_a_newcomer_that_finds_a_member_gone_waits_for_its_lease(state: NodeStat
 OUT = tuple(replace(r, admin=AdminState.OUT) for r in THREE[0].tiers)
 
 
-def test_a_peer_that_is_ahead_confirms_nothing_yet():
+def test_a_confirmation_of_a_newer_map_does_not_count_yet():
     """n1 goes out of service in map 2 and is back in map 3. It applies 1 and then 3 at once, so it
     never stops; n2, which took over in map 2, has not applied 3 yet. Both would serve."""
     back, two = settled("n1", 1, THREE[:2]), settled("n2", 1, THREE[:2])
@@ -207,7 +207,7 @@ def test_a_peer_that_had_another_ring_in_between_must_confirm_the_newest():
     assert count(two, SlotState.SERVED) == SLOTS
 
 
-def test_what_a_peer_said_early_counts_once_its_map_is_applied():
+def test_a_confirmation_of_a_newer_map_counts_once_that_is_applied():
     ownership = SlotOwnership("n1", "n1", FENCE_S)
     for node in ("n2", "n3"):
         ownership.confirm(node, f"{node}#0", 5, 0.0)
@@ -252,7 +252,7 @@ def test_a_node_that_serves_nothing_learns_that_it_has_joined():
         ("n1.cache:1", "n1.cache:1", False),
     ],
 )
-def test_a_process_waits_for_the_lease_of_the_one_before_unless_that_is_gone(
+def test_a_process_waits_for_its_predecessors_lease_unless_that_is_surely_dead(
     before: str, after: str, is_gone: bool
 ):
     old = replace(member("n1", incarnation="old#1"), address=before)
@@ -266,7 +266,7 @@ def test_a_process_waits_for_the_lease_of_the_one_before_unless_that_is_gone(
 
 
 @pytest.mark.parametrize("address", ["elsewhere:1", THREE[2].address])
-def test_slots_of_a_process_that_another_host_took_the_place_of_wait_for_its_lease(address: str):
+def test_the_slots_of_a_process_replaced_from_another_host_wait_for_its_lease(address: str):
     """The new process of n3 fills before it owns anything: the others take its slots at once,
     while the old one runs on, if elsewhere, with a lease."""
     ownership = settled("n1")

@@ -112,7 +112,7 @@ class World:
 # --- in order, once -------------------------------------------------------------------------------
 
 
-def test_messages_are_taken_in_their_order_each_once() -> None:
+def test_messages_are_applied_in_order_and_once() -> None:
     world = World()
     name = world.key_of("n1", "n3")
     assert world.take(2, [name], b"2") == Confirmed(
@@ -124,7 +124,7 @@ def test_messages_are_taken_in_their_order_each_once() -> None:
     assert world.value(name) == b"2"
 
 
-def test_puts_drops_and_times_are_taken() -> None:
+def test_puts_drops_and_touches_are_applied() -> None:
     world = World()
     a, b = world.key_of("n1", "n3"), world.key_of("n1", "n3", number=1)
     world.take(1, [a, b])
@@ -138,7 +138,7 @@ def test_puts_drops_and_times_are_taken() -> None:
     assert world.value(b) == b"v"
 
 
-def test_a_clear_takes_what_the_owner_has_and_nothing_of_others() -> None:
+def test_a_clear_removes_only_the_entries_of_its_owner() -> None:
     world = World()
     mine, theirs = world.key_of("n1", "n3"), world.key_of("n3", "n1")
     world.take(1, [mine])
@@ -171,7 +171,7 @@ def test_without_memory_a_copy_goes_to_the_disk() -> None:
 @pytest.mark.parametrize(
     "fields", [{"incarnation": "i0"}, {"to": "boot#0"}, {"to": ""}, {"node": "n9"}]
 )
-def test_what_is_of_another_incarnation_is_not_taken(fields: dict[str, object]) -> None:
+def test_a_message_of_another_incarnation_is_refused(fields: dict[str, object]) -> None:
     world = World()
     name = world.key_of("n1", "n3")
     answer = world.take(1, [name], **fields)
@@ -186,7 +186,7 @@ def test_a_message_from_a_newer_map_waits_until_that_is_applied() -> None:
     assert world.take(1, [world.key_of("n1", "n3")], version=2).applied == 1
 
 
-def test_a_message_from_before_the_keys_went_to_another_owner_and_back_is_not_taken() -> None:
+def test_a_message_from_before_the_keys_moved_away_and_back_is_refused() -> None:
     """It was in flight all along. n2 owned the key in between and overwrote it."""
     world = World(map_of(1, N1, N2, N3, N4, replicas=3))
     name = world.key_of("n1", "n2", "n3")
@@ -202,7 +202,7 @@ def test_a_message_from_before_the_keys_went_to_another_owner_and_back_is_not_ta
     assert world.value(name) == b"now"
 
 
-def test_a_message_from_before_a_gap_is_not_taken_after_it() -> None:
+def test_a_message_from_before_a_gap_is_refused_after_it() -> None:
     """n2 replicated the slot in between instead, and the owner's writes of that time did not come
     here."""
     world = World(map_of(1, N1, replace(N2, state=NodeState.DOWN), N3, N4))
@@ -217,7 +217,7 @@ def test_a_message_from_before_a_gap_is_not_taken_after_it() -> None:
     assert world.value(name) is None
 
 
-def test_of_two_streams_the_older_one_is_over() -> None:
+def test_a_new_stream_ends_the_older_one() -> None:
     world = World()
     name = world.key_of("n1", "n3")
     world.take(1, [name], epoch=2)
@@ -226,7 +226,7 @@ def test_of_two_streams_the_older_one_is_over() -> None:
     assert world.value(name) == b"v"
 
 
-def test_a_stream_that_restarts_hides_what_came_before() -> None:
+def test_a_stream_that_restarts_hides_the_earlier_entries() -> None:
     world = World()
     a, b = world.key_of("n1", "n3"), world.key_of("n2", "n3")
     world.take(1, [a])
@@ -240,7 +240,7 @@ def test_a_stream_that_restarts_hides_what_came_before() -> None:
 # --- when the owner goes --------------------------------------------------------------------------
 
 
-def test_when_the_owner_goes_its_keys_are_here() -> None:
+def test_a_replica_serves_its_entries_when_the_owner_goes() -> None:
     world = World()
     name = world.key_of("n1", "n3")
     world.take(1, [name])
@@ -256,7 +256,7 @@ def name_of(rid: int, left_ms: int = 500, counts: bool = False) -> bytes:
     return CLIENT + first.to_bytes(8, "big") + left_ms.to_bytes(4, "big")
 
 
-def test_the_names_of_writes_are_remembered_with_what_they_were_answered() -> None:
+def test_the_names_of_writes_are_remembered_with_their_answers() -> None:
     world = World()
     name = world.key_of("n1", "n3")
     world.take(1, [name], names=name_of(7))
@@ -274,7 +274,7 @@ def test_the_names_of_writes_are_remembered_with_what_they_were_answered() -> No
 
 
 @pytest.mark.parametrize("value", [b"", b"x", b"9" * 5000, b"99999999999999999999", b"1_0", b" 1"])
-def test_a_count_that_is_no_number_is_kept_and_its_name_is_not(value: bytes) -> None:
+def test_an_incr_with_an_invalid_value_is_stored_but_not_remembered(value: bytes) -> None:
     world = World()
     name = world.key_of("n1", "n3")
     assert world.take(1, [name], value, names=name_of(8, counts=True)).applied == 1
@@ -285,7 +285,7 @@ def test_a_count_that_is_no_number_is_kept_and_its_name_is_not(value: bytes) -> 
 # --- missing entries ------------------------------------------------------------------------------
 
 
-def test_the_owners_are_asked_for_what_is_missing_until_they_have_sent_it() -> None:
+def test_owners_are_asked_for_incomplete_slots_until_they_have_sent_them() -> None:
     world = World()
     replica_state = world.shard.replica_state
     wanted = replica_state.wanted()

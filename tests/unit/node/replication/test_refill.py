@@ -52,7 +52,7 @@ def test_a_tier_that_comes_back_with_its_entries_needs_no_refill() -> None:
     assert sum(node.counter("filled_entries") for node in cluster.nodes.values()) < 10
 
 
-def test_an_owner_without_room_passes_on_what_its_other_replica_has() -> None:
+def test_an_owner_without_room_refills_one_replica_from_the_other() -> None:
     cluster, values = filled(count=400)
     cluster.change("n3", state=NodeState.DOWN)
     cluster.settle()
@@ -77,7 +77,7 @@ def test_a_loss_during_a_refill_is_not_covered_by_it() -> None:
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
-def test_a_refill_is_never_far_ahead_of_what_is_confirmed() -> None:
+def test_a_refill_is_never_far_ahead_of_the_confirmations() -> None:
     cluster, _ = filled(1500)
     cluster.recover("n2", Tier.COLD)
     cluster.holds = lambda message: message.kind is Kind.REPLICATE
@@ -129,7 +129,7 @@ def test_a_replica_with_too_many_marks_slows_prefix_deletes(
     assert cluster.ask("n1", DeletePrefix(key("p"), 0))[0] is Status.OK
 
 
-def test_what_is_written_while_it_is_read_is_not_followed_by_the_older_value() -> None:
+def test_a_refill_does_not_overwrite_a_write_made_while_it_read_the_key() -> None:
     cluster, values = filled()
     cluster.recover("n2", Tier.COLD)
     cluster["n1"].holds_cold = True
@@ -168,7 +168,7 @@ def test_reads_push_nothing_out_of_memory_while_the_disk_fails(is_noticed: bool)
 
 
 @pytest.mark.parametrize(("lent", "drops"), [(tiering.LENT_WHILE_OUT_BYTES, False), (MiB, True)])
-def test_what_was_on_its_way_to_a_disk_that_fails_waits_for_it_in_memory(
+def test_entries_on_their_way_to_a_failing_disk_wait_in_memory(
     monkeypatch: pytest.MonkeyPatch, lent: int, drops: bool
 ) -> None:
     monkeypatch.setattr(tiering, "LENT_WHILE_OUT_BYTES", lent)
@@ -327,7 +327,7 @@ def test_a_restart_of_a_minute_copies_nothing_to_the_others() -> None:
 
 
 @pytest.mark.parametrize("why", ["it stays away", "another stops", "a tier is drained"])
-def test_the_others_copy_after_all(why: str) -> None:
+def test_the_others_copy_a_stopped_nodes_share_when_they_cannot_wait_for_it(why: str) -> None:
     cluster, values = stopped()
     if why == "it stays away":
         cluster.tick(RESTART_S)

@@ -57,7 +57,7 @@ def scanned(cluster: Cluster, node: str, to_delete: bool = False) -> list[bytes]
 
 @pytest.mark.parametrize("keep", [False, True])
 @pytest.mark.parametrize("tier", TIERS)
-def test_a_tier_that_fails_takes_nothing_with_it_that_replicas_have(tier: Tier, keep: bool) -> None:
+def test_entries_of_a_failed_tier_are_read_from_the_replicas(tier: Tier, keep: bool) -> None:
     cluster = Cluster()
     values = cluster.fill(map(key, range(200)))
     cluster.fail("n1", tier)
@@ -114,7 +114,7 @@ CHANGES: dict[str, tuple[Change, bytes | None]] = {
 
 @pytest.mark.parametrize("what", CHANGES)
 @pytest.mark.parametrize("when", ["unconfirmed at the question", "before the answer arrives"])
-def test_what_a_replica_said_before_a_change_is_not_taken(what: str, when: str) -> None:
+def test_a_replicas_answer_is_discarded_if_the_key_has_changed_since(what: str, when: str) -> None:
     (cluster, name), (change, expected) = lost(), CHANGES[what]
 
     def change_and_lose() -> None:
@@ -148,7 +148,7 @@ def dependent(name: bytes) -> dict[str, Fields]:
 
 
 @pytest.mark.parametrize("verb", dependent(b""))
-def test_no_answer_of_the_replica_is_never_taken_for_absent(verb: str) -> None:
+def test_a_silent_replica_does_not_make_a_key_absent(verb: str) -> None:
     cluster, name = lost()
     cluster.holds = lambda message: True
     rid = cluster.send("n1", dependent(name)[verb])
@@ -167,7 +167,7 @@ def test_a_key_that_a_change_found_absent_is_gone_from_the_replicas_too(verb: st
     assert cluster.get(name) is None
 
 
-def test_a_scan_for_a_delete_lists_what_only_the_replica_has_not_evicted() -> None:
+def test_a_scan_for_a_delete_lists_keys_that_only_the_replica_still_has() -> None:
     cluster = Cluster(cold=2**20)
     values = cluster.fill(cluster.keys_of("n1", "n2", count=20))
     cluster.fill(cluster.keys_of("n1", "n3", count=120))

@@ -52,7 +52,7 @@ def hidden(replica_state: ReplicaState, slots: list[int], born: int) -> set[int]
 # --- one map after the other ----------------------------------------------------------------------
 
 
-def test_what_this_process_never_kept_has_no_floor_and_what_it_keeps_not_is_invisible() -> None:
+def test_a_slot_kept_for_the_first_time_has_no_floor_and_other_slots_are_invisible() -> None:
     replica_state = state_after(map_of(1, *ALL))
     kept = [s for s in range(SLOTS) if "n3" in replica_state.table[s]]
     assert {replica_state.floors[s] for s in kept} == {0}
@@ -72,14 +72,14 @@ def test_a_slot_that_came_back_has_the_floor_of_its_new_era() -> None:
     assert replica_state.era > era
 
 
-def test_what_is_kept_through_the_changes_of_others_stays_visible() -> None:
+def test_slots_kept_while_other_members_change_stay_visible() -> None:
     replica_state = state_after(map_of(1, *ALL))
     era, kept = replica_state.era, [s for s in range(SLOTS) if "n3" in replica_state.table[s]]
     replica_state.use_map(map_of(2, N1, N2, N3, down(N4, 2)))
     assert not hidden(replica_state, kept, era)
 
 
-def test_a_copy_that_becomes_the_owner_has_all_at_once() -> None:
+def test_a_replica_that_becomes_the_owner_is_complete_at_once() -> None:
     replica_state = state_after(map_of(1, *ALL))
     copies = slots_where(replica_state, "n1", "n3")
     era = replica_state.era
@@ -97,14 +97,14 @@ def test_a_new_incarnation_begins_with_nothing() -> None:
     assert hidden(replica_state, kept, era) == set(kept)
 
 
-def test_another_process_under_its_name_is_not_it() -> None:
+def test_a_node_keeps_nothing_for_another_process_with_its_id() -> None:
     replica_state = state_after(map_of(1, *ALL))
     assert replica_state.use_map(map_of(2, N1, N2, replace(N3, incarnation="other#1"), N4))
     assert not any(keeps(replica_state, s) for s in range(SLOTS))
     assert replica_state.is_whole
 
 
-def test_a_member_that_fills_keeps_what_it_will_own_and_owns_nothing() -> None:
+def test_a_filling_member_replicates_its_future_slots_and_owns_none() -> None:
     replica_state = state_after(map_of(1, N1, N2, replace(N3, filling=True), N4))
     kept = [s for s in range(SLOTS) if keeps(replica_state, s)]
     ring = ring_of(map_of(1, *ALL))
@@ -115,7 +115,7 @@ def test_a_member_that_fills_keeps_what_it_will_own_and_owns_nothing() -> None:
 # --- owners that change ---------------------------------------------------------------------------
 
 
-def test_two_copies_of_an_owner_that_is_gone_may_differ() -> None:
+def test_two_replicas_of_a_lost_owner_may_differ() -> None:
     """The last writes of n1 reached n2 and not n3, and n2 answers reads with them at once. n3 gets
     them from n2 (`test_tail`), but not their names: it must not answer a retry as if it knew."""
     replica_state = state_after(map_of(1, *ALL, replicas=3))
@@ -132,7 +132,7 @@ def test_two_copies_of_an_owner_that_is_gone_may_differ() -> None:
     assert all(replica_state.since[s] > era for s in both)
 
 
-def test_an_owner_that_keeps_a_copy_for_the_next_has_all_that_it_has() -> None:
+def test_an_owner_that_becomes_a_replica_keeps_its_entries() -> None:
     """n3 fills, serves, and owns what n4 had: n4 was the owner and knows no less."""
     filling = replace(N3, filling=True)
     replica_state = state_after(map_of(1, N1, N2, filling, N4), node="n4")
@@ -147,7 +147,7 @@ def test_an_owner_that_keeps_a_copy_for_the_next_has_all_that_it_has() -> None:
 # --- maps that were not seen ----------------------------------------------------------------------
 
 
-def test_after_a_gap_copies_are_worth_nothing() -> None:
+def test_skipped_maps_hide_replicated_entries() -> None:
     """Another node may have owned them in between, and replicated to other nodes."""
     replica_state = state_after(map_of(1, *ALL))
     copies = [s for s in range(SLOTS) if "n3" in replica_state.table[s][1:]]
@@ -156,7 +156,7 @@ def test_after_a_gap_copies_are_worth_nothing() -> None:
     assert hidden(replica_state, copies, era) == set(copies)
 
 
-def test_an_owner_keeps_what_it_has_whatever_was_in_between() -> None:
+def test_skipped_maps_do_not_hide_an_owners_entries() -> None:
     """No other node can have served before this one confirmed the map that allows it."""
     replica_state = state_after(map_of(1, *ALL))
     owned = [s for s in range(SLOTS) if replica_state.owner_of(s) == "n3"]
@@ -165,7 +165,7 @@ def test_an_owner_keeps_what_it_has_whatever_was_in_between() -> None:
     assert not hidden(replica_state, owned, era)
 
 
-def test_a_map_that_changes_nothing_here_changes_nothing() -> None:
+def test_a_map_with_the_same_holders_changes_no_floor() -> None:
     replica_state = state_after(map_of(1, *ALL))
     before = replica_state.era, list(replica_state.floors)
     assert not replica_state.use_map(map_of(2, *ALL))
@@ -178,7 +178,7 @@ def test_a_map_that_changes_nothing_here_changes_nothing() -> None:
 # --- the writes of the owners ---------------------------------------------------------------------
 
 
-def test_it_is_whole_when_each_owner_has_filled_what_it_owns() -> None:
+def test_a_node_is_whole_once_every_owner_has_filled_its_slots() -> None:
     replica_state = state_after(map_of(1, *ALL))
     wanted = replica_state.wanted()
     assert set(wanted) == {"n1", "n2", "n4"}
@@ -191,7 +191,7 @@ def test_it_is_whole_when_each_owner_has_filled_what_it_owns() -> None:
     assert replica_state.is_whole
 
 
-def test_where_the_thread_was_lost_what_came_before_is_hidden() -> None:
+def test_missed_writes_hide_the_earlier_entries_of_that_owner() -> None:
     replica_state = state_after(map_of(1, *ALL))
     for owner, slots in replica_state.wanted().items():
         replica_state.filled(owner, tuple(slots))
@@ -207,7 +207,7 @@ def test_where_the_thread_was_lost_what_came_before_is_hidden() -> None:
 # --- newly kept slots -----------------------------------------------------------------------------
 
 
-def test_what_is_kept_is_new_for_as_long_as_a_call_may_ask_that_began_before() -> None:
+def test_a_slot_is_new_for_as_long_as_an_earlier_call_may_be_retried() -> None:
     replica_state = state_after(map_of(1, *ALL))
     replica_state.note_time(100.0)
     slot = slots_where(replica_state, "n1", "n3")[0]
@@ -216,7 +216,7 @@ def test_what_is_kept_is_new_for_as_long_as_a_call_may_ask_that_began_before() -
 
 
 @pytest.mark.parametrize("is_noted_at_once", [True, False])
-def test_what_restarted_when_the_thread_was_lost_is_new(is_noted_at_once: bool) -> None:
+def test_a_slot_is_new_again_after_missed_writes(is_noted_at_once: bool) -> None:
     replica_state = state_after(map_of(1, *ALL))
     replica_state.note_time(100.0)
     slot = slots_where(replica_state, "n1", "n3")[0]
@@ -253,7 +253,7 @@ def test_the_new_owner_counts_the_slots_that_lost_both_holders_at_once() -> None
 def test_a_slot_is_counted_as_lost_once_until_it_is_complete_again(is_refilled: bool) -> None:
     """In a minority the node has given up the other holder, which is then voted out."""
     completeness = Completeness()
-    replica_state = ReplicaState("n3", f"{node}-boot", completeness)
+    replica_state = ReplicaState("n3", "n3-boot", completeness)
     replica_state.use_map(map_of(1, *ALL))
     shared = slots_where(replica_state, "n3", "n1")
     completeness.complete(range(SLOTS))

@@ -20,7 +20,7 @@ from tiercluster.node.tiers.entry import NEVER
 from .sender_world import N1, N2, N3, World
 
 
-def test_what_another_owns_by_now_is_not_filled() -> None:
+def test_a_slot_that_has_moved_away_is_not_refilled() -> None:
     """The member that is filled first owns the slots; this one was filling a third. Its messages
     would be refused, and all behind them would wait."""
     fills = [replace(member, filling=True) for member in (N2, N3)]
@@ -48,7 +48,7 @@ def test_the_writes_of_a_turn_go_in_one_message_to_each_replica() -> None:
     assert world.flush() == []
 
 
-def test_a_message_is_closed_when_it_has_enough() -> None:
+def test_a_message_is_closed_at_its_limits() -> None:
     world = World()
     name = world.key_to("n2")
     for _ in range(MESSAGE_OPS + 1):
@@ -56,7 +56,7 @@ def test_a_message_is_closed_when_it_has_enough() -> None:
     assert [len(m.keys) for _, m in world.flush()] == [MESSAGE_OPS, 1]
 
 
-def test_a_clear_is_the_last_of_its_message_and_the_end_of_a_fill_is_not() -> None:
+def test_a_clear_closes_its_message_and_the_end_of_a_refill_does_not() -> None:
     world = World()
     name = world.key_to("n2")
     world.put(name)
@@ -75,7 +75,7 @@ def test_a_clear_is_the_last_of_its_message_and_the_end_of_a_fill_is_not() -> No
     ]
 
 
-def test_what_nobody_confirms_is_sent_again_less_and_less_often() -> None:
+def test_unconfirmed_messages_are_resent_with_backoff() -> None:
     world = World()
     world.put(world.key_to("n2"))
     first = world.flush()
@@ -87,7 +87,7 @@ def test_what_nobody_confirms_is_sent_again_less_and_less_often() -> None:
     assert world.tick(100.0) == []
 
 
-def test_what_is_refused_is_sent_again_after_a_short_pause_together_with_what_came_after() -> None:
+def test_a_refused_message_and_its_successors_are_resent_after_a_short_pause() -> None:
     world = World()
     name = world.key_to("n2")
     world.put(name)
@@ -132,7 +132,7 @@ def test_a_long_queue_that_was_refused_is_sent_to_its_end() -> None:
     assert world.released() == [(1, True)]
 
 
-def test_the_time_that_is_left_is_told_when_it_is_sent() -> None:
+def test_a_message_carries_the_ttl_that_is_left_when_it_is_sent() -> None:
     world = World()
     name = world.key_to("n2")
     world.streams.put(slot_of(name), name, 1, 0, world.now + 10.0, b"v")
@@ -153,7 +153,7 @@ def test_an_answer_of_another_incarnation_or_stream_confirms_nothing() -> None:
     assert world.streams.is_busy
 
 
-def test_a_peer_that_lags_too_far_behind_takes_no_more() -> None:
+def test_the_stream_to_a_peer_that_lags_too_far_is_full() -> None:
     world = World()
     name, other = world.key_to("n2"), world.key_to("n3")
     value = bytes(2**20)
@@ -195,7 +195,7 @@ def test_a_write_after_a_quiet_time_makes_nobody_unreachable() -> None:
     assert world.streams.unreachable(world.now, 0.5) == set()
 
 
-def test_a_peer_that_answers_no_ping_is_unreachable_and_a_stall_of_our_own_proves_nothing() -> None:
+def test_a_peer_that_answers_no_ping_is_unreachable_unless_this_node_stalled() -> None:
     world = World()
     world.tick(0.6)
     assert world.streams.unreachable(world.now, 0.5) == {"n2", "n3"}
@@ -231,4 +231,4 @@ def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order(
         ("n2", (first, second, first), (7, 9, 10), b"\1\3\4", (1, 3, 4), (None, None, 1.0)),
         ("n3", (other,), (8,), b"\2", (2,), (5.0,)),
     ]
-    assert all(world.streams._answers.is_dirty((name,)) for name in keys)
+    assert all(map(world.must_wait, keys))

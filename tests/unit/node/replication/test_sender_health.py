@@ -34,23 +34,24 @@ def replica_state(node: str, *maps: TierMap) -> ReplicaState:
 
 
 @pytest.mark.parametrize("version", [5, 6])
-def test_that_a_node_has_all_counts_only_by_the_map_in_which_it_fills(version: int) -> None:
+def test_a_node_is_whole_only_by_a_report_under_the_map_in_which_it_fills(version: int) -> None:
     """Before, it misses nothing, for it keeps nothing."""
-    watch = ReplicaHealth("n2")
+    health = ReplicaHealth("n2")
     tier_map = with_3_replicas(6, ALL[0], replace(ALL[1], filling=True), ALL[2])
-    watch.shard_turned(ShardTurn(1.0, frozenset(), version, whole=True))
-    wanted = [proposal.command for proposal in watch.proposals(tier_map, "n2#1", 1.0, 0.5)]
+    health.shard_turned(ShardTurn(1.0, frozenset(), version, whole=True))
+    wanted = [proposal.command for proposal in health.proposals(tier_map, "n2#1", 1.0, 0.5)]
     assert [type(command) for command in wanted] == [NodeFilled] * (version == 6)
 
 
-def test_a_peer_that_is_silent_counts_only_by_a_map_of_this_incarnation() -> None:
-    watch = ReplicaHealth("n2")
+def test_a_peers_silence_counts_only_under_a_map_of_this_incarnation() -> None:
+    health = ReplicaHealth("n2")
     silent = frozenset({"n1"})
-    watch.shard_turned(ShardTurn(1.0, frozenset(), 5, True, silent))
-    assert not watch.proposals(with_3_replicas(6, *ALL), "n2#1", 1.0, 0.5)
-    watch.shard_turned(ShardTurn(1.1, frozenset(), 6, True, silent))
+    health.shard_turned(ShardTurn(1.0, frozenset(), 5, True, silent))
+    assert not health.proposals(with_3_replicas(6, *ALL), "n2#1", 1.0, 0.5)
+    health.shard_turned(ShardTurn(1.1, frozenset(), 6, True, silent))
     wanted = [
-        proposal.command for proposal in watch.proposals(with_3_replicas(6, *ALL), "n2#1", 1.1, 0.5)
+        proposal.command
+        for proposal in health.proposals(with_3_replicas(6, *ALL), "n2#1", 1.1, 0.5)
     ]
     assert [type(command) for command in wanted] == [CopiesApart]
 
@@ -70,26 +71,26 @@ def test_a_peer_is_silent_only_since_this_node_has_pinged_it() -> None:
     assert streams.unreachable(9.6, 0.5) == {"n1", "n3"}
 
 
-def test_a_new_incarnation_is_not_silent_because_the_one_before_it_was() -> None:
+def test_a_new_incarnation_does_not_inherit_the_silence_of_the_last() -> None:
     streams = streams_of(with_3_replicas(5, *ALL))
     streams.contact.pong_received("n1", 8.9)
     again = replace(member("n3", 2), since_version=6)
     tier_map = with_3_replicas(6, *ALL[:2], again)
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)
     assert not streams.unreachable(9.1, 0.5)
-    watch = ReplicaHealth("n2")
-    watch.proposals(with_3_replicas(5, *ALL), "n2#1", 8.0, 0.5)
-    watch.shard_turned(ShardTurn(9.0, frozenset(), 5, True, frozenset({"n3"})))
-    assert not watch.proposals(tier_map, "n2#1", 9.0, 0.5)
+    health = ReplicaHealth("n2")
+    health.proposals(with_3_replicas(5, *ALL), "n2#1", 8.0, 0.5)
+    health.shard_turned(ShardTurn(9.0, frozenset(), 5, True, frozenset({"n3"})))
+    assert not health.proposals(tier_map, "n2#1", 9.0, 0.5)
 
 
-def test_a_node_that_is_apart_from_an_owner_that_serves_does_not_have_all() -> None:
-    watch = ReplicaHealth("n2")
+def test_a_node_that_is_apart_from_a_serving_owner_is_not_filled() -> None:
+    health = ReplicaHealth("n2")
     filling = replace(ALL[1], filling=True, apart=("n1",))
-    watch.shard_turned(ShardTurn(1.0, frozenset(), 6, True))
-    assert not watch.proposals(with_3_replicas(6, ALL[0], filling, ALL[2]), "n2#1", 1.0, 0.5)
-    assert watch.proposals(with_3_replicas(6, down(ALL[0], 6), filling, ALL[2]), "n2#1", 1.0, 0.5)
+    health.shard_turned(ShardTurn(1.0, frozenset(), 6, True))
+    assert not health.proposals(with_3_replicas(6, ALL[0], filling, ALL[2]), "n2#1", 1.0, 0.5)
+    assert health.proposals(with_3_replicas(6, down(ALL[0], 6), filling, ALL[2]), "n2#1", 1.0, 0.5)
     together = replace(filling, apart=())
-    assert not watch.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.0, 0.5)
-    watch.shard_turned(ShardTurn(1.1, frozenset(), 7, True))
-    assert watch.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.1, 0.5)
+    assert not health.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.0, 0.5)
+    health.shard_turned(ShardTurn(1.1, frozenset(), 7, True))
+    assert health.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.1, 0.5)

@@ -55,7 +55,7 @@ def entry(cluster: Cluster, node: str, name: bytes) -> tuple[bytes, float] | Non
 
 
 @pytest.mark.parametrize("changes", CHANGES)
-def test_a_new_owner_sends_on_what_reached_only_itself(changes: str) -> None:
+def test_a_new_owner_sends_on_the_changes_that_only_it_got(changes: str) -> None:
     cluster, name = three()
     cluster.holds = lambda message: message.node == "n3"
     change(cluster, name, changes)
@@ -175,13 +175,13 @@ def test_only_slots_with_unsettled_changes_are_copied_again() -> None:
     assert sum(node.counter("filled_entries") for node in cluster.nodes.values()) <= 3
 
 
-def test_with_two_copies_nothing_is_remembered() -> None:
+def test_no_tail_is_kept_with_two_copies() -> None:
     cluster = Cluster()
     cluster.fill(map(key, range(20)), 100)
     assert not any(node.shard.sender.tail for node in cluster.nodes.values())
 
 
-def test_writes_wait_while_a_replica_has_too_much_to_remember(
+def test_writes_are_shed_while_a_replicas_tail_is_too_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sender, "MOST_UNSETTLED_BYTES", 5000)

@@ -134,7 +134,7 @@ def test_writes_are_shed_while_a_copy_lags_too_far_behind_and_refused_for_good()
     assert status(second) is Status.OK
 
 
-def test_in_a_minority_answers_wait_for_nobody_and_afterwards_the_peers_forget() -> None:
+def test_a_minority_answers_without_its_replicas_and_later_tells_them_of_the_gap() -> None:
     world = World(on_quorum_loss="serve")
     name = key_of("n1", "n2")
     world.pass_by(0.1)
@@ -206,7 +206,7 @@ def test_the_control_worker_hears_of_a_replica_that_confirms_nothing() -> None:
         world.now += 0.1
         world.step(TurnBegan(world.now))
         world.granted()
-    assert world.turns[-1].unreachable == {"n2"}
+    assert world.turns[-1].unreachable == world.turns[-1].lagging == {"n2"}
     assert not world.turns[-1].whole
 
 

@@ -15,6 +15,7 @@ from tests.unit.node.replicas_world import (
     key_of,
     named,
     replicated,
+    settle,
     status,
     taken_over,
 )
@@ -41,7 +42,7 @@ from tiercluster.node.tiers.entry import HOT, ORPHAN
 from tiercluster.tiermap import NodeState
 
 
-def test_a_retry_of_what_waits_waits_and_then_both_are_told_the_same() -> None:
+def test_a_retry_of_a_held_write_waits_and_gets_the_same_answer() -> None:
     world = World()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     world.begin(1, put(key_of("n1", "n2")), b"v", retry=True)
@@ -55,7 +56,7 @@ def test_a_retry_of_what_waits_waits_and_then_both_are_told_the_same() -> None:
     assert again.fields == first.fields
 
 
-def test_what_waits_is_answered_where_it_was_asked_last_too() -> None:
+def test_a_held_write_is_also_answered_on_the_connection_of_its_retry() -> None:
     """The connection by which it came first may be gone: the retry must not wait for another."""
     world = World()
     fields = put(key_of("n1", "n2"))
@@ -68,7 +69,7 @@ def test_what_waits_is_answered_where_it_was_asked_last_too() -> None:
     assert not world.core._requests._again
 
 
-def test_a_whole_clear_that_has_moved_is_done_when_it_is_asked_again() -> None:
+def test_a_prefix_delete_that_was_answered_as_moved_succeeds_when_retried() -> None:
     """Its retry names the first request, and goes to the same node."""
     two = map_of(2, N1, N2, down(N3, 1))
     world = World(two)
@@ -84,7 +85,7 @@ def test_a_whole_clear_that_has_moved_is_done_when_it_is_asked_again() -> None:
     assert status(again) is Status.OK
 
 
-def test_what_may_be_done_twice_is_done_where_the_key_went_away_and_came_back() -> None:
+def test_after_a_key_left_and_came_back_a_set_is_retried_and_an_incr_is_unknown() -> None:
     """n1's own memory of the write says only that it had moved."""
     two = map_of(2, N1, N2, down(N3, 1))
     world = World(two)
@@ -141,7 +142,7 @@ def told_by(
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_a_write_that_this_node_was_told_of_and_has_dropped_since_is_not_said_to_be_done(
+def test_a_replicated_write_that_was_dropped_since_is_not_reported_as_done(
     counts: bool,
 ) -> None:
     """n1 fills. n3 sends it a write that n2 misses, and dies. n2 then owns the key without that
@@ -174,7 +175,7 @@ def test_a_write_that_this_node_was_told_of_and_has_dropped_since_is_not_said_to
         assert (status(answer), found.body) == (Status.OK, b"6")
 
 
-def test_the_next_owner_answers_the_retry_of_what_it_has_a_copy_of() -> None:
+def test_the_next_owner_repeats_the_answer_of_a_replicated_write() -> None:
     world = World()
     counter, name = key_of("n3", "n1"), key_of("n3", "n1", 1)
     replicated(world, counter, b"5", named(70, counts=True))
@@ -191,7 +192,7 @@ def test_the_next_owner_answers_the_retry_of_what_it_has_a_copy_of() -> None:
     assert again.fields == counted.fields
 
 
-def test_that_answer_waits_until_the_other_replica_has_the_write_too() -> None:
+def test_a_repeated_answer_waits_until_the_other_replica_has_the_write() -> None:
     world, counter = World(map_of(1, N1, N2, N3, replicas=3)), key_of("n3", "n1")
     replicated(world, counter, b"5", named(70, counts=True), position=100)
     world.use(map_of(2, N1, N2, down(N3, 2), replicas=3))
@@ -203,7 +204,7 @@ def test_that_answer_waits_until_the_other_replica_has_the_write_too() -> None:
     assert status(answer) is Status.OK
 
 
-def test_what_it_was_not_told_of_is_done_if_it_was_told_of_all() -> None:
+def test_an_unseen_incr_is_applied_by_a_node_that_has_long_held_the_slot() -> None:
     world = World()
     counter = key_of("n3", "n1")
     replicated(world, counter, b"5", b"")
@@ -217,7 +218,7 @@ def test_what_it_was_not_told_of_is_done_if_it_was_told_of_all() -> None:
     assert reply.fields.value == 6
 
 
-def test_it_cannot_tell_for_a_key_that_it_took_over_too_recently() -> None:
+def test_an_unseen_incr_or_add_is_unknown_to_a_node_that_is_new_to_the_slot() -> None:
     world = World()
     counter, name = key_of("n3", "n1"), key_of("n3", "n1", 1)
     replicated(world, counter, b"5", b"")
@@ -232,14 +233,21 @@ def test_it_cannot_tell_for_a_key_that_it_took_over_too_recently() -> None:
 
 
 def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again() -> None:
-    """n1 skips a map and owns the key, which it must fetch from n3. n3 has not got that map when
-    the INCR is first sent, so it may have applied it (decision 0034)."""
-    world, counter = World(map_of(1, replace(N1, filling=True), N2, N3)), key_of("n1", "n3")
+    """n1 is apart from n3, which is removed by force. n3 and its replica have not got that map when
+    the INCR is first sent, so they may have applied it (decision 0034)."""
+    n1, n4 = replace(N1, apart=("n3",)), replace(N2, id="n4", incarnation="i4")
+    before, after = (
+        map_of(1, n1, N2, N3, n4),
+        map_of(2, n1, N2, replace(N3, state=NodeState.LEFT), n4),
+    )
+    moves = [*zip(holders(before), holders(after), strict=True)]
+    names = (key(f"k{i}") for i in range(2000))
+    counter = next(k for k in names if moves[slot_of(k)] == (("n3", "n2"), ("n1", "n2")))
+    world = World(before)
     world.now += NEW_S
-    world.use(map_of(3, N1, N2, N3))
+    world.use(after)
     began = world.now + 0.01
-    world.now += 0.1
-    world.granted()
+    settle(world)
     again = world.begin(1, Incr(counter, 1, 1, None), prior=70, began=began)
     assert status(again) is Status.UNKNOWN_OUTCOME
 

@@ -25,7 +25,7 @@ def test_a_write_is_known_until_its_deadline() -> None:
         assert len(log) == 0
 
 
-def test_one_write_with_a_deadline_far_away_spoils_no_retry_of_others() -> None:
+def test_a_write_with_a_distant_deadline_does_not_make_other_retries_unknown() -> None:
     """A client that gives its calls an hour is enough for that, and a hostile one that gives them
     a century."""
     log = RequestDedup(limit=100)
@@ -39,7 +39,7 @@ def test_one_write_with_a_deadline_far_away_spoils_no_retry_of_others() -> None:
     assert log.knows(b"patient-", 1)
 
 
-def test_a_retry_that_may_be_a_forgotten_write_is_told_so() -> None:
+def test_a_retry_is_unknown_if_its_write_may_have_been_forgotten() -> None:
     log = RequestDedup(limit=1)
     for late in (1.0, LONG_S + 1.0):
         log.begin(CLIENT, 1, late, 0.0)

@@ -75,7 +75,7 @@ AT = LEAP + 4
         (Recovered("b:1", "n1#1", 0, "", AT), [RivalMet(AT, AT)]),  # the lost voters went on
     ],
 )
-def test_control_hears_of_a_history_that_ours_gives_way_to_or_overrules(
+def test_control_is_told_of_a_history_that_overrules_ours_or_must_be_overruled(
     told: Recovered, news: list[object], is_answer: bool
 ) -> None:
     world = World(replace(OURS, version=AT + 5, recovered_in=AT, recovery="m"))

@@ -87,7 +87,7 @@ def test_the_answer_has_all_keys_if_the_rest_waits_for_the_disk() -> None:
     assert stored.versions[0] == 7 < stored.versions[1]
 
 
-def test_of_a_key_that_a_batch_has_twice_the_last_value_stays() -> None:
+def test_a_retried_batch_with_a_duplicate_key_leaves_the_last_value() -> None:
     world = World()
     replicated(world, ONE, b"A", BATCH)
     taken_over(world)

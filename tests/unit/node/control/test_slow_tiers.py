@@ -50,7 +50,7 @@ def filled(state: MapState) -> MapState:
 # --- the meter ----------------------------------------------------------------------------------
 
 
-def test_a_pace_is_the_slowest_of_twenty_to_a_quarter() -> None:
+def test_a_pace_is_the_95th_percentile_within_a_quarter() -> None:
     meter = LatencyMeter(10.0)
     for number in range(100):
         meter.record(0.05 if number >= 95 else 0.001, 1.0)
@@ -60,7 +60,7 @@ def test_a_pace_is_the_slowest_of_twenty_to_a_quarter() -> None:
     assert meter.pace(1.0) == Pace(pytest.approx(0.05, rel=0.25), 105)
 
 
-def test_a_pace_forgets_what_is_older_than_its_window() -> None:
+def test_a_pace_forgets_operations_older_than_its_window() -> None:
     meter = LatencyMeter(10.0)
     meter.record(0.05, 0.0)
     assert meter.pace(5.0).operations == 1
@@ -70,7 +70,7 @@ def test_a_pace_forgets_what_is_older_than_its_window() -> None:
 
 
 @pytest.mark.parametrize("took_s", [0.0, 1e-6, 1.0, 59.0, 3600.0])
-def test_any_duration_has_its_place(took_s: float) -> None:
+def test_the_meter_records_any_duration(took_s: float) -> None:
     meter = LatencyMeter(10.0)
     meter.record(took_s, 0.0)
     assert min(took_s, 67.0) <= meter.pace(0.0).p95_s <= min(took_s, 67.2) * 1.25 + 2e-6
@@ -105,7 +105,7 @@ class Judge:
 
 
 @pytest.mark.parametrize("at", [0, 1])
-def test_a_tier_is_slow_that_is_far_above_its_peers_for_a_while(at: int) -> None:
+def test_a_tier_far_above_its_peers_for_a_while_is_slow(at: int) -> None:
     judge = Judge("n2", "n3")
     assert not judge.seconds(8, SICK, FAST, FAST, at=at)
     (slow,) = judge.second(SICK, FAST, FAST, at=at)
@@ -127,12 +127,14 @@ def test_a_tier_is_slow_that_is_far_above_its_peers_for_a_while(at: int) -> None
         ("nobody else is there", SICK, ()),
     ],
 )
-def test_no_alarm_when(why: str, mine: Pace, peers: tuple[Pace, ...]) -> None:
+def test_a_tier_is_not_slow_without_a_fair_comparison(
+    why: str, mine: Pace, peers: tuple[Pace, ...]
+) -> None:
     judge = Judge("n2", "n3")
     assert not judge.seconds(60, mine, *peers), why
 
 
-def test_a_pause_in_between_restarts_the_time() -> None:
+def test_one_fast_second_restarts_the_time_until_a_tier_is_slow() -> None:
     judge = Judge("n2", "n3")
     judge.seconds(8, SICK, FAST, FAST)
     judge.second(FAST, FAST, FAST)
@@ -140,13 +142,13 @@ def test_a_pause_in_between_restarts_the_time() -> None:
     assert judge.second(SICK, FAST, FAST)
 
 
-def test_the_one_peer_of_a_pair_is_no_reason_to_act() -> None:
+def test_one_peer_is_not_enough_to_take_a_slow_tier_out() -> None:
     judge = Judge("n2")
     (slow,) = judge.seconds(9, SICK, FAST)
     assert not slow.may_act
 
 
-def test_figures_that_are_old_or_of_an_earlier_incarnation_say_nothing() -> None:
+def test_old_latencies_and_those_of_an_earlier_incarnation_are_ignored() -> None:
     judge = Judge("n2", "n3")
     judge.seconds(9, SICK, FAST, FAST)
     judge.now += FRESH_S + 0.1
@@ -157,7 +159,7 @@ def test_figures_that_are_old_or_of_an_earlier_incarnation_say_nothing() -> None
     assert not judge.core.judge(judge.map, judge.now)
 
 
-def test_a_peer_whose_tier_is_out_of_service_is_no_measure() -> None:
+def test_a_peer_whose_tier_is_out_of_service_is_not_compared_with() -> None:
     judge = Judge("n2", "n3", "n4")
     judge.seconds(9, SICK, FAST, SICK, SICK)
     for node in ("n3", "n4"):
@@ -180,7 +182,7 @@ def test_a_member_that_left_is_forgotten() -> None:
     assert "n3" not in repr(judge.core._measurements.keys())
 
 
-def test_what_is_told_of_a_pace_is_heard_as_it_was() -> None:
+def test_latencies_survive_the_trip_to_a_peer() -> None:
     read, write = Pace(0.0125, 40), Pace(0.5, 3)
     stats = ShardStats(
         (TierStats(0, 0, 1, 0, 0),) * 3, (), ("closed",) * 3, (IDLE, IDLE, (read, write))
@@ -214,7 +216,7 @@ def code(state: MapState, command: TierFailed) -> OutcomeCode:
     return outcome.code
 
 
-def test_one_slow_tier_of_a_class_goes_and_no_second_one_however_many_there_are() -> None:
+def test_only_one_slow_tier_of_a_class_is_taken_out() -> None:
     nodes = [f"n{i}" for i in range(1, 10)]
     state = cluster(*nodes)
     first, second = slow_command(state, "n1"), slow_command(state, "n2")
@@ -287,7 +289,7 @@ def test_a_slow_tier_is_taken_out_with_the_figures_and_keeps_its_data() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_probe_that_is_slow_does_not_bring_it_back(restarts: bool) -> None:
+def test_a_slow_probe_does_not_bring_a_slow_tier_back(restarts: bool) -> None:
     world = World("n2", "n3")
     send_latencies(world, SICK, FAST, FAST)
     if restarts:
@@ -303,7 +305,7 @@ def test_a_probe_that_is_slow_does_not_bring_it_back(restarts: bool) -> None:
         assert world.tier().health is health
 
 
-def test_of_what_may_not_go_it_is_told_once_and_nothing_is_proposed() -> None:
+def test_a_slow_tier_that_must_stay_is_logged_once_and_not_proposed() -> None:
     world = World("n2")
     send_latencies(world, SICK, FAST, seconds=20)
     assert world.tier().health is Health.UP
@@ -313,7 +315,7 @@ def test_of_what_may_not_go_it_is_told_once_and_nothing_is_proposed() -> None:
     assert world.node.counters["slow_tiers_kept"] == 1
 
 
-def test_it_is_told_again_when_it_may_go_after_all() -> None:
+def test_a_slow_tier_is_logged_again_when_it_may_be_taken_out() -> None:
     world = World("n2", "n3")
     world.commit(Drain(id="d", by="op", node="n3", tiers=(Tier.COLD,)))
     world.others = ["n2", "n4"]
@@ -323,7 +325,7 @@ def test_it_is_told_again_when_it_may_go_after_all() -> None:
     assert "n3/cold is out already" in str(world.logged("tier_slow")[-1]["stays_because"])
 
 
-def test_a_tier_that_has_tripped_is_not_slow_besides() -> None:
+def test_a_tripped_tier_is_not_also_proposed_as_slow() -> None:
     world = World("n2", "n3")
     world.commits = False
     world.trip()

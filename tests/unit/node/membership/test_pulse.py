@@ -27,25 +27,25 @@ def quiet(rules: DetectorSettings = RULES) -> Pulse:
     return pulse
 
 
-def test_after_a_quiet_time_it_pings_half_as_often() -> None:
+def test_a_quiet_node_pings_half_as_often() -> None:
     pulse = Pulse(RULES, 100.0)
     pulse.beat(100.0)
     assert pause_s(pulse) == pytest.approx(USUAL_S)
     assert pause_s(quiet()) == pytest.approx(2 * USUAL_S)
 
 
-def test_a_data_request_or_a_late_turn_ends_that() -> None:
+def test_a_data_request_or_a_late_turn_ends_the_quiet_pace() -> None:
     asked = quiet()
     asked.hurried_at = asked.due
     assert pause_s(asked) == pytest.approx(USUAL_S)
     assert pause_s(quiet(), late_s=2 * LATE_S) == pytest.approx(USUAL_S)
 
 
-def test_it_does_not_where_a_lease_would_hang_by_one_ping() -> None:
+def test_there_is_no_quiet_pace_if_a_lease_would_depend_on_one_ping() -> None:
     assert pause_s(quiet(DetectorSettings(heartbeat_s=0.15))) == pytest.approx(0.15)
 
 
-def test_a_node_that_would_ping_soon_does_it_with_the_others() -> None:
+def test_a_quiet_node_pings_in_step_with_the_others() -> None:
     pulse = quiet()
     due = pulse.due
     pulse.join(due - 1.2 * USUAL_S)
@@ -77,7 +77,9 @@ def test_a_hurried_node_is_not_hurried_further_by_the_pings_of_others() -> None:
         (MANY + 1, 0, 1, 24),
     ],
 )
-def test_pings_in_24_heartbeats(others: int, leases: float, patience: float, pings: int) -> None:
+def test_long_leases_and_many_members_make_pings_rarer(
+    others: int, leases: float, patience: float, pings: int
+) -> None:
     renewals, nodes, count = Renewals(RULES), [f"n{i}" for i in range(others)], 0
     for beat in range(24):
         for node in renewals.due(nodes, patience, (beat + 1) * USUAL_S):

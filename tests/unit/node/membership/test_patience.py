@@ -17,22 +17,22 @@ def patience_after(*silences: float) -> Patience:
     return patience
 
 
-def test_on_a_calm_host_it_waits_as_usual() -> None:
+def test_patience_is_one_on_a_quiet_host() -> None:
     assert patience_after(*[0.1, 0.11, 0.13] * 20).factor(106.8) == 1.0
 
 
-def test_it_waits_for_longer_the_later_the_others_are() -> None:
+def test_patience_grows_with_the_silences() -> None:
     silences = [0.2, 0.35, 0.6, 1.2, 2.0]
     factors = [patience_after(*[0.1, 0.2, *[s] * 5]).factor(110.0) for s in silences]
     assert factors == sorted(factors)
     assert (factors[0], factors[-1]) == (1.0, LONGEST)
 
 
-def test_one_long_silence_says_little() -> None:
+def test_one_long_silence_hardly_raises_the_patience() -> None:
     assert patience_after(0.1, 30.0).factor(130.2) == 1.0
 
 
-def test_what_was_long_ago_counts_no_more() -> None:
+def test_old_silences_are_forgotten() -> None:
     patience = patience_after(*[0.9] * 6)
     assert patience.factor(106.0) > 3.0
     assert patience.factor(160.0) == 1.0
@@ -54,7 +54,7 @@ def test_a_long_lease_is_granted_once_all_others_know_that_there_may_be_such() -
     assert grants.lease_s(others) == 4.0 * SETTINGS.lease_s
 
 
-def test_a_node_that_has_just_come_does_not_know() -> None:
+def test_a_new_member_must_learn_of_long_leases_before_more_are_granted() -> None:
     grants = Grants(SETTINGS)
     grants.patience = 2.0
     grants.long_ms(10.0)
@@ -63,7 +63,7 @@ def test_a_node_that_has_just_come_does_not_know() -> None:
     assert grants.lease_s(("n2",)) == SETTINGS.lease_s
 
 
-def test_what_another_tells_of_long_leases_ends_when_they_do() -> None:
+def test_a_peers_announcement_of_long_leases_expires_with_them() -> None:
     grants = Grants(SETTINGS)
     grants.announced(2000, 10.0)
     assert grants.long_until == 12.0

@@ -38,7 +38,7 @@ def test_an_answer_waits_for_every_message_before_it_and_for_no_later_one() -> N
     assert not world.streams.is_busy
 
 
-def test_a_read_of_what_is_on_its_way_waits_and_one_of_another_key_does_not() -> None:
+def test_only_reads_of_unconfirmed_keys_wait() -> None:
     world = World()
     name, other = world.key_to("n2"), world.key_to("n2", number=1)
     world.put(name)
@@ -48,7 +48,7 @@ def test_a_read_of_what_is_on_its_way_waits_and_one_of_another_key_does_not() ->
     assert world.must_wait()  # about all keys
 
 
-def test_without_waiting_no_answer_is_concerned() -> None:
+def test_no_answer_waits_if_the_owner_alone_acknowledges() -> None:
     outbox = Outbox()
     streams = ReplicationSender("n1", outbox, waits=False)
     streams.use_map(ALL, "i1", holders(ALL), 1.0)
@@ -58,7 +58,7 @@ def test_without_waiting_no_answer_is_concerned() -> None:
     assert not streams.must_wait(Origin(b"me", 1, Kind.GET, 0.0, None, (name,)))
 
 
-def test_when_the_peer_is_down_its_answers_go_out() -> None:
+def test_answers_held_for_a_replica_are_released_when_it_is_down() -> None:
     world = World()
     name = world.key_to("n2")
     world.put(name)
@@ -69,7 +69,7 @@ def test_when_the_peer_is_down_its_answers_go_out() -> None:
     assert not world.streams.is_busy
 
 
-def test_when_the_key_has_gone_to_another_owner_nobody_knows() -> None:
+def test_a_held_answer_is_given_up_when_its_key_moves() -> None:
     only_two = map_of(1, N1, N2, replace(N3, state=NodeState.DOWN))
     world = World(only_two)
     name = next(
@@ -92,7 +92,7 @@ def test_when_the_key_has_gone_to_another_owner_nobody_knows() -> None:
     assert again is None or name not in again.keys
 
 
-def test_a_new_incarnation_knows_of_nothing_that_was_asked_before() -> None:
+def test_a_new_incarnation_gives_up_all_held_answers() -> None:
     world = World()
     name = world.key_to("n2")
     world.put(name)
@@ -103,7 +103,7 @@ def test_a_new_incarnation_knows_of_nothing_that_was_asked_before() -> None:
     assert world.tick(1.0) == []
 
 
-def test_let_go_answers_at_once_and_taken_up_again_the_peers_must_forget_first() -> None:
+def test_suspending_releases_answers_and_resuming_first_announces_the_gap() -> None:
     world = World()
     name, other = world.key_to("n2"), world.key_to("n3")
     world.put(name)
@@ -172,7 +172,7 @@ def test_a_peer_that_lacks_writes_is_told_even_if_nothing_is_written(
     assert {node: m.resync for node, m in world.flush()} == {"n2": True, "n3": True}
 
 
-def test_a_write_that_is_not_let_go_of_twice_is_lost_to_nobody() -> None:
+def test_suspending_or_resuming_twice_announces_one_gap() -> None:
     world = World()
     world.streams.resume(world.now)
     assert world.flush() == []

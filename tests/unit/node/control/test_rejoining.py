@@ -29,13 +29,13 @@ def event(
     return Event(1, NOW - ago_s, node, before, after, "n2", reason)
 
 
-def test_the_wait_doubles_from_the_third_loss_on_up_to_its_limit() -> None:
+def test_the_rejoin_wait_doubles_from_the_third_loss_up_to_its_limit() -> None:
     waits = [hold_down_s("n1", [event()] * losses, NOW, LONGEST_S) for losses in range(9)]
     assert waits == [0, 0, 0, 1, 2, 4, 8, 16, LONGEST_S]
 
 
 @pytest.mark.parametrize(("ago_s", "wait_s"), [(0.25, 0.75), (2.0, 0.0), (-3600.0, 1.0)])
-def test_it_begins_with_the_last_loss_and_no_wrong_clock_makes_it_longer(
+def test_the_rejoin_wait_counts_from_the_last_loss_and_ignores_a_wrong_clock(
     ago_s: float, wait_s: float
 ) -> None:
     assert hold_down_s("n1", [event(20), event(10), event(ago_s)], NOW, LONGEST_S) == wait_s
@@ -51,7 +51,7 @@ def test_it_begins_with_the_last_loss_and_no_wrong_clock_makes_it_longer(
         event(LATELY_S),
     ],
 )
-def test_only_its_own_recent_and_unplanned_losses_count(other: Event) -> None:
+def test_only_recent_unplanned_losses_of_this_node_delay_its_rejoin(other: Event) -> None:
     assert hold_down_s("n1", [other, event(), event()], NOW, LONGEST_S) == 0
 
 

@@ -1,4 +1,4 @@
-"""What a node does about the word of other members."""
+"""How the coordinator reacts to the pings of other members, and to its own stalls."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def heard(world: World, *, leaving: bool) -> PingReceived:
     return PingReceived("n2", "n2-t#1", world.now, tier_map.version, tier_map.digest, leaving)
 
 
-def test_a_member_that_says_that_it_leaves_is_down_without_a_silence() -> None:
+def test_a_member_that_says_goodbye_is_down_at_once() -> None:
     world = World("n2", "n3")
     world.tell(heard(world, leaving=True))
     world.silent = {"n2"}
