@@ -40,6 +40,7 @@ nav:
       - redis.md
   - What you can rely on:
       - consistency.md
+      - protocol.md
       - reliability.md
       - performance.md
       - simulation.md
@@ -84,3 +85,5 @@ nav:
       - decisions/0030-cached-functions.md
       - decisions/0031-unconfirmed-invalidations.md
       - decisions/0032-adapters.md
+      - decisions/0033-one-codec.md
+      - decisions/0034-one-answer-to-each-question.md

@@ -57,7 +57,7 @@ class RecoverySettings:
 
 @dataclass(frozen=True, slots=True)
 class DetectorSettings:
-    """Heartbeats, lease and failure detection; decision 0004 says how they fit together."""
+    """Heartbeats, lease and failure detection; docs/protocol.md says how they fit."""
 
     heartbeat_s: float = 0.1
     lease_s: float = 0.4

@@ -573,7 +573,7 @@ def settle_reports(tier_map: TierMap) -> TierMap:
     guard allows, only ``lost`` reports count: a busy host must not empty the cluster.
 
     A member is also out when a majority of the voters has lost it. It needs a grant from one of
-    them (decision 0004), and most other members may be dead, too."""
+    them (docs/protocol.md), and most other members may be dead, too."""
     while True:
         up = {m.id for m in tier_map.members if m.state is NodeState.UP}
         tier_map = _without_reports_of({m.id for m in tier_map.members} - up, tier_map)

@@ -10,6 +10,8 @@ import math
 
 
 class Contact:
+    """For each other member that is UP: its last pong, its clock, and whether it is whole."""
+
     def __init__(self) -> None:
         self._pong_at: dict[str, float] = {}  # by member
         self._incarnations: dict[str, str] = {}

@@ -271,8 +271,8 @@ class Retries:
         # that the write was here, and that its key has moved since.
         has_moved = known is not None and known.status is not Status.RETRY
         # The time of the first attempt, by which a SET is decided, would not do here:
-        # 1. A map makes us the owner, with a slot that we have to refill from its replica R.
-        # 2. The last owner lags behind that map. It gets an INCR, applies it, and sends it to R.
+        # 1. We are apart from the owner, which is removed by force. The map makes us the owner.
+        # 2. It and its replica R lag behind that map. It applies an INCR, and sends it to R.
         # 3. We fetch the counter from R, without the name. Then the retry comes: first sent after
         #    we became the owner, and never seen here. It would count twice.
         return _TOO_NEW if has_moved or self._state.is_new(slots, now) else None
