@@ -28,7 +28,7 @@ EVENT_COLUMNS = ("#version", "time", "ref", "from", "to", "by", "reason", "evide
 
 
 def print_events(found: Iterable[Event]) -> None:
-    """Print events as they arrive on a terminal (see `pictures`), elsewhere all in one table."""
+    """Print events as they arrive on a terminal (see `event_blocks`), elsewhere in one table."""
     out = console()
     if out.is_terminal:
         for block in event_blocks(found):

@@ -20,12 +20,12 @@ from tiercluster.tiermap import NodeState, TierMap, TierRef
 
 WATCH_S = 0.25  # longest wait for a newer map in one request
 RETRY_S = 0.05
-MAX_SEEN_MAPS = 10_000  # maps; above this the oldest are dropped, except the first
-LEAST_S = 1e-6
-GROWTH = 1.05
+MAX_SEEN_MAPS = 10_000  # above this the oldest are dropped, except the first
+LEAST_S = 1e-6  # the upper bound of the first bucket of latencies
+GROWTH = 1.05  # from one bucket to the next
 BUCKETS = 400  # up to about 300 s
 _LOG_GROWTH = math.log(GROWTH)
-SLOT_S = 0.1
+SLOT_S = 0.1  # of a timeline, at first
 MAX_SLOTS = 512  # above this, slots are merged in pairs
 
 

@@ -18,11 +18,7 @@ from typing import Any
 
 from tiercluster.node.inbox import Inbox
 from tiercluster.tiermap.etcd import EtcdDriver, EtcdError, MapLog
-from tiercluster.tiermap.raft import (
-    Applied,
-    BarrierDone,
-    ConsensusEvent,
-)
+from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent
 
 from .etcd_gateway import Gateway
 

@@ -18,10 +18,7 @@ from typing import Any, Generic, TypeVar
 
 from tiercluster.tiermap.raft.consensus import Application, DigestError
 from tiercluster.tiermap.raft.driver import RaftDriver
-from tiercluster.tiermap.raft.events import (
-    ConsensusEvent,
-    Sick,
-)
+from tiercluster.tiermap.raft.events import ConsensusEvent, Sick
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.member import RaftMember
 from tiercluster.tiermap.raft.pysyncobj_setup import monotonic

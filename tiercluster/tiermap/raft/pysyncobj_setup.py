@@ -30,8 +30,8 @@ from pysyncobj.version import VERSION
 from .settings import MAX_FRAME_BYTES
 
 if VERSION != "0.3.17":
-    # Every override in consensus.py was checked against the source of this
-    # release. In another one the hazards may be open again without anything failing.
+    # Every override in consensus.py was checked against the source of this release. In another one
+    # the hazards may be open again without anything failing.
     raise ImportError(f"tiercluster needs pysyncobj 0.3.17 exactly, found {VERSION}")
 
 log = logging.getLogger(__name__)
