@@ -280,7 +280,9 @@ class ShardAgainstHistories(KeyHistories):
         world.tick(0.3, 3)
         self.settle_answers()
         world.shard.begin_stop(world.now, 5.0)
-        world.tick(0.01, 1000)
+        until = world.now + 10.0
+        while not world.shard.shutdown.is_over and world.now < until:
+            world.tick(0.01)
         assert world.shard.shutdown.is_over
         if world.cold.marker is None or world.cold.failing is not None:
             return
