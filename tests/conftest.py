@@ -1,26 +1,34 @@
-"""Runs quick kinds of tests first, and keeps a busy machine from failing property tests."""
+"""Orders the files of tests, and keeps a busy machine from failing property tests."""
 
 from __future__ import annotations
 
 import gc
 import os
 import uuid
+from functools import cache
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-KINDS = (
-    "unit",
-    "property",
-    "cli",
-    "harness",
-    "scenario",
-    "fuzz",
-    "simulation",
-    "contrib",
-    "integration",
-    "chaos",
+# A worker takes one whole file at a time, in this order; the longest path that fits a file counts.
+# Long files must begin early, and short ones come last, or one worker ends long after the others.
+ORDER = (
+    "test_tools.py",
+    "simulation/test_planted.py",
+    "unit/",
+    "property/",
+    "cli/",
+    "harness/",
+    "scenario/",
+    "fuzz/",
+    "simulation/test_simulation.py",
+    "chaos/test_planned_work.py",
+    "integration/",
+    "contrib/",
+    "chaos/",
+    "simulation/",
+    "integration/client/",
 )
 
 # Each run of the quick suite tries the same examples, so that a merge repeats the tested run.
@@ -34,15 +42,16 @@ settings.load_profile("tests")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=_place)
+    items.sort(key=lambda item: _rank(item.path))
     gc.freeze()  # so that the collector does not scan thousands of tests repeatedly
     gc.set_threshold(50_000, 20, 100)
 
 
-def _place(item: pytest.Item) -> int:
-    """The rank of a test's kind. Tests of no kind, such as the tools, come first."""
-    kind = item.path.relative_to(Path(__file__).parent).parts[0]
-    return KINDS.index(kind) if kind in KINDS else -1
+@cache
+def _rank(file: Path) -> int:
+    name = file.relative_to(Path(__file__).parent).as_posix()
+    fitting = [path for path in ORDER if name.startswith(path)]
+    return ORDER.index(max(fitting, key=len)) if fitting else 0
 
 
 @pytest.fixture

@@ -247,8 +247,10 @@ def filling(key: str, number: int) -> str:
     return random.Random(f"{key}/{number}").randbytes(VALUE_BYTES // 2).hex()
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(20, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("away", AWAY)
+@pytest.mark.parametrize(
+    ("away", "rounds"),
+    [("failed", 1), *(pytest.param(away, 20, marks=pytest.mark.slow) for away in AWAY)],
+)
 def test_a_tier_that_was_away_serves_nothing_old(
     cluster: ClusterUnderTest, away: str, rounds: int
 ) -> None:

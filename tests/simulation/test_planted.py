@@ -8,7 +8,6 @@ from __future__ import annotations
 import ast
 import importlib
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -21,27 +20,37 @@ DOCS = HERE.parents[1] / "docs" / "simulation.md"
 MORE = 25  # worlds tried until a planted bug is found, from the one that found it first
 
 
-def bugs() -> list[Any]:
-    """For each invariant, the bug that is found soonest; the others run in the long suite."""
+def soonest_bugs() -> list[str]:
+    """For each invariant, the bug that is found soonest."""
     soonest: dict[str, str] = {}
     for name in sorted(BUGS, key=lambda name: BUGS[name].seed):
         for invariant in BUGS[name].found:
             soonest.setdefault(invariant, name)
-    quick = soonest.values()
-    return [pytest.param(n, marks=() if n in quick else pytest.mark.slow) for n in BUGS]
+    return [name for name in BUGS if name in soonest.values()]
 
 
-@pytest.mark.parametrize("name", bugs())
-def test_a_planted_bug_is_found(name: str) -> None:
+def seed_that_finds(name: str) -> int:
     bug, others = BUGS[name], set()
     for seed in range(bug.seed, bug.seed + MORE):
         found = found_in(name, seed)
         assert found != "raises", f"{name}: a core raises in world {seed}"
         if found in bug.found:
-            World(seed, plan=bug.plan(seed)).run()  # else it has found a real one
-            return
+            return seed
         others.add(found)
     pytest.fail(f"{name}: {sorted(bug.found)} not in worlds {bug.seed} to {seed}, but {others}")
+
+
+@pytest.mark.parametrize("name", soonest_bugs())
+def test_a_planted_bug_is_found(name: str) -> None:
+    seed_that_finds(name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_is_found_in_a_world_that_passes_without_it(name: str) -> None:
+    """Otherwise that world has found a real bug."""
+    seed = seed_that_finds(name)
+    World(seed, plan=BUGS[name].plan(seed)).run()
 
 
 def invariants() -> set[str]:

@@ -11,10 +11,9 @@ import subprocess
 import sys
 import zlib
 from functools import cache
+from typing import NamedTuple
 
 import pytest
-
-from tests.harness.seeds import seeds
 
 from .plan import etcd_plan, full_plan, idle_plan, locks_plan, many_plan, plan_of, voters_plan
 from .world import World
@@ -32,16 +31,22 @@ KINDS = {
 }
 
 
+class History(NamedTuple):
+    """``judged``: the number of calls, by verb."""
+
+    digest: int
+    judged: dict[str, int]
+
+
 @cache
-def run(seed: int) -> dict[str, int]:
-    """The calls that were judged, by verb."""
+def run(seed: int) -> History:
     world = World(seed)
     try:
         world.run()
     except Exception as found:
         again = f"python -m tests.simulation.run {seed} --trace"
         raise AssertionError(f"seed {seed}: {found}\n{again}") from found
-    return world.checkers.promises.judged
+    return History(world.loop.trace.digest, world.checkers.promises.judged)
 
 
 @pytest.mark.parametrize("seed", QUICK)
@@ -51,20 +56,30 @@ def test_a_cluster_keeps_its_promises_in_each_kind_of_world(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, MOST, BATCH))
-def test_a_cluster_keeps_its_promises_in_worlds_from(first: int) -> None:
+def test_a_cluster_keeps_its_promises_in_many_worlds(first: int) -> None:
     for seed in range(first, first + BATCH):
         run(seed)
 
 
-@pytest.mark.parametrize("first", seeds(1, MOST // 4, 2))
+def run_kind(kind: str, seed: int) -> None:
+    try:
+        World(seed, plan=KINDS[kind](plan_of(seed))).run()
+    except Exception as found:
+        again = f"python -m tests.simulation.run {seed} --{kind} --trace"
+        raise AssertionError(f"seed {seed}: {found}\n{again}") from found
+
+
 @pytest.mark.parametrize("kind", KINDS)
-def test_in_the_other_kinds_of_world_too(kind: str, first: int) -> None:
-    for seed in (first, first + 1):
-        try:
-            World(seed, plan=KINDS[kind](plan_of(seed))).run()
-        except Exception as found:
-            again = f"python -m tests.simulation.run {seed} --{kind} --trace"
-            raise AssertionError(f"seed {seed}: {found}\n{again}") from found
+def test_a_cluster_keeps_its_promises_in_each_special_kind_of_world(kind: str) -> None:
+    run_kind(kind, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(0, MOST // 4, BATCH))
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_cluster_keeps_its_promises_in_many_special_worlds(kind: str, first: int) -> None:
+    for seed in range(first, first + BATCH):
+        run_kind(kind, seed)
 
 
 def digest(seed: int, hash_seed: str) -> int:
@@ -84,10 +99,11 @@ def digest(seed: int, hash_seed: str) -> int:
 
 
 def test_one_seed_is_one_history_whatever_the_order_of_sets() -> None:
-    assert digest(2, "0") == digest(2, "4711") != digest(3, "0")
+    assert digest(2, "0") == digest(2, "4711")
+    assert run(2).digest != run(3).digest
 
 
 def test_worlds_differ_enough_to_be_worth_running() -> None:
-    judged = {seed: run(seed) for seed in QUICK[:4]}
+    judged = {seed: run(seed).judged for seed in QUICK[:4]}
     assert all(counts["get"] > 20 and counts["set"] > 10 for counts in judged.values())
     assert len({zlib.crc32(repr(counts).encode()) for counts in judged.values()}) == len(judged)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.seeds import seeds
 from tiercluster.tiermap.raft.driver import RaftDriver
 
 from .raft_world import Weather, World
@@ -31,7 +32,7 @@ def live_through(seed: int, path: Path, patch: pytest.MonkeyPatch, steps: int) -
     return world
 
 
-@pytest.mark.parametrize("seed", range(20))  # each weather, with three members and five
+@pytest.mark.parametrize("seed", seeds(5, 20))  # each weather, with three members and five
 def test_nothing_that_was_applied_is_ever_lost_or_changed(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

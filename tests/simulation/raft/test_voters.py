@@ -32,7 +32,11 @@ def live_through(seed: int, path: Path, patch: pytest.MonkeyPatch, steps: int = 
     return world
 
 
-@pytest.mark.parametrize("seed", range(16))
+# Every fifth seed has another weather and another number of first voters.
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed % 5 else ()) for seed in range(16)]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_no_command_is_lost_or_changed_while_the_voters_change(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
