@@ -43,7 +43,9 @@ def serves_all(client: Client) -> bool:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux gives programs a processor")
-def test_one_death_is_one_vote_and_all_keys_are_served_again(tmp_path: Path) -> None:
+def test_on_a_busy_host_only_the_dead_node_is_voted_out_and_all_keys_are_served_again(
+    tmp_path: Path,
+) -> None:
     with busy_programs(), ClusterUnderTest(tmp_path) as cluster, cluster.client() as client:
         wait_until(lambda: serves_all(client), "the new cluster serves all keys")
         cluster.kill("n3")

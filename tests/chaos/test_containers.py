@@ -52,7 +52,7 @@ def lose_and_get_back(project: ComposeProject, node: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_cluster_in_containers_survives_what_the_page_tells_to_do(tmp_path: Path) -> None:
+def test_a_cluster_in_containers_survives_the_steps_of_its_guide(tmp_path: Path) -> None:
     if reason := missing():
         pytest.skip(reason)
     begin, restart_in_turn, replace_n3 = told_by("docs/deployment.md")

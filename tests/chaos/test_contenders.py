@@ -74,7 +74,7 @@ def faults(cluster: ClusterUnderTest, node: str) -> None:
 
 
 @pytest.mark.slow
-def test_one_holder_own_results_and_lasting_deletes_whatever_fails(tmp_path: Path) -> None:
+def test_locks_cached_results_and_deletes_stay_correct_through_faults(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path) as cluster:
         cluster.settled()
         with contending(cluster) as history:

@@ -117,7 +117,7 @@ def test_a_failed_disk_is_replaced(site: Site, disk: Ext4Disk, tmp_path: Path, r
 
 
 @pytest.mark.parametrize("has_disk", [True, False])
-def test_a_disk_that_is_gone_is_mounted_again_or_done_without(
+def test_an_unmounted_disk_is_mounted_again_or_left_out(
     site: Site, disk: Ext4Disk, has_disk: bool
 ) -> None:
     with site:

@@ -17,7 +17,7 @@ VALUES = {f"k{number}": number for number in range(2000)}
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "freeze", "stop"])
 @pytest.mark.parametrize("followers", [1, 4])
-def test_nothing_is_lost_with_the_voter_that_others_follow(
+def test_followers_lose_nothing_when_the_voter_they_follow_dies(
     tmp_path: Path, fault: str, followers: int
 ) -> None:
     """One follower misses the maps of the failover. Without four there is no majority for it."""
@@ -36,7 +36,7 @@ def test_nothing_is_lost_with_the_voter_that_others_follow(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [16, 24])
-def test_many_nodes_on_one_host_come_to_rest_after_a_death_and_a_return(
+def test_many_nodes_on_one_host_settle_after_a_death_and_a_return(
     tmp_path: Path, nodes: int
 ) -> None:
     """On two cores their pings alone make the host busy."""

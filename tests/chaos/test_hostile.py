@@ -84,7 +84,7 @@ def noisy(cluster: ClusterUnderTest, seconds: float, timeout_s: float, scenario:
     return decisions
 
 
-def test_noise_on_every_port_harms_nobody(cluster: ClusterUnderTest) -> None:
+def test_noise_on_every_port_harms_no_node_or_client(cluster: ClusterUnderTest) -> None:
     noisy(cluster, 2.0, PATIENCE_S, "noise_fast")
 
 
@@ -117,13 +117,13 @@ def test_a_pickle_on_any_port_is_never_loaded(cluster: ClusterUnderTest, tmp_pat
     assert cluster.status()["quorum"] is True
 
 
-def test_the_bomb_would_have_worked(tmp_path: Path) -> None:
+def test_the_malicious_pickle_runs_its_code_when_it_is_loaded(tmp_path: Path) -> None:
     evidence = tmp_path / "exploded"
     pickle.loads(pickle.dumps(Bomb(evidence)))
     assert evidence.exists()
 
 
-def test_off_loopback_without_keys_it_does_not_start_and_says_how_to_make_them(
+def test_a_node_off_loopback_without_keys_does_not_start_and_says_how_to_make_them(
     tmp_path: Path,
 ) -> None:
     client, raft = free_ports(2)

@@ -100,7 +100,7 @@ def kills(tmp_path: Path, rounds: int, scenario: str) -> list[Kill]:
 
 
 @pytest.mark.slow
-def test_ten_kills_stay_within_a_second(tmp_path: Path) -> None:
+def test_the_median_outage_of_ten_kills_is_within_a_second(tmp_path: Path) -> None:
     done = kills(tmp_path, 10, "kill_one")
     assert median(k.window_s for k in done) <= MAX_WINDOW_S
     before = median(s for k in done for s in k.before)

@@ -94,13 +94,11 @@ def run(tmp_path: Path, seed: int, seconds: float, scenario: str) -> None:
     assert clash is None, f"{clash}\n{history.before(clash)}"
 
 
-def test_one_fault_at_a_time_leaves_a_history_that_one_order_explains(tmp_path: Path) -> None:
+def test_the_history_is_linearizable_with_one_fault_at_a_time(tmp_path: Path) -> None:
     run(tmp_path, 1, 0.0, "linearizable_fast")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 8))
-def test_a_minute_of_faults_leaves_a_history_that_one_order_explains(
-    tmp_path: Path, seed: int
-) -> None:
+def test_the_history_of_a_minute_of_faults_is_linearizable(tmp_path: Path, seed: int) -> None:
     run(tmp_path, seed, 60.0, "linearizable")

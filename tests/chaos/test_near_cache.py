@@ -145,7 +145,7 @@ def moved(cluster: ClusterUnderTest) -> None:
         ),
     ],
 )
-def test_copies_end_with_their_node_or_its_lease_or_when_keys_move(
+def test_near_copies_end_with_their_node_or_its_lease_or_when_keys_move(
     cluster: ClusterUnderTest, faults: tuple[Callable[[ClusterUnderTest], None], ...]
 ) -> None:
     with judged(cluster, f"near_{'_'.join(fault.__name__ for fault in faults)}") as traffic:
@@ -155,7 +155,7 @@ def test_copies_end_with_their_node_or_its_lease_or_when_keys_move(
             cluster.wait_state("n2", "UP")
 
 
-def test_a_client_that_was_frozen_serves_nothing_of_before(
+def test_a_client_that_was_frozen_serves_no_old_near_copy(
     cluster: ClusterUnderTest, tmp_path: Path
 ) -> None:
     with cluster.client() as writer:
@@ -188,7 +188,9 @@ def _last(reader: NodeProcess) -> list[float]:
 
 
 @pytest.mark.slow
-def test_copies_through_a_minute_of_kills_and_stops(cluster: ClusterUnderTest) -> None:
+def test_near_copies_stay_fresh_through_a_minute_of_kills_and_stops(
+    cluster: ClusterUnderTest,
+) -> None:
     rng = random.Random(1)
     with judged(cluster, "near_minute"):
         until = time.monotonic() + 60

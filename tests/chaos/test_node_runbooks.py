@@ -131,7 +131,9 @@ def test_a_drained_node_is_restored(cluster: ClusterUnderTest) -> None:
     has_lost_nothing(cluster)
 
 
-def test_a_node_without_a_tier_serves_once_they_work(cluster: ClusterUnderTest) -> None:
+def test_a_node_whose_tiers_all_failed_serves_again_once_they_work(
+    cluster: ClusterUnderTest,
+) -> None:
     order(cluster, "fault inject n2/* --kind eio")
     cluster.cli("tier", "probe", "n2/*")
     serves_no_keys(cluster, "n2", "none of its tiers is in service")
@@ -200,7 +202,7 @@ def resident_bytes(pid: int) -> int:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
-def test_a_full_node_stays_below_the_limit_to_give_it_and_smaller_tiers_free_memory(
+def test_a_full_node_stays_below_the_advised_memory_limit_and_smaller_tiers_free_memory(
     tmp_path: Path,
 ) -> None:
     used = {}
@@ -311,7 +313,7 @@ class OneWrongMachine(ClusterUnderTest):
         return [python, "-c", MISCOUNTING, *arguments] if is_wrong else usual
 
 
-def test_the_member_that_differs_is_emptied_and_takes_the_state_of_the_others(
+def test_a_member_whose_state_differs_is_wiped_and_takes_that_of_the_others(
     tmp_path: Path,
 ) -> None:
     with OneWrongMachine(tmp_path) as cluster:

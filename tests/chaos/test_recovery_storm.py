@@ -135,10 +135,10 @@ def storm(
 
 
 @pytest.mark.slow
-def test_a_tier_that_returns_brings_no_storm(tmp_path: Path) -> None:
+def test_a_tier_that_returns_causes_no_recovery_storm(tmp_path: Path) -> None:
     storm(tmp_path, 60.0, 30.0, "recovery_storm")
 
 
 @pytest.mark.slow
-def test_a_node_that_returns_brings_no_storm(tmp_path: Path) -> None:
+def test_a_node_that_returns_causes_no_recovery_storm(tmp_path: Path) -> None:
     storm(tmp_path, 30.0, 15.0, "recovery_storm_node", kill_node, restart_node)

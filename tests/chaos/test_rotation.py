@@ -120,7 +120,7 @@ def test_all_keys_are_rotated_and_no_call_fails(
         late.get("kept")
 
 
-def test_a_key_that_is_taken_back_loses_its_open_connections(
+def test_a_revoked_key_loses_its_open_connections(
     cluster: ClusterUnderTest, keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gone = taken_back(keys, "gone", tmp_path)
@@ -135,7 +135,7 @@ def test_a_key_that_is_taken_back_loses_its_open_connections(
                 client.get(key)
 
 
-def test_a_call_says_that_its_node_does_not_take_the_key_that_others_take(
+def test_a_call_says_when_only_its_node_rejects_the_key(
     cluster: ClusterUnderTest, keys: Path, tmp_path: Path
 ) -> None:
     going = taken_back(keys, "going", tmp_path)
@@ -178,7 +178,7 @@ def test_keys_that_cannot_be_read_change_nothing(cluster: ClusterUnderTest, keys
 
 
 @pytest.mark.slow
-def test_a_follower_goes_on_following_and_nothing_is_decided(
+def test_a_rotation_leaves_a_follower_following_and_the_map_unchanged(
     cluster: ClusterUnderTest, keys: Path, tmp_path: Path
 ) -> None:
     client, http = free_ports(2)

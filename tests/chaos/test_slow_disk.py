@@ -65,7 +65,7 @@ def make_fast(cluster: ClusterUnderTest, *nodes: str) -> None:
 
 
 @pytest.mark.slow
-def test_one_slow_disk_is_taken_out_and_three_are_not(tmp_path: Path) -> None:
+def test_one_slow_disk_is_taken_out_but_three_equally_slow_ones_are_not(tmp_path: Path) -> None:
     oracle = Oracle()
     with (
         ClusterUnderTest(tmp_path, sizes=SMALL) as cluster,

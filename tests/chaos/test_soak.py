@@ -26,7 +26,9 @@ FILES = 8  # more than in the second quarter: connections come and go
 
 @pytest.mark.slow
 @pytest.mark.root
-def test_a_long_run_with_a_fault_each_minute_is_flat_and_serves_nothing_old(tmp_path: Path) -> None:
+def test_a_long_run_with_a_fault_each_minute_leaks_nothing_and_serves_nothing_old(
+    tmp_path: Path,
+) -> None:
     if reason := missing():
         pytest.skip(reason)
     command = [sys.executable, "-m", "tests.harness.lab.soak", str(MINUTES), SEED, str(tmp_path)]

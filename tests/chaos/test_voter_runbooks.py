@@ -142,7 +142,9 @@ def test_the_missing_voters_are_started_one_of_them_without_its_data(
     survives_the_loss_of(cluster, "n1")
 
 
-def test_most_nodes_die_while_the_voters_have_a_quorum(cluster: ClusterUnderTest) -> None:
+def test_writes_go_on_when_most_nodes_die_and_the_voters_have_a_quorum(
+    cluster: ClusterUnderTest,
+) -> None:
     cluster.join("n4")
     cluster.join("n5")
     cluster.kill("n3", "n4", "n5")
@@ -191,7 +193,9 @@ def test_the_survivor_keeps_its_cache_and_the_lost_voters_return_with_their_logs
     survives_the_loss_of(cluster, "n1")
 
 
-def test_a_survivor_that_the_others_went_on_without_forgets(cluster: ClusterUnderTest) -> None:
+def test_a_survivor_that_was_voted_out_recovers_with_forget_and_serves_nothing_old(
+    cluster: ClusterUnderTest,
+) -> None:
     write(cluster, "old")
     with cluster.admin("n1") as admin:
         admin.node_fault("n1", "partition", 60_000)
@@ -230,7 +234,7 @@ def test_two_nodes_that_were_each_recovered_become_one_cluster(cluster: ClusterU
     order(cluster, "status --wait")
 
 
-def test_most_voters_run_again_without_their_data(cluster: ClusterUnderTest) -> None:
+def test_voters_that_lost_their_data_rejoin_after_a_recovery(cluster: ClusterUnderTest) -> None:
     cluster.kill("n2", "n3")
     for node in ("n2", "n3"):
         cluster.wipe(node)
@@ -242,7 +246,7 @@ def test_most_voters_run_again_without_their_data(cluster: ClusterUnderTest) -> 
     survives_the_loss_of(cluster, "n1")
 
 
-def test_a_node_without_a_vote_is_the_only_survivor(tmp_path: Path) -> None:
+def test_a_follower_that_is_the_only_survivor_recovers_with_its_cache(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         cluster.join("n2")
         cluster.join("n3")
@@ -253,7 +257,7 @@ def test_a_node_without_a_vote_is_the_only_survivor(tmp_path: Path) -> None:
         assert read(cluster) == dict.fromkeys(KEYS, "old")
 
 
-def test_a_voter_returns_to_others_that_have_begun_anew(cluster: ClusterUnderTest) -> None:
+def test_a_voter_returns_to_a_cluster_that_was_founded_again(cluster: ClusterUnderTest) -> None:
     cluster.settled()
     cluster.kill("n1", "n2", "n3")
     for node in ("n1", "n2"):

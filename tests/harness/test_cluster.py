@@ -61,7 +61,7 @@ def test_a_killed_node_starts_again_with_the_same_flags(tmp_path: Path) -> None:
         assert "--peer=n2=" in before
 
 
-def test_a_node_that_stops_cleanly_tells_its_exit_code(tmp_path: Path) -> None:
+def test_stopping_a_node_returns_its_exit_code(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1, program=FAKE) as cluster:
         assert cluster.stop("n1") == 0
 

@@ -49,14 +49,14 @@ def test_a_delete_explains_misses_from_its_beginning_until_the_next_write() -> N
     assert oracle.judge("k", oracle.floor("k"), None) is Verdict.LOST
 
 
-def test_the_value_of_another_key_is_found_out_whatever_its_number() -> None:
+def test_the_value_of_another_key_is_detected_whatever_its_number() -> None:
     oracle = Oracle()
     written(oracle, "k", 1)
     assert oracle.judge("k", 1, number_in("k", value_of("k", 1))) is Verdict.FRESH
     assert oracle.judge("k", 1, number_in("k", value_of("other", 1))) is Verdict.INVENTED
 
 
-def test_a_write_in_flight_may_be_seen_and_what_nobody_wrote_may_not() -> None:
+def test_a_write_in_flight_may_be_read_but_a_value_that_nobody_wrote_may_not() -> None:
     oracle = Oracle()
     written(oracle, "k", 1)
     number = oracle.begin("k")
@@ -64,7 +64,7 @@ def test_a_write_in_flight_may_be_seen_and_what_nobody_wrote_may_not() -> None:
     assert oracle.judge("k", oracle.floor("k"), number + 1) is Verdict.INVENTED
 
 
-def test_what_was_deleted_must_not_come_back() -> None:
+def test_a_deleted_value_must_not_come_back() -> None:
     oracle = Oracle()
     written(oracle, "k", 1)
     oracle.acknowledge("k", oracle.begin("k", deletes=True))
@@ -93,7 +93,7 @@ def test_a_call_that_raised_has_an_unknown_outcome() -> None:
     assert history.clash() is None
 
 
-def test_what_led_to_a_clash_is_told() -> None:
+def test_a_clash_is_reported_with_the_operations_that_led_to_it() -> None:
     history = History()
     writer, reader = history.recorder(), history.recorder()
     writer.record("other", "w", 0, lambda: None)

@@ -46,7 +46,7 @@ NEEDS = {
 }
 
 
-def test_each_program_is_here() -> None:
+def test_every_benchmark_has_arguments_for_a_short_run() -> None:
     assert {path.stem for path in BENCHMARKS.glob("*.py")} - {"servers"} == set(SHORT)
 
 
@@ -74,7 +74,7 @@ def node_death(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @pytest.mark.parametrize(("allowed", "fails"), [((), False), (("2",), False), (("1",), True)])
-def test_more_points_lost_than_allowed_are_exit_code_1(
+def test_node_death_exits_with_1_if_the_hit_ratio_drops_more_than_allowed(
     node_death: Any,
     allowed: tuple[str, ...],
     fails: bool,
@@ -95,7 +95,7 @@ def test_more_points_lost_than_allowed_are_exit_code_1(
     assert f"points lost  {LOST_POINTS:9.2f}" in capsys.readouterr().out
 
 
-def test_one_command_measures_us_and_the_peers_that_are_here() -> None:
+def test_the_peers_benchmark_measures_every_verb() -> None:
     document = json.loads(python_output(BENCHMARKS / "peers.py", *SHORT["peers"], "--json"))
     ours = [f for f in document["figures"] if f["client"] == "tiercluster"]
     assert [f["verb"] for f in ours] == ["get", "set", "get 100", "set 100"]
@@ -103,6 +103,6 @@ def test_one_command_measures_us_and_the_peers_that_are_here() -> None:
 
 
 @pytest.mark.slow
-def test_another_checkout_takes_turns_with_us() -> None:
+def test_the_peers_benchmark_compares_with_another_checkout() -> None:
     output = python_output(BENCHMARKS / "peers.py", *SHORT["peers"], "--json", f"--before={ROOT}")
     assert [verb["before"] > 0 for verb in json.loads(output)["ratios"].values()] == [True] * 4

@@ -341,7 +341,7 @@ def test_one_huge_hash_tag_is_scanned_and_deleted_within_the_budget(node: FullNo
 
 
 @pytest.mark.slow
-def test_an_endless_message_is_hung_up_on(node: FullNode) -> None:
+def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
     frame = zmtp.frame(VALUE, more=True)
     with zmtp.connect(node.cluster.ports["n1"].client) as connection:
         connection.settimeout(PATIENCE_S)

@@ -110,7 +110,9 @@ def test_a_tier_is_drained_explained_and_restored_through_any_member(
         (("--cluster", "127.0.0.1:1", "status"), 3),
     ],
 )
-def test_exit_codes(cluster: ClusterUnderTest, command: tuple[str, ...], code: int) -> None:
+def test_a_failing_command_exits_with_its_code_and_one_line(
+    cluster: ClusterUnderTest, command: tuple[str, ...], code: int
+) -> None:
     ended = cluster.cli(*command)
     assert ended.code == code, (ended.out, ended.err)
     if code != 1:

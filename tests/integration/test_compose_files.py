@@ -26,7 +26,7 @@ def test_a_node_is_known_by_the_name_of_its_service(node: str) -> None:
     assert f"{node}:/data" in SERVICES[node]["volumes"]
 
 
-def test_a_later_node_finds_the_others_whoever_is_there() -> None:
+def test_a_later_node_can_join_through_any_member() -> None:
     for node in LATER:
         settings = load(None, SERVICES[node]["environment"]).settings
         assert (settings.id, settings.advertise) == (node, f"{node}:7701")
@@ -38,7 +38,7 @@ def test_a_later_node_finds_the_others_whoever_is_there() -> None:
         )
 
 
-def test_no_address_is_a_number_that_only_one_network_has() -> None:
+def test_no_compose_file_has_a_private_ip_address() -> None:
     for file in COMPOSE.glob("*.yaml"):
         assert not re.search(r"\b(10|172|192)\.\d+\.\d+\.\d+", file.read_text()), file.name
 
@@ -48,7 +48,7 @@ def test_prometheus_scrapes_the_http_port_of_each_node() -> None:
     assert told["scrape_configs"][0]["static_configs"][0]["targets"] == [f"{n}:7901" for n in NODES]
 
 
-def test_the_image_is_built_on_a_base_that_can_be_chosen_and_copies_what_is_there() -> None:
+def test_the_image_has_a_configurable_base_and_copies_only_files_that_exist() -> None:
     text = (COMPOSE / "Dockerfile").read_text()
     assert text.index("ARG BASE=") < text.index("FROM ${BASE}")
     for source in re.findall(r"^COPY (.+) \S+$", text, re.MULTILINE):

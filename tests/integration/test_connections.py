@@ -23,7 +23,9 @@ class Limited(ClusterUnderTest):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the limits of another")
-def test_a_client_that_finds_no_room_is_told_why_and_served_once_others_go(tmp_path: Path) -> None:
+def test_a_client_over_the_connection_limit_is_told_why_and_served_once_others_leave(
+    tmp_path: Path,
+) -> None:
     with Limited(tmp_path, nodes=1) as cluster:
         allowed = resource.prlimit(cluster.processes["n1"].pid, resource.RLIMIT_NOFILE)
         assert allowed == (OPEN_FILES, OPEN_FILES)
@@ -37,7 +39,7 @@ def test_a_client_that_finds_no_room_is_told_why_and_served_once_others_go(tmp_p
             wait_until(lambda: client.set("k", 1), "there is room")
 
 
-def test_connections_without_number_to_the_raft_port_leave_the_node_alive(tmp_path: Path) -> None:
+def test_a_flood_of_connections_to_the_raft_port_leaves_the_node_alive(tmp_path: Path) -> None:
     """It accepts 256, so that descriptors remain for the node's files."""
     with ClusterUnderTest(tmp_path, nodes=1) as cluster, ExitStack() as others:
         address = "127.0.0.1", cluster.ports["n1"].raft

@@ -18,14 +18,14 @@ DEPLOY = ROOT / "deploy"
 UNIT = (DEPLOY / "systemd" / "tiercluster.service").read_text()
 
 
-def test_the_settings_beside_the_unit_can_be_used() -> None:
+def test_the_settings_that_come_with_the_systemd_unit_are_valid() -> None:
     settings = load(DEPLOY / "systemd" / "node.toml", {}).settings
     assert settings.keys is not None
     assert settings.data == Path("/var/lib/tiercluster")
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
-def test_systemd_takes_the_unit(tmp_path: Path) -> None:
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     unit = tmp_path / "tiercluster.service"
     unit.write_text(UNIT.replace("/opt/tiercluster/bin/tiercluster", sys.executable))
     done = subprocess.run(

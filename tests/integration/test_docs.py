@@ -72,7 +72,7 @@ def test_the_examples_of_the_client_page_are_true(cluster: ClusterUnderTest) -> 
     known["optional"].close()
 
 
-def test_each_call_for_those_who_come_from_elsewhere_gives_what_it_says(
+def test_each_call_of_the_migration_page_returns_what_the_page_says(
     cluster: ClusterUnderTest,
 ) -> None:
     page = "docs/coming-from.md"

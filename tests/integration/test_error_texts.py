@@ -81,7 +81,7 @@ def test_a_cluster_that_has_not_formed_says_so(single: ServedCluster) -> None:
         (Status.RETRY, "timed out after 0.3 s: settling"),
     ],
 )
-def test_what_kept_a_node_from_answering_in_time_is_said(
+def test_a_timeout_says_why_the_node_did_not_answer(
     single: ServedCluster, status: Status, text: str
 ) -> None:
     single["n1"].script(Kind.GET, lambda _: (status, Refusal("settling"), b""))

@@ -63,7 +63,9 @@ def succeeds(action: Callable[[], Any]) -> bool:
     return True
 
 
-def test_a_node_shows_its_certificate_and_password(etcd: EtcdServer, directory: Path) -> None:
+def test_a_node_authenticates_to_etcd_with_certificate_and_password(
+    etcd: EtcdServer, directory: Path
+) -> None:
     place = EtcdPlace((f"127.0.0.1:{free_ports(1)[0]}", etcd.address), "app/one")
     (directory / "username").rename(directory / "later")
     gateway = Gateway(place, directory)

@@ -51,7 +51,7 @@ def check(played: dict[str, Any]) -> None:
     assert played["seconds"]["to_recovery"] is not None
 
 
-def test_a_node_that_does_not_allow_faults_does_nothing(tmp_path: Path) -> None:
+def test_a_node_that_does_not_allow_faults_refuses_them(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1, faults=False) as cluster:
         ran = cluster.program("gameday", "--yes", "--target", "n1/cold")
         assert (ran.code, ran.out) == (6, "")
@@ -97,7 +97,7 @@ def test_every_scenario_holds(cluster: ClusterUnderTest) -> None:
 
 
 @pytest.mark.slow
-def test_a_killed_node_that_nobody_restarts_is_told_as_such(cluster: ClusterUnderTest) -> None:
+def test_a_killed_node_that_nobody_restarts_is_reported(cluster: ClusterUnderTest) -> None:
     ran = cluster.program(
         "gameday",
         "--json",
@@ -139,7 +139,7 @@ def test_a_day_that_is_interrupted_leaves_nothing_behind(
 
 
 @pytest.mark.slow
-def test_a_fault_is_over_though_whoever_asked_for_it_is_gone(cluster: ClusterUnderTest) -> None:
+def test_a_fault_ends_by_itself_when_its_game_day_is_gone(cluster: ClusterUnderTest) -> None:
     with Admin(cluster.addresses) as admin, cluster.client(on_error="miss") as client:
         admin.fault("n2", "hot", "eio", 0.0, 1.0, 1500.0)
         began = time.monotonic()

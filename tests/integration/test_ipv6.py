@@ -64,7 +64,7 @@ for nodes in sys.argv[1:]:
 
 @pytest.mark.root
 @pytest.mark.parametrize("listen", ["only-ipv6", "localhost", "[::1]", "127.0.0.1"])
-def test_a_name_leads_to_the_node_whichever_address_of_it_that_has(
+def test_a_host_name_reaches_the_node_at_whichever_address_it_listens_on(
     tmp_path: Path, listen: str
 ) -> None:
     hosts = tmp_path / "hosts"
@@ -86,7 +86,7 @@ def test_a_name_leads_to_the_node_whichever_address_of_it_that_has(
         subprocess.run([*there, sys.executable, "-c", CLIENT, *addresses], check=True)
 
 
-def test_a_port_of_ipv6_that_is_taken_is_said(tmp_path: Path) -> None:
+def test_an_ipv6_port_that_is_taken_is_reported(tmp_path: Path) -> None:
     cluster = Ipv6Cluster(tmp_path, nodes=1)
     (port,) = free_ports(1)
     with socket.create_server(("::1", port), family=socket.AF_INET6):

@@ -34,7 +34,7 @@ def promtool(*arguments: str | Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_every_metric_that_is_asked_for_is_told_by_a_node(tmp_path: Path) -> None:
+def test_a_node_exports_every_metric_that_is_queried(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         where = f"http://127.0.0.1:{cluster.ports['n1'].http}/metrics"
         with urllib.request.urlopen(where, timeout=60) as answer:
@@ -79,7 +79,9 @@ def test_no_panel_of_the_dashboard_covers_another() -> None:
 
 
 @pytest.mark.skipif(PROMTOOL is None, reason="needs promtool")
-def test_prometheus_takes_the_rules_and_the_queries_and_alerts_as_expected(tmp_path: Path) -> None:
+def test_prometheus_accepts_the_rules_and_the_queries_and_alerts_as_expected(
+    tmp_path: Path,
+) -> None:
     promtool("check", "config", COMPOSE / "prometheus.yaml")
     promtool("test", "rules", *sorted(COMPOSE.glob("*.test.yaml")))
     queries = [query.replace("$__rate_interval", "1m") for query in QUERIES]

@@ -138,7 +138,7 @@ def test_no_secret_is_shown_by_a_running_cluster_or_its_commands(
     assert len(seen.texts) > len(asked)
 
 
-def test_what_is_looked_for_would_be_found(keys: Path) -> None:
+def test_the_search_for_secrets_finds_each_form_of_a_secret(keys: Path) -> None:
     seen = Seen()
     secret = secrets_of(keys)[0]
     for form in _forms(secret):

@@ -44,7 +44,7 @@ def hit(process: int, thread: int, number: signal.Signals) -> None:
     assert done == 0, os.strerror(ctypes.get_errno())
 
 
-def test_a_node_reads_its_keys_again_and_stops_whichever_thread_is_hit(
+def test_a_node_reloads_its_keys_and_stops_whichever_thread_gets_the_signal(
     cluster: ClusterUnderTest,
 ) -> None:
     process = cluster.processes["n1"]

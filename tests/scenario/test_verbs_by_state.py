@@ -235,20 +235,22 @@ def outcome(verb: str, row: str, column: str, is_alone: bool = False) -> tuple[W
     return world, VERBS[verb](world, tiers[0])
 
 
-def test_every_verb_stands_against_every_state_of_every_tier() -> None:
+def test_the_table_has_every_verb_in_every_state_of_every_tier() -> None:
     of_the_map = {(row, column) for row in ROWS for column in COLUMNS}
     assert set(CELLS) == {(verb, row, column) for verb in VERBS for row, column in of_the_map}
 
 
 @pytest.mark.parametrize(("verb", "row", "column"), CELLS, ids=["-".join(cell) for cell in CELLS])
-def test_verb_by_state(verb: str, row: str, column: str) -> None:
+def test_a_verb_has_the_outcome_of_the_table(verb: str, row: str, column: str) -> None:
     judge(verb, row, column, CELLS[verb, row, column], is_alone=False)
 
 
 @pytest.mark.parametrize(
     ("verb", "row", "column"), ALONE_CELLS, ids=["-".join(cell) for cell in ALONE_CELLS]
 )
-def test_verb_by_state_without_replicas(verb: str, row: str, column: str) -> None:
+def test_a_verb_without_replicas_has_the_outcome_of_the_table(
+    verb: str, row: str, column: str
+) -> None:
     judge(verb, row, column, ALONE_CELLS[verb, row, column], is_alone=True)
 
 

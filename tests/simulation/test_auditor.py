@@ -27,13 +27,13 @@ def audited(seed: int) -> tuple[int, int]:
     return sum(a.checked for a in auditors), sum(a.stale for a in auditors)
 
 
-def test_copies_are_what_their_owners_have() -> None:
+def test_the_audit_finds_that_replicas_match_their_owners() -> None:
     checked, stale = audited(SEED)
     assert checked > 20
     assert stale == 0
 
 
-def test_a_node_that_keeps_what_it_had_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_audit_finds_a_node_that_keeps_old_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     put_in_hot = Tiering.put_in_hot
 
     def forgets(self: Tiering, batch: Batch) -> bool:

@@ -57,7 +57,7 @@ def test_the_next_version_may_follow_one_that_was_deleted() -> None:
     written_after_a_delete(7, 8)
 
 
-def test_what_was_deleted_is_not_written_again() -> None:
+def test_the_version_of_a_deleted_entry_must_not_be_used_again() -> None:
     with pytest.raises(Violation, match="versions grow"):
         written_after_a_delete(7, 7)
 

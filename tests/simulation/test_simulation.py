@@ -103,7 +103,7 @@ def test_one_seed_is_one_history_whatever_the_order_of_sets() -> None:
     assert run(2).digest != run(3).digest
 
 
-def test_worlds_differ_enough_to_be_worth_running() -> None:
+def test_worlds_judge_many_calls_and_differ_from_each_other() -> None:
     judged = {seed: run(seed).judged for seed in QUICK[:4]}
     assert all(counts["get"] > 20 and counts["set"] > 10 for counts in judged.values())
     assert len({zlib.crc32(repr(counts).encode()) for counts in judged.values()}) == len(judged)

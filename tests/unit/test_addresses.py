@@ -19,7 +19,7 @@ from tiercluster.addresses import join, resolve, split, versions
         ("*:1", ("*", 1)),
     ],
 )
-def test_addresses(text: str, parts: tuple[str, int]) -> None:
+def test_an_address_is_split_and_joined_again(text: str, parts: tuple[str, int]) -> None:
     assert split(text) == parts
     assert join(*parts) == text
 
@@ -48,17 +48,17 @@ def test_a_port_that_is_left_out_is_the_default() -> None:
         (":1", "not an address"),
     ],
 )
-def test_what_is_wrong_with_an_address_is_said(text: str, why: str) -> None:
+def test_an_invalid_address_is_an_error_that_says_why(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=rf"{why}.*PORT"):
         split(text)
 
 
-def test_a_name_may_lead_to_both_versions_of_ip() -> None:
+def test_a_name_may_resolve_to_ipv4_and_ipv6() -> None:
     assert versions("localhost:1") == (4, 6)
     assert versions("10.0.0.1:1") == versions("*:1") == (4,)
     assert versions("[::1]:1") == (6,)
 
 
-def test_a_name_that_has_an_ipv4_address_is_listened_on_by_that() -> None:
+def test_listening_on_a_name_prefers_its_ipv4_address() -> None:
     assert resolve("localhost:0") == (socket.AF_INET, ("127.0.0.1", 0))
     assert resolve("[::1]:0")[0] is socket.AF_INET6

@@ -51,7 +51,7 @@ def test_an_ip_address_needs_no_lookup(server: NameServer) -> None:
     assert server.lookups == 0
 
 
-def test_a_name_leads_to_where_it_leads_now_ipv4_first(server: NameServer) -> None:
+def test_a_name_resolves_to_its_current_addresses_ipv4_first(server: NameServer) -> None:
     known = Names()
     wait_until(lambda: leads_to(known, "10.0.0.1:7701"), "found")
     server.leads_to = ["fd00::2", "10.0.0.2"]

@@ -49,7 +49,9 @@ def test_every_link_leads_somewhere(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", Runbook)
-def test_what_commands_refer_to_is_a_heading_of_the_operations(page: Runbook) -> None:
+def test_every_runbook_that_a_command_names_is_a_heading_of_the_operations_page(
+    page: Runbook,
+) -> None:
     assert page in _anchors(DOCS / "operations.md")
 
 

@@ -36,7 +36,7 @@ def test_a_link_loses_its_share_and_delays_the_rest() -> None:
     assert all(0.08 <= t <= 0.12 for times in arrivals for t in times)
 
 
-def test_a_link_is_one_way_and_the_same_seed_gives_the_same_fate() -> None:
+def test_a_link_is_one_way_and_the_same_seed_gives_the_same_losses() -> None:
     def fates() -> list[list[float]]:
         emulator = Emulator(3)
         emulator.set(Link(loss=0.5, duplicate=0.5, reorder=0.5), [(1, 2)])
@@ -52,7 +52,7 @@ def test_a_link_is_one_way_and_the_same_seed_gives_the_same_fate() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"loss": 1.5}, {"jitter_s": 0.1}, {"duplicate": -0.1}])
-def test_a_link_that_cannot_be_is_refused(wrong: dict[str, float]) -> None:
+def test_an_impossible_link_is_refused(wrong: dict[str, float]) -> None:
     with pytest.raises(ValueError):
         Link(**wrong)
 
@@ -177,7 +177,7 @@ def test_a_read_below_what_was_acknowledged_before_it_began_is_stale() -> None:
     assert judge([writer, history("c2", call("r", None, 2))]).violations == 0
 
 
-def test_what_was_deleted_must_not_be_read_and_what_was_not_written_neither() -> None:
+def test_a_deleted_or_never_written_value_must_not_be_read() -> None:
     writer = history("c1", call("w", 1, 0), call("d", 2, 1))
     assert judge([writer, history("c2", call("r", 1, 2))]).stale == 1
     assert judge([writer, history("c2", call("r", 3, 2))]).invented == 1
@@ -212,7 +212,7 @@ def test_a_write_acknowledged_on_the_cut_off_side_is_not_a_promise() -> None:
     assert judge([writer, history("c2", call("r", 1, 4))]).stale == 1
 
 
-def test_keys_that_all_write_need_one_order() -> None:
+def test_keys_with_several_writers_must_be_linearizable() -> None:
     ops = [HistoryOp(1, "s", "w", 1, True, 0, 1), HistoryOp(1, "s", "w", 2, True, 2, 3)]
     stale = HistoryOp(2, "s", "r", None, 1, 4, 5)
     assert "s: " in judge([ClientHistory("c1", ops=[*ops, stale])]).clash
@@ -231,7 +231,7 @@ def test_a_window_lasts_from_the_last_answer_to_the_next() -> None:
     assert longest_window(history("c1", call("r", 1, 1.0, end=3.0))) == pytest.approx(2.0)
 
 
-def test_a_history_survives_the_file(tmp_path: Path) -> None:
+def test_a_history_is_read_back_as_it_was_saved(tmp_path: Path) -> None:
     made = history("c1", call("r", 1, 1.0))
     made.ops.append(HistoryOp(1, "s", "c", (1, 2), True, 0.0, INF))
     made.save(tmp_path / "h")
