@@ -16,7 +16,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.main import cli
 
-from .fakes import FakeCluster, session
+from .staged import StagedCluster, session
 
 
 @dataclass(frozen=True)
@@ -46,8 +46,8 @@ def _no_settings_of_ours(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def cluster() -> FakeCluster:
-    return FakeCluster()
+def cluster() -> StagedCluster:
+    return StagedCluster()
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,7 @@ def client(served: ServedCluster, namespace: str) -> Iterator[Client]:
 
 
 @pytest.fixture
-def run(cluster: FakeCluster, client: Client) -> Run:
+def run(cluster: StagedCluster, client: Client) -> Run:
     def run_command(*args: str, stdin: bytes | None = None) -> Ran:
         result = CliRunner().invoke(
             cli, list(args), input=stdin, obj=session(cluster, client), prog_name="tiercluster"

@@ -13,7 +13,7 @@ from tiercluster import Client
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES, Kind
 
 from .conftest import Run
-from .fakes import store_nothing
+from .staged import store_nothing
 
 
 def everything(client: Client) -> dict[str, Any]:

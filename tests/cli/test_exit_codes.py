@@ -13,7 +13,7 @@ from tiercluster.cli.docs_reference import commands
 from tiercluster.cluster import errors
 
 from .conftest import Run
-from .fakes import UNREACHABLE, FakeCluster, raising
+from .staged import UNREACHABLE, StagedCluster, raising
 
 ADMIN_COMMANDS = (
     ("status",),
@@ -40,7 +40,7 @@ PROPOSALS = (
 
 @pytest.mark.parametrize("command", ADMIN_COMMANDS, ids=" ".join)
 def test_no_reachable_member_exits_3(
-    run: Run, cluster: FakeCluster, command: tuple[str, ...]
+    run: Run, cluster: StagedCluster, command: tuple[str, ...]
 ) -> None:
     cluster.trouble = UNREACHABLE
     ran = run(*command)
@@ -49,7 +49,7 @@ def test_no_reachable_member_exits_3(
 
 
 @pytest.mark.parametrize("command", PROPOSALS, ids=" ".join)
-def test_no_quorum_exits_3(run: Run, cluster: FakeCluster, command: tuple[str, ...]) -> None:
+def test_no_quorum_exits_3(run: Run, cluster: StagedCluster, command: tuple[str, ...]) -> None:
     cluster.trouble_of_proposals = errors.NoQuorum("1 of 3 voters reach each other")
     ran = run(*command)
     assert (ran.code, ran.err) == (3, "error: 1 of 3 voters reach each other\n")
@@ -154,15 +154,15 @@ def test_no_command_shows_the_help_and_exits_2(run: Run) -> None:
     assert "Commands:" in ran.err
 
 
-def test_a_refusal_by_the_guard_exits_6_with_its_reason(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(failed("n1/cold"))
+def test_a_refusal_by_the_guard_exits_6_with_its_reason(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(failed("n1/cold"))
     ran = run("tier", "drain", "n2/cold")
     assert ran.code == 6
     assert "refused by the guard" in ran.err
 
 
-def test_force_overrules_the_guard(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(failed("n1/cold"))
+def test_force_overrules_the_guard(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(failed("n1/cold"))
     assert run("tier", "drain", "n2/cold", "--force").code == 0
 
 
@@ -170,11 +170,11 @@ def test_removing_a_node_that_is_up_exits_6(run: Run) -> None:
     ran = run("node", "remove", "n2")
     assert (ran.code, ran.err) == (
         6,
-        "error: n2: n2 is UP: stop it first, or force the removal\n",
+        "error: n2 is UP: stop it first, or force the removal\n",
     )
 
 
-def test_a_fault_without_allow_faults_exits_6(run: Run, cluster: FakeCluster) -> None:
+def test_a_fault_without_allow_faults_exits_6(run: Run, cluster: StagedCluster) -> None:
     cluster.allows_faults = False
     for command in (("fault", "inject", "n2/cold", "--kind", "eio"), ("gameday", "--yes")):
         ran = run(*command)

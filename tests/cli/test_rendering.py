@@ -15,7 +15,7 @@ from tiercluster.cli.admin.events import event_blocks
 from tiercluster.cli.admin.top.command import frame
 from tiercluster.cli.lab.gameday.report import COLUMNS
 
-from .fakes import FakeCluster
+from .staged import StagedCluster
 
 WIDTH = 80
 
@@ -37,9 +37,9 @@ def _lines(out: Console) -> list[str]:
 
 
 def test_an_event_has_its_time_of_day_and_its_evidence_on_a_line_of_its_own(
-    cluster: FakeCluster,
+    cluster: StagedCluster,
 ) -> None:
-    cluster.apply(failed("n2/cold"))
+    cluster.commit(failed("n2/cold"))
     event = replace(
         cluster.state.events[-1], evidence=(("left_behind", 0), ("silent_s", 0.503)) * 3
     )
@@ -64,7 +64,7 @@ def test_a_table_that_is_too_wide_is_printed_as_records(
     assert found["#writes refused"].split() == ["writes", "refused", "7.00", "s"]
 
 
-def test_a_frame_of_top_fits_the_terminal(cluster: FakeCluster) -> None:
+def test_a_frame_of_top_fits_the_terminal(cluster: StagedCluster) -> None:
     said = {m.id: cluster.status_dict(m.id) for m in cluster.map.members}
     for node in said.values():
         node["tiers"][0] |= {"entries": 1_234_567, "bytes": 900 << 20, "capacity_bytes": 999 << 20}

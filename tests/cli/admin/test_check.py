@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import UNREACHABLE, FakeCluster, drained, stopped
+from tests.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.errors import Unauthorized
 
@@ -18,12 +18,12 @@ TRIPPED = {"tier": "cold", "breaker": "open"}
 FIGURES = re.compile(r"(\w+=\d+(B|c)?(;\d+){0,4})( \w+=\d+(B|c)?(;\d+){0,4})*")
 
 
-def trouble(cluster: FakeCluster, what: str) -> None:
+def trouble(cluster: StagedCluster, what: str) -> None:
     match what:
         case "a tier":
-            cluster.apply(failed("n2/cold"))
+            cluster.commit(failed("n2/cold"))
         case "a node":
-            cluster.apply(stopped("n3"))
+            cluster.commit(stopped("n3"))
         case "quorum":
             cluster.said = {node: {"quorum": False} for node in ("n1", "n2", "n3")}
         case "silence":
@@ -68,7 +68,7 @@ def trouble(cluster: FakeCluster, what: str) -> None:
     ],
 )
 def test_check_prints_one_line_and_exits_with_its_level(
-    run: Run, cluster: FakeCluster, what: str, arguments: str, code: int, text: str
+    run: Run, cluster: StagedCluster, what: str, arguments: str, code: int, text: str
 ) -> None:
     trouble(cluster, what)
     ran = run("check", *arguments.split())
@@ -78,9 +78,9 @@ def test_check_prints_one_line_and_exits_with_its_level(
     assert not bar or FIGURES.fullmatch(figures)
 
 
-def test_a_drained_tier_is_listed_without_an_alarm(run: Run, cluster: FakeCluster) -> None:
+def test_a_drained_tier_is_listed_without_an_alarm(run: Run, cluster: StagedCluster) -> None:
     assert run("tier", "drain", "n2/cold").code == 0
-    cluster.apply(drained("n2/cold"))
+    cluster.commit(drained("n2/cold"))
     ran = run("check")
     assert (ran.code, ran.out.partition(" | ")[0]) == (0, "TIERCLUSTER OK - n2/cold is DRAINED")
 
@@ -93,6 +93,6 @@ def test_check_ends_within_its_timeout_if_a_call_hangs() -> None:
     assert (done.returncode, done.stdout) == (2, "TIERCLUSTER CRITICAL - no answer within 0.1 s\n")
 
 
-def test_the_figures_count_the_slots_that_lack_copies(run: Run, cluster: FakeCluster) -> None:
+def test_the_figures_count_the_slots_that_lack_copies(run: Run, cluster: StagedCluster) -> None:
     cluster.said = {node: {"counters": {"slots_to_fill": 7}} for node in ("n1", "n3")}
     assert " slots_to_fill=14 " in run("check").out

@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import UNREACHABLE, FakeCluster, drained, stopped
+from tests.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import doctor
 from tiercluster.tiermap import Drain, Event, Tier
 
 
-def found(cluster: FakeCluster, now: float = 5000.0) -> dict[str, tuple[str, str]]:
+def found(cluster: StagedCluster, now: float = 5000.0) -> dict[str, tuple[str, str]]:
     lines = doctor.diagnose_cluster(cluster.view(), cluster.state.events, now)
     return {line.check: (line.level, line.text) for line in lines}
 
 
-def test_a_healthy_cluster_is_ok_throughout(cluster: FakeCluster) -> None:
+def test_a_healthy_cluster_is_ok_throughout(cluster: StagedCluster) -> None:
     assert {level for level, _ in found(cluster).values()} == {"ok"}
 
 
@@ -29,7 +29,7 @@ def cold(**said: object) -> dict[str, Any]:
     return {"tiers": [{"tier": "cold", **said}]}
 
 
-def trouble(cluster: FakeCluster, what: str) -> None:
+def trouble(cluster: StagedCluster, what: str) -> None:
     other: dict[str, dict[str, Any]] = {
         "quorum": {"n1": {"quorum": False}, "n2": {"quorum": False}, "n3": {"quorum": False}},
         "behind": {"n3": {"version": 1}},
@@ -47,15 +47,15 @@ def trouble(cluster: FakeCluster, what: str) -> None:
     cluster.said = other.get(what, {})
     match what:
         case "node down":
-            cluster.apply(stopped("n3"))
+            cluster.commit(stopped("n3"))
         case "drained":
-            cluster.apply(Drain(id="d", by="root@host", node="n3", tiers=(Tier.COLD,)))
-            cluster.apply(drained("n3/cold"))
+            cluster.commit(Drain(id="d", by="root@host", node="n3", tiers=(Tier.COLD,)))
+            cluster.commit(drained("n3/cold"))
         case "tier down" | "latched":
-            cluster.apply(failed("n3/cold"))
+            cluster.commit(failed("n3/cold"))
         case "suspect":
-            cluster.apply(failed("n2/cold"))
-            cluster.apply(failed("n3/cold"))
+            cluster.commit(failed("n2/cold"))
+            cluster.commit(failed("n3/cold"))
         case "silent":
             cluster.silent = {"n3"}
 
@@ -83,14 +83,14 @@ def trouble(cluster: FakeCluster, what: str) -> None:
     ],
 )
 def test_doctor_finds_each_kind_of_problem(
-    cluster: FakeCluster, what: str, check: str, level: str, text: str
+    cluster: StagedCluster, what: str, check: str, level: str, text: str
 ) -> None:
     trouble(cluster, what)
     assert found(cluster)[check][0] == level
     assert text in found(cluster)[check][1]
 
 
-def test_without_a_quorum_the_silent_voters_are_named(cluster: FakeCluster) -> None:
+def test_without_a_quorum_the_silent_voters_are_named(cluster: StagedCluster) -> None:
     cluster.silent, cluster.said = {"n2", "n3"}, {"n1": {"quorum": False}}
     advice = {f.check: f.advice for f in doctor.diagnose_cluster(cluster.view(), [], 0.0)}
     assert advice["quorum"].startswith("start n2, n3, ")
@@ -100,16 +100,16 @@ def test_without_a_quorum_the_silent_voters_are_named(cluster: FakeCluster) -> N
 
 
 def test_doctor_prints_the_worst_first_and_links_the_runbook(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
-    cluster.apply(failed("n3/cold"))
+    cluster.commit(failed("n3/cold"))
     lines = run("doctor").out.splitlines()
     assert lines[1].startswith("fail")
     assert "more: docs/operations.md#a-tier-is-down" in lines
 
 
 def test_events_from_the_future_mean_that_clocks_differ() -> None:
-    cluster = FakeCluster()
+    cluster = StagedCluster()
     latest = max(event.time for event in cluster.state.events)
     assert found(cluster, now=latest - 60)["clock"] == (
         "warn",
@@ -120,7 +120,7 @@ def test_events_from_the_future_mean_that_clocks_differ() -> None:
 
 def test_the_clock_is_ok_if_there_are_no_events() -> None:
     nothing: list[Event] = []
-    levels = [f.level for f in doctor.diagnose_cluster(FakeCluster().view(), nothing, 0.0)]
+    levels = [f.level for f in doctor.diagnose_cluster(StagedCluster().view(), nothing, 0.0)]
     assert set(levels) == {"ok"}
 
 
@@ -156,7 +156,7 @@ def test_doctor_exits_0_if_nothing_fails(
 
 
 def test_doctor_exits_1_if_something_fails_and_says_what_to_do(
-    run: Run, cluster: FakeCluster, config: Path
+    run: Run, cluster: StagedCluster, config: Path
 ) -> None:
     cluster.trouble = UNREACHABLE
     ran = run("doctor", "--config", str(config))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import FakeCluster
+from tests.cli.staged import StagedCluster
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import events
 from tiercluster.cluster.errors import Unavailable
@@ -13,8 +13,8 @@ from tiercluster.cluster.errors import Unavailable
 FIELDS = ["version", "time", "ref", "from", "to", "by", "reason", "evidence"]
 
 
-def test_events_are_one_object_a_line_oldest_first(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(failed("n2/cold"))
+def test_events_are_one_object_a_line_oldest_first(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(failed("n2/cold"))
     lines = run("events", "--json").lines
     assert all(list(line) == FIELDS for line in lines)
     versions = [line["version"] for line in lines]
@@ -24,16 +24,16 @@ def test_events_are_one_object_a_line_oldest_first(run: Run, cluster: FakeCluste
     assert last["evidence"] == {"failures": 15, "kind": "io_error"}
 
 
-def test_since_is_the_last_version_already_seen(run: Run, cluster: FakeCluster) -> None:
+def test_since_is_the_last_version_already_seen(run: Run, cluster: StagedCluster) -> None:
     seen = cluster.map.version
-    cluster.apply(failed("n2/cold"))
+    cluster.commit(failed("n2/cold"))
     lines = run("events", "--since", str(seen), "--json").lines
     assert [line["ref"] for line in lines] == ["n2/cold"]
     assert run("events", "--since", str(seen + 1), "--json").out == ""
 
 
 def test_follow_prints_new_events_and_ends_cleanly_on_ctrl_c(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     looks = iter(range(3))
 
@@ -49,7 +49,7 @@ def test_follow_prints_new_events_and_ends_cleanly_on_ctrl_c(
 
 
 def test_follow_outlives_a_moment_in_which_nobody_answers(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits: list[float] = []
     monkeypatch.setattr("tiercluster.cli.admin.events.time.sleep", waits.append)
@@ -69,8 +69,8 @@ def test_follow_outlives_a_moment_in_which_nobody_answers(
     assert waits == [events.RETRY_S]
 
 
-def test_the_table_has_a_row_for_each_event(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(failed("n2/cold"))
+def test_the_table_has_a_row_for_each_event(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(failed("n2/cold"))
     rows = run("events").out.splitlines()
     assert rows[0].split()[:4] == ["VERSION", "TIME", "REF", "FROM"]
     assert "kind=io_error" in rows[-1]

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import NODES, FakeCluster, drained, stopped
+from tests.cli.staged import NODES, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import goals, proposals
 from tiercluster.cluster.errors import NoQuorum
@@ -65,9 +65,9 @@ CODES = {
 }
 
 
-def begin(cluster: FakeCluster, state: str, has_vote: bool = False) -> None:
+def begin(cluster: StagedCluster, state: str, has_vote: bool = False) -> None:
     if not has_vote:
-        cluster.apply(ChangeVoters(id="no vote", by="op", node="n2", raft=""))
+        cluster.commit(ChangeVoters(id="no vote", by="op", node="n2", raft=""))
     if state.startswith("broken"):
         cluster.broken.add(REF)
     removal = RemoveNode(id="remove", by="op", node="n2")
@@ -83,7 +83,7 @@ def begin(cluster: FakeCluster, state: str, has_vote: bool = False) -> None:
     }
     state = state.removeprefix("broken, and ")
     for command in history.get(state, ()):
-        cluster.apply(command)
+        cluster.commit(command)
     if state == "tripped":
         cluster.said = {"n2": TRIPPED}
     if state in ("silent", "stopped", "drained, and stopped", "removed"):
@@ -93,29 +93,29 @@ def begin(cluster: FakeCluster, state: str, has_vote: bool = False) -> None:
         cluster.trouble_of_proposals = NoQuorum("too few voters reach each other")
 
 
-def n2(cluster: FakeCluster) -> Member:
+def n2(cluster: StagedCluster) -> Member:
     member = cluster.map.member("n2")
     assert member is not None
     return member
 
 
-def let_n2_work(cluster: FakeCluster) -> None:
+def let_n2_work(cluster: StagedCluster) -> None:
     """It ends its drains, and probes what is being restored."""
     for record in () if "n2" in cluster.silent else n2(cluster).tiers:
         ref, name = f"n2/{record.tier}", f"{record.tier}@{cluster.map.version}"
         if record.state is TierState.DRAINING:
-            cluster.apply(replace(drained(ref), id=name))
+            cluster.commit(replace(drained(ref), id=name))
         elif record.state is TierState.RECOVERING and ref in cluster.broken:
-            cluster.apply(replace(failed(ref, record.generation), id=name))
+            cluster.commit(replace(failed(ref, record.generation), id=name))
         elif record.state is TierState.RECOVERING:
             back = TierRecovered(
                 id=name, by="n2", ref=TierRef.parse(ref), generation=record.generation, keep=False
             )
-            cluster.apply(back)
+            cluster.commit(back)
 
 
 @pytest.fixture
-def clock(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+def clock(cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Each wait for a new map takes a second, in which n2 does its part."""
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, time=lambda: clock.now)
 
@@ -128,7 +128,7 @@ def clock(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> SimpleNamesp
     return clock
 
 
-def is_done(command: str, cluster: FakeCluster) -> bool:
+def is_done(command: str, cluster: StagedCluster) -> bool:
     """What exit code 0 promises, by the fake's own state."""
     member, waits = n2(cluster), "--wait" in command
     tiers = [member.tier(Tier.COLD)] if REF in command else member.tiers
@@ -158,7 +158,7 @@ def is_done(command: str, cluster: FakeCluster) -> bool:
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("state", CODES)
 def test_a_command_exits_0_only_if_it_is_done(
-    run: Run, cluster: FakeCluster, state: str, command: str
+    run: Run, cluster: StagedCluster, state: str, command: str
 ) -> None:
     begin(cluster, state)
     ran = run(*command.split(), *(["--timeout", "3"] if "--wait" in command else []))
@@ -189,7 +189,7 @@ VOTE_CODES = {
 @pytest.mark.parametrize("has_vote", [False, True])
 @pytest.mark.parametrize("state", VOTE_CODES)
 def test_a_command_about_votes_exits_0_only_if_it_is_done(
-    run: Run, cluster: FakeCluster, state: str, has_vote: bool, command: str
+    run: Run, cluster: StagedCluster, state: str, has_vote: bool, command: str
 ) -> None:
     begin(cluster, state, has_vote)
     if state == "unable to vote":
@@ -207,11 +207,11 @@ def test_a_command_about_votes_exits_0_only_if_it_is_done(
 
 
 def test_a_map_from_before_the_decision_does_not_count(
-    run: Run, cluster: FakeCluster, clock: SimpleNamespace
+    run: Run, cluster: StagedCluster, clock: SimpleNamespace
 ) -> None:
     """All members that are asked lag behind, and show the tier as it was before it failed."""
     before = cluster.map
-    cluster.apply(failed(REF))
+    cluster.commit(failed(REF))
     cluster.lagging = [before] * 100
     cluster.said = {node: {"version": before.version} for node in NODES}
     ran = run("tier", "restore", REF, "--wait", "--timeout", "3")
@@ -231,21 +231,21 @@ def test_a_map_from_before_the_decision_does_not_count(
     ],
 )
 def test_a_disk_may_be_pulled_only_once_its_own_node_knows_that_it_is_drained(
-    run: Run, cluster: FakeCluster, trouble: Callable[[FakeCluster], None]
+    run: Run, cluster: StagedCluster, trouble: Callable[[StagedCluster], None]
 ) -> None:
     begin(cluster, "drained")
     trouble(cluster)
     assert run("tier", "drain", REF, "--wait", "--timeout", "3").code == 5
 
 
-def test_a_drain_that_somebody_calls_off_fails_at_once(run: Run, cluster: FakeCluster) -> None:
+def test_a_drain_that_somebody_calls_off_fails_at_once(run: Run, cluster: StagedCluster) -> None:
     cluster.later = [RESTORE]
     ran = run("tier", "drain", REF, "--wait")
     assert (ran.code, ran.err.splitlines()[-1]) == (1, "error: n2/cold is UP")
 
 
 def test_a_restore_that_waits_ends_well_when_the_disk_is_repaired(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     cluster.broken.add(REF)
     cluster.on_watch = cluster.broken.clear

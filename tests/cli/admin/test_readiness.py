@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import UNREACHABLE, FakeCluster, drained, stopped
+from tests.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed, joined
 from tiercluster.cli.admin import proposals
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError
@@ -20,7 +20,7 @@ NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
 COPYING = "lacks copies of 3 slots, and is copying (99% done)"
 
 
-def change(cluster: FakeCluster, **changes: Any) -> None:
+def change(cluster: StagedCluster, **changes: Any) -> None:
     """n2 as the map has it."""
 
     def changed(member: Member) -> Member:
@@ -51,7 +51,7 @@ def test_nothing_is_awaited_if_all_serve_and_have_their_copies(run: Run) -> None
     ],
 )
 def test_unfinished_work_in_a_nodes_status_is_awaited(
-    run: Run, cluster: FakeCluster, said: dict[str, Any], text: str
+    run: Run, cluster: StagedCluster, said: dict[str, Any], text: str
 ) -> None:
     cluster.said = {"n2": said}
     ran = run("status", *NOW)
@@ -64,51 +64,53 @@ def test_unfinished_work_in_a_nodes_status_is_awaited(
     [({"filling": True}, "is syncing"), ({"apart": ("n1",)}, "is not replicating the keys of n1")],
 )
 def test_missing_copies_in_the_map_are_awaited(
-    run: Run, cluster: FakeCluster, changes: dict[str, Any], text: str
+    run: Run, cluster: StagedCluster, changes: dict[str, Any], text: str
 ) -> None:
     change(cluster, **changes)
     assert f"not ready after 0 s: n2 {text}" in run("status", *NOW).err
 
 
-def test_a_voter_that_was_never_started_is_awaited(run: Run, cluster: FakeCluster) -> None:
+def test_a_voter_that_was_never_started_is_awaited(run: Run, cluster: StagedCluster) -> None:
     cluster.state = replace(cluster.state, map=replace(cluster.map, first_voters=(("n4", "h:2"),)))
     assert "n4 has not joined yet" in run("status", *NOW).err
     assert "n4 has not joined yet\n" in run("status").out
 
 
-def test_nodes_that_are_out_are_awaited(run: Run, cluster: FakeCluster) -> None:
+def test_nodes_that_are_out_are_awaited(run: Run, cluster: StagedCluster) -> None:
     cluster.silent = {"n3"}
-    cluster.apply(stopped("n2"))
+    cluster.commit(stopped("n2"))
     assert "n2 is DOWN: stopped; n3 does not answer" in run("status", *NOW).err
 
 
 def test_a_drained_node_is_awaited_with_advice_to_restore_it(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     run("node", "drain", "n2")
     for tier in ("hot", "warm", "cold"):
-        cluster.apply(drained(f"n2/{tier}"))
+        cluster.commit(drained(f"n2/{tier}"))
     assert "n2 is drained and serves no keys" in run("status", *NOW).err
     assert "`tiercluster node restore n2` puts it back" in run("doctor").out
 
 
 def test_status_wait_prints_its_reasons_and_returns_when_the_last_node_is_back(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
-    cluster.apply(stopped("n2"))
+    cluster.commit(stopped("n2"))
     back = replace(joined("n2"), id="again", incarnation="n2-b", expected="n2-a")
     cluster.later = [back]
     ran = run("status", "--wait")
     assert (ran.code, ran.err) == (0, "waiting: n2 is DOWN: stopped\n")
 
 
-def test_status_wait_goes_on_while_no_member_answers(run: Run, cluster: FakeCluster) -> None:
+def test_status_wait_goes_on_while_no_member_answers(run: Run, cluster: StagedCluster) -> None:
     cluster.trouble = UNREACHABLE
     ran = run("status", *NOW)
     assert (ran.code, ran.err) == (5, f"error: not ready after 0 s: {UNREACHABLE}\n")
 
 
-def test_a_drain_waits_for_the_replicas_of_those_that_stay(run: Run, cluster: FakeCluster) -> None:
+def test_a_drain_waits_for_the_replicas_of_those_that_stay(
+    run: Run, cluster: StagedCluster
+) -> None:
     cluster.later = [drained(f"n2/{tier}") for tier in ("hot", "warm", "cold")]
     assert run("node", "drain", "n2", "--wait").code == 0
     cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
@@ -118,7 +120,7 @@ def test_a_drain_waits_for_the_replicas_of_those_that_stay(run: Run, cluster: Fa
 
 @pytest.mark.parametrize("drain", ["tier drain n2/cold", "node drain n2"])
 def test_a_drain_that_does_not_end_says_what_it_waits_for(
-    run: Run, cluster: FakeCluster, drain: str
+    run: Run, cluster: StagedCluster, drain: str
 ) -> None:
     cluster.said = {node: {"counters": {"slots_to_fill": 3}} for node in ("n2", "n3")}
     ran = run(*drain.split(), *NOW)
@@ -140,7 +142,7 @@ def test_a_drain_names_the_one_that_began_before_it(run: Run) -> None:
 
 
 def test_a_drained_disk_is_not_waited_for_until_it_is_restored(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     cluster.said = {"n2": {"counters": NO_ROOM}}
     assert run("tier", "restore", "n2/cold", *NOW).code == 5, "the map has its disk in service"
@@ -151,10 +153,10 @@ def test_a_drained_disk_is_not_waited_for_until_it_is_restored(
 
 
 def test_a_removal_that_ends_replication_waits_for_complete_owners(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     run("voter", "remove", "n2")
-    cluster.apply(stopped("n2"))
+    cluster.commit(stopped("n2"))
     cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
     ran = run("node", "remove", "n2")
     assert (ran.code, f"n3 {COPYING}" in ran.err, "--force" in ran.err) == (6, True, True)
@@ -162,20 +164,22 @@ def test_a_removal_that_ends_replication_waits_for_complete_owners(
     assert run("node", "remove", "n2").out.startswith("n2 is already LEFT")
 
 
-def test_a_removal_that_leaves_three_nodes_does_not_wait(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(joined("n4"))
+def test_a_removal_that_leaves_three_nodes_does_not_wait(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(joined("n4"))
     run("voter", "remove", "n2")
-    cluster.apply(stopped("n2"))
+    cluster.commit(stopped("n2"))
     cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
     assert run("node", "remove", "n2").code == 0
 
 
-def test_the_first_line_names_the_nodes_that_serve_nothing(run: Run, cluster: FakeCluster) -> None:
+def test_the_first_line_names_the_nodes_that_serve_nothing(
+    run: Run, cluster: StagedCluster
+) -> None:
     cluster.said = {"n2": {"serving": False}}
     assert "nodes 3/3 UP, n2 not serving\n" in run("status").out
 
 
-def test_a_drain_that_loses_entries_needs_force(run: Run, cluster: FakeCluster) -> None:
+def test_a_drain_that_loses_entries_needs_force(run: Run, cluster: StagedCluster) -> None:
     cluster.state = replace(cluster.state, map=replace(cluster.map, replicas=1))
     ran = run("node", "drain", "n2")
     assert ran.code == 6
@@ -186,7 +190,7 @@ def test_a_drain_that_loses_entries_needs_force(run: Run, cluster: FakeCluster) 
 
 @pytest.mark.parametrize("error", [UNREACHABLE, DeadlineExceeded("no answer in time")])
 def test_a_member_that_restarts_during_the_wait_is_asked_again_after_a_pause(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, error: TierclusterError
+    run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch, error: TierclusterError
 ) -> None:
     pauses: list[float] = []
 
@@ -211,18 +215,18 @@ def test_a_member_that_restarts_during_the_wait_is_asked_again_after_a_pause(
     ],
 )
 def test_a_restore_names_the_node_that_it_waits_for(
-    run: Run, cluster: FakeCluster, command: str, says: str
+    run: Run, cluster: StagedCluster, command: str, says: str
 ) -> None:
-    cluster.apply(Drain(id="drain", by="op", node="n3", tiers=(Tier.COLD,)))
-    cluster.apply(drained("n3/cold"))
-    cluster.apply(stopped("n3"))
+    cluster.commit(Drain(id="drain", by="op", node="n3", tiers=(Tier.COLD,)))
+    cluster.commit(drained("n3/cold"))
+    cluster.commit(stopped("n3"))
     cluster.silent = {"n2", "n3"}
     assert run(*command.split(), *NOW).err == f"error: not done after 0 s: {says}\n"
 
 
 def test_a_restore_names_its_own_tier_and_not_another_that_fails(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
-    cluster.apply(failed("n1/warm"))
+    cluster.commit(failed("n1/warm"))
     cluster.said = {"n2": {"tiers": [{"tier": "cold", "breaker": "open"}]}}
     assert "after 0 s: n2/cold fails" in run("tier", "restore", "n2/cold", *NOW).err

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import FakeCluster, stopped
+from tests.cli.staged import StagedCluster, stopped
 from tests.harness.memory_cluster import failed
 
 TIER_FIELDS = {
@@ -24,7 +24,7 @@ TIER_FIELDS = {
 
 
 def test_status_prints_the_findings_that_the_table_does_not_show(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     cluster.said = {
         "n1": {"digest_mismatches": 2},
@@ -39,7 +39,7 @@ def test_status_prints_the_findings_that_the_table_does_not_show(
 
 @pytest.mark.parametrize("flags", [(), ("--json",)])
 def test_without_a_quorum_status_exits_3_and_counts_only_members_that_answer(
-    run: Run, cluster: FakeCluster, flags: tuple[str, ...]
+    run: Run, cluster: StagedCluster, flags: tuple[str, ...]
 ) -> None:
     """Nobody can take the others out of the map, where they are UP."""
     cluster.said, cluster.silent = {"n1": {"quorum": False}}, {"n2", "n3"}
@@ -57,14 +57,14 @@ def test_without_a_quorum_status_exits_3_and_counts_only_members_that_answer(
     ],
 )
 def test_status_says_what_a_node_without_a_quorum_does(
-    run: Run, cluster: FakeCluster, setting: str, text: str
+    run: Run, cluster: StagedCluster, setting: str, text: str
 ) -> None:
     cluster.said = {"n3": {"quorum": False, "is_alone": True, "on_quorum_loss": setting}}
     assert text in run("status").out
 
 
 def test_status_names_the_nodes_that_answer_before_their_replicas_confirm(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     assert "write_ack" not in run("status").out
     cluster.said = {"n2": {"write_ack": "owner"}}
@@ -73,7 +73,7 @@ def test_status_names_the_nodes_that_answer_before_their_replicas_confirm(
     assert "write_ack" not in run("status").out, "nobody keeps copies"
 
 
-def test_status_shows_how_much_a_node_has_yet_to_copy(run: Run, cluster: FakeCluster) -> None:
+def test_status_shows_how_much_a_node_has_yet_to_copy(run: Run, cluster: StagedCluster) -> None:
     cluster.said = {
         "n1": {"counters": {"slots_kept": 1000, "slots_to_fill": 100}},
         "n2": {"counters": {"slots_kept": 600, "slots_to_fill": 402}, "serving": False},
@@ -93,7 +93,7 @@ def test_status_shows_how_much_a_node_has_yet_to_copy(run: Run, cluster: FakeClu
     assert "n3 has found 2 copies older than the owner's entry; this is a bug" in out
 
 
-def test_status_json_has_the_shape_of_the_contract(run: Run, cluster: FakeCluster) -> None:
+def test_status_json_has_the_shape_of_the_contract(run: Run, cluster: StagedCluster) -> None:
     document = run("status", "--json").json
     assert set(document) == {"cluster", "version", "leader", "quorum", "nodes"}
     assert (document["cluster"], document["leader"], document["quorum"]) == ("c1", "n1", True)
@@ -106,8 +106,8 @@ def test_status_json_has_the_shape_of_the_contract(run: Run, cluster: FakeCluste
     assert node["tiers"][0]["hits"] == 30
 
 
-def test_tier_list_json_adds_reason_and_version(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(failed("n2/cold"))
+def test_tier_list_json_adds_reason_and_version(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(failed("n2/cold"))
     tiers = {tier["ref"]: tier for tier in run("tier", "list", "--json").json}
     assert len(tiers) == 9
     cold = tiers["n2/cold"]
@@ -117,7 +117,7 @@ def test_tier_list_json_adds_reason_and_version(run: Run, cluster: FakeCluster) 
 
 
 def test_nodes_that_do_not_answer_show_zeros_and_prove_no_quorum(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     cluster.silent = {"n1", "n2", "n3"}
     ran = run("status", "--json")
@@ -126,7 +126,7 @@ def test_nodes_that_do_not_answer_show_zeros_and_prove_no_quorum(
     assert all(t["entries"] == 0 for node in ran.json["nodes"] for t in node["tiers"])
 
 
-def test_the_member_with_the_newest_map_says_who_leads(run: Run, cluster: FakeCluster) -> None:
+def test_the_member_with_the_newest_map_says_who_leads(run: Run, cluster: StagedCluster) -> None:
     cluster.said = {
         "n1": {"version": 2, "leader": "n1", "quorum": True},
         "n2": {"version": 9, "leader": "n3", "quorum": True},
@@ -135,7 +135,7 @@ def test_the_member_with_the_newest_map_says_who_leads(run: Run, cluster: FakeCl
     assert (document["leader"], document["version"]) == ("n3", 9)
 
 
-def test_without_a_quorum_there_is_no_leader(run: Run, cluster: FakeCluster) -> None:
+def test_without_a_quorum_there_is_no_leader(run: Run, cluster: StagedCluster) -> None:
     cluster.said = {node: {"quorum": False} for node in ("n1", "n2", "n3")}
     document = run("status", "--json").json
     assert (document["leader"], document["quorum"]) == (None, False)
@@ -143,14 +143,14 @@ def test_without_a_quorum_there_is_no_leader(run: Run, cluster: FakeCluster) -> 
 
 
 def test_of_members_with_the_same_map_one_that_sees_a_quorum_is_believed(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     cluster.said = {"n1": {"leader": None, "quorum": False}, "n3": {"leader": None}}
     document = run("status", "--json").json
     assert (document["leader"], document["quorum"]) == ("n1", True)
 
 
-def test_the_table_says_who_does_not_answer(run: Run, cluster: FakeCluster) -> None:
+def test_the_table_says_who_does_not_answer(run: Run, cluster: StagedCluster) -> None:
     cluster.silent = {"n2"}
     ran = run("status")
     assert ran.code == 0
@@ -158,15 +158,15 @@ def test_the_table_says_who_does_not_answer(run: Run, cluster: FakeCluster) -> N
     assert "75.0%" in ran.out
 
 
-def test_tiers_of_a_node_that_is_down_are_shown_down(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(stopped("n2"))
+def test_tiers_of_a_node_that_is_down_are_shown_down(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(stopped("n2"))
     tiers = {tier["ref"]: tier for tier in run("tier", "list", "--json").json}
     assert tiers["n2/hot"]["state"] == "DOWN"
     assert tiers["n2/hot"]["reason"] == "n2 is DOWN: stopped"
     assert tiers["n1/hot"]["state"] == "UP"
 
 
-def test_the_headline_says_whether_there_is_a_quorum(run: Run, cluster: FakeCluster) -> None:
+def test_the_headline_says_whether_there_is_a_quorum(run: Run, cluster: StagedCluster) -> None:
     assert "quorum yes" in run("status").out
     cluster.said = {node: {"quorum": False} for node in ("n1", "n2", "n3")}
     assert "quorum NO" in run("status").out

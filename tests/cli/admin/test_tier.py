@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import FakeCluster, drained, stopped
+from tests.cli.staged import StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed, joined
 from tiercluster.tiermap import TierRecovered, TierRef, apply
 
@@ -27,7 +27,7 @@ def test_a_drain_prints_the_state_and_a_repeated_one_says_already(run: Run) -> N
     assert "already DRAINING" in again.out
 
 
-def test_drain_wait_returns_once_the_tier_is_drained(run: Run, cluster: FakeCluster) -> None:
+def test_drain_wait_returns_once_the_tier_is_drained(run: Run, cluster: StagedCluster) -> None:
     cluster.later = [drained("n2/cold")]
     ran = run("tier", "drain", "n2/cold", "--wait", "--json")
     assert ran.code == 0
@@ -35,7 +35,9 @@ def test_drain_wait_returns_once_the_tier_is_drained(run: Run, cluster: FakeClus
 
 
 @pytest.mark.parametrize("left", [0, 65])
-def test_drain_wait_warns_of_entries_left_behind(run: Run, cluster: FakeCluster, left: int) -> None:
+def test_drain_wait_warns_of_entries_left_behind(
+    run: Run, cluster: StagedCluster, left: int
+) -> None:
     cluster.later = [replace(drained("n2/cold"), evidence=(("left_behind", left),))]
     ran = run("tier", "drain", "n2/cold", "--wait")
     assert (ran.code, f"n2/cold left {left} entries behind" in ran.err) == (0, left > 0)
@@ -47,16 +49,16 @@ def test_a_wait_that_times_out_exits_5_and_prints_the_state(run: Run) -> None:
     assert ran.err == "error: not done after 0 s: n2/cold is DRAINING\n"
 
 
-def test_draining_a_drained_tier_exits_0_also_with_wait(run: Run, cluster: FakeCluster) -> None:
+def test_draining_a_drained_tier_exits_0_also_with_wait(run: Run, cluster: StagedCluster) -> None:
     run("tier", "drain", "n2/cold")
-    cluster.apply(drained("n2/cold"))
+    cluster.commit(drained("n2/cold"))
     ran = run("tier", "drain", "n2/cold", "--wait", "--timeout", "0")
     assert ran.code == 0
     assert "already DRAINED" in ran.out
 
 
-def test_restore_waits_for_up_through_probes(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(failed("n2/cold"))
+def test_restore_waits_for_up_through_probes(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(failed("n2/cold"))
     cluster.later = [recovered("n2/cold", 1)]
     ran = run("tier", "restore", "n2/cold", "--wait", "--json")
     assert ran.code == 0
@@ -64,9 +66,9 @@ def test_restore_waits_for_up_through_probes(run: Run, cluster: FakeCluster) -> 
     assert run("tier", "restore", "n2/cold").out.startswith("n2/cold is already UP")
 
 
-def test_a_wait_ignores_the_map_of_a_member_that_lags(run: Run, cluster: FakeCluster) -> None:
+def test_a_wait_ignores_the_map_of_a_member_that_lags(run: Run, cluster: StagedCluster) -> None:
     before = cluster.map
-    cluster.apply(failed("n2/cold"))
+    cluster.commit(failed("n2/cold"))
     cluster.lagging = [before, before]
     cluster.later = [recovered("n2/cold", 1)]
     ran = run("tier", "restore", "n2/cold", "--wait", "--json")
@@ -79,23 +81,23 @@ def test_a_star_means_all_tiers_of_the_node(run: Run) -> None:
     assert [tier["ref"] for tier in tiers] == ["n2/hot", "n2/warm", "n2/cold"]
 
 
-def test_node_drain_drains_all_tiers_of_the_node(run: Run, cluster: FakeCluster) -> None:
+def test_node_drain_drains_all_tiers_of_the_node(run: Run, cluster: StagedCluster) -> None:
     run("node", "drain", "n2")
     document = run("node", "list", "--json").json
     assert document[1]["tiers"] == {"hot": "DRAINING", "warm": "DRAINING", "cold": "DRAINING"}
 
 
-def test_a_node_that_is_down_can_be_removed_and_only_once(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(stopped("n2"))
+def test_a_node_that_is_down_can_be_removed_and_only_once(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(stopped("n2"))
     assert run("voter", "remove", "n2").code == 0
     assert run("node", "remove", "n2").out.startswith("n2 is LEFT")
     assert run("node", "remove", "n2").out.startswith("n2 is already LEFT")
     assert "n2/hot" not in run("tier", "list").out
 
 
-def test_why_prints_the_history_with_evidence_newest_last(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(failed("n2/cold"))
-    cluster.apply(recovered("n2/cold", 1))
+def test_why_prints_the_history_with_evidence_newest_last(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(failed("n2/cold"))
+    cluster.commit(recovered("n2/cold", 1))
     document = run("tier", "why", "n2/cold", "--json").json
     assert (document["ref"], document["state"], document["generation"]) == ("n2/cold", "UP", 2)
     history = [(e["ref"], e["to"]) for e in document["history"]]
@@ -107,7 +109,7 @@ def test_why_prints_the_history_with_evidence_newest_last(run: Run, cluster: Fak
 
 @pytest.mark.parametrize(("ok", "code"), [(True, 0), (False, 1)])
 def test_the_exit_code_of_probe_follows_its_result(
-    run: Run, cluster: FakeCluster, ok: bool, code: int
+    run: Run, cluster: StagedCluster, ok: bool, code: int
 ) -> None:
     failure = {"failure": "" if ok else "io_error", "detail": "" if ok else "EIO"}
     cluster.probe_answer = {"ok": ok, "took_ms": 4.0, **failure}
@@ -118,7 +120,7 @@ def test_the_exit_code_of_probe_follows_its_result(
     assert ("io_error: EIO" in run("tier", "probe", "n2/cold").out) is not ok
 
 
-def test_faults_reach_the_tier_they_are_meant_for(run: Run, cluster: FakeCluster) -> None:
+def test_faults_reach_the_tier_they_are_meant_for(run: Run, cluster: StagedCluster) -> None:
     slow = ("--kind", "slow", "--ms", "400", "--rate", "0.5")
     run("fault", "inject", "n2/cold", *slow)
     run("fault", "inject", "n2/cold", *slow, "--for", "1.5")
@@ -133,9 +135,9 @@ def test_faults_reach_the_tier_they_are_meant_for(run: Run, cluster: FakeCluster
 @pytest.mark.parametrize("command", [("tier", "restore", "n3/hot"), ("node", "restore", "n3")])
 @pytest.mark.parametrize("more", [(), ("--wait",)])
 def test_tiers_of_a_node_that_is_down_cannot_be_restored(
-    run: Run, cluster: FakeCluster, command: tuple[str, ...], more: tuple[str, ...]
+    run: Run, cluster: StagedCluster, command: tuple[str, ...], more: tuple[str, ...]
 ) -> None:
-    cluster.apply(stopped("n3"))
+    cluster.commit(stopped("n3"))
     ran = run(*command, *more)
     assert (ran.code, ran.out) == (1, "")
     assert ran.err == "error: n3 is DOWN: start it, and its tiers come back with it\n"
@@ -151,7 +153,7 @@ def test_a_cleared_fault_is_printed_as_json(run: Run) -> None:
 
 
 def test_a_dry_run_changes_nothing_and_exits_as_the_drain_would(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     run("tier", "drain", "n1/cold")
     before, dry_run = cluster.map, ("tier", "drain", "n2/cold", "--dry-run", "--json")
@@ -161,7 +163,7 @@ def test_a_dry_run_changes_nothing_and_exits_as_the_drain_would(
 
 
 def test_a_dry_run_shows_what_would_move_and_the_share_of_hits(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     cluster.said["n2"] = {"counters": {"remote_hits": 30, "misses": 500}}  # and 30 hits a tier
     assert run("tier", "drain", "n2/warm", "--dry-run").out.splitlines() == [
@@ -178,7 +180,7 @@ def test_a_dry_run_shows_what_would_move_and_the_share_of_hits(
     }
 
 
-def test_a_dry_run_invents_no_figures(run: Run, cluster: FakeCluster) -> None:
+def test_a_dry_run_invents_no_figures(run: Run, cluster: StagedCluster) -> None:
     cluster.said["n1"], cluster.silent = {"tiers": []}, {"n2"}
     for ref, said in (("n1/hot", "n1 has had no hits"), ("n2/hot", "n2 does not answer")):
         assert said in run("tier", "drain", ref, "--dry-run").out
@@ -193,8 +195,8 @@ def test_a_dry_run_says_that_it_would_be_refused(run: Run) -> None:
     assert run("tier", "drain", "n2/*", "--dry-run").code == 2
 
 
-def test_a_node_that_only_an_old_map_knows_is_not_found(run: Run, cluster: FakeCluster) -> None:
+def test_a_node_that_only_an_old_map_knows_is_not_found(run: Run, cluster: StagedCluster) -> None:
     assert run("node", "restore", "n9").err.startswith("error: no node n9")
     cluster.lagging = [apply(cluster.state, joined("n9")).map]
     ran = run("node", "restore", "n9")
-    assert (ran.code, ran.err.startswith("error: n9/*: no node n9")) == (4, True)
+    assert (ran.code, ran.err.startswith("error: no node n9")) == (4, True)

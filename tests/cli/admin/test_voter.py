@@ -7,27 +7,27 @@ from types import SimpleNamespace
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import NODES, FakeCluster, stopped
+from tests.cli.staged import NODES, StagedCluster, stopped
 from tests.harness.memory_cluster import joined
 from tiercluster.cli.admin import voter
 from tiercluster.cluster.errors import NoQuorum
 from tiercluster.tiermap import ChangeVoters, Command, apply
 
 
-def test_a_vote_is_taken_and_given_again(run: Run, cluster: FakeCluster) -> None:
+def test_a_vote_is_taken_and_given_again(run: Run, cluster: StagedCluster) -> None:
     assert run("voter", "remove", "n3").out.startswith("the voters are n1, n2 (map version ")
     assert run("voter", "add", "n3", "--json").json["voters"] == ["n1", "n2", "n3"]
 
 
-def test_a_dead_voter_is_replaced_by_a_node_that_runs(run: Run, cluster: FakeCluster) -> None:
+def test_a_dead_voter_is_replaced_by_a_node_that_runs(run: Run, cluster: StagedCluster) -> None:
     assert "`tiercluster voter add NODE`" in run("voter", "remove", "n3").err
-    cluster.apply(stopped("n2"))
+    cluster.commit(stopped("n2"))
     assert "`tiercluster node remove n2`" in run("voter", "replace", "n2", "n3").err
     assert [m.id for m in cluster.map.voters] == ["n1", "n3"]
 
 
 def test_a_node_that_does_not_run_gets_no_vote_and_nobody_loses_one(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     cluster.silent = {"n3"}
     ran = run("voter", "replace", "n2", "n3", "--timeout", "0")
@@ -36,7 +36,7 @@ def test_a_node_that_does_not_run_gets_no_vote_and_nobody_loses_one(
     assert len(cluster.map.voters) == 3
 
 
-def test_without_a_quorum_it_says_who_is_missing(run: Run, cluster: FakeCluster) -> None:
+def test_without_a_quorum_it_says_who_is_missing(run: Run, cluster: StagedCluster) -> None:
     cluster.trouble_of_proposals = NoQuorum("too few voters reach each other")
     cluster.silent = {"n2", "n3"}
     ran = run("voter", "remove", "n3")
@@ -46,10 +46,10 @@ def test_without_a_quorum_it_says_who_is_missing(run: Run, cluster: FakeCluster)
 
 
 def test_a_vote_is_not_given_until_the_new_voters_have_a_quorum(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run("voter", "remove", "n3")
-    apply = cluster.apply
+    apply = cluster.commit
 
     def lose_the_quorum_with_it(command: Command) -> None:
         apply(command)
@@ -57,13 +57,13 @@ def test_a_vote_is_not_given_until_the_new_voters_have_a_quorum(
             cluster.trouble_of_proposals = NoQuorum("too few voters reach each other")
             cluster.said = {node: {"quorum": False} for node in NODES}
 
-    monkeypatch.setattr(cluster, "apply", lose_the_quorum_with_it)
+    monkeypatch.setattr(cluster, "commit", lose_the_quorum_with_it)
     ran = run("voter", "add", "n3", "--timeout", "0")
     assert (ran.code, ran.out) == (5, "")
 
 
-def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(stopped("n3"))
+def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(stopped("n3"))
     what_to_do = "`tiercluster voter replace n3 NODE`, or `voter remove n3`"
     assert what_to_do in run("doctor").out
     ran = run("node", "remove", "n3")
@@ -76,32 +76,32 @@ def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: FakeClu
     assert "vote of n3" not in run("doctor").out
 
 
-def test_a_node_joins_the_voters(run: Run, cluster: FakeCluster) -> None:
+def test_a_node_joins_the_voters(run: Run, cluster: StagedCluster) -> None:
     run("voter", "remove", "n3")
     assert run("node", "join", "n3", "--json").json["voters"] == ["n1", "n2", "n3"]
 
 
-def test_a_dead_node_is_replaced_by_one_command(run: Run, cluster: FakeCluster) -> None:
+def test_a_dead_node_is_replaced_by_one_command(run: Run, cluster: StagedCluster) -> None:
     assert "n2 is UP: stop it first" in run("node", "replace", "n2", "n3").err
     run("voter", "remove", "n3")
-    cluster.apply(stopped("n2"))
+    cluster.commit(stopped("n2"))
     assert "n1 has a vote already" in run("node", "replace", "n2", "n1").err
     assert run("node", "replace", "n2", "n3", "--json").json["state"] == "LEFT"
     assert run("node", "replace", "n2", "n3", "--json").json["already"]
     assert [m.id for m in cluster.map.voters] == ["n1", "n3"]
 
 
-def test_replacing_a_node_without_a_vote_makes_no_voter(run: Run, cluster: FakeCluster) -> None:
+def test_replacing_a_node_without_a_vote_makes_no_voter(run: Run, cluster: StagedCluster) -> None:
     for node in ("n2", "n3"):
         run("voter", "remove", node)
-    cluster.apply(stopped("n2"))
+    cluster.commit(stopped("n2"))
     assert "n2 has no vote" in run("node", "replace", "n2", "n3").err
     assert [m.id for m in cluster.map.voters] == ["n1"]
 
 
 @pytest.mark.parametrize("words", [("add", "n3"), ("replace", "n1", "n3")])
 def test_a_node_that_cannot_vote_is_not_made_a_voter(
-    run: Run, cluster: FakeCluster, words: tuple[str, ...]
+    run: Run, cluster: StagedCluster, words: tuple[str, ...]
 ) -> None:
     run("voter", "remove", "n3")
     cluster.said["n3"] = {"voting": False, "note": "cannot listen on n3:7801"}
@@ -112,12 +112,12 @@ def test_a_node_that_cannot_vote_is_not_made_a_voter(
 
 
 def test_a_replacement_that_ends_halfway_says_so_and_can_be_repeated(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     """A dead voter goes first, which needs no more of the others than the quorum did before."""
-    cluster.apply(joined("n4"))
+    cluster.commit(joined("n4"))
     run("voter", "remove", "n4")
-    cluster.apply(stopped("n3"))
+    cluster.commit(stopped("n3"))
     cluster.said["n4"] = {"voting": False}
     ran = run("voter", "replace", "n3", "n4", "--timeout", "0")
     assert ran.code == 5
@@ -127,24 +127,24 @@ def test_a_replacement_that_ends_halfway_says_so_and_can_be_repeated(
 
 
 def test_a_replacement_is_not_done_if_the_new_voter_has_fallen_silent_meanwhile(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster.apply(joined("n4"))
+    cluster.commit(joined("n4"))
     run("voter", "remove", "n4")
-    applies = cluster.apply
+    applies = cluster.commit
 
     def apply_and_lose_n4(command: Command) -> None:
         if isinstance(command, ChangeVoters) and command.node == "n3":
             cluster.silent.add("n4")
         applies(command)
 
-    monkeypatch.setattr(cluster, "apply", apply_and_lose_n4)
+    monkeypatch.setattr(cluster, "commit", apply_and_lose_n4)
     ran = run("voter", "replace", "n3", "n4", "--timeout", "0")
     assert (ran.code, "n4 does not answer" in ran.err) == (5, True)
 
 
 def test_no_vote_is_taken_while_too_few_of_the_others_can_vote(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     cluster.said["n2"] = {"voting": False, "note": "its disk is full"}
     ran = run("voter", "remove", "n3", "--timeout", "0")
@@ -155,7 +155,7 @@ def test_no_vote_is_taken_while_too_few_of_the_others_can_vote(
 
 @pytest.mark.parametrize("said", [{"voting": False}, {"quorum": False}, {"version": 1}])
 def test_a_new_voter_must_confirm_the_vote_that_the_map_gives_it(
-    run: Run, cluster: FakeCluster, said: dict[str, object]
+    run: Run, cluster: StagedCluster, said: dict[str, object]
 ) -> None:
     run("voter", "remove", "n2")
     cluster.said["n3"] = said
@@ -163,28 +163,28 @@ def test_a_new_voter_must_confirm_the_vote_that_the_map_gives_it(
 
 
 def test_a_change_that_another_one_has_replaced_fails(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def apply_both(command: Command) -> None:
         for one in (command, ChangeVoters(id="other", by="somebody", node="n2")):
             cluster.state = apply(cluster.state, one)
 
-    monkeypatch.setattr(cluster, "apply", apply_both)
+    monkeypatch.setattr(cluster, "commit", apply_both)
     ran = run("voter", "remove", "n3")
     assert ran.code == 1
     assert "another change" in ran.err
 
 
 @pytest.fixture
-def lost(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+def lost(cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch) -> StagedCluster:
     """n2 and n3 are dead, and n1 has no quorum until a command is applied."""
     cluster.silent, cluster.said = {"n2", "n3"}, {"n1": {"quorum": False}}
-    applies = cluster.apply
-    monkeypatch.setattr(cluster, "apply", lambda one: (applies(one), cluster.said.clear()))
+    applies = cluster.commit
+    monkeypatch.setattr(cluster, "commit", lambda one: (applies(one), cluster.said.clear()))
     return cluster
 
 
-def test_a_recovery_warns_and_happens_only_by_force(run: Run, lost: FakeCluster) -> None:
+def test_a_recovery_warns_and_happens_only_by_force(run: Run, lost: StagedCluster) -> None:
     ran = run("voter", "recover", "n1")
     assert (ran.code, len(lost.map.voters)) == (6, 3)
     assert "n1 becomes the only voter, and n2, n3 will be given up" in ran.err
@@ -193,7 +193,7 @@ def test_a_recovery_warns_and_happens_only_by_force(run: Run, lost: FakeCluster)
     assert [m.id for m in lost.map.serving] == ["n1"]
 
 
-def test_a_recovery_is_not_done_before_a_node_serves(run: Run, lost: FakeCluster) -> None:
+def test_a_recovery_is_not_done_before_a_node_serves(run: Run, lost: StagedCluster) -> None:
     ran = run("voter", "recover", "n1", "--force", "--forget", "--timeout", "0")
     assert (ran.code, lost.map.serving) == (5, ())
     assert "n1 is DOWN" in ran.err
@@ -208,7 +208,7 @@ def test_a_recovery_is_not_done_before_a_node_serves(run: Run, lost: FakeCluster
     ],
 )
 def test_a_recovery_is_refused_if_the_statuses_contradict_it(
-    run: Run, lost: FakeCluster, node: str, n2: dict[str, object], code: int, says: str
+    run: Run, lost: StagedCluster, node: str, n2: dict[str, object], code: int, says: str
 ) -> None:
     lost.silent, lost.said["n2"] = {"n3"}, n2
     ran = run("voter", "recover", node, "--force")
@@ -231,7 +231,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 
 def test_a_node_that_is_busy_is_asked_again_but_not_for_long(
-    run: Run, cluster: FakeCluster, clock: SimpleNamespace
+    run: Run, cluster: StagedCluster, clock: SimpleNamespace
 ) -> None:
     run("voter", "remove", "n3")
     cluster.silent = {"n3"}
@@ -245,41 +245,41 @@ def test_a_node_that_is_busy_is_asked_again_but_not_for_long(
 @pytest.mark.parametrize("passes", [False, True])
 def test_a_recovery_waits_until_the_node_votes_and_serves(
     run: Run,
-    cluster: FakeCluster,
+    cluster: StagedCluster,
     clock: SimpleNamespace,
     monkeypatch: pytest.MonkeyPatch,
     lack: dict[str, object],
     passes: bool,
 ) -> None:
     cluster.silent, cluster.said = {"n2", "n3"}, {"n1": {"quorum": False}}
-    applies = cluster.apply
+    applies = cluster.commit
 
     def apply_and_lack(command: Command) -> None:
         applies(command)
         cluster.said = {} if passes and clock.now >= 1.0 else {"n1": lack}
 
-    monkeypatch.setattr(cluster, "apply", apply_and_lack)
+    monkeypatch.setattr(cluster, "commit", apply_and_lack)
     clock.then = lambda: passes and cluster.said.clear()
     ran = run("voter", "recover", "n1", "--force", "--timeout", "3")
     assert (ran.code, round(clock.now)) == ((0, 1) if passes else (5, 3))
 
 
 def test_a_recovery_is_not_done_before_the_new_voter_has_decided_something(
-    run: Run, lost: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, lost: StagedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    applies = lost.apply
+    applies = lost.commit
 
     def decide_no_more(command: Command) -> None:
         applies(command)
         lost.trouble_of_proposals = NoQuorum("too few voters reach each other")
 
-    monkeypatch.setattr(lost, "apply", decide_no_more)
+    monkeypatch.setattr(lost, "commit", decide_no_more)
     ran = run("voter", "recover", "n1", "--force", "--timeout", "0")
     assert (ran.code, "have not agreed yet" in ran.err) == (5, True)
 
 
 def test_node_join_obeys_its_timeout(
-    run: Run, cluster: FakeCluster, clock: SimpleNamespace
+    run: Run, cluster: StagedCluster, clock: SimpleNamespace
 ) -> None:
     run("voter", "remove", "n3")
     cluster.said["n3"] = {"voting": False}

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import UNREACHABLE, raising, store_nothing
+from tests.cli.staged import UNREACHABLE, raising, store_nothing
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.lab.bench import (

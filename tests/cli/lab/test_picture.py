@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import FakeCluster, session
+from tests.cli.staged import StagedCluster, session
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.lab.measuring import MAX_SLOTS, SLOT_S, Observer, Timeline
@@ -109,9 +109,9 @@ def test_a_long_run_takes_no_more_space_and_loses_no_read() -> None:
 
 
 def test_the_states_of_tiers_are_those_of_the_maps_seen() -> None:
-    cluster = FakeCluster()
+    cluster = StagedCluster()
     observer = Observer(session(cluster), cluster.map)
-    cluster.apply(failed("n2/cold"))
+    cluster.commit(failed("n2/cold"))
     observer.start()
     try:
         wait_until(lambda: len(observer.seen_maps) == 2, "the newer map was seen")

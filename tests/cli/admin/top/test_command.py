@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import UNREACHABLE, FakeCluster, status_from
+from tests.cli.staged import UNREACHABLE, StagedCluster, status_from
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin.top import rows
 from tiercluster.node.health.view import View
@@ -16,8 +16,8 @@ def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiercluster.cli.admin.top.command.time.sleep", lambda _: None)
 
 
-def test_top_shows_what_status_shows(run: Run, cluster: FakeCluster) -> None:
-    cluster.apply(failed("n2/cold"))
+def test_top_shows_what_status_shows(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(failed("n2/cold"))
     ran = run("top", "--count", "2")
     assert ran.code == 0
     assert "leader n1" in ran.out
@@ -31,7 +31,7 @@ def test_top_json_is_a_status_document_a_line(run: Run) -> None:
 
 
 def test_the_stream_goes_on_after_a_moment_in_which_nobody_answers(
-    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     troubles = iter([UNREACHABLE, None])
 
@@ -47,7 +47,7 @@ def test_the_stream_goes_on_after_a_moment_in_which_nobody_answers(
     assert run("top", "--count", "3", "--json").code == 3
 
 
-def test_lookups_per_second_are_measured_between_two_refreshes(cluster: FakeCluster) -> None:
+def test_lookups_per_second_are_measured_between_two_refreshes(cluster: StagedCluster) -> None:
     said = {"n1": cluster.status_dict("n1"), "n2": cluster.status_dict("n2")}
     later = {"n1": cluster.status_dict("n1"), "n3": cluster.status_dict("n3")}
     later["n1"]["tiers"][0]["hits"] += 500

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import pytest
 from textual.events import Key
 
-from tests.cli.fakes import NODES, FakeAdmin, FakeCluster
+from tests.cli.staged import NODES, StagedAdmin, StagedCluster
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import failed
 from tests.harness.process import environment
@@ -37,9 +37,9 @@ class Seen(NamedTuple):
     lines: list[str]
 
 
-def troubled(*, silent: Sequence[str] = ()) -> FakeCluster:
-    cluster = FakeCluster()
-    cluster.apply(failed("n2/cold"))
+def troubled(*, silent: Sequence[str] = ()) -> StagedCluster:
+    cluster = StagedCluster()
+    cluster.commit(failed("n2/cold"))
     cluster.said = {node: cluster.status_dict(node) for node in NODES}
     cluster.said["n3"]["tiers"][0]["entries"] = 5000
     cluster.silent = set(silent)
@@ -48,7 +48,7 @@ def troubled(*, silent: Sequence[str] = ()) -> FakeCluster:
 
 def pressed(
     keys: str,
-    cluster: FakeCluster | None = None,
+    cluster: StagedCluster | None = None,
     size: tuple[int, int] = (80, 24),
     facts: Sequence[str] = (),
 ) -> Seen:
@@ -60,7 +60,7 @@ def pressed(
 
     async def drive() -> Seen:
         tasks = {name: recorded(name) for name in TASKS}
-        top = Top(FakeAdmin(cluster or troubled()), 3600, tasks=tasks, facts=lambda: facts)
+        top = Top(StagedAdmin(cluster or troubled()), 3600, tasks=tasks, facts=lambda: facts)
         top.action_quit = lambda: orders.append("quit")  # type: ignore[method-assign]
         async with top.run_test(size=size) as pilot:
             while not top.table.rows and top.return_code is None:
@@ -163,7 +163,7 @@ def test_the_filter_has_a_limit() -> None:
 
 def test_tasks_beyond_the_limit_are_refused() -> None:
     async def drive() -> str:
-        top = Top(FakeAdmin(troubled()), 3600)
+        top = Top(StagedAdmin(troubled()), 3600)
         async with top.run_test() as pilot:
             while not top.table.rows:
                 await pilot.pause(0)
@@ -175,13 +175,13 @@ def test_tasks_beyond_the_limit_are_refused() -> None:
 
 
 def test_an_unexpected_error_ends_the_screen_and_is_its_result() -> None:
-    top = Top(FakeAdmin(troubled()), 3600, facts=lambda: [str(1 / 0)])
+    top = Top(StagedAdmin(troubled()), 3600, facts=lambda: [str(1 / 0)])
     assert isinstance(asyncio.run(top.run_async(headless=True)), ZeroDivisionError)
 
 
 def test_tasks_reach_the_cluster_and_report_errors() -> None:
-    cluster = FakeCluster()
-    admin = FakeAdmin(cluster)
+    cluster = StagedCluster()
+    admin = StagedAdmin(cluster)
 
     def done(kind: str, ref: str) -> str:
         found = carry_out(admin, TASKS[kind], ref)
@@ -200,7 +200,7 @@ def test_tasks_reach_the_cluster_and_report_errors() -> None:
 SCRIPT = """
 import signal
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in tests started with &
-from tests.cli.fakes import session
+from tests.cli.staged import session
 from tiercluster.cli.main import cli
 cli(["top"], obj=session(), prog_name="tiercluster")
 """

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.fakes import FakeAdmin, FakeCluster
+from tests.cli.staged import StagedAdmin, StagedCluster
 from tiercluster.cli.lab.demo.play import Play, story
 from tiercluster.cli.lab.demo.show import REF
 from tiercluster.cli.lab.measuring import Timeline
@@ -59,9 +59,9 @@ def play(recorded: Recorded) -> Play:
 
 
 def test_a_tier_is_broken_and_healed_by_the_same_key(play: Play, recorded: Recorded) -> None:
-    cluster = FakeCluster()
+    cluster = StagedCluster()
     for ref in (HOT, REF, HOT, REF):
-        play.toggle_tier(FakeAdmin(cluster), ref)
+        play.toggle_tier(StagedAdmin(cluster), ref)
     assert recorded.done == ["break", "heal"]  # the disk, for real
     assert [fault[:3] for fault in cluster.faults] == [("n2", "hot", "eio"), ("n2", "hot", "")]
     told = ["n2/hot broken", "n2/cold broken", "n2/hot healed", "n2/cold healed"]
@@ -70,7 +70,7 @@ def test_a_tier_is_broken_and_healed_by_the_same_key(play: Play, recorded: Recor
 
 
 def test_a_node_is_killed_and_started_by_the_same_key(play: Play, recorded: Recorded) -> None:
-    admin = FakeAdmin(FakeCluster())
+    admin = StagedAdmin(StagedCluster())
     play.toggle_tier(admin, HOT)
     play.toggle_tier(admin, REF)
     play.toggle_node(admin, HOT)

@@ -9,7 +9,7 @@ import pytest
 
 from tests import ROOT
 from tests.cli.conftest import Run
-from tests.cli.fakes import NODES, UNREACHABLE, FakeCluster, stopped
+from tests.cli.staged import NODES, UNREACHABLE, StagedCluster, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.lab.gameday.plan import SCENARIOS, make_plan
 from tiercluster.cli.lab.gameday.traffic import keys_on, mixed_keys
@@ -31,7 +31,7 @@ def refused(run: Run, *flags: str) -> str:
     return ran.err
 
 
-def test_a_node_without_allow_faults_is_refused(run: Run, cluster: FakeCluster) -> None:
+def test_a_node_without_allow_faults_is_refused(run: Run, cluster: StagedCluster) -> None:
     cluster.said = {"n2": {"allows_faults": False}}
     assert "n2 was started without --allow-faults" in refused(run, "--target", "n2/cold")
     cluster.allows_faults = False
@@ -43,14 +43,14 @@ def test_a_node_without_allow_faults_is_refused(run: Run, cluster: FakeCluster) 
 @pytest.mark.parametrize(
     ("trouble", "told"),
     [
-        (lambda cluster: cluster.apply(failed("n3/warm")), "n3/warm is DOWN"),
-        (lambda cluster: cluster.apply(stopped("n3")), "n3 is DOWN"),
+        (lambda cluster: cluster.commit(failed("n3/warm")), "n3/warm is DOWN"),
+        (lambda cluster: cluster.commit(stopped("n3")), "n3 is DOWN"),
         (lambda cluster: cluster.silent.add("n3"), "n3 does not answer"),
         (lambda cluster: cluster.said.update(WITHOUT_QUORUM), "there is no quorum"),
     ],
 )
 def test_an_unhealthy_cluster_is_refused(
-    run: Run, cluster: FakeCluster, trouble: Callable[[FakeCluster], None], told: str
+    run: Run, cluster: StagedCluster, trouble: Callable[[StagedCluster], None], told: str
 ) -> None:
     trouble(cluster)
     assert told in refused(run, "--target", "n2")
@@ -67,7 +67,7 @@ def test_a_loss_beyond_the_guards_limit_is_refused(run: Run) -> None:
     assert "max_unavailable allows 1" in refused(run, *two)
 
 
-def test_a_loss_of_the_quorum_is_refused(cluster: FakeCluster) -> None:
+def test_a_loss_of_the_quorum_is_refused(cluster: StagedCluster) -> None:
     alone = replace(cluster.map, members=cluster.map.members[:2], max_unavailable=1.0)
     view = View(alone, {node: cluster.status(node) for node in ("n1", "n2")})
     with pytest.raises(Exception, match="1 of 2 voters would be left, which is not a quorum"):
@@ -75,7 +75,7 @@ def test_a_loss_of_the_quorum_is_refused(cluster: FakeCluster) -> None:
 
 
 def test_a_plan_that_writes_more_than_fill_allows_is_refused(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     assert "must be written to n2" in refused(run, "--target", "n2/cold", "--fill", "1MiB")
     assert run("gameday", "--dry-run", "--target", "n2/hot", "--fill", "1MiB").code == 0
@@ -83,7 +83,7 @@ def test_a_plan_that_writes_more_than_fill_allows_is_refused(
 
 @pytest.mark.parametrize("given", [None, b"n\n", b"\n"])
 def test_without_a_yes_nothing_is_touched(
-    run: Run, cluster: FakeCluster, given: bytes | None
+    run: Run, cluster: StagedCluster, given: bytes | None
 ) -> None:
     ran = run("gameday", stdin=given)
     assert ran.code == 6
@@ -91,7 +91,7 @@ def test_without_a_yes_nothing_is_touched(
     assert cluster.faults == []
 
 
-def test_no_reachable_member_exits_3(run: Run, cluster: FakeCluster) -> None:
+def test_no_reachable_member_exits_3(run: Run, cluster: StagedCluster) -> None:
     cluster.trouble = UNREACHABLE
     assert run("gameday", "--yes").code == 3
 
@@ -116,7 +116,7 @@ def test_wrong_usage_is_reported_in_one_line(run: Run, flags: tuple[str, ...], c
     assert ran.err.count("\n") == 1
 
 
-def test_a_dry_run_prints_the_plan_and_does_nothing(run: Run, cluster: FakeCluster) -> None:
+def test_a_dry_run_prints_the_plan_and_does_nothing(run: Run, cluster: StagedCluster) -> None:
     ran = run("gameday", "--dry-run", "--scenario", "all", "--target", "n2")
     assert (ran.code, ran.err) == (0, "")
     assert "blast radius 1 node of 3" in ran.out
@@ -146,7 +146,7 @@ def test_scenario_all_on_a_tier_means_all_tier_faults(run: Run) -> None:
 
 
 def test_the_default_target_allows_faults_and_is_not_the_leader(
-    run: Run, cluster: FakeCluster
+    run: Run, cluster: StagedCluster
 ) -> None:
     cluster.said = {"n2": {"allows_faults": False}}
     assert run("gameday", "--dry-run", "--json").json["touched"] == ["n3"]
@@ -154,7 +154,7 @@ def test_the_default_target_allows_faults_and_is_not_the_leader(
     assert run("gameday", "--dry-run", "--json").json["touched"] == ["n1"]
 
 
-def test_generated_keys_belong_to_the_named_nodes(cluster: FakeCluster) -> None:
+def test_generated_keys_belong_to_the_named_nodes(cluster: StagedCluster) -> None:
     router = Router(cluster.map)
 
     def owner(key: str) -> str | None:
@@ -172,7 +172,7 @@ def test_the_docs_name_every_scenario() -> None:
     assert [name for name in SCENARIOS if f"`{name}`" not in page] == []
 
 
-def test_a_node_with_two_targets_is_filled_for_the_lower_one(cluster: FakeCluster) -> None:
+def test_a_node_with_two_targets_is_filled_for_the_lower_one(cluster: StagedCluster) -> None:
     view = View(cluster.map, {node: cluster.status(node) for node in NODES})
     both = make_plan(view, wish("corrupt", "n2/cold", "n2/warm"))
     assert both.fill == make_plan(view, wish("corrupt", "n2/cold")).fill

@@ -8,7 +8,7 @@ from dataclasses import replace
 from importlib.resources import files
 from typing import Any
 
-from tests.cli.fakes import status_from
+from tests.cli.staged import status_from
 from tests.fuzz.seeds import view
 from tiercluster.node.health.findings import FindingKind
 from tiercluster.node.page.document import Changes, snapshot

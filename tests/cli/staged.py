@@ -32,6 +32,7 @@ from tiercluster.tiermap import (
     Drained,
     Event,
     NodeStopped,
+    OutcomeCode,
     TierMap,
     TierRef,
     outcome_of,
@@ -65,7 +66,7 @@ def _healthy_status() -> dict[str, Any]:
     return status | {"tiers": tiers, "counters": {}, "map_age_s": 0.5, "uptime_s": 60.0}
 
 
-class FakeCluster(MemoryCluster):
+class StagedCluster(MemoryCluster):
     """Three voters. ``said``: what a node reports that differs from a healthy one. ``silent``:
     nodes that do not answer. ``later``: commands applied one per watch, as nodes would propose
     them. ``trouble``: the error that every admin call raises."""
@@ -83,9 +84,6 @@ class FakeCluster(MemoryCluster):
         self.probe_answer: dict[str, Any] = {"ok": True, "took_ms": 2.0}
         self.broken: set[str] = set()  # tiers whose probes fail
         super().__init__([joined(node) for node in NODES])
-
-    def apply(self, command: Command) -> None:
-        self.commit(command)
 
     def unable_to_vote(self) -> Collection[str]:
         return self.silent | {node for node, said in self.said.items() if not said.get("voting", 1)}
@@ -108,17 +106,17 @@ class FakeCluster(MemoryCluster):
         return status_from(self.status_dict(node))
 
     def view(self) -> View:
-        return read_view(FakeAdmin(self))
+        return read_view(StagedAdmin(self))
 
 
 def status_from(plain: dict[str, Any]) -> NodeStatus:
     return decode_status(Report(cbor2.dumps(plain)))
 
 
-class FakeAdmin:
+class StagedAdmin:
     """The calls of `tiercluster.cluster.client.admin.Admin`."""
 
-    def __init__(self, cluster: FakeCluster) -> None:
+    def __init__(self, cluster: StagedCluster) -> None:
         self._cluster = cluster
 
     def _check(self) -> None:
@@ -134,9 +132,13 @@ class FakeAdmin:
         self._check()
         if self._cluster.trouble_of_proposals is not None:
             raise self._cluster.trouble_of_proposals
-        self._cluster.apply(command)
+        self._cluster.commit(command)
         outcome = outcome_of(self._cluster.state, command.id)
         assert outcome is not None
+        if outcome.code is OutcomeCode.REFUSED:
+            raise Refused(outcome.reason)
+        if outcome.code is OutcomeCode.UNKNOWN:
+            raise UnknownRef(outcome.reason)
         return Decided(str(outcome.code), outcome.reason, outcome.version)
 
     def status_of(self, address: str) -> NodeStatus | None:
@@ -174,16 +176,16 @@ class FakeAdmin:
         self._check()
         self._cluster.on_watch()
         if self._cluster.later:
-            self._cluster.apply(self._cluster.later.pop(0))
+            self._cluster.commit(self._cluster.later.pop(0))
         return self._cluster.map
 
     def close(self) -> None:
         pass
 
 
-def session(cluster: FakeCluster | None = None, client: Client | None = None) -> Invocation:
+def session(cluster: StagedCluster | None = None, client: Client | None = None) -> Invocation:
     """A session that reaches these, whatever addresses and namespace a command names."""
-    admin = FakeAdmin(cluster or FakeCluster())
+    admin = StagedAdmin(cluster or StagedCluster())
     return Invocation(
         make_admin=lambda _: nullcontext(admin), make_client=lambda *_: nullcontext(client)
     )
