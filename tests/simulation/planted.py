@@ -238,7 +238,7 @@ BUGS: dict[str, Bug] = (
             replicas=1,
             voters=1,
         ),
-        "who was away when the voters changed asks nobody": Bug(
+        "a node that missed a change of voters asks nobody": Bug(
             set_to(quorum, "ALONE_S", math.inf),
             34,
             only(WELL),

@@ -114,10 +114,10 @@ COPY_BUGS: dict[str, Bug] = {
     "eras that do not rise": Bug(
         wrapped(ReplicaState, "_begin", _same_era), 0, only(OLDER), ("cut",), every_s=1.5
     ),
-    "who is apart keeps its copies": Bug(
+    "a node that is apart keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
     ),
-    "let go, and the peers not told": Bug(
+    "a stream resumes as if it had no gap": Bug(
         wrapped(ReplicationSender, "_begin", _as_if_nothing_was_lost),
         40,
         only(OLDER),
@@ -147,7 +147,7 @@ COPY_BUGS: dict[str, Bug] = {
         every_s=3.0,
         counts=0.6,
     ),
-    "what another copy may lack is shown": Bug(
+    "a new owner does not send its tail": Bug(
         set_to(ReplicationSender, "send_tail", lambda self: None),
         40,
         only(OLDER),
@@ -182,10 +182,10 @@ COPY_BUGS: dict[str, Bug] = {
         every_s=0.8,
         touches=True,
     ),
-    "said to be filled, and nothing sent": Bug(
+    "a refill is reported done, and nothing sent": Bug(
         set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True, mute=(COMPLETE,)
     ),
-    "whole from the start": Bug(
+    "a node always reports itself whole": Bug(
         set_to(ReplicaState, "is_whole", property(lambda self: True)),
         101,
         only(LOST),

@@ -110,7 +110,7 @@ LOSS_BUGS: dict[str, Bug] = {
     "large values have no replica": _of_users(
         wrapped(Tiering, "place_copy", _only_in_memory), 0, COMPLETE
     ),
-    "what is unknown is called absent": _of_users(
+    "an unknown key is reported as absent": _of_users(
         wrapped(Verbs, "touch", _unknown_is_absent), 2, ABSENT, LOST
     ),
     "a scan lists only hot": _of_users(wrapped(Walk, "_own_keys", _lists_only_hot), 0, LOST),

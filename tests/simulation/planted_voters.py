@@ -33,7 +33,9 @@ ONLY_MOST = set_to(machine, "_is_lost_by_voters", lambda member, tier_map: False
 REMEMBERS = wrapped(machine, "recover_voters", _all_survive)
 
 VOTER_BUGS: dict[str, Bug] = {
-    "who answers pings stays UP": Bug(STAYS_UP, 0, only(WELL), voters=3, trial="stuck"),
+    "a stuck member that answers pings stays UP": Bug(
+        STAYS_UP, 0, only(WELL), voters=3, trial="stuck"
+    ),
     "a vote counts before it is tried": Bug(
         COUNTS_AT_ONCE, 3, only(CAN_VOTE), voters=3, trial="walled_in"
     ),
