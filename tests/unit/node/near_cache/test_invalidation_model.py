@@ -58,7 +58,7 @@ class NearCopiesAgainstHistories(ShardAgainstHistories):
 
     def hear(self) -> None:
         recalls, self.world.recalls = self.world.recalls, []
-        for _, told in recalls + self.watches.take():
+        for _, told in recalls + self.watches.pop_recalls():
             for name in (NAMES[k] for k in told.keys):
                 self.copies.pop(name, None)
                 self.last_told[name] = told.seq
