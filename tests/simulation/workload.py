@@ -153,7 +153,7 @@ class Workload:
         key = random.choice(self._plain)
         match kind:
             case "get":
-                # Without meta the node takes its shortest way; the answer then has no version.
+                # Without meta the node reads straight from hot; the answer then has no version.
                 return GetOp([key], meta=random.random() < 0.3), Call(name, "get", key)
             case "get_many":
                 keys = random.sample(self._plan.keys, min(5, len(self._plan.keys)))

@@ -161,7 +161,7 @@ class Cluster:
         for _ in range(times):
             self.now += seconds
             for node in self.nodes.values():
-                node.shard.held_up(seconds)
+                node.shard.cold_queue.held_up(seconds)
                 whole_in = self.map.version * node.shard.is_whole
                 for other in self.nodes.values():
                     other.shard.sender.contact.pong_received(node.name, self.now)

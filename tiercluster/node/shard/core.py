@@ -64,7 +64,7 @@ LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of 
 ADMIN_PATIENCE_S = 10.0  # by then the caller of an admin request has given up
 MOST_ADMIN_REQUESTS = 256  # waiting at one time
 
-_GET = Kind.GET
+_GET, _STORE = Kind.GET, Kind.STORE
 
 
 class ShardCore:
@@ -95,7 +95,7 @@ class ShardCore:
         self._reported_serving: tuple[bool, str] | None = None
         self._reported_turn: object = None
         self._has_new_ring = False
-        self.has_work = False  # more than plain reads happened in this turn, so it needs its end
+        self.has_work = False  # this turn has left something to do at its end
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
 
@@ -155,7 +155,7 @@ class ShardCore:
 
     def _was_suspended(self, gap_s: float, now: float) -> None:
         """This process was paused for ``gap_s``: do not blame the disk or peers for the silence."""
-        self.engine.held_up(gap_s - LONG_TURN_S)
+        self.engine.cold_queue.held_up(gap_s - LONG_TURN_S)
         if gap_s > self._stall_s:
             self._lease.stalled(now)
             self._sender.stalled(now)
@@ -242,11 +242,11 @@ class ShardCore:
             self._requests.serve(origin, request, now, has_room)
         else:
             self._serve_other(origin, request, now, has_room)
-        # A read that has led to nothing but its answer leaves nothing to do at the end of the turn.
-        is_plain_read = (
-            kind is _GET and len(self._outbox) == 1 and type(self._outbox[0]) is ToClient
-        )
-        if not is_plain_read or self.engine.tiering.was_full:
+        # A GET, or a SET without replicas, usually leads to nothing but its answer. Then nothing is
+        # left to do at the end of the turn.
+        is_simple = kind is _GET or (kind is _STORE and not self._sender.is_on)
+        is_answered = len(self._outbox) == 1 and type(self._outbox[0]) is ToClient
+        if not (is_simple and is_answered) or self.engine.tiering.was_full:
             self.has_work = True
 
     def _serve_other(self, origin: Origin, request: Request, now: float, has_room: bool) -> None:

@@ -74,7 +74,6 @@ class ShardEngine:
         self.tier_health = health = TierHealth(settings, view, outbox)
         self._recovery = recovery = Recovery(settings, health, outbox)
         self.cold_queue = queue = ColdQueue(cold_s, health, recovery, outbox, pace_s)
-        self.held_up = queue.held_up
         self.invalidations = InvalidationTable(first_subscription(token))
         self.store = store = EntryStore(settings, health, self.invalidations)
         self.peers = peers = PeerRequests(cold_s, outbox)

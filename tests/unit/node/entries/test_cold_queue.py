@@ -242,7 +242,7 @@ def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
     rids = []
     for number in range(10):
         rids += burst(world, 1, 100 * number)
-        world.shard.held_up(0.11)  # the disk is slow, and never late
+        world.shard.cold_queue.held_up(0.11)  # the disk is slow, and never late
         world.tick(0.11)
     assert packed.warm.size_bytes + packed.leaving.size_bytes < 21 * MiB
     statuses = [world.answers[rid][0] for rid in rids]
