@@ -201,11 +201,11 @@ class World:
                     case ToControl(report):
                         self.reports.append(report)
             while self.cold_waiting and not self.hold_cold:
-                self._release_cold()
+                self.answer_cold()
             while self.peers_waiting and not self.hold_peers:
                 self._release_peer()
 
-    def _release_cold(self) -> None:
+    def answer_cold(self) -> None:
         answer = self.cold.do(self.cold_waiting.popleft())
         if answer is not None:
             self.shard.cold_answer(answer, self.now)
@@ -216,7 +216,7 @@ class World:
 
     def release_cold(self, count: int = 1) -> None:
         for _ in range(min(count, len(self.cold_waiting))):
-            self._release_cold()
+            self.answer_cold()
         self.run()
 
     def release_peers(self, count: int = 1) -> None:

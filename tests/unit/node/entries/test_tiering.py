@@ -158,7 +158,7 @@ def test_large_values_count_as_many_and_answers_of_the_disk_do_not_lengthen_a_tu
     before = counter(world, "demoted")
     world.shard.tiering.tick(world.now)
     assert counter(world, "demoted") == before + 2
-    world._release_cold()
+    world.answer_cold()
     assert counter(world, "demoted") == before + 2
 
 

@@ -44,7 +44,7 @@ def test_the_auditors_counters_have_the_names_that_alerts_use(
     shard: Any = CoreWorld().core.engine
     scraped.tell(shard.stats(0.0))
     assert (scraped.event("copies_audited"), scraped.event("copies_stale")) == (0, 0)
-    shard.auditor.checked, shard._auditor.stale = 7, 2
+    shard.auditor.checked, shard.auditor.stale = 7, 2
     scraped.tell(shard.stats(0.0))
     assert (scraped.event("copies_audited"), scraped.event("copies_stale")) == (7, 2)
 

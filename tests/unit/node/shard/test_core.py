@@ -197,8 +197,10 @@ def test_in_a_minority_the_audit_of_a_peer_is_refused() -> None:
         world.core._ownership.confirm(node, {"n2": "x", "n3": "y"}[node], 3, world.now)
     for _ in range(12):
         world.pass_by(0.1)
-    assert world.core._sender.is_suspended
-    mine = next(k for k in map(key, map(str, range(99))) if world.core._sender.owned.has_all([k]))
+    assert world.core.engine.sender.is_suspended
+    mine = next(
+        k for k in map(key, map(str, range(99))) if world.core.engine.sender.owned.has_all([k])
+    )
     peek = Peek((mine,))
     assert world.ask(1, peek, client=bytes(CLIENT_ID_BYTES)).status is Status.RETRY
     assert world.ask(2, peek).status is Status.OK

@@ -6,9 +6,10 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from tests.unit.node.core_world import ALONE, CoreWorld
 from tests.unit.node.replicas_world import World, key_of
 from tests.unit.node.shard_world import CLIENT, put
-from tiercluster.cluster.protocol.messages import Hello, Kind, Replicate, Request
+from tiercluster.cluster.protocol.messages import Get, Hello, Kind, Replicate, Request
 from tiercluster.node.effects import ToClient, ToCold
 from tiercluster.node.messages import Withhold
 from tiercluster.node.replication.stream import REFUSED_PAUSE_S
@@ -24,6 +25,16 @@ def test_a_step_returns_each_effect_once() -> None:
     assert isinstance(effect, ToClient)
     assert (effect.identity, effect.reply.rid) == (b"c", 7)
     assert world.core.step(TurnEnded(False), world.now) == []
+
+
+def test_only_a_request_that_leaves_work_behind_needs_the_end_of_its_turn() -> None:
+    alone, name = CoreWorld(ALONE, peers=()), key_of("n1", "n2")
+    alone.flush()
+    alone.ask(1, put(name), b"v")
+    assert (alone.ask(2, Get((name,))).body, alone.core.has_work) == (b"v", False)
+    replicated = World()
+    replicated.begin(1, put(name), b"v")
+    assert replicated.core.has_work
 
 
 def test_the_effects_of_a_failure_follow_all_earlier_ones() -> None:
