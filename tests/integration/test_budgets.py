@@ -37,9 +37,9 @@ from tiercluster.cluster.protocol.messages import (
     Status,
 )
 from tiercluster.cluster.protocol.serialization import Encoding
+from tiercluster.node.backpressure import MAX_UNREAD_REQUEST_BYTES
 from tiercluster.node.redis.resp import MAX_ARGUMENT_BYTES, MAX_ARGUMENTS
 from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, MAX_QUEUED, TABLE
-from tiercluster.node.workers.unread_requests import MOST_BYTES
 
 from .redis_port.examples import Wire
 
@@ -346,7 +346,7 @@ def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
     with zmtp.connect(node.cluster.ports["n1"].client) as connection:
         connection.settimeout(PATIENCE_S)
         with pytest.raises(ConnectionError):
-            any(map(connection.sendall, [frame] * (2 * MOST_BYTES // len(frame))))
+            any(map(connection.sendall, [frame] * (2 * MAX_UNREAD_REQUEST_BYTES // len(frame))))
 
 
 @pytest.mark.slow

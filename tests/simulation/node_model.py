@@ -20,7 +20,6 @@ from tiercluster.node.membership.serving_lease import RELINK_S
 from tiercluster.node.messages import ShardReport, may_wait
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.events import Started, TurnBegan
 from tiercluster.tiermap import MapState, NodeState
 from tiercluster.tiermap.raft.events import ConsensusEvent
 
@@ -114,8 +113,7 @@ class SimNode:
         self.core.reports.direct_port = self.direct_port
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
         self.control = ControlSeat(settings, self, self._consensus, self._loop)
-        self.shard.step(TurnBegan(self.wall()))
-        self.shard.step(Started())
+        self.shard.loop.start()
         self._consensus.restarted(self.name)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._tick, self.boot)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._control_tick, self.boot)

@@ -1,8 +1,10 @@
-"""The shard thread of one simulated process: drives the core as `node/workers/shard.py` does."""
+"""The shard thread of a simulated process: the real `ShardLoop`, on queues in place of sockets."""
 
 from __future__ import annotations
 
+import math
 from collections import deque
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from tiercluster.cluster.protocol.codec import (
@@ -12,10 +14,13 @@ from tiercluster.cluster.protocol.codec import (
     encode_request,
 )
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Fields, Kind, Reply, Request
+from tiercluster.node.backpressure import UnreadAnswers
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand
 from tiercluster.node.messages import ShardOrder, ShardReport, ShardStopped, UseMap
+from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.shard.core import ShardCore, drive
-from tiercluster.node.shard.events import Event, PeerReplied, Requested, TurnBegan, TurnEnded
+from tiercluster.node.shard.events import Event, Requested, TurnBegan
+from tiercluster.node.shard.loop import ShardLoop
 from tiercluster.tiermap import TierMap
 
 from .checkers import Checkers
@@ -26,7 +31,6 @@ from .redis_seat import RedisSeat
 if TYPE_CHECKING:
     from .node_model import SimNode
 
-REQUEST_TURN = 64
 PEER_TIMEOUT_S = 1.0  # HEARTBEAT_TIMEOUT_MS of node/workers/peer_links.py
 TURN_S = 0.001  # of the processor, for a slice of background work
 RING_S = 0.003  # of the processor, for a map by which keys have other owners
@@ -46,7 +50,7 @@ class ShardSeat:
         uses_wire: bool,
     ) -> None:
         self._core, self._node = core, node
-        self._loop, self._network, self._checkers = loop, network, checkers
+        self._world_loop, self._network, self._checkers = loop, network, checkers
         self._uses_wire = uses_wire
         self._links: dict[str, Connection] = {}
         self._orders: deque[ShardOrder] = deque()
@@ -55,15 +59,12 @@ class ShardSeat:
         self._requests: deque[tuple[bytes, Any]] = deque()
         self._turn_due = self._is_over = self._is_in_mid_turn = False
         self._busy_until, self._ring_version = 0.0, 0
+        never: Any = None  # a world has its own faults, and its network takes any answer at once
+        faults, unread = NodeFaults(False, never), UnreadAnswers({}, never)
+        self.loop = ShardLoop(core, self._step, self, faults, unread, node.clock, node.wall)
         self.redis: RedisSeat | None = None
         if node.has_redis:
-            self.redis = RedisSeat(
-                node,
-                loop,
-                network,
-                lambda identity, request, now: self._take_request(identity, request),
-                self._wake,
-            )
+            self.redis = RedisSeat(node, loop, network, self.loop.serve, self._wake)
 
     def resume(self, stopped_s: float, is_in_mid_turn: bool) -> None:
         """The process goes on after it was stopped for so long."""
@@ -74,7 +75,7 @@ class ShardSeat:
     def _wake(self, delay_s: float = 0.0) -> None:
         if not self._turn_due:
             self._turn_due = True
-            self._loop.after(delay_s, self.turn)
+            self._world_loop.after(delay_s, self.turn)
 
     def turn(self, ticks: bool = False) -> None:
         """One turn of the shard's loop."""
@@ -82,50 +83,63 @@ class ShardSeat:
             return
         if not ticks:
             self._turn_due = False
-        if self._loop.now < self._busy_until:
-            self._wake(self._busy_until - self._loop.now)
+        if self._world_loop.now < self._busy_until:
+            self._wake(self._busy_until - self._world_loop.now)
             return
-        if not self._is_in_mid_turn:
-            self.step(TurnBegan(self._node.wall()))
+        has_messages = bool(self._orders or self._cold_answers)
+        peers = [self._receive_reply] if self._replies else []
+        self.loop.turn(has_messages, peers, self._receive_request if self._requests else None)
         self._is_in_mid_turn = False
-        is_answered = bool(self._orders or self._cold_answers or self._replies)
-        while self._orders:
-            order = self._orders.popleft()
-            self.step(order)
-            if isinstance(order, UseMap) and order.state.map.ring_version != self._ring_version:
-                self._ring_version = order.state.map.ring_version
-                self._busy_until = max(self._busy_until, self._loop.now) + RING_S
-            self._checkers.node_changed(self._node)
-        while self._cold_answers:
-            self.step(self._cold_answers.popleft())
-        while self._replies:
-            self._take_reply(*self._replies.popleft())
-        for _ in range(min(REQUEST_TURN, len(self._requests))):
-            self._take_request(*self._requests.popleft())
-        if self._requests:
+        if self._requests or self._replies:
             self._wake()
-        if self.redis is not None:
-            self.redis.turn()
-        self.step(TurnEnded(is_answered))
         self._checkers.node_changed(self._node)
-        if self._core.due <= self._node.clock():  # background work goes on at once
+        if self.loop.pause_s(math.inf) <= 0:  # background work goes on at once
             self._wake(TURN_S)
         if self._core.is_stopped:  # the thread ends
             self._is_over = True
             self.tell_control(ShardStopped("stopped"))
 
-    def step(self, event: Event) -> None:
-        drive(self._core, self, event, self._node.clock())
+    def _step(self, event: Event, now: float) -> None:
+        """The core's step, in sight of the checkers."""
+        if type(event) is TurnBegan and self._is_in_mid_turn:
+            return
+        if type(event) is Requested:
+            self._checkers.request_taken(self._node, event.identity, event.request)
+        drive(self._core, self, event, now)
 
-    def _take_reply(self, node: str, message: Any) -> None:
-        reply = message if isinstance(message, Reply) else decode_reply(message)
-        self.step(PeerReplied(node, reply))
+    def _receive_reply(self) -> bool:
+        node, message = self._replies.popleft()
+        self.loop.reply_received(node, message if type(message) is Reply else decode_reply(message))
         self._checkers.node_changed(self._node)
+        return bool(self._replies)
 
-    def _take_request(self, identity: bytes, message: Any) -> None:
-        request = message if isinstance(message, Request) else decode_request(message)
-        self._checkers.request_taken(self._node, identity, request)
-        self.step(Requested(identity, request))
+    def _receive_request(self) -> bool:
+        identity, message = self._requests.popleft()
+        request = message if type(message) is Request else decode_request(message)
+        self.loop.request_received(identity, request)
+        return bool(self._requests)
+
+    # --- the loop's shell -------------------------------------------------------------------------
+
+    def worker_messages(self) -> Iterator[ShardOrder | ColdAnswer]:
+        while self._orders:
+            yield (order := self._orders.popleft())
+            if isinstance(order, UseMap) and order.state.map.ring_version != self._ring_version:
+                self._ring_version = order.state.map.ring_version
+                self._busy_until = max(self._busy_until, self._world_loop.now) + RING_S
+            self._checkers.node_changed(self._node)
+        while self._cold_answers:
+            yield self._cold_answers.popleft()
+
+    def serve_tcp(self, now: float) -> None:
+        if self.redis is not None:
+            self.redis.turn()
+
+    def do_chores(self, now: float) -> None:
+        pass
+
+    def is_clogged(self, identity: bytes) -> bool:
+        return False
 
     # --- incoming messages ------------------------------------------------------------------------
 

@@ -6,7 +6,9 @@ are told to.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
@@ -183,3 +185,165 @@ class ConnectionLimits(Generic[C]):
                 connection.progress_at = now
             elif now > connection.progress_at + SLOW_S:
                 self._drop(connection, "not_reading" if is_identified else "unknown")
+
+
+# --- ZeroMQ: the client port ----------------------------------------------------------------------
+# ZeroMQ limits a connection's queues by the number of messages, whatever their size, and does not
+# say how full they are. So their bytes are counted from outside.
+
+SMALL_BYTES = 2**10  # smaller answers are not counted: a connection's queue holds 256 KiB of them
+RECEIPT_BYTES = 2**19  # of answers between two receipts
+CLOGGED_BYTES = 16 * 2**20  # of answers to one connection; above it, its reads wait
+CROWDED_BYTES = 256 * 2**20  # of answers to all connections; above it, all reads wait
+CROWDED_SLOW_S = 2.0  # in place of SLOW_S then
+# Above it, large answers to reads that had already begun are dropped.
+MAX_UNREAD_ANSWER_BYTES = 2 * CROWDED_BYTES
+
+MAX_UNREAD_REQUEST_BYTES = 2**30  # of all connections; above it, the one with the most is closed
+COUNTED_AT_ONCE = 128  # connections
+FRAME_BYTES = 48  # on the wire around a frame, with encryption, at most
+HEARTBEAT_BYTES_PER_S = 1024  # at most; they never reach the shard
+
+HangUp = Callable[[int, str, int], None]  # a connection's descriptor, the reason, what it holds
+
+
+class Receipt(Protocol):
+    @property
+    def done(self) -> bool:
+        """Its answer has left the node."""
+
+
+@dataclass(slots=True)
+class _Answers:
+    """One connection's receipts with the bytes that each stands for, oldest first.
+    ``progress_at``: when the last one was done."""
+
+    progress_at: float
+    receipts: deque[tuple[Receipt, int]] = field(default_factory=deque)
+    size_bytes: int = 0
+
+
+class UnreadAnswers:
+    """The answers that have not left the node yet. ``identities``: of the connections that have
+    sent requests, by descriptor.
+
+    ZeroMQ says when it is done with a buffer that it was lent. That receipt costs as much as a
+    request, so only one answer in RECEIPT_BYTES gets one: when it has left, so have those before.
+    """
+
+    def __init__(self, identities: dict[int, bytes], hang_up: HangUp) -> None:
+        self._identities = identities
+        self._hang_up = hang_up
+        self._queues: dict[bytes, _Answers] = {}
+        self._uncounted: dict[bytes, int] = {}  # bytes since the last receipt
+        self.size_bytes = 0
+
+    def has_room_for(self, size: int) -> bool:
+        return size < RECEIPT_BYTES or self.size_bytes <= MAX_UNREAD_ANSWER_BYTES
+
+    def needs_receipt(self, identity: bytes, size: int) -> bool:
+        return size + self._uncounted.get(identity, 0) >= RECEIPT_BYTES
+
+    def sent(self, identity: bytes, size: int, receipt: Receipt | None, now: float) -> None:
+        size += self._uncounted.pop(identity, 0)
+        if receipt is not None:
+            queue = self._queues.setdefault(identity, _Answers(now))
+            queue.receipts.append((receipt, size))
+            queue.size_bytes += size
+            self.size_bytes += size
+            return
+        self._uncounted[identity] = size
+        if len(self._uncounted) > 2 * len(self._identities):  # most are of closed connections
+            known = self._identities.values()
+            self._uncounted = {one: self._uncounted.get(one, 0) for one in known}
+
+    def is_clogged(self, identity: bytes) -> bool:
+        """Whether this connection's reads must wait, as of the last `recount`."""
+        queue = self._queues.get(identity)
+        return self.size_bytes > CROWDED_BYTES or (
+            queue is not None and queue.size_bytes > CLOGGED_BYTES
+        )
+
+    def recount(self, now: float) -> None:
+        """Forget the answers that have left, and hang up on clients that do not read."""
+        slow_s = CROWDED_SLOW_S if self.size_bytes > CROWDED_BYTES else SLOW_S
+        for identity, queue in tuple(self._queues.items()):
+            while queue.receipts and queue.receipts[0][0].done:
+                _, size = queue.receipts.popleft()
+                queue.size_bytes, queue.progress_at = queue.size_bytes - size, now
+                self.size_bytes -= size
+            if not queue.receipts:
+                del self._queues[identity]
+            elif now > queue.progress_at + slow_s:
+                queue.progress_at = now
+                self._drop(identity, queue.size_bytes)
+
+    def _drop(self, identity: bytes, held_bytes: int) -> None:
+        for descriptor in [fd for fd, known in self._identities.items() if known == identity]:
+            del self._identities[descriptor]
+            self._hang_up(descriptor, "not_reading", held_bytes)
+
+
+@dataclass(slots=True)
+class _Requests:
+    """``received``: the system's count at ``counted_at``."""
+
+    counted_at: float
+    received: int = 0
+    size_bytes: int = 0
+
+
+class UnreadRequests:
+    """The bytes that ZeroMQ has received, and the shard has not read yet.
+
+    ZeroMQ cannot be told to stop reading, and its queue must be long (`workers/peer_links.py`). But
+    the system says how much a connection has ``received``, and a connection can be closed.
+    ``open_``: the descriptors of all connections. ``dropped``: the identities of those closed here,
+    whose requests are to be thrown away.
+    """
+
+    def __init__(
+        self,
+        open_: Iterable[int],
+        identities: Mapping[int, bytes],
+        received: Callable[[int], int],
+        hang_up: HangUp,
+    ) -> None:
+        self._open = open_
+        self._identities = identities
+        self._received = received
+        self._hang_up = hang_up
+        self._queues: dict[int, _Requests] = {}
+        self._round: list[int] = []  # yet to be counted
+        self._read = defaultdict[int, int](int)  # bytes since the last count
+        self.dropped: set[bytes] = set()
+
+    def read(self, descriptor: int, frames: list[bytes]) -> None:
+        self._read[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
+
+    def recount(self, now: float) -> None:
+        """Count anew for the next few connections. After the last, apply the limit."""
+        if not self._round:
+            self._round = list(self._open)
+            self._queues = {fd: self._queues.get(fd) or _Requests(now) for fd in self._round}
+        for _ in range(min(COUNTED_AT_ONCE, len(self._round))):
+            self._count(self._round.pop(), now)
+        if self._round:
+            return
+        queues = self._queues
+        if sum([one.size_bytes for one in queues.values()]) > MAX_UNREAD_REQUEST_BYTES:
+            self._drop(max(queues, key=lambda fd: queues[fd].size_bytes))
+
+    def _count(self, descriptor: int, now: float) -> None:
+        queue, received = self._queues[descriptor], self._received(descriptor)
+        if received < queue.received:  # another connection has the descriptor now
+            queue = self._queues[descriptor] = _Requests(now)
+        gone = self._read.pop(descriptor, 0) + int(HEARTBEAT_BYTES_PER_S * (now - queue.counted_at))
+        queue.size_bytes = max(0, queue.size_bytes + received - queue.received - gone)
+        queue.received, queue.counted_at = received, now
+
+    def _drop(self, descriptor: int) -> None:
+        queue = self._queues[descriptor]
+        self.dropped.add(self._identities.get(descriptor, b""))
+        self._hang_up(descriptor, "memory", queue.size_bytes)
+        queue.size_bytes = 0

@@ -6,13 +6,20 @@ from unittest.mock import Mock
 
 import pytest
 
+from tiercluster.node import backpressure
 from tiercluster.node.backpressure import (
     FAIR_BYTES,
+    HEARTBEAT_BYTES_PER_S,
     MAX_HELD_BYTES,
+    MAX_UNREAD_ANSWER_BYTES,
+    MAX_UNREAD_REQUEST_BYTES,
+    RECEIPT_BYTES,
     SLOW_S,
     Connection,
     ConnectionLimits,
     Output,
+    UnreadAnswers,
+    UnreadRequests,
 )
 
 
@@ -60,3 +67,52 @@ def test_unidentified_clients_are_dropped_for_memory_first_and_modest_ones_never
     unidentified = world.connect(is_identified=False, held_bytes=FAIR_BYTES + 1)
     largest = world.connect(held_bytes=MAX_HELD_BYTES)
     assert world.dropped == [(unidentified, "memory"), (largest, "memory")]
+
+
+def test_only_large_answers_are_refused_when_too_many_are_unread() -> None:
+    unread, receipt = UnreadAnswers({1: b"c"}, Mock()), Mock(done=False)
+    unread.sent(b"c", MAX_UNREAD_ANSWER_BYTES + 1, receipt, 0.0)
+    assert unread.has_room_for(RECEIPT_BYTES - 1)
+    assert not unread.has_room_for(RECEIPT_BYTES)
+    receipt.done = True
+    unread.recount(0.0)
+    assert unread.has_room_for(RECEIPT_BYTES)
+
+
+class RequestsWorld:
+    """Two connections, with the descriptors 1 and 2."""
+
+    def __init__(self) -> None:
+        self.received, self.hang_up = {1: 0, 2: 0}, Mock()
+        identities = {1: b"a", 2: b"b"}
+        self.unread = UnreadRequests(
+            identities, identities, self.received.__getitem__, self.hang_up
+        )
+        self.unread.recount(0.0)
+
+
+def test_above_the_limit_the_connection_with_most_unread_requests_is_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, half = RequestsWorld(), MAX_UNREAD_REQUEST_BYTES // 2
+    monkeypatch.setattr(backpressure, "COUNTED_AT_ONCE", 1)
+    world.received.update({1: half, 2: half + 1})
+    world.unread.recount(0.0)
+    assert not world.hang_up.called
+    for _ in range(3):
+        world.unread.recount(0.0)
+    world.hang_up.assert_called_once_with(2, "memory", half + 1)
+    assert world.unread.dropped == {b"b"}
+
+
+def test_requests_that_were_read_and_heartbeats_do_not_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(backpressure, "MAX_UNREAD_REQUEST_BYTES", 5000)
+    world = RequestsWorld()
+    for second in range(1, 20):
+        world.received[1] += 6000
+        world.unread.read(1, [bytes(6000)])
+        world.received[2] += HEARTBEAT_BYTES_PER_S
+        world.unread.recount(second)
+    assert not world.hang_up.called

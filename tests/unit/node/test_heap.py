@@ -88,12 +88,12 @@ def test_threads_share_one_heap() -> None:
 
 
 @glibc_only
-def test_what_the_operator_has_set_stands() -> None:
+def test_an_operators_malloc_arena_max_is_respected() -> None:
     assert heaps("shared", MALLOC_ARENA_MAX="3") == 3
 
 
 @glibc_only
-def test_the_pages_of_a_burst_go_back() -> None:
+def test_the_pages_of_a_burst_are_returned_to_the_system() -> None:
     kept, left, took_s = map(float, printed(BURST).split())
     assert kept > 30e6
     assert left < 5e6

@@ -22,7 +22,7 @@ def test_messages_come_in_their_order_up_to_the_limit() -> None:
     assert (inbox.receive(0.0), inbox.drain(), inbox.receive(0.0)) == (0, [1, 2], None)
 
 
-def test_what_can_wait_wakes_nobody_and_comes_in_its_order() -> None:
+def test_a_quiet_message_wakes_nobody_and_keeps_its_order() -> None:
     inbox: Inbox[int] = Inbox(2)
     assert inbox.tell_quietly(1)
     assert not select.select([inbox], [], [], 0.0)[0]
@@ -33,7 +33,7 @@ def test_what_can_wait_wakes_nobody_and_comes_in_its_order() -> None:
 
 
 @pytest.mark.parametrize("timeout_s", [-1.0, 0.0, 0.01])
-def test_nothing_comes_of_an_empty_inbox(timeout_s: float) -> None:
+def test_receive_times_out_on_an_empty_inbox(timeout_s: float) -> None:
     assert Inbox[int](1).receive(timeout_s) is None
 
 
@@ -79,7 +79,7 @@ def test_a_waiting_reader_is_woken_by_a_signal_that_another_thread_took() -> Non
     timer.join()
 
 
-def test_afterwards_signals_wake_who_was_woken_before() -> None:
+def test_the_earlier_wakeup_descriptor_is_restored() -> None:
     outer, inner = Inbox[int](1), Inbox[int](1)
     with outer.woken_by_signals():
         with inner.woken_by_signals():

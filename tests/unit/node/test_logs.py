@@ -30,7 +30,7 @@ class Disk(io.StringIO):
         self.flushes.release()
 
 
-def test_a_line_is_written_when_its_writer_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flush_returns_once_the_line_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "PATIENCE_S", FOREVER_S)
     disk = Disk()
     disk.works.set()

@@ -2,44 +2,47 @@
 
 from __future__ import annotations
 
-import threading
-import time
-
 import pytest
 
-from tiercluster.cluster.protocol.messages import Kind, NodeFault, Refusal, Status
-from tiercluster.node import node_faults
-from tiercluster.node.messages import CutOff
+from tiercluster.cluster.protocol.messages import NodeFault, Refusal, Status
 from tiercluster.node.node_faults import DELAY_S, NodeFaults
 
 
 class World:
-    def __init__(self, patch: pytest.MonkeyPatch, allowed: bool = True) -> None:
-        self.told: list[CutOff] = []
-        self.done: list[str] = []
-        patch.setattr(node_faults, "kill", lambda: self.done.append("killed"))
-        patch.setattr(node_faults, "freeze", lambda s: self.done.append(f"frozen for {s:g}"))
-        self.faults = NodeFaults(allowed, self.told.append)
+    """The faults, and their process."""
 
-    def ask(self, now: float, kind: str, for_ms: float = 0.0) -> Status:
-        return self.faults.answer(NodeFault(kind, for_ms), now)[0]
+    def __init__(self, allowed: bool = True) -> None:
+        self.cuts: list[float] = []
+        self.done: list[str] = []
+        self.cut_off = self.cuts.append
+        self.faults = NodeFaults(allowed, self)
+
+    def kill(self) -> None:
+        self.done.append("killed")
+
+    def freeze(self, seconds: float) -> None:
+        self.done.append(f"frozen for {seconds:g}")
+
+    def log_fault(self, fault: NodeFault) -> None:
+        pass
+
+    def inject(self, now: float, kind: str, for_ms: float = 0.0) -> Status:
+        return self.faults.inject(NodeFault(kind, for_ms), now)[0]
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    return World(monkeypatch)
+def world() -> World:
+    return World()
 
 
 @pytest.mark.parametrize("kind", ["kill", "freeze", "partition", ""])
-def test_nothing_is_done_unless_the_node_allows_it(
-    monkeypatch: pytest.MonkeyPatch, kind: str
-) -> None:
-    world = World(monkeypatch, allowed=False)
-    status, fields = world.faults.answer(NodeFault(kind, 1000.0), 10.0)
+def test_nothing_is_done_unless_the_node_allows_it(kind: str) -> None:
+    world = World(allowed=False)
+    status, fields = world.faults.inject(NodeFault(kind, 1000.0), 10.0)
     assert status is Status.REFUSED
     assert fields == Refusal("this node was started without --allow-faults")
     world.faults.tick(11.0)
-    assert (world.done, world.told, world.faults.is_cut_off(10.1)) == ([], [], False)
+    assert (world.done, world.cuts, world.faults.cut_off_until) == ([], [], 0.0)
 
 
 @pytest.mark.parametrize(
@@ -53,17 +56,19 @@ def test_nothing_is_done_unless_the_node_allows_it(
         ("melt", 10),
     ],
 )
-def test_what_would_not_end_by_itself_is_refused(world: World, kind: str, for_ms: float) -> None:
-    assert world.ask(10.0, kind, for_ms) is Status.BAD_REQUEST
+def test_a_fault_that_would_not_end_by_itself_is_refused(
+    world: World, kind: str, for_ms: float
+) -> None:
+    assert world.inject(10.0, kind, for_ms) is Status.BAD_REQUEST
     world.faults.tick(11.0)
-    assert (world.done, world.told) == ([], [])
+    assert (world.done, world.cuts) == ([], [])
 
 
 @pytest.mark.parametrize(("kind", "done"), [("kill", "killed"), ("freeze", "frozen for 2")])
 def test_a_fault_of_the_process_waits_for_its_answer_to_leave(
     world: World, kind: str, done: str
 ) -> None:
-    assert world.ask(10.0, kind, 2000.0) is Status.OK
+    assert world.inject(10.0, kind, 2000.0) is Status.OK
     world.faults.tick(10.0 + DELAY_S / 2)
     assert world.done == []
     world.faults.tick(10.0 + DELAY_S)
@@ -71,33 +76,9 @@ def test_a_fault_of_the_process_waits_for_its_answer_to_leave(
     assert world.done == [done]
 
 
-def test_a_partition_drops_what_members_send_until_it_is_over_or_healed(world: World) -> None:
-    assert world.ask(10.0, "partition", 2000.0) is Status.OK
-    dropped = {kind for kind in node_faults.KINDS if world.faults.drops(kind, 11.9)}
-    assert {Kind.PEER_PING, Kind.REPLICATE, Kind.REPLICA_GET} <= dropped
-    assert not {Kind.GET, Kind.STORE, Kind.STATUS, Kind.NODE_FAULT} & dropped
-    assert world.faults.is_cut_off(11.9)
-    assert not world.faults.is_cut_off(12.0)
-    assert not world.faults.drops(Kind.PEER_PING, 12.0)
-    assert world.ask(11.0, "") is Status.OK
-    assert not world.faults.is_cut_off(11.1)
-    assert world.told == [CutOff(12.0), CutOff(0.0)]
-
-
-def test_no_thread_runs_while_the_process_is_frozen() -> None:
-    beats = [time.monotonic()]
-    stop = threading.Event()
-
-    def beat() -> None:
-        while not stop.wait(0.001):
-            beats.append(time.monotonic())
-
-    thread = threading.Thread(target=beat)
-    thread.start()
-    began = time.monotonic()
-    node_faults.freeze(0.2)
-    ended = time.monotonic()
-    stop.set()
-    thread.join()
-    assert ended - began >= 0.2
-    assert not [at for at in beats if began + 0.01 < at < began + 0.19]
+def test_a_partition_lasts_until_it_is_over_or_healed(world: World) -> None:
+    assert world.inject(10.0, "partition", 2000.0) is Status.OK
+    assert world.faults.cut_off_until == 12.0
+    assert world.inject(11.0, "") is Status.OK
+    assert world.faults.cut_off_until == 0.0
+    assert world.cuts == [12.0, 0.0]

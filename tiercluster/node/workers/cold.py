@@ -45,82 +45,79 @@ log = structlog.get_logger("tiercluster.cold")
 class ColdProcess:
     """The cold process for ``directory``; the first ColdOpen starts it.
 
-    It keeps its registration with ``poller`` current. When `fileno` is ready, call `drain`.
+    It keeps its registration with ``poller`` current. When ``descriptor`` is ready, call `drain`.
+    That changes with each process, and is -1 while none is running.
     """
 
     def __init__(self, directory: Path, poller: zmq.Poller | None = None) -> None:
         self._directory = directory
         self._poller = poller
-        self._link: _Child | None = None
+        self._child: _Child | None = None
+        self.descriptor = -1
         self._watched = (-1, 0)
         self._unreaped: list[subprocess.Popen[bytes]] = []
-
-    def fileno(self) -> int:
-        """The descriptor to poll for reading, and for writing if `wants_write`. It changes with
-        each process; -1 if none is running."""
-        return self._link.fileno() if self._link else -1
 
     @property
     def wants_write(self) -> bool:
         """Whether a command is only partly sent."""
-        return bool(self._link and self._link.unsent)
+        return bool(self._child and self._child.unsent)
 
     @property
     def pid(self) -> int | None:
         """The id of the running process, if any."""
-        return self._link.process.pid if self._link else None
+        return self._child.process.pid if self._child else None
 
     def tell(self, command: ColdCommand) -> bool:
         """Send a command. False if the process is dead or overloaded. ColdOpen and ColdProbe
         restart a dead process."""
-        if self._link is None and isinstance(command, ColdOpen | ColdProbe):
-            self._link = self._start()
-        if self._link is None:
+        if self._child is None and isinstance(command, ColdOpen | ColdProbe):
+            self._child = self._start()
+        if self._child is None:
             return False
-        is_taken = self._link.tell(command)
+        is_taken = self._child.tell(command)
         self._watch()
         return is_taken
 
     def drain(self) -> list[ColdAnswer]:
         """The answers received since the last call, plus ColdDied if the process has exited."""
         answers: list[ColdAnswer] = []
-        link = self._link
-        if link is None:
+        child = self._child
+        if child is None:
             return answers
         try:
-            link.send()
-            while frame := link.frames.next():
+            child.send()
+            while frame := child.frames.next():
                 match decode(frame):
                     case ColdNote(level, event, fields):
                         getattr(log, level)(event, **dict(fields))
                     case ColdDied(reason):
-                        link.last_words = reason  # reported together with the exit code
+                        child.cause_of_death = reason  # reported together with the exit code
                     case answer:
-                        link.count_answer(answer)
+                        child.count_answer(answer)
                         answers.append(answer)
         except EOFError:
-            if link.has_ended():
-                answers.append(self._bury(link))
+            if child.has_ended():
+                answers.append(self._reap(child))
         self._watch()
         return answers
 
     def close(self, timeout_s: float) -> None:
         """Let the process finish its commands; kill it after ``timeout_s``."""
-        link = self._link
-        if link is None:
+        child = self._child
+        if child is None:
             return
-        link.tell(ColdStop())
+        child.tell(ColdStop())
         until = time.monotonic() + timeout_s
-        while self._link is not None and (left_s := until - time.monotonic()) > 0:
+        while self._child is not None and (left_s := until - time.monotonic()) > 0:
             poll = select.poll()
-            poll.register(link.fileno(), select.POLLIN | (select.POLLOUT if link.unsent else 0))
+            poll.register(child.fileno(), select.POLLIN | (select.POLLOUT if child.unsent else 0))
             poll.poll(left_s * 1000)
             self.drain()
-        if self._link is not None:
-            link.process.kill()
+        if self._child is not None:
+            child.process.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                link.process.wait(DEATH_PATIENCE_S)
-            self._bury(link)
+                child.process.wait(DEATH_PATIENCE_S)
+            self._reap(child)
 
     # --- the process ----------------------------------------------------------------------------
 
@@ -133,22 +130,23 @@ class ColdProcess:
             log.error("cold_process_not_started", error=str(error))
             return None
 
-    def _bury(self, link: _Child) -> ColdDied:
-        self._link = None
+    def _reap(self, child: _Child) -> ColdDied:
+        self._child = None
         self._watch()  # while the descriptor is still open
-        link.close()
-        code = link.process.poll()
+        child.close()
+        code = child.process.poll()
         if code is None:  # stuck in disk I/O
-            link.process.kill()
-            self._unreaped.append(link.process)
-        died = ColdDied(": ".join(filter(None, (_how(code), link.last_words))))
+            child.process.kill()
+            self._unreaped.append(child.process)
+        died = ColdDied(": ".join(filter(None, (_exit_text(code), child.cause_of_death))))
         if code != 0:
             log.error("cold_process_died", reason=died.reason)
         return died
 
     def _watch(self) -> None:
         """Tell the poller what to wait for, if that has changed."""
-        wanted = self.fileno(), zmq.POLLIN | (zmq.POLLOUT if self.wants_write else 0)
+        self.descriptor = self._child.fileno() if self._child else -1
+        wanted = self.descriptor, zmq.POLLIN | (zmq.POLLOUT if self.wants_write else 0)
         if self._poller is None or wanted == self._watched:
             return
         if self._watched[0] not in (-1, wanted[0]):
@@ -174,8 +172,8 @@ class _Child:
                 self.close()
                 raise
         self.frames = ColdFrameReader(self._socket)
-        self.last_words = ""
-        self._silent_since = 0.0  # when its sockets were found closed
+        self.cause_of_death = ""
+        self._closed_at = 0.0  # when its sockets were found closed
         self.unsent: deque[memoryview] = deque()
         self._waiting: deque[int] = deque()  # sizes of the commands that are not answered yet
         self._waiting_bytes = 0
@@ -191,16 +189,16 @@ class _Child:
         """After its sockets closed: whether the process has exited, or we have waited long enough.
         The socket stays readable meanwhile, so this is called again soon."""
         now = time.monotonic()
-        self._silent_since = self._silent_since or now
+        self._closed_at = self._closed_at or now
         is_known = self.process.poll() is not None
-        return is_known or now >= self._silent_since + DEATH_PATIENCE_S
+        return is_known or now >= self._closed_at + DEATH_PATIENCE_S
 
     def tell(self, command: ColdCommand) -> bool:
         """False if there is no room."""
         if isinstance(command, ColdFault):
             return self._tell_fault(command)
         if isinstance(command, ColdKill):
-            self.last_words = "it did not close its store in time"
+            self.cause_of_death = "it did not close its store in time"
             self.process.kill()
             return True
         if self._is_full() and not isinstance(command, ColdStop):
@@ -255,7 +253,7 @@ def _spawn(directory: Path, commands: socket, faults: socket) -> subprocess.Pope
     )
 
 
-def _how(code: int | None) -> str:
+def _exit_text(code: int | None) -> str:
     if code is None:
         return "closed its sockets"
     return f"killed by signal {-code}" if code < 0 else f"exit code {code}"

@@ -75,6 +75,7 @@ class _DirectProtocol:
         self._waiting: deque[list[bytes]] = deque()  # requests that have been read
         self.held_bytes = 0
         self.output = Output()
+        self.take_output = self.output.take
         self.is_serving = self.is_identified = self.is_finished = self.is_paused = False
         self.wants_input = True
 
@@ -102,9 +103,6 @@ class _DirectProtocol:
         else:
             self.is_paused, self.wants_input = False, not self.is_finished
             self.held_bytes = self._reader.held_bytes
-
-    def take_output(self) -> bytes:
-        return self.output.take()
 
     def connection_lost(self) -> None:
         self._waiting.clear()

@@ -9,14 +9,14 @@ consider the connection lost.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
 import zmq
 
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
-from tiercluster.cluster.net.sockets import receive_parts
+from tiercluster.cluster.net.sockets import is_readable, receive_parts
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
@@ -24,12 +24,14 @@ from tiercluster.cluster.protocol.messages import (
     MAX_HEADER_BYTES,
     Fields,
     Kind,
+    Reply,
     Request,
     WireError,
 )
 from tiercluster.node.security import KeyPair, NodeKeys
-from tiercluster.node.shard.events import PeerReplied
 from tiercluster.tiermap import TierMap
+
+from .poller import Poller
 
 SEND_MESSAGES = 256  # per connection; above it a send fails
 RECEIVE_MESSAGES = 10_000  # per connection; above it the sender waits
@@ -48,15 +50,16 @@ class _Link(NamedTuple):
 
 
 class PeerLinks:
-    """Links to every other member, opened and closed as the map changes. ``on_bad_reply`` is called
-    for each malformed reply."""
+    """Links to every other member, opened and closed as the map changes. ``on_reply`` gets a member
+    and its reply; ``on_bad_reply`` is called for each malformed one."""
 
     def __init__(
         self,
         context: zmq.Context[zmq.Socket[bytes]],
-        poller: zmq.Poller,
+        poller: Poller,
         node: str,
         keys: NodeKeys | None,
+        on_reply: Callable[[str, Reply], None],
         on_bad_reply: Callable[[], None],
     ) -> None:
         self._context = context
@@ -64,7 +67,8 @@ class PeerLinks:
         self._node = node
         self._keys = keys
         self._links: dict[str, _Link] = {}
-        self._by_socket: dict[zmq.Socket[bytes], str] = {}
+        self.receivers: dict[object, Callable[[], bool]] = {}  # by socket; see `_receive`
+        self._on_reply = on_reply
         self._on_bad_reply = on_bad_reply
 
     def use_map(self, tier_map: TierMap) -> None:
@@ -84,7 +88,7 @@ class PeerLinks:
 
     def _connect(self, node: str, address: str) -> None:
         def opened(socket: zmq.Socket[bytes]) -> None:
-            self._by_socket[socket] = node
+            self.receivers[socket] = partial(self._receive, node, socket)
             self._poller.register(socket, zmq.POLLIN)
 
         dialer = Dialer(self._opener(), address, self._server_keys(), opened, self._closing)
@@ -98,7 +102,7 @@ class PeerLinks:
         return self._keys.servers if self._keys else (None,)
 
     def _closing(self, socket: zmq.Socket[bytes]) -> None:
-        del self._by_socket[socket]
+        del self.receivers[socket]
         self._poller.unregister(socket)
 
     def _drop(self, node: str) -> None:
@@ -112,19 +116,21 @@ class PeerLinks:
         if link is None:
             return False
         request = Request(kind, rid, version, 0, bytes(CLIENT_ID_BYTES), False, fields, body)
+        self._poller.used.update(link.dialer.sockets)
         return link.dialer.send(encode_request(request))
 
-    def sockets_to(self, node: str) -> Iterable[zmq.Socket[bytes]]:
-        """The sockets that `send` may use."""
-        link = self._links.get(node)
-        return link.dialer.sockets if link is not None else ()
+    def _receive(self, node: str, socket: zmq.Socket[bytes]) -> bool:
+        """Pass on the next reply on this link; False if no other is waiting."""
+        # Handling a reply may lead to a send, and that to a new connection: this one is closed.
+        if not socket.closed and (reply := self._read(node, socket)) is not None:
+            self._on_reply(node, reply)
+        if not socket.closed and is_readable(socket):
+            return True
+        self._poller.used.discard(socket)  # its descriptor signals again
+        return False
 
-    def owns(self, socket: object) -> bool:
-        return socket in self._by_socket
-
-    def receive(self, socket: zmq.Socket[bytes]) -> PeerReplied | None:
-        """The next reply on this link; None if there is none, or it is invalid."""
-        node = self._by_socket[socket]
+    def _read(self, node: str, socket: zmq.Socket[bytes]) -> Reply | None:
+        """None if there is no reply, or it is invalid."""
         try:
             parts = receive_parts(socket)
             # Each node names itself when a peer connects, because addresses change hands:
@@ -132,7 +138,7 @@ class PeerLinks:
             # 2. Our link to n2 reconnects, so our pings to both of them reach n3.
             # 3. n3 grants the lease on both links, and one member would count as two.
             if parts[0].get("Identity") == node:
-                return PeerReplied(node, decode_reply([part.bytes for part in parts]))
+                return decode_reply([part.bytes for part in parts])
         except zmq.Again:
             pass
         except WireError:

@@ -69,14 +69,13 @@ class RedisSockets:
         """When the next turn is needed, if nothing arrives."""
         return min(self.port.due, self.tcp.due)
 
-    def turn(self, ready: dict[object, int], now: float) -> int:
-        """Handle new input and due timers. Return how many of the ready sockets are this port's."""
+    def turn(self, ready: dict[object, int], now: float) -> None:
+        """Handle new input and due timers."""
         self._server.wall = time.time()
         clients = self.tcp.turn(ready, now)
-        links = len(self._session_sockets.intersection(ready)) if clients < len(ready) else 0
-        if self.port.turn(now, links > 0):
+        is_link_ready = clients < len(ready) and not self._session_sockets.isdisjoint(ready)
+        if self.port.turn(now, is_link_ready):
             self._poller.has_used_zmq = True
-        return clients + links
 
     def close(self) -> None:
         self.tcp.close()

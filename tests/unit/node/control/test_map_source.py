@@ -132,7 +132,7 @@ def test_only_a_voter_has_a_raft_worker_that_can_hang() -> None:
     assert World(votes=False).consensus.stalled_s == 0.0
 
 
-def test_without_a_map_it_follows_only_whom_it_was_told() -> None:
+def test_without_a_map_a_voter_follows_only_a_given_address() -> None:
     world = World()
     world.consensus.follow_feed(MapState())
     assert world.states == []

@@ -140,7 +140,7 @@ def test_a_dead_node_that_too_few_are_left_to_vote_out_is_removed_by_hand(
     assert ("node remove n2 --force" in found[0].advice) is is_advised
 
 
-def test_members_that_only_tell_each_other_of_a_quorum_have_none() -> None:
+def test_a_quorum_that_is_only_known_second_hand_does_not_count() -> None:
     seen = view(all_say=TOLD, raft=ON_ETCD)
     assert (seen.has_quorum, seen.leader) == (False, None)
 
@@ -159,7 +159,7 @@ def test_a_follower_is_believed_in_place_of_voters_that_were_not_heard() -> None
         ({"reason": "a deadline was missed"}, "a deadline was missed"),
     ],
 )
-def test_the_cause_is_the_kind_of_failure_and_no_word_of_its_text(
+def test_the_cause_comes_from_the_kind_of_failure_not_from_its_text(
     record: dict[str, Any], cause: str
 ) -> None:
     assert cause in findings(view(cold(health=Health.DOWN, **record)))[0].text

@@ -37,7 +37,7 @@ def test_a_node_that_did_not_answer_has_a_state_and_no_figures() -> None:
     assert (heard["answers"], heard["serving"], heard["tiers"][0]["entries"]) == (True, True, 9)
 
 
-def test_it_has_the_findings_of_what_the_node_itself_and_the_others_say() -> None:
+def test_the_document_has_the_findings_from_all_statuses() -> None:
     found = {(one["kind"], one["subject"]) for one in document()["findings"]}
     assert {("tier_failing", "n1/warm"), ("silent", OTHERS[0])} <= found
     heard = document({OTHERS[0]: {"serving": True}})["findings"]
@@ -50,7 +50,7 @@ def test_the_page_has_words_only_for_kinds_that_exist() -> None:
     assert {"tier_down"} < set(re.findall(r"(\w+):", words)) <= set(FindingKind)
 
 
-def test_only_later_changes_are_told_and_each_is_encoded_once() -> None:
+def test_only_later_changes_are_sent_and_each_is_encoded_once() -> None:
     assert [event["version"] for event in document(since=3)["events"]] == [4, 4, 7]
     assert document(since=7)["events"] == []
     assert document()["events"][0] == {

@@ -13,7 +13,7 @@ NODE = shutil.which("node") or shutil.which("nodejs")
 
 
 @pytest.mark.skipif(NODE is None, reason="needs Node.js")
-def test_states_over_time_rates_and_texts(tmp_path: Path) -> None:
+def test_the_pages_script_computes_states_over_time_rates_and_texts(tmp_path: Path) -> None:
     source = files("tiercluster.node.page") / "files" / "history.js"
     (tmp_path / "history.mjs").write_bytes(source.read_bytes())
     script = tmp_path / "test.mjs"

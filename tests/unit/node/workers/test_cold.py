@@ -54,7 +54,7 @@ class Shard:
     def wait(self, is_there: Callable[[], bool]) -> None:
         while not is_there():
             ready = dict(self.poller.poll(PATIENCE_S * 1000))
-            assert self.cold.fileno() in ready, "nothing more comes"
+            assert self.cold.descriptor in ready, "nothing more comes"
             self.answers += self.cold.drain()
 
     def next(self) -> ColdAnswer:
@@ -83,7 +83,7 @@ def write(token: int, *numbers: int, size: int = 10) -> ColdWrite:
     return ColdWrite(token, tuple((n, b"%d" % (n % 10) * size) for n in numbers), ROOM)
 
 
-def test_commands_are_carried_out_and_answered_in_the_order_told(shard: Shard) -> None:
+def test_commands_are_carried_out_and_answered_in_order(shard: Shard) -> None:
     shard.tell(write(2, 7, 8), ColdRead(3, (8, 7, 9)), ColdRead(4, ()), ColdProbe(5))
     written, blocks, looked, probed = (shard.next() for _ in range(4))
     assert isinstance(written, ColdWritten)
@@ -138,7 +138,7 @@ def test_an_io_error_is_an_answer_and_the_process_lives(shard: Shard) -> None:
     assert isinstance(shard.ask(ColdFault("", 0, 0), write(4, 1)), ColdWritten)
 
 
-def test_a_damaged_block_is_told_beside_the_others(shard: Shard) -> None:
+def test_a_damaged_block_is_reported_beside_the_good_ones(shard: Shard) -> None:
     shard.ask(write(2, 1))
     read = shard.ask(ColdFault("corrupt", 0, 1.0), ColdRead(3, (1,)))
     assert isinstance(read, ColdBlocks)
@@ -156,11 +156,11 @@ def test_a_hang_with_a_time_frees_the_process_when_it_is_over(shard: Shard) -> N
     assert isinstance(shard.ask(ColdFault("hang", 10_000, 1.0, 100), write(2, 1)), ColdWritten)
 
 
-def test_a_senseless_fault_is_ignored(shard: Shard) -> None:
+def test_an_invalid_fault_is_ignored(shard: Shard) -> None:
     assert isinstance(shard.ask(ColdFault("melt", 0, 1.0), write(2, 1)), ColdWritten)
 
 
-def test_a_directory_that_vanishes_is_told_though_nobody_asks(shard: Shard, tmp_path: Path) -> None:
+def test_a_vanished_directory_is_reported_without_a_command(shard: Shard, tmp_path: Path) -> None:
     (tmp_path / "cold").rename(tmp_path / "away")
     told = shard.next()
     assert isinstance(told, ColdFailed)
@@ -178,12 +178,12 @@ def kill(shard: Shard, number: int) -> None:
     os.kill(shard.cold.pid, number)
 
 
-def test_a_killed_process_is_told_and_a_probe_starts_another(shard: Shard) -> None:
+def test_a_killed_process_is_reported_and_a_probe_starts_another(shard: Shard) -> None:
     shard.ask(write(2, 1))
     kill(shard, signal.SIGKILL)
     shard.cold.tell(write(3, 2))
     assert shard.next() == ColdDied("killed by signal 9")
-    assert shard.cold.fileno() == -1
+    assert shard.cold.descriptor == -1
     assert not shard.cold.tell(write(4, 3))
     assert isinstance(shard.ask(ColdProbe(5)), ColdDone)
     read = shard.ask(ColdRead(6, (1,)))
@@ -206,15 +206,15 @@ def test_a_kill_does_not_wait_for_the_commands_before_it(shard: Shard) -> None:
     assert died.reason.endswith("it did not close its store in time")
 
 
-def test_what_it_said_before_its_death_is_heard(shard: Shard) -> None:
+def test_answers_sent_before_the_process_died_are_received(shard: Shard) -> None:
     shard.tell(write(2, 1))
-    select.select([shard.cold], [], [], PATIENCE_S)
+    select.select([shard.cold.descriptor], [], [], PATIENCE_S)
     kill(shard, signal.SIGKILL)
     assert isinstance(shard.next(), ColdWritten)
     assert isinstance(shard.next(), ColdDied)
 
 
-def test_an_error_that_nobody_expected_is_the_reason_of_its_death(shard: Shard) -> None:
+def test_an_unexpected_error_is_reported_as_the_cause_of_death(shard: Shard) -> None:
     shard.tell(write(2, 5), write(3, 7, 6))
     assert isinstance(shard.next(), ColdWritten)
     died = shard.next()
@@ -248,21 +248,23 @@ def test_closing_ends_a_process_that_does_not_answer(shard: Shard) -> None:
     assert isinstance(shard.ask(ColdProbe(2)), ColdDone)
 
 
-def test_a_terminal_that_signals_all_processes_does_not_end_it(shard: Shard) -> None:
+def test_signals_from_a_terminal_do_not_end_the_process(shard: Shard) -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         kill(shard, number)
     assert isinstance(shard.ask(write(2, 1)), ColdWritten)
 
 
-def test_it_ends_with_its_node_and_leaves_what_still_waits(shard: Shard, tmp_path: Path) -> None:
+def test_the_process_ends_with_its_node_and_skips_waiting_commands(
+    shard: Shard, tmp_path: Path
+) -> None:
     """A marker that it wrote after the next process has opened the store would be a lie."""
-    link = shard.cold._link
+    link = shard.cold._child
     assert link is not None
     shard.tell(ColdFault("hang", 10_000, 1.0), write(2, 1), ColdClose(3, ("n1#1", 4)))
     link.close()
     assert link.process.wait(PATIENCE_S) == 0
     assert not (tmp_path / "cold" / "clean").exists()
-    shard.cold._link = None
+    shard.cold._child = None
     shard.cold._watched = (-1, 0)
     shard.poller = shard.cold._poller = zmq.Poller()
 

@@ -156,7 +156,7 @@ def test_an_exception_in_the_control_worker_ends_the_node_with_a_failure(
     assert not bench.worker.finish.ok
 
 
-def test_a_raft_worker_that_hangs_has_no_quorum_until_it_comes_round(bench: Bench) -> None:
+def test_a_raft_worker_that_hangs_has_no_quorum_until_it_runs_again(bench: Bench) -> None:
     bench.start()
     assert bench.ready.wait(5)
 

@@ -46,7 +46,7 @@ def test_a_connection_that_is_lost_with_a_full_queue_ends_no_node() -> None:
     assert alive(heartbeat_ms=0)
 
 
-def test_with_heartbeats_it_would() -> None:
+def test_with_heartbeats_on_the_receiving_side_libzmq_would_abort() -> None:
     """The reason for `tune`; if this fails, ZeroMQ has been fixed."""
     if alive(heartbeat_ms=50):
         pytest.skip("this libzmq does not have the hazard")

@@ -1,0 +1,159 @@
+"""A turn of the shard's thread: its order and budgets, and what never reaches the core."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from unittest.mock import Mock
+
+import pytest
+
+from tiercluster.cluster.protocol.messages import (
+    CLIENT_ID_BYTES,
+    Fields,
+    Get,
+    Kind,
+    NodeFault,
+    Request,
+    Role,
+    Status,
+)
+from tiercluster.node.backpressure import RECEIPT_BYTES, UnreadAnswers
+from tiercluster.node.messages import ShardOrder, StopServing
+from tiercluster.node.node_faults import NodeFaults
+from tiercluster.node.shard.backlog import BULK_KEYS, TURN_S
+from tiercluster.node.shard.events import (
+    Event,
+    Intercepted,
+    PeerReplied,
+    Requested,
+    TurnBegan,
+    TurnEnded,
+)
+from tiercluster.node.shard.loop import CHORES_S, REPLY_TURN, REQUEST_TURN, UNREAD_POLL_S, ShardLoop
+
+
+def request(kind: Kind = Kind.GET, fields: Fields | None = None, rid: int = 1) -> Request:
+    return Request(kind, rid, 0, 0, bytes(CLIENT_ID_BYTES), False, fields or Get((b"k",)))
+
+
+class World:
+    """A loop whose core only records its events; each takes ``step_s``."""
+
+    def __init__(self) -> None:
+        self.now, self.step_s = 100.0, 0.0
+        self.events: list[Event] = []
+        self.orders: list[ShardOrder] = []
+        self.requests: deque[Request] = deque()
+        self.chores = 0
+        self.clogged = False
+        self.core = Mock(due=math.inf, has_work=False)
+        self.unread = UnreadAnswers({}, Mock())
+        faults = NodeFaults(True, Mock())
+        self.loop = ShardLoop(
+            self.core, self._step, self, faults, self.unread, lambda: self.now, lambda: 0.0
+        )
+        self.turn()
+
+    def _step(self, event: Event, now: float) -> None:
+        assert now == self.now
+        self.events.append(event)
+        self.now += self.step_s
+
+    def worker_messages(self) -> list[ShardOrder]:
+        orders, self.orders = self.orders, []
+        return orders
+
+    def serve_tcp(self, now: float) -> None:
+        pass
+
+    def do_chores(self, now: float) -> None:
+        self.chores += 1
+
+    def is_clogged(self, identity: bytes) -> bool:
+        return self.clogged
+
+    def _endless_replies(self) -> bool:
+        self.loop.reply_received("n2", Mock())
+        return True
+
+    def _next_request(self) -> bool:
+        self.loop.request_received(b"c", self.requests.popleft())
+        return bool(self.requests)
+
+    def turn(self, busy_peers: int = 0) -> list[type]:
+        """The kinds of events that the core got."""
+        self.events.clear()
+        clients = self._next_request if self.requests else None
+        self.loop.turn(bool(self.orders), [self._endless_replies] * busy_peers, clients)
+        return list(map(type, self.events))
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def test_orders_and_replies_come_before_requests_and_none_takes_the_whole_turn(
+    world: World,
+) -> None:
+    world.core.has_work, world.orders = True, [StopServing(0.0)]
+    world.requests += [request()] * 2 * REQUEST_TURN
+    replies, requests = [PeerReplied] * 2 * REPLY_TURN, [Requested] * REQUEST_TURN
+    assert world.turn(busy_peers=2) == [TurnBegan, StopServing, *replies, *requests, TurnEnded]
+
+
+def test_when_time_is_spent_each_source_still_gets_one_message(world: World) -> None:
+    world.step_s = 2 * TURN_S
+    world.requests += [request()] * 2
+    assert world.turn(busy_peers=2) == [PeerReplied, PeerReplied, Requested]
+
+
+def test_the_timers_of_the_shell_do_not_depend_on_those_of_the_core(world: World) -> None:
+    """On a saturated shard the core's are due in mid-turn, never when a turn begins."""
+    assert (world.turn(), world.chores) == ([], 1)
+    world.now += CHORES_S
+    assert (world.turn(), world.chores) == ([TurnBegan], 2)
+
+
+def test_bulk_requests_wait_behind_small_ones_once_a_backlog_has_formed(world: World) -> None:
+    keys = Get((b"k",) * (BULK_KEYS + 1))
+    world.now += TURN_S  # the turn's time is spent
+    world.loop.request_received(b"c", request(fields=keys, rid=1))
+    assert world.loop.pause_s(math.inf) == 0
+    world.requests += [request(fields=keys, rid=2), request(rid=3)]
+    world.turn()
+    assert [event.request.rid for event in world.events if type(event) is Requested] == [3, 1, 2]
+
+
+def test_a_read_waits_until_its_client_has_read_earlier_answers(world: World) -> None:
+    world.unread.sent(b"c", RECEIPT_BYTES, Mock(done=False), world.now)
+    world.clogged = True
+    world.requests.append(request())
+    assert world.turn() == []
+    assert world.loop.pause_s(math.inf) == UNREAD_POLL_S
+    world.clogged = False
+    assert world.turn() == [Requested]
+
+
+def test_malformed_and_forbidden_requests_are_refused(world: World) -> None:
+    world.loop.frames_received(b"c", [b"nonsense"])
+    world.loop.request_received(b"c", request(Kind.NODE_FAULT, NodeFault("kill", 0.0)), Role.CLIENT)
+    refusals = [event.status for event in world.events if type(event) is Intercepted]
+    assert refusals == [Status.BAD_REQUEST, Status.FORBIDDEN]
+
+
+@pytest.mark.parametrize(
+    "kind", [Kind.PEER_PING, Kind.REPLICATE, Kind.REPLICA_GET, Kind.GET, Kind.STORE, Kind.STATUS]
+)
+def test_a_partition_drops_only_what_members_send_until_it_is_over(
+    world: World, kind: Kind
+) -> None:
+    world.requests += [request(Kind.NODE_FAULT, NodeFault("partition", 2000.0))] * 2
+    assert world.turn() == [Intercepted] * 2
+    for now in (101.9, 102.0):
+        world.now = now
+        world.requests.append(request(kind))
+        events, is_over = world.turn(busy_peers=1), world.now == 102.0
+        assert (PeerReplied in events) is is_over
+        assert (Requested in events) is (is_over or kind in (Kind.GET, Kind.STORE, Kind.STATUS))

@@ -1,0 +1,134 @@
+"""The client port on real sockets: answers that a client has not read, and requests that wait."""
+
+from __future__ import annotations
+
+import socket
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+
+import pytest
+import zmq
+
+from tests.harness import zmtp
+from tests.harness.cluster import wait_until
+from tiercluster.node import backpressure
+from tiercluster.node.backpressure import CROWDED_SLOW_S, SLOW_S
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers.client_port import ClientPort
+from tiercluster.node.workers.poller import Poller
+
+ANSWER = [b"head", bytes(8 * 2**20)]
+
+
+class World:
+    """A port with one client, which has sent a request."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        context, poller = stack.enter_context(zmq.Context()), stack.enter_context(closing(Poller()))
+        self.counters = Counter[str]()
+        self.port = ClientPort(NodeSettings(), context, poller, None, self.counters)
+        stack.callback(self.port.close)
+        self.served: list[list[bytes]] = []
+        self.port.on_request = lambda identity, frames, role, has_room: self.served.append(frames)
+        self.unread, self.router = self.port.unread_answers, self.port.socket
+        self.router.sndhwm = 10
+        number = self.router.bind_to_random_port("tcp://127.0.0.1")
+        self.client: socket.socket = stack.enter_context(zmtp.connect(number, b"c"))
+        self.client.settimeout(120)
+        self.send([b"request"])
+        self.port.receive()
+        assert self.port.connections.monitor.poll(120_000)
+        self.port.count_connections(0.0)
+        self.counters.clear()
+
+    def send(self, frames: list[bytes]) -> None:
+        self.client.sendall(zmtp.message(frames))
+        assert self.router.poll(120_000)
+
+    def is_empty(self) -> bool:
+        self.router.poll(0)
+        self.unread.recount(0.0)
+        return not self.unread.size_bytes
+
+
+@pytest.fixture
+def connected() -> Iterator[World]:
+    with ExitStack() as stack:
+        yield World(stack)
+
+
+@pytest.fixture
+def world(connected: World) -> World:
+    """The client has been sent five large answers."""
+    for _ in range(5):
+        assert connected.port.send(b"c", ANSWER, 0.0)
+    return connected
+
+
+def test_a_connection_is_clogged_until_it_has_read(world: World) -> None:
+    world.unread.recount(0.0)
+    assert world.unread.is_clogged(b"c")
+    assert not world.unread.is_clogged(b"other")
+    left = 5 * len(zmtp.message(ANSWER))
+    while left:
+        left -= len(world.client.recv(2**20))
+    wait_until(world.is_empty, "all answers have left")
+    assert not world.unread.is_clogged(b"c")
+
+
+@pytest.mark.parametrize("is_crowded", [True, False])
+def test_a_client_that_never_reads_is_hung_up_on(
+    world: World, is_crowded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_crowded:
+        monkeypatch.setattr(backpressure, "CROWDED_BYTES", 2**20)
+    assert world.unread.is_clogged(b"other") is is_crowded
+    patience_s = CROWDED_SLOW_S if is_crowded else SLOW_S
+    world.unread.recount(patience_s - 1)
+    assert not world.counters
+    world.unread.recount(2 * patience_s)
+    assert world.counters == {"clients_dropped_not_reading": 1}
+    wait_until(world.is_empty, "its answers are freed")
+
+
+def test_an_answer_without_room_is_not_lost_in_silence(world: World) -> None:
+    assert not all(world.port.send(b"c", [b"small"], 0.0) for _ in range(100))
+    assert world.port.send(b"gone", [b"small"], 0.0)
+
+
+def test_smaller_answers_are_counted_together(world: World) -> None:
+    before = world.unread.size_bytes
+    for _ in range(2):
+        assert world.port.send(b"c", [bytes(300_000)], 0.0)
+    assert world.unread.size_bytes == before + 600_000
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts")
+def test_only_unread_requests_count_and_those_of_a_dropped_connection_are_not_served(
+    connected: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backpressure, "MAX_UNREAD_REQUEST_BYTES", 5000)
+    port = connected.port
+    connected.send([bytes(6000)])
+    port.receive()
+    port.count_unread_requests(0.0)
+    assert not connected.counters
+    connected.send([bytes(6000)])
+    port.count_unread_requests(0.0)
+    assert connected.counters == {"clients_dropped_memory": 1}
+    port.receive()
+    assert len(connected.served) == 2
+    assert connected.client.recv(1) == b""
+
+
+def test_a_message_of_too_many_frames_is_thrown_away_in_slices(connected: World) -> None:
+    connected.send([b"x"] * 1000)
+    slices = 1
+    while connected.port.receive():
+        slices += 1
+    assert slices > 2
+    connected.send([b"next"])
+    connected.port.receive()
+    assert connected.served[1:] == [[b"x"] * 3, [b"next"]]

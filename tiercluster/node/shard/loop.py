@@ -1,0 +1,194 @@
+"""A turn of the shard's thread: what is handled in which order, and for how long.
+
+    1. the control worker's orders, and the answers of the cold process
+    2. the replies of peers            up to REPLY_TURN from each, for TURN_S together
+    3. requests on the client port     up to REQUEST_TURN, for TURN_S
+    4. the direct port, the Redis port each for its own time slice
+    5. the backlog                     for TURN_S
+    6. the core's timers, and what it has gathered to send
+
+Replies come before requests because they end work, and requests begin more. Each step has a budget,
+so that no client holds up the pings by which this node keeps its serving lease.
+
+Pure; `node/workers/shard.py` has the thread and the sockets, and the simulated worlds run the same
+turns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
+
+from tiercluster.cluster.protocol.codec import decode_request
+from tiercluster.cluster.protocol.messages import (
+    KINDS,
+    Kind,
+    NodeFault,
+    Refusal,
+    Reply,
+    Request,
+    Role,
+    Status,
+    WireError,
+)
+from tiercluster.node.backpressure import UnreadAnswers
+from tiercluster.node.cold_messages import ColdAnswer
+from tiercluster.node.messages import ShardOrder
+from tiercluster.node.node_faults import NodeFaults
+
+from .backlog import TURN_S, Backlog
+from .core import ShardCore
+from .events import Event, Intercepted, PeerReplied, Requested, Started, TurnBegan, TurnEnded
+
+REQUEST_TURN = 64
+REPLY_TURN = 100
+CHORES_S = 0.1
+UNREAD_POLL_S = 0.002  # while reads wait for their client: ZeroMQ does not say when it has read
+_NODE = Role.NODE
+_UNREAD = Refusal("too many reads wait for clients that do not read their answers")
+
+# Reads one message from a socket, and gives it to the loop. False: no other is waiting there.
+Receive = Callable[[], bool]
+
+
+class ShardShell(Protocol):
+    """The sockets and queues of the thread. All methods return at once."""
+
+    def worker_messages(self) -> Iterable[ShardOrder | ColdAnswer]:
+        """All that the control worker and the cold process have sent."""
+
+    def serve_tcp(self, now: float) -> None:
+        """Give the direct port and the Redis port their turns."""
+
+    def do_chores(self, now: float) -> None:
+        """The shell's own work, about every CHORES_S."""
+
+    def is_clogged(self, identity: bytes) -> bool:
+        """Whether this connection has too many unread answers."""
+
+
+class ShardLoop:
+    """``step`` gives ``core`` an event, and carries out the effects. Each event gets its own
+    reading of ``clock``, as a turn may be long."""
+
+    def __init__(
+        self,
+        core: ShardCore,
+        step: Callable[[Event, float], None],
+        shell: ShardShell,
+        faults: NodeFaults,
+        unread: UnreadAnswers,
+        clock: Callable[[], float],
+        wall_clock: Callable[[], float],
+    ) -> None:
+        self._core, self._step, self._shell = core, step, shell
+        self._faults, self._unread = faults, unread
+        self._clock, self._wall_clock = clock, wall_clock
+        self._backlog = Backlog(self.serve, clock, shell.is_clogged, self._shed)
+        self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
+        self._chores_at = 0.0
+
+    def start(self) -> None:
+        self._step(TurnBegan(self._wall_clock()), self._clock())
+        self._step(Started(), self._clock())
+
+    def pause_s(self, ports_due: float) -> float:
+        """Seconds until the next turn, if nothing arrives; less than 0 if it is overdue."""
+        if self._backlog.waiting:
+            return 0.0
+        pause_s = min(self._core.due, ports_due) - self._clock()
+        return min(pause_s, UNREAD_POLL_S) if self._backlog.held else pause_s
+
+    def turn(self, has_messages: bool, peers: Sequence[Receive], clients: Receive | None) -> None:
+        """The arguments say where something has arrived: from the other workers, on the links to
+        peers, on the client port."""
+        core, backlog, now = self._core, self._backlog, self._clock()
+        self._bulk_until = 0.0 if backlog.waiting else now + TURN_S
+        if self._unread.size_bytes:
+            self._unread.recount(now)
+        # The chores have their own timer: on a saturated shard the core's falls due in the middle
+        # of a turn, and is set anew at its end.
+        if has_messages or now >= core.due or now >= self._chores_at:
+            self._begin_turn(now)
+        for peer in peers:
+            self._receive(peer, REPLY_TURN, now + TURN_S)
+        if clients is not None:
+            self._receive(clients, REQUEST_TURN, self._clock() + TURN_S)
+        self._shell.serve_tcp(now)
+        if backlog.waiting or backlog.held:
+            backlog.serve_some()
+        now = self._clock()
+        if core.has_work or now >= core.due:
+            self._step(TurnEnded(has_messages or bool(peers)), now)
+
+    def _begin_turn(self, now: float) -> None:
+        self._step(TurnBegan(self._wall_clock()), now)
+        for message in self._shell.worker_messages():
+            self._step(message, self._clock())
+        if now >= self._chores_at:
+            self._chores_at = now + CHORES_S
+            self._shell.do_chores(now)
+        self._faults.tick(now)
+
+    def _receive(self, receive: Receive, most: int, until: float) -> None:
+        for _ in range(most):
+            if not receive() or self._clock() >= until:
+                return
+
+    # --- what the shell has received --------------------------------------------------------------
+
+    def reply_received(self, node: str, reply: Reply) -> None:
+        now = self._clock()
+        if now >= self._faults.cut_off_until:
+            self._step(PeerReplied(node, reply), now)
+
+    def frames_received(
+        self, identity: bytes, frames: list[bytes], role: Role = _NODE, has_room: bool = True
+    ) -> None:
+        """``role``: that of the connection's key. ``has_room``: see `Requested`."""
+        try:
+            request = decode_request(frames)
+        except WireError as error:
+            self._core.reports.count("bad_requests")
+            refused = Intercepted(identity, 0, Kind.HELLO, Status.BAD_REQUEST, Refusal(str(error)))
+            self._step(refused, self._clock())
+        else:
+            self.request_received(identity, request, role, has_room)
+
+    def request_received(
+        self, identity: bytes, request: Request, role: Role = _NODE, has_room: bool = True
+    ) -> None:
+        """Refuse it, leave it to the backlog, or give it to the core."""
+        now, faults, backlog = self._clock(), self._faults, self._backlog
+        event: Event
+        if role is not _NODE and role < KINDS[request.kind].role:
+            self._core.reports.count("forbidden")
+            why = Refusal(f"{request.kind.name} is not allowed for {role.name.lower()} keys")
+            event = Intercepted(identity, request.rid, request.kind, Status.FORBIDDEN, why)
+        elif type(request.fields) is NodeFault:
+            answer = faults.inject(request.fields, now)
+            event = Intercepted(identity, request.rid, request.kind, *answer)
+        elif now < faults.cut_off_until and KINDS[request.kind].role is _NODE:
+            return  # a game day's partition loses what only members send
+        else:
+            may_wait = now >= self._bulk_until or self._unread.size_bytes or backlog.held
+            if may_wait and has_room and self._defer(identity, request, now):
+                return
+            event = Requested(identity, request, has_room)
+        self._step(event, now)
+
+    def _defer(self, identity: bytes, request: Request, now: float) -> bool:
+        """Whether the backlog has taken the request."""
+        backlog = self._backlog
+        if (self._unread.size_bytes or backlog.held) and backlog.holds(identity, request):
+            return True
+        return now >= self._bulk_until and backlog.takes(identity, request)
+
+    def serve(self, identity: bytes, request: Request, now: float) -> None:
+        """Give the core a request of the backlog or of the Redis port."""
+        self._step(Requested(identity, request), now)
+
+    def _shed(self, identity: bytes, request: Request) -> None:
+        self._core.reports.count_refused(Status.SHED)
+        refused = Intercepted(identity, request.rid, request.kind, Status.SHED, _UNREAD)
+        self._step(refused, self._clock())

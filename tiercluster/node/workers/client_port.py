@@ -1,0 +1,287 @@
+"""The client port: the ZeroMQ socket on which clients and other members send their requests.
+
+It knows each connection's key and role, and counts what ZeroMQ holds for it. The limits are in
+`node/backpressure.py`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import structlog
+import zmq
+from zmq.auth.thread import ThreadAuthenticator
+
+from tiercluster.cluster.net.listener import Connections, Listener, hang_up, shut, source_of
+from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
+from tiercluster.cluster.protocol.messages import Role
+from tiercluster.node.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
+from tiercluster.node.resources import REMEDY, client_places
+from tiercluster.node.security import NodeKeys, load_node_keys
+from tiercluster.node.settings import NodeSettings
+
+from .direct_port import ID_BYTES
+from .peer_links import tune
+from .poller import Poller
+
+MAX_FRAMES = 3  # of a request: identity, header, body
+DISCARDED_AT_ONCE = 256  # frames of a message that has more
+FULL_LOG_S = 60.0  # between two warnings that there is no room for connections
+UNKNOWN_KEY_LOG_S = 10.0
+_MORE = int(zmq.SNDMORE) | NOBLOCK
+_NODE = Role.NODE
+_RECEIVED = slice(128, 136)  # tcpi_bytes_received, in Linux's struct tcp_info
+
+log = structlog.get_logger("tiercluster.clients")
+access_log = structlog.get_logger("tiercluster.access")
+
+
+class ClientPort:
+    """For the shard's thread. ``on_request`` gets the identity of a connection, the frames, its
+    role, and whether it is within the limit of connections. ``on_revoked`` gets the identity of one
+    whose key is no longer valid. Set both before `receive`."""
+
+    on_request: Callable[[bytes, list[bytes], Role, bool], None]
+    on_revoked: Callable[[bytes], None]
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        context: Context,
+        poller: Poller,
+        keys: NodeKeys | None,
+        counters: Counter[str],
+    ) -> None:
+        self._poller = poller
+        self._counters = counters
+        self.socket = router = context.socket(zmq.ROUTER)
+        self._server_key = keys.server if keys else None
+        tune(router, self._server_key)
+        router.routing_id = settings.id.encode()  # see `PeerLinks`
+        router.router_mandatory = True  # else it drops an answer to a full queue in silence
+        router.copy_threshold = 0
+        self.listener = Listener(router, settings.listen)
+        tcp_ports = bool(settings.redis) + (keys is None)
+        self.connections = Connections(router, client_places(tcp_ports))
+        self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
+        self.unread_answers = UnreadAnswers(self._identities, self._drop)
+        self._unread_requests = UnreadRequests(
+            self.connections, self._identities, received_bytes, self._drop
+        )
+        self._is_discarding = False  # frames of a refused message are still to be read
+        self._log_full_at = 0.0
+        self._access = (
+            Access(keys, UnknownKeys(settings.keys, settings.id))
+            if keys and settings.keys
+            else None
+        )
+        self._authenticator = self._access.guard(context) if self._access else None
+        poller.register(router)
+        poller.register(self.connections.monitor)
+
+    def use_keys(self, keys: NodeKeys) -> None:
+        assert self._access is not None
+        self._access.use_keys(keys)
+        if keys.server != self._server_key:
+            self._server_key = keys.server
+            self.listener.show(keys.server.public, keys.server.secret)
+
+    def close(self) -> None:
+        self.connections.close()
+        self.socket.close(0)
+        if self._authenticator is not None:
+            self._authenticator.stop()
+
+    # --- requests ---------------------------------------------------------------------------------
+
+    def receive(self) -> bool:
+        """Pass on the next request; False if no other is waiting.
+
+        A message may have millions of frames, and ZeroMQ gives no other before its last. So one
+        with too many is refused for its first frames, and the rest are thrown away in slices.
+        """
+        router = self.socket
+        try:
+            if self._is_discarding:
+                self._discard_some()
+            else:
+                parts = [router.recv(NOBLOCK, copy=False)]
+                while parts[-1].more and len(parts) <= MAX_FRAMES:
+                    parts.append(router.recv(NOBLOCK, copy=False))
+                self._is_discarding = parts[-1].more
+                self._pass_on(parts)
+        except zmq.Again:  # only its state has changed
+            pass
+        if is_readable(router):
+            return True
+        self._poller.used.discard(router)  # its descriptor signals again
+        return False
+
+    def _discard_some(self) -> None:
+        for _ in range(DISCARDED_AT_ONCE):
+            self._is_discarding = self.socket.recv(NOBLOCK, copy=False).more
+            if not self._is_discarding:
+                return
+
+    def _pass_on(self, parts: list[zmq.Frame]) -> None:
+        """A request counts by its connection's metadata: the verified key and the source."""
+        source = source_of(parts[-1])
+        role = self._access.role(user_of(parts[-1])) if self._access else _NODE
+        if role is None:
+            # The key was revoked: hang up without an answer. A client that has a new key
+            # reconnects with it and asks again; ZAP refuses any other.
+            self._counters["forbidden"] += 1
+            self.on_revoked(parts[0].bytes)
+            hang_up(parts[-1])
+        elif source < 0 or len(parts[0]) == ID_BYTES:
+            # A connection in ZMTP 1.0 has no known source, so it could never be closed. And a
+            # client may choose an identity whose answers would go to the direct port.
+            self._counters["bad_requests"] += 1
+            hang_up(parts[-1])
+        elif parts[0].bytes not in self._unread_requests.dropped:
+            identity, *frames = [part.bytes for part in parts]
+            self._unread_requests.read(source, frames)
+            self._identities[source] = identity
+            self.on_request(identity, frames, role, source not in self.connections.without_room)
+
+    # --- answers ----------------------------------------------------------------------------------
+
+    def send(self, identity: bytes, frames: list[bytes], now: float) -> bool:
+        """False if there is no room for the answer."""
+        self._poller.used.add(self.socket)
+        size, unread = sum(map(len, frames)), self.unread_answers
+        try:
+            if size < SMALL_BYTES:
+                send_frames(self.socket, [identity, *frames])
+            elif not unread.has_room_for(size):
+                return False
+            elif unread.needs_receipt(identity, size):
+                unread.sent(identity, size, self._send_with_receipt(identity, frames), now)
+            else:
+                send_frames(self.socket, [identity, *frames])
+                unread.sent(identity, size, None, now)
+        except zmq.Again:
+            return False
+        except zmq.ZMQError as error:
+            if error.errno != zmq.EHOSTUNREACH:  # the client has hung up
+                raise
+        return True
+
+    def _send_with_receipt(self, identity: bytes, frames: list[bytes]) -> Receipt:
+        for frame in (identity, *frames[:-1]):
+            self.socket.send(frame, _MORE)
+        return self.socket.send(frames[-1], NOBLOCK, copy=False, track=True)
+
+    # --- connections ------------------------------------------------------------------------------
+
+    def count_connections(self, now: float) -> None:
+        """Call this when the monitor of ``connections`` is readable."""
+        connections = self.connections
+        connections.read_monitor()
+        self._counters["hung_up"] = connections.hung_up
+        if connections.without_room and now >= self._log_full_at:
+            self._log_full_at = now + FULL_LOG_S
+            log.warning("connections_full", connections=len(connections), remedy=REMEDY)
+
+    def count_unread_requests(self, now: float) -> None:
+        unread = self._unread_requests
+        if unread.dropped and not is_readable(self.socket):  # all their requests are thrown away
+            unread.dropped.clear()
+        unread.recount(now)
+
+    def _drop(self, descriptor: int, reason: str, held_bytes: int) -> None:
+        self._counters[f"clients_dropped_{reason}"] += 1
+        log.warning("client_dropped", reason=reason, held_bytes=held_bytes)
+        shut(descriptor)
+
+
+def received_bytes(descriptor: int) -> int:
+    """What a connection has received since it began; 0 if it is closed, or that is not known."""
+    info = b""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
+            try:
+                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED.stop)
+            finally:
+                connection.detach()  # ZeroMQ closes the descriptor
+    return int.from_bytes(info[_RECEIVED], sys.byteorder)
+
+
+# --- access control -------------------------------------------------------------------------------
+
+
+class Access:
+    """The roles of the known public keys. As a ZAP credentials provider it admits only those
+    keys. Without keys (loopback, or --insecure) there is none, and everybody may do everything."""
+
+    def __init__(self, keys: NodeKeys, unknown: UnknownKeys) -> None:
+        self._roles = _roles(keys)
+        self._unknown = unknown
+
+    def use_keys(self, keys: NodeKeys) -> None:
+        """Accept exactly these keys from now on. This is one assignment, so the authenticator's
+        thread never sees half of it."""
+        self._roles = _roles(keys)
+
+    def role(self, public: bytes) -> Role | None:
+        return self._roles.get(public)
+
+    def callback(self, domain: str, key: bytes) -> bool:
+        """Called by the authenticator for each new connection."""
+        is_known = key in self._roles
+        if not is_known:
+            self._unknown.report(key)
+        return is_known
+
+    def guard(self, context: Context) -> ThreadAuthenticator:
+        """Start to check the CURVE sockets of this context; stop() ends that."""
+        authenticator = ThreadAuthenticator(context)
+        authenticator.start()
+        authenticator.configure_curve_callback(domain="*", credentials_provider=self)
+        return authenticator
+
+
+def _roles(keys: NodeKeys) -> Mapping[bytes, Role]:
+    roles = dict.fromkeys(keys.clients, Role.CLIENT)
+    roles |= dict.fromkeys(keys.admins, Role.ADMIN)
+    return roles | {public: Role.NODE for _, public in keys.nodes}
+
+
+class UnknownKeys:
+    """Logs keys that are not known, and what to do about them. Any thread may use it; ``directory``
+    and ``node`` are those of this node's keys."""
+
+    def __init__(self, directory: Path, node: str) -> None:
+        self._directory, self._node = directory, node
+        self._log_at = 0.0
+
+    def report(self, key: bytes) -> None:
+        """Log an unknown key, but rarely enough not to flood the log."""
+        if (now := time.monotonic()) < self._log_at:
+            return
+        self._log_at = now + UNKNOWN_KEY_LOG_S
+        whose = self._whose(key)
+        missing = "" if whose else f"copy its .key file into {self._directory}, then "
+        access_log.warning(
+            "key_not_known",
+            whose=whose or "somebody",
+            key=key.decode(),
+            remedy=f"{missing}kill -HUP {os.getpid()}",
+        )
+
+    def _whose(self, key: bytes) -> str:
+        """The node with this key, if the key was added to the directory after this node last read
+        it."""
+        try:
+            known = load_node_keys(self._directory, self._node).nodes
+        except ValueError:
+            return ""
+        return next((node for node, public in known if public == key), "")
