@@ -135,7 +135,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "a read of one key waits for no replica": Bug(
         wrapped(ReplicationSender, "must_wait", _hasty),
-        38,
+        50,
         only(STALE),
         ("isolate",),
         every_s=1.0,
