@@ -40,7 +40,6 @@ _NODE = Role.NODE
 _RECEIVED = slice(128, 136)  # tcpi_bytes_received, in Linux's struct tcp_info
 
 log = structlog.get_logger("tiercluster.clients")
-access_log = structlog.get_logger("tiercluster.access")
 
 
 class ClientPort:
@@ -270,7 +269,7 @@ class UnknownKeys:
         self._log_at = now + UNKNOWN_KEY_LOG_S
         whose = self._whose(key)
         missing = "" if whose else f"copy its .key file into {self._directory}, then "
-        access_log.warning(
+        log.warning(
             "key_not_known",
             whose=whose or "somebody",
             key=key.decode(),
