@@ -248,7 +248,7 @@ BUGS: dict[str, Bug] = (
         ),
         "a stop taken for silence": Bug(
             set_to(ServingLease, "stalled", lambda self, now: None),
-            12,
+            1,
             only("alone is who hears nobody"),
             ("pause",),
             on_quorum_loss="serve",
