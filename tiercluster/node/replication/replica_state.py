@@ -22,6 +22,7 @@ A pure core, and the last of the three rules in docs/protocol.md.
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
 from tiercluster.cluster.protocol.messages import PRIOR_S
@@ -53,7 +54,7 @@ class ReplicaState:
         self.era = 1
         self._completeness = completeness or Completeness()
         self.since = [0] * SLOTS
-        self._began: dict[int, float] = {}  # when the newest eras began
+        self._began = OrderedDict[int, float]()  # when the newest eras began
         self._noted = 0
         self.witness = Witness(node)
         self.slots_lost = 0
@@ -193,8 +194,9 @@ class ReplicaState:
         self.witness.use_table(self.table, now)
         if self.era > self._noted:
             self._noted = self.era
-            self._began = {era: at for era, at in self._began.items() if now - at < NEW_S}
             self._began[self.era] = now
+            while now - next(iter(self._began.values())) >= NEW_S:
+                self._began.popitem(last=False)
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
         """Whether any of these slots was gained so recently that an earlier write, unknown to this
@@ -217,9 +219,11 @@ class ReplicaState:
             self._completeness.lose((slot,))
 
     def adopted(self, slot: int, now: float) -> None:
-        """This node has taken over an earlier owner's write in this slot, without its name."""
+        """This node has taken over an earlier owner's write in this slot, without its name. One
+        reply may bring a thousand, so this goes through neither all slots nor all eras."""
         self.era += 1
-        self._forget_writes(slot)
+        self.since[slot] = self.era
+        self.witness.since[slot] = max(self.witness.since[slot], now)
         self.note_time(now)
 
     def missed_writes(self, owner: str, now: float) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 
 import pytest
@@ -25,6 +26,7 @@ from tiercluster.cluster.protocol.messages import (
     Counter,
     DeletePrefix,
     Fields,
+    Get,
     Incr,
     Kind,
     Mode,
@@ -272,9 +274,10 @@ class LosesOwner(World):
             self.tokens.append(rid)
         return super().send_peer(node, kind, rid, version, fields, body)
 
-    def n2_answers(self, value: bytes, place: int) -> None:
-        values = Values((len(value),), b"\0", (7,), (None,), bytes([place]))
-        reply = Reply(Kind.REPLICA_GET, self.tokens.pop(), 2, 0, Status.OK, values, value)
+    def n2_answers(self, value: bytes, place: int, count: int = 1) -> None:
+        sizes, places = (len(value),) * count, bytes([place]) * count
+        values = Values(sizes, bytes(count), (7,) * count, (None,) * count, places)
+        reply = Reply(Kind.REPLICA_GET, self.tokens.pop(), 2, 0, Status.OK, values, value * count)
         self.step(PeerReplied("n2", reply))
         self.confirm()
 
@@ -299,3 +302,20 @@ def test_a_retry_is_unknown_once_a_read_has_adopted_an_orphan(counts: bool) -> N
     again = world.begin(2, asked, b"" if counts else b"6", prior=70, began=world.began)
     world.confirm()
     assert status(again) is Status.UNKNOWN_OUTCOME
+
+
+def test_thousands_of_orphans_are_adopted_without_stalling_the_shard() -> None:
+    """The yardstick is the time for as many values that are no orphans."""
+    table = holders(map_of(1, N1, N2, N3, replicas=3))
+    names = (key(f"o{number}") for number in range(40_000))
+    orphans = [name for name in names if table[slot_of(name)][:2] == ("n3", "n1")]
+
+    def seconds_for(place: int) -> float:
+        world, began = LosesOwner(), time.thread_time()
+        for at in range(0, 5000, 1000):
+            read = world.begin(at + 1, Get(tuple(orphans[at : at + 1000])))
+            world.n2_answers(b"6", place, 1000)
+            assert status(read) is Status.OK
+        return time.thread_time() - began
+
+    assert seconds_for(ORPHAN) < 8 * seconds_for(HOT)
