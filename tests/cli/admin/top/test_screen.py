@@ -12,9 +12,9 @@ import struct
 import subprocess
 import sys
 import termios
-from collections.abc import Sequence
-from contextlib import suppress
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import BinaryIO, NamedTuple
 
 import pytest
 from textual.events import Key
@@ -253,3 +253,51 @@ def test_top_draws_on_a_real_terminal_obeys_keys_and_restores_it(
         process.wait()
         os.close(ours)
         os.close(theirs)
+
+
+@contextmanager
+def top_on_a_terminal() -> Iterator[tuple[subprocess.Popen[bytes], BinaryIO]]:
+    """`top` once it shows the tiers, and our end of its terminal. It is not the controlling one, so
+    that no SIGHUP comes when it is closed."""
+    ours, theirs = pty.openpty()
+    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
+    process = subprocess.Popen(
+        [sys.executable, "-c", SCRIPT],
+        stdin=theirs,
+        stdout=theirs,
+        stderr=theirs,
+        env=environment(TERM="xterm-256color"),
+        start_new_session=True,
+    )
+    os.set_blocking(ours, False)
+    try:
+        with open(ours, "r+b", buffering=0) as terminal:
+            wait_for_text(terminal, b"n3/cold")
+            yield process, terminal
+    finally:
+        process.kill()
+        process.wait()
+        os.close(theirs)
+
+
+def wait_for_text(terminal: BinaryIO, text: bytes) -> None:
+    seen = bytearray()
+
+    def shows() -> bool:
+        seen.extend(terminal.read(65536) or b"")
+        assert b"Traceback" not in seen
+        return text in seen
+
+    wait_until(shows, f"the terminal shows {text!r}")
+
+
+def test_top_ends_when_its_terminal_is_gone_without_a_signal() -> None:
+    with top_on_a_terminal() as (process, terminal):
+        terminal.close()
+        assert process.wait(10) == 128 + signal.SIGHUP
+
+
+def test_a_key_that_is_not_utf_8_is_passed_over() -> None:
+    with top_on_a_terminal() as (_, terminal):
+        terminal.write("äGd".encode("latin-1"))
+        wait_for_text(terminal, b"Drain n3/cold?")

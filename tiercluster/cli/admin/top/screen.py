@@ -10,18 +10,22 @@ Calls to the cluster run in threads, so a hung node never blocks the keyboard.
 from __future__ import annotations
 
 import asyncio
+import codecs
 import signal
+import sys
 import textwrap
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from typing import Any, assert_never
 
 from rich.text import Text
 from textual.app import App, ComposeResult
 from textual.binding import Binding
 from textual.containers import VerticalScroll
+from textual.drivers import linux_driver
 from textual.events import Key
 from textual.widget import Widget
 from textual.widgets import Static
@@ -39,6 +43,7 @@ from .tasks import TASKS, Task, carry_out, drain_question
 
 MAX_TASKS = 4  # at once; asyncio has at least five threads, which leaves one for refreshes
 MAX_FILTER = 40  # letters
+HANGUP_POLL_S = 0.25  # between checks whether the terminal is still there
 REASON_FROM = 100  # terminal width from which each row shows its reason
 STATES = STYLES | {SILENT: "bold red"}
 MOVES = (
@@ -119,13 +124,26 @@ class Top(App[Exception]):
         """Return when the user quits; SystemExit after SIGTERM or SIGHUP. The terminal is restored
         first, and calls to the cluster that have begun are waited for."""
 
+        def exit_on_hangup() -> None:
+            # Under sudo or after `disown`, no SIGHUP may come. Textual then reads the end of its
+            # input again and again, with a whole core, and the nodes of `demo --play` stay.
+            if sys.stdin.isatty():
+                asyncio.get_running_loop().call_later(HANGUP_POLL_S, exit_on_hangup)
+            else:
+                self.exit(None, 128 + signal.SIGHUP)
+
         async def until_ended() -> Exception | None:
             loop = asyncio.get_running_loop()
+            loop.call_later(HANGUP_POLL_S, exit_on_hangup)
             loop.add_signal_handler(signal.SIGINT, self.exit)
             for number in (signal.SIGTERM, signal.SIGHUP):
                 loop.add_signal_handler(number, self.exit, None, 128 + number)
             return await self.run_async(mouse=False)
 
+        # Textual ends with a traceback at a byte that is not UTF-8, and has no option for it. Such
+        # bytes come from Latin-1 terminals, and from those that set the eighth bit for alt.
+        lenient = partial(codecs.getincrementaldecoder("utf-8"), errors="ignore")
+        vars(linux_driver)["getincrementaldecoder"] = lambda _: lenient
         error = asyncio.run(until_ended())
         for number in (signal.SIGTSTP, signal.SIGCONT):  # Textual's handlers outlive its screen
             signal.signal(number, signal.SIG_DFL)
