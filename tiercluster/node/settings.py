@@ -9,6 +9,7 @@ from tiercluster.addresses import is_wildcard
 from tiercluster.tiermap import DEFAULT_REPLICAS, MAX_REPLICAS, ON_ETCD, Voters, check_node_id
 
 MiB = 2**20
+MAX_TIER_TB = 10**6  # sizes travel as numbers of 64 bits, to the cold process and in a status
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +26,8 @@ class TierSettings:
     def __post_init__(self) -> None:
         if self.capacity_bytes < MiB:
             raise ValueError("a tier's size must be at least 1MiB")
+        if self.capacity_bytes > MAX_TIER_TB * 10**12:
+            raise ValueError(f"a tier's size must be at most {MAX_TIER_TB}TB")
         if self.trip_failures < 1 or not 0 < self.trip_rate <= 1:
             raise ValueError("trip_failures must be at least 1, trip_rate above 0 and at most 1")
         if self.window_s <= 0 or self.deadline_s <= 0:

@@ -71,6 +71,7 @@ def _spelled(value: Any) -> str:
         ('[hto]\nsize = "1MiB"', "did you mean"),
         ('[hot]\nsize = "64 parsecs"', "hot.size (FILE): '64 parsecs' is not a size"),
         ('[hot]\nsize = "1KiB"', "hot: a tier's size must be at least 1MiB"),
+        ('[cold]\nsize = "9999999TB"', "cold: a tier's size must be at most 1000000TB"),
         ('listen = "nowhere"', "listen (FILE): 'nowhere' is not an address: write HOST:PORT"),
         ('listen = ""', "listen (FILE): '' is not an address: write HOST:PORT"),
         ('raft = ""', "raft: an address is needed: HOST:PORT"),
