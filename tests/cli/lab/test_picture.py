@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 import sys
 from pathlib import Path
 from xml.etree import ElementTree
@@ -13,6 +14,7 @@ from tests.cli.conftest import Run
 from tests.cli.staged import StagedCluster, session
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import failed
+from tests.harness.process import environment
 from tiercluster.cli.lab.measuring import MAX_SLOTS, SLOT_S, Observer, Timeline
 from tiercluster.cli.lab.picture.drawing import IN_THE_DARK, INK, MAX_BANDS, PAPER, draw, flag_rows
 from tiercluster.cli.lab.picture.saving import save
@@ -162,3 +164,15 @@ def test_the_demo_without_matplotlib_only_says_how_to_get_its_picture(
     assert not save(tmp_path / "it.svg", [scene()])
     assert "pip install 'tiercluster[picture]'" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
+
+
+def test_a_picture_is_drawn_whichever_backend_the_environment_names(tmp_path: Path) -> None:
+    script = (
+        "from pathlib import Path\n"
+        "from tiercluster.cli.lab.measuring import Timeline\n"
+        "from tiercluster.cli.lab.picture.saving import Scene, save\n"
+        f"save(Path({str(tmp_path / 'it.svg')!r}), [Scene('', '', Timeline(0.0), 1.0)])"
+    )
+    as_in_jupyter = environment(MPLBACKEND="module://matplotlib_inline.backend_inline")
+    subprocess.run([sys.executable, "-c", script], env=as_in_jupyter, check=True, timeout=60)
+    assert ElementTree.parse(tmp_path / "it.svg").getroot().tag == f"{SVG}svg"

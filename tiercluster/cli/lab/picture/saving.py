@@ -37,6 +37,9 @@ picture_flag = click.option(
 
 def save(path: Path, scenes: Sequence[Scene]) -> bool:
     """Write the picture and print its path, or the error."""
+    # Jupyter names its own backend to the commands that it runs, and matplotlib cannot be imported
+    # where that is not installed. Writing a file needs none.
+    os.environ.pop("MPLBACKEND", None)
     try:
         from .drawing import draw  # noqa: PLC0415 - matplotlib is optional, and slow to import
     except ImportError as error:
