@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -99,3 +103,25 @@ def test_play_needs_a_terminal(run: Run) -> None:
     ran = run("demo", "--play")
     assert ran.code == 2
     assert "needs a terminal" in ran.err
+
+
+def test_a_key_that_is_pressed_twice_at_once_is_carried_out_in_turn(
+    play: Play, recorded: Recorded, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def slowly(work: Callable[..., None]) -> Callable[..., None]:
+        both = threading.Barrier(2)
+
+        def wait_and_work(*args: object) -> None:
+            with suppress(threading.BrokenBarrierError):
+                both.wait(0.2)
+            work(*args)
+
+        return wait_and_work
+
+    monkeypatch.setattr(recorded, "break_", slowly(recorded.break_))
+    monkeypatch.setattr(recorded, "start", slowly(recorded.start))
+    admin, recorded.code = StagedAdmin(StagedCluster()), -9
+    with ThreadPoolExecutor(2) as threads:
+        for toggle in (play.toggle_tier, play.toggle_node):
+            list(threads.map(toggle, (admin, admin), (REF, REF)))
+    assert recorded.done == ["break", "heal", "start n2", "kill"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -52,6 +53,10 @@ class Play:
     broken: set[TierRef] = field(default_factory=set)
     workers: Sequence[DemoClient] = ()
     _last_count: tuple[float, int] = (0.0, 0)
+    # Each press of a key has its own thread. Without turns, two quick ones would both break a tier
+    # that then counts as healed, or both start a node and leave one process that nobody stops.
+    _tier_turn: threading.Lock = field(default_factory=threading.Lock)
+    _node_turn: threading.Lock = field(default_factory=threading.Lock)
 
     def run(self) -> Scene:
         """Play until the user quits; return the scene to draw."""
@@ -74,26 +79,28 @@ class Play:
     # --- the keys -------------------------------------------------------------------------------
 
     def toggle_tier(self, admin: AdminLike, ref: TierRef) -> TaskResult:
-        is_broken = ref in self.broken
-        if self.disk is not None and ref == REF:
-            self.disk.heal() if is_broken else self.disk.break_()
-        else:
-            admin.fault(ref.node, str(ref.tier), "" if is_broken else "eio", 0.0, 1.0)
-        self.broken ^= {ref}
-        if is_broken:
-            return self._mark(f"{ref} healed")
-        return self._mark(f"{ref} broken", "; its node notices when it next uses it")
+        with self._tier_turn:
+            is_broken = ref in self.broken
+            if self.disk is not None and ref == REF:
+                self.disk.heal() if is_broken else self.disk.break_()
+            else:
+                admin.fault(ref.node, str(ref.tier), "" if is_broken else "eio", 0.0, 1.0)
+            self.broken ^= {ref}
+            if is_broken:
+                return self._mark(f"{ref} healed")
+            return self._mark(f"{ref} broken", "; its node notices when it next uses it")
 
     def toggle_node(self, _: AdminLike, ref: TierRef) -> TaskResult:
-        process = self.nodes.running[ref.node]
-        if process.poll() is None:
-            process.kill()
-            return self._mark(f"{ref.node} killed")
-        self.nodes.start(next(plan for plan in self.cluster if plan.id == ref.node))
-        # Injected faults ended with the process; a broken disk did not.
-        lasting = REF if self.disk is not None else None
-        self.broken -= {one for one in self.broken if one.node == ref.node and one != lasting}
-        return self._mark(f"{ref.node} started")
+        with self._node_turn:
+            process = self.nodes.running[ref.node]
+            if process.poll() is None:
+                process.kill()
+                return self._mark(f"{ref.node} killed")
+            self.nodes.start(next(plan for plan in self.cluster if plan.id == ref.node))
+            # Injected faults ended with the process; a broken disk did not.
+            lasting = REF if self.disk is not None else None
+            self.broken -= {one for one in self.broken if one.node == ref.node and one != lasting}
+            return self._mark(f"{ref.node} started")
 
     def _mark(self, what: str, more: str = "") -> TaskResult:
         self.marks.append(Mark(time.monotonic(), what))
