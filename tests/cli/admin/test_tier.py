@@ -27,6 +27,13 @@ def test_a_drain_prints_the_state_and_a_repeated_one_says_already(run: Run) -> N
     assert "already DRAINING" in again.out
 
 
+@pytest.mark.parametrize("user", ["ж" * 70, "j\udcfcrgen"], ids=["long", "latin-1"])
+def test_a_user_of_any_name_can_drain(run: Run, monkeypatch: pytest.MonkeyPatch, user: str) -> None:
+    monkeypatch.setenv("LOGNAME", user)
+    ran = run("tier", "drain", "n2/cold")
+    assert (ran.code, ran.err) == (0, "")
+
+
 def test_drain_wait_returns_once_the_tier_is_drained(run: Run, cluster: StagedCluster) -> None:
     cluster.later = [drained("n2/cold")]
     ran = run("tier", "drain", "n2/cold", "--wait", "--json")

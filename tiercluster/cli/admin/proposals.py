@@ -31,11 +31,13 @@ from tiercluster.tiermap import (
     TierMap,
     TierRef,
     TierState,
+    brief,
 )
 
 from .documents import state_of
 from .goals import Goal, Intent, Step, judge
 
+MAX_WHO_BYTES = 120  # of user@host; a command takes 128
 CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and probes succeed
 POLL_S = 0.5  # between two checks of the cluster, unless the map changes
 
@@ -97,7 +99,7 @@ class Envelope(TypedDict):
 
 def envelope() -> Envelope:
     """Id, proposer and time of a new command."""
-    who = f"{_user()}@{socket.gethostname()}"[:120]
+    who = brief(f"{_user()}@{socket.gethostname()}", MAX_WHO_BYTES)
     return {"id": f"cli-{uuid.uuid4().hex}", "by": who, "time": time.time()}
 
 
