@@ -34,6 +34,7 @@ TOGETHER_AFTER_S = 1.0  # contact needed before a peer gets copies again; double
 LONGEST_AFTER_S = 60.0
 CALM_S = 300.0  # contact after which a peer's relapses are forgotten
 LONGEST_RESTS = 8  # then a change is proposed even if the maps keep changing
+FRESH_S = 0.1  # how long a report that a replica lags is believed: one heartbeat
 
 
 class ReplicaHealth:
@@ -51,6 +52,7 @@ class ReplicaHealth:
         self._wanted_at: dict[tuple[str, Hashable], float] = {}  # by peer and key of its proposal
         self._is_whole = self._is_full = False
         self._shard_version = 0  # of the map in the shard's last report
+        self._reported_at = 0.0
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is filling
         self._phase_version, self._phase_at = 0, 0.0
 
@@ -65,7 +67,7 @@ class ReplicaHealth:
             self._maps[node] = version, now
 
     def shard_turned(self, turn: ShardTurn) -> None:
-        self._shard_version = turn.version
+        self._shard_version, self._reported_at = turn.version, turn.at
         self._unreachable, self._is_whole = turn.unreachable, turn.whole
         self._lagging, self._is_full = turn.lagging, turn.is_full
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
@@ -140,7 +142,13 @@ class ReplicaHealth:
         if version > self._shard_version:
             changed_at = now  # it is this node that is late
         changed_at = max(changed_at, self._maps[self._node][1], since if are_many else -math.inf)
-        return now >= min(changed_at + rest_s, since + LONGEST_RESTS * rest_s)
+        # It must still lag in a report from the end of the wait. Otherwise:
+        # 1. The shard reports a replica that is late with a map. Then this node freezes.
+        # 2. The replica catches up, and its confirmations wait unread.
+        # 3. We wake up, find the wait over, and put it apart. It discards its copies.
+        # 4. We are voted out for the freeze, and our keys are lost.
+        seen_at = min(now, self._reported_at + FRESH_S) if node in self._lagging else now
+        return seen_at >= min(changed_at + rest_s, since + LONGEST_RESTS * rest_s)
 
     def _changes(self, tier_map: TierMap, me: Member, now: float) -> dict[str, Proposal]:
         """The replicas to replace, and those to take back."""

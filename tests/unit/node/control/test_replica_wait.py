@@ -102,3 +102,16 @@ def test_the_coordinator_does_not_rest_past_the_end_of_the_wait() -> None:
         world.tell(ShardTurn(world.now, NOBODY, version, True, N2, step == 0, lagging=N2))
         world.run(0.05)
     assert [command.node for command in world.of(CopiesApart)] == ["n2"]
+
+
+def test_a_node_that_was_frozen_replaces_no_replica_on_a_report_from_before() -> None:
+    world = World("n2", "n3")
+    world.run(3)
+    world.is_shard_silent = True
+    world.commit(join("n3", 2, "n3-t#1"))
+    version = world.state.map.version
+    world.tell(ShardTurn(world.now, NOBODY, version, True, N2, True, lagging=N2))
+    world.tick()
+    world.now += 0.6
+    world.tick()
+    assert not world.of(CopiesApart)
