@@ -3,7 +3,7 @@
     a stored block:  magic | length | number | checksum | content
 
 A block exists only if it is in the in-memory table. So a failed or short write leaves nothing
-behind but bytes that the next one overwrites.
+behind; its bytes are cut off, or else the next write overwrites them.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import struct
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from operator import attrgetter
 
 import xxhash
@@ -193,7 +194,7 @@ class BlockLog:
         self._evict(capacity_bytes - size)
         if blocks:
             segment = self._segment_for(blocks, size, capacity_bytes)
-            write_all(self._fd(segment), _with_headers(blocks, self._seed), segment.end)
+            self._write(segment, _with_headers(blocks, self._seed))
             is_new = not segment
             segment.add(blocks)
             if is_new:
@@ -205,6 +206,19 @@ class BlockLog:
             self._unsynced += size
             if self._unsynced >= SYNC_BYTES:
                 self._sync(segment, is_last=False)
+
+    def _write(self, segment: Segment, data: bytes) -> None:
+        fd = self._fd(segment)
+        try:
+            write_all(fd, data, segment.end)
+        except OSError:
+            # The part that was written must give its room back:
+            # 1. A large write evicts all blocks, fills the disk, and fails. The tier goes out.
+            # 2. Its bytes are in no table, so no trim removes them.
+            # 3. No probe finds room, and the tier never returns.
+            with suppress(OSError):
+                os.ftruncate(fd, segment.end)
+            raise
 
     def _is_stored(self, number: int, content: bytes) -> bool:
         location = self.find(number)

@@ -217,3 +217,18 @@ def test_a_log_that_was_trimmed_to_nothing_goes_on(log: BlockLog) -> None:
     log.append([(2, bytes(2**20))], 2**30)
     log.finish()
     assert (log.oldest, log.find(1)) == (2, None)
+
+
+def test_a_write_that_fills_the_disk_gives_the_room_back(
+    log: BlockLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fill(fd: int, data: bytes, at: int) -> None:
+        os.pwrite(fd, data[: len(data) // 2], at)
+        raise OSError(errno.ENOSPC, "full")
+
+    log.append(blocks(range(1, 4)), ROOM)
+    monkeypatch.setattr(log_module, "write_all", fill)
+    for size in (1000, MiB):  # into the newest segment, and into a new one
+        with pytest.raises(OSError, match="full"):
+            log.append(blocks(range(4, 5), size), ROOM)
+        assert on_disk(tmp_path) == log.size_bytes > 0
