@@ -24,7 +24,6 @@ from typing import Any, assert_never
 from rich.text import Text
 from textual.app import App, ComposeResult
 from textual.binding import Binding
-from textual.containers import VerticalScroll
 from textual.drivers import linux_driver
 from textual.events import Key
 from textual.widget import Widget
@@ -113,7 +112,9 @@ class Top(App[Exception]):
         for binding in Binding.make_bindings(self.keys):
             self.bind(binding.key, binding.action)
         self.table = Table()
-        self.page = VerticalScroll(Static(id="text"), id="page", can_focus=False)
+        self.page = Static(id="page")
+        self.page_lines: Sequence[str] = ()
+        self.page_top = 0  # the first of them that is shown
         self.mode = Mode.LIST
         self.message = ""  # the result of the last task
         self.to_drain = ""
@@ -190,6 +191,7 @@ class Top(App[Exception]):
             case Mode.CONFIRM:
                 self._write("keys", "y: do it   any other key: no")
             case Mode.PAGE:
+                self._write("page", *self.page_lines[self.page_top :])
                 self._write("prompt")
                 self._write("keys", "up, down: move   q: back to the list")
             case _:
@@ -203,12 +205,12 @@ class Top(App[Exception]):
         return line
 
     def _open_page(self, lines: Sequence[str]) -> None:
-        self.mode = Mode.PAGE
-        self._write("text", *lines)
-        self.page.scroll_home(animate=False)
+        self.mode, self.page_lines, self.page_top = Mode.PAGE, lines, 0
 
     def _scroll(self, lines: int) -> None:
-        self.page.scroll_relative(y=lines, animate=False, force=True, immediate=True)
+        # A key may come before a new page has been laid out, in the place of the table.
+        height = self.page.size.height or self.table.size.height
+        self.page_top = max(0, min(self.page_top + lines, len(self.page_lines) - height))
 
     # --- the keys -------------------------------------------------------------------------------
 
@@ -233,7 +235,7 @@ class Top(App[Exception]):
             case Mode.CONFIRM, _:
                 self.mode, self.message = Mode.LIST, "not done"
             case Mode.PAGE, key if key in STEPS:
-                self.call_after_refresh(self._scroll, STEPS[key])  # a new page has no size yet
+                self._scroll(STEPS[key])
             case _:
                 self.mode = Mode.LIST
         self.call_next(self._redraw)
