@@ -517,7 +517,7 @@ def test_a_session_that_closes_its_backend_breaks_no_call_of_another(
     from tiercluster.contrib.requests_cache import TierclusterCache
 
     cache = TierclusterCache(namespace, nodes, timeout=PATIENCE_S)
-    in_use = cache.redirects.client
+    in_use = cache.redirects._client
     connection = in_use._connection
     cache.close()
     assert in_use.set("a", "b")
@@ -621,9 +621,9 @@ def test_a_closed_backend_remembers_its_unconfirmed_deletes_and_ends_its_near_ca
     cache: Any = TierclusterCache(nodes=NOBODY, timeout=0.01, on_error="miss", near_cache=1)
     assert cache.responses.get("k") is None
     cache.responses.bulk_delete(["k"])
-    feed = weakref.ref(cache.responses.client._near._own.feed)
-    thread = cache.responses.client._near._own.feed._thread
+    feed = weakref.ref(cache.responses._client._near._own.feed)
+    thread = cache.responses._client._near._own.feed._thread
     cache.close()
-    assert cache.responses.client.stats().unconfirmed == 1
+    assert cache.responses._client.stats().unconfirmed == 1
     thread.join(PATIENCE_S)
     assert feed() is None

@@ -62,7 +62,7 @@ class TierclusterCache(BaseCache):
 
         Each session closes its backend, which sessions in other threads may be using. So the
         connections end with the last call that uses them."""
-        self.responses.client, self.redirects.client = self._clients()
+        self.responses._client, self.redirects._client = self._clients()
         disconnect_near_cache(self._lasting)
 
 
@@ -77,22 +77,22 @@ class TierclusterDict(BaseStorage[str, Any]):
         self, client: Client, *, serializer: Any, ttl_offset: int | None, **options: Any
     ) -> None:
         super().__init__(serializer=serializer, **options)
-        self.client, self._ttl_offset = client, ttl_offset
+        self._client, self._ttl_offset = client, ttl_offset
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str) and self.client.exists(fit(key))
+        return isinstance(key, str) and self._client.exists(fit(key))
 
     def __getitem__(self, key: str) -> Any:
-        value = self.client.get(fit(key), _ABSENT) if isinstance(key, str) else _ABSENT
+        value = self._client.get(fit(key), _ABSENT) if isinstance(key, str) else _ABSENT
         if value is _ABSENT:
             raise KeyError(key)
         return self.deserialize(key, value)
 
     def __setitem__(self, key: str, value: Any) -> None:
         try:
-            self.client.set(fit(key), self.serialize(value), self._ttl(value))
+            self._client.set(fit(key), self.serialize(value), self._ttl(value))
         except ValueTooLarge:  # the download must not fail, nor an older response remain
-            self.client.delete(fit(key))
+            self._client.delete(fit(key))
 
     def _ttl(self, value: Any) -> float | None:
         expires_s = getattr(value, "expires_delta", None)
@@ -102,17 +102,17 @@ class TierclusterDict(BaseStorage[str, Any]):
         return ttl
 
     def __delitem__(self, key: str) -> None:
-        if not self.client.delete(fit(key)):
+        if not self._client.delete(fit(key)):
             raise KeyError(key)
 
     def __iter__(self) -> Iterator[str]:
-        return self.client.scan()
+        return self._client.scan()
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
     def bulk_delete(self, keys: Iterable[str]) -> None:
-        self.client.delete_many(map(fit, keys))
+        self._client.delete_many(map(fit, keys))
 
     def clear(self) -> None:
-        self.client.clear()
+        self._client.clear()
