@@ -6,7 +6,7 @@ from __future__ import annotations
 from copy import copy
 from itertools import pairwise
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tiercluster.cluster.protocol.routing import Choices, holders
@@ -21,7 +21,21 @@ SLOTS = range(0, 1024, 31)
 Tables = list[Choices]
 
 
+# A replica of slot 31 takes over, while ME is its other replica.
+BESIDE_THE_HEIR = [
+    (("join", "n1", "1"), False),
+    (("join", "n1", "1"), True),
+    (("join", "n2", "1"), True),
+    (("remove", "n4", ""), True),
+    (("stop", "n3", ""), False),
+    (("tiers up", "n3", ""), True),
+    (("filled", "n2", ""), False),
+    (("filled", "n1", ""), False),
+]
+
+
 @settings(max_examples=25)
+@example(2, BESIDE_THE_HEIR)
 @given(st.integers(1, 3), st.lists(st.tuples(STEPS, st.booleans()), min_size=8, max_size=14))
 def test_a_slot_that_counts_as_held_without_a_gap_was_held_in_every_map(
     replicas: int, plan: list[tuple[Step, bool]]
@@ -38,8 +52,10 @@ def test_a_slot_that_counts_as_held_without_a_gap_was_held_in_every_map(
 def check(maps: list[TierMap], seen: list[int]) -> None:
     tables = [holders(m) for m in maps]
     replica_state, snapshots = ReplicaState(ME, "boot"), []
+    since = {}
     for index in seen:
         replica_state.use_map(maps[index])
+        since[index] = copy(replica_state.since)
         snapshots.append((index, replica_state.era, copy(replica_state.floors)))
         for slot in SLOTS:
             assert replica_state.table[slot] == (tables[index][slot] if ours(maps[index]) else ())
@@ -50,7 +66,7 @@ def check(maps: list[TierMap], seen: list[int]) -> None:
                 # Entries stored then are visible now.
                 if floors[slot] != NOBODYS and floors_then[slot] <= era:
                     stretch = [i for i in seen if early <= i <= late]
-                    check_kept(maps, tables, stretch, slot)
+                    check_kept(maps, tables, stretch, slot, since)
 
 
 def ours(tier_map: TierMap) -> bool:
@@ -58,7 +74,9 @@ def ours(tier_map: TierMap) -> bool:
     return me is not None and (me.serves or me.fills)
 
 
-def check_kept(maps: list[TierMap], tables: Tables, stretch: list[int], slot: int) -> None:
+def check_kept(
+    maps: list[TierMap], tables: Tables, stretch: list[int], slot: int, since: dict[int, list[int]]
+) -> None:
     for first, last in pairwise(stretch):
         before, after = tables[first][slot], tables[last][slot]
         assert maps[first].member(ME).incarnation == maps[last].member(ME).incarnation  # type: ignore[union-attr]
@@ -66,6 +84,9 @@ def check_kept(maps: list[TierMap], tables: Tables, stretch: list[int], slot: in
             continue  # nobody else served before this node had confirmed it
         between = [tables[i][slot] for i in range(first, last + 1)]
         assert all(ME in kept_by for kept_by in between), (slot, between)
-        if ME not in (before[0], after[0]) and before[0] != after[0]:
-            # The new owner did not keep it beside this node, for the owner that was before.
-            assert not any(after[0] in kept_by for kept_by in between[:-1]), (slot, between)
+        has_new_owner = ME not in (before[0], after[0]) and before[0] != after[0]
+        if has_new_owner and any(after[0] in kept_by for kept_by in between[:-1]):
+            # It may have writes of the earlier owner that this node lacks. It sends its tail, but
+            # only for the change that both have seen, and the names of writes no longer count.
+            assert last == first + 1, (slot, between)
+            assert since[last][slot] > since[first][slot], (slot, between)
