@@ -56,7 +56,9 @@ class RedisSeat:
         context: Any = FakeContext(network, node, wake)  # its sockets wake the thread by themselves
         session = Session(context, (node.settings.listen,), None, opened=lambda link: None)
         session.client = f"{node.name}-{node.boot:<8}".encode()[:8]
-        self.port = RedisPort(ServerState(node.name), serve, session, node.clock, Counter())
+        self.port = RedisPort(
+            ServerState(node.name, node.wall), serve, session, node.clock, Counter()
+        )
         self._connections: list[_Connection] = []
         self._wake_at = 0.0
 
@@ -83,7 +85,6 @@ class RedisSeat:
         if not self._connections:
             return
         port, now = self.port, self._node.clock()
-        port.server.wall = self._node.wall()
         port.time_slice.renew()
         for connection in self._connections:
             if connection.unread:

@@ -24,7 +24,7 @@ class RedisWorld:
 
     def __init__(self, core: CoreWorld | None = None) -> None:
         self.core = core or CoreWorld(ALONE, peers=())
-        self.server = ServerState("n1", router=Router(ALONE), wall=1000.0)
+        self.server = ServerState("n1", lambda: 1000.0, router=Router(ALONE))
         self.client = ClientState(1, self.server)
         self.queue = CommandQueue(self.client, self, lambda client_id: None)
         self._unread: deque[bytes] = deque()

@@ -44,19 +44,25 @@ class Command:
 
 @dataclass(slots=True)
 class ServerState:
-    """This node, as the commands see it. ``wall`` is the wall clock at the current turn, in
-    seconds. ``port_offset``: Redis port minus client port, the same on every node."""
+    """This node, as the commands see it. ``port_offset``: Redis port minus client port, the same
+    on every node."""
 
     node: str
+    wall_clock: Callable[[], float]
     password: bytes = b""
     port_offset: int = 0
     router: Router = field(default_factory=lambda: Router(TierMap()))
-    wall: float = 0.0
     started_at: float = 0.0
     clients: dict[int, ClientState] = field(default_factory=dict)
     commands: int = 0
     hits: int = 0
     misses: int = 0
+
+    @property
+    def wall(self) -> float:
+        """The time of day in seconds, read anew. With that of the turn's beginning, a key that is
+        to expire at a given time would live on for as long as the turn had taken until then."""
+        return self.wall_clock()
 
 
 @dataclass(slots=True)

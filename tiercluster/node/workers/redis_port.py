@@ -50,7 +50,9 @@ class RedisSockets:
             closing=self._link_closing,
         )
         offset = split(settings.redis)[1] - split(settings.listen)[1]
-        self._server = ServerState(settings.id, port_offset=offset, started_at=time.time())
+        self._server = ServerState(
+            settings.id, time.time, port_offset=offset, started_at=time.time()
+        )
         self.port = RedisPort(self._server, serve, self._session, time.monotonic, counters)
         self.tcp = TcpPort(
             "redis", poller, self.port.time_slice, limit, self._accepted, counters, FULL
@@ -71,7 +73,6 @@ class RedisSockets:
 
     def turn(self, ready: dict[object, int], now: float) -> None:
         """Handle new input and due timers."""
-        self._server.wall = time.time()
         clients = self.tcp.turn(ready, now)
         is_link_ready = clients < len(ready) and not self._session_sockets.isdisjoint(ready)
         if self.port.turn(now, is_link_ready):
