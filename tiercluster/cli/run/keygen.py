@@ -153,8 +153,8 @@ def _stems(out: Path, nodes: Iterable[str], clients: Iterable[str]) -> list[Path
 
 
 def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
-    """Make the next key pairs and return the stems of the new ones. OutOfOrder if a key is missing
-    yet, if there are no keys, or if the last rotation is not finished."""
+    """Make the next key pairs and return the stems of the new ones. OutOfOrder if a key is
+    missing, if there are no keys, or if the last rotation is not finished."""
     wanted = list(wanted)
     _refuse_unfinished(out)
     if not wanted:
