@@ -161,7 +161,7 @@ BUGS: dict[str, Bug] = (
             every_s=3.0,
         ),
         "late requests served": Bug(
-            wrapped(Gate, "check", _no_deadline), 3, only(STALE), ("cut_client",)
+            wrapped(Gate, "check", _no_deadline), 28, only(STALE), ("cut_client",)
         ),
         "one report is a majority": Bug(
             set_to(

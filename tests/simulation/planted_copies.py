@@ -119,7 +119,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "a stream resumes as if it had no gap": Bug(
         wrapped(ReplicationSender, "_begin", _as_if_nothing_was_lost),
-        40,
+        108,
         only(OLDER),
         ("pause_many",),
         every_s=1.5,
@@ -176,7 +176,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "a touch is not copied": Bug(
         set_to(ReplicationSender, "touch", lambda self, *args: None),
-        12,
+        84,
         only(EXPIRED),
         ("kill", "crash"),
         every_s=0.8,
@@ -187,13 +187,13 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "a node always reports itself whole": Bug(
         set_to(ReplicaState, "is_whole", property(lambda self: True)),
-        101,
+        6,
         only(LOST),
         is_roomy=True,
     ),
     "keys move before their new owners have them": Bug(
         set_to(machine, "_old_ring", lambda before, after, members: ()),
-        2,
+        32,
         only(LOST),
         is_roomy=True,
         late=1,
