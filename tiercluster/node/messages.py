@@ -107,8 +107,7 @@ class ShardTurn:
     after each Withhold. ``withheld``: members that get no grant from now on. ``whole``: this node
     has all entries that map ``version`` assigns to it. ``unreachable``: members that have stopped
     answering our pings or confirming our writes. ``is_news``: this report differs from the last.
-    ``is_full``: it is not whole, but has all entries that it has room for. ``lagging``: those of
-    ``unreachable`` that do answer pings."""
+    ``is_full``: it is not whole, but has all entries that it has room for."""
 
     at: float
     withheld: frozenset[str]
@@ -117,7 +116,6 @@ class ShardTurn:
     unreachable: frozenset[str] = frozenset()
     is_news: bool = True
     is_full: bool = False
-    lagging: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

@@ -247,7 +247,6 @@ class Coordinator:
             ping.node, ping.incarnation, ping.map_version, ping.whole, ping.leaving
         )
         self._lifecycle.ping_received(ping)
-        self._replicas.note_map(ping.node, ping.map_version, ping.at)
         # Without a quorum nobody is behind: it could not be voted out, and we may need its grants.
         is_behind = self._consensus.has_quorum and ping.map_version < mine.version
         self._detector.ping_received(ping, is_behind)
@@ -328,7 +327,7 @@ class Coordinator:
             if not self._consensus.has_quorum:
                 self._replicas.without_quorum(now)
             proposals += self._replicas.proposals(
-                map_, incarnation, now, self._detector.timeout_s, have_all
+                map_, incarnation, now, self._detector.patience, have_all
             )
             proposals += self._rebalance.proposals(map_)
             proposals += self._rebalance.hand_over_proposals(map_, self.is_stopping)
@@ -351,8 +350,8 @@ class Coordinator:
         self._is_calm = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
         me = self._state.map.member(self._settings.id)
         is_placed = not self._state.map.old_ring and not (me is not None and me.is_going)
-        is_idle = self._tiers.is_well and self._admin.is_idle and self._replicas.is_idle
-        self._rests_until = now + REST_S if is_placed and self._is_calm and is_idle else 0.0
+        is_resting = is_placed and self._is_calm and self._tiers.is_well and self._admin.is_idle
+        self._rests_until = now + REST_S if is_resting else 0.0
 
     def pause_s(self, now: float) -> float:
         """Seconds until the next tick is due if no event arrives."""

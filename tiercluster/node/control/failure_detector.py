@@ -80,14 +80,13 @@ class FailureDetector:
         return not (self.withheld or self.proposals)
 
     @property
-    def timeout_s(self) -> float:
-        """How long a member may be silent now."""
+    def _timeout_s(self) -> float:
         return self._settings.down_after_s * self.patience
 
     def next_silence(self) -> float:
         """When the first member loses its grants if no ping arrives from now on."""
         heard_at = min((peer.heard_at for peer in self._peers.values()), default=math.inf)
-        return heard_at + self.timeout_s - LEAD_S
+        return heard_at + self._timeout_s - LEAD_S
 
     # --- the shard's reports --------------------------------------------------------------------
 
@@ -168,7 +167,7 @@ class FailureDetector:
         peer = self._peers[member.id]
         # Silence alone is not enough: our patience may have fallen since we granted a long lease.
         serves_until = max(peer.leased_until, peer.alone_until)
-        is_silent = now - peer.heard_at > self.timeout_s and now > serves_until + LEAD_S
+        is_silent = now - peer.heard_at > self._timeout_s and now > serves_until + LEAD_S
         return is_silent or (peer.is_leaving and not member.handed_over)
 
     def _is_withheld(self, member: Member, now: float, in_flight: frozenset[str]) -> bool:
@@ -179,7 +178,7 @@ class FailureDetector:
         # 4. A has not got that map, and serves the same slots on our grant.
         return (
             self._is_overdue(member, now)
-            or now - self._peers[member.id].heard_at > self.timeout_s - LEAD_S
+            or now - self._peers[member.id].heard_at > self._timeout_s - LEAD_S
             or member.id in in_flight
             or self._node in member.unreachable_by
         )
@@ -191,7 +190,7 @@ class FailureDetector:
         if is_overdue and peer.is_leaving:  # proposed by every node that has heard it
             return NodeStopped(id="", by=node, node=node, incarnation=incarnation)
         silent_s = now - peer.heard_at
-        is_lost = silent_s > LOST * self.timeout_s
+        is_lost = silent_s > LOST * self._timeout_s
         is_new = not is_reported or (is_lost and self._node not in member.lost_by)
         # Grants are given by the shard, which is another thread. If we did not wait for its word:
         # 1. We send it Withhold for A, and propose the report.

@@ -1,16 +1,11 @@
 """This node's proposals about replicas. Pure and level-triggered.
 
-    this node is filling --it has copies of all keys that it will own--> NodeFilled
-    a peer is our replica --it is unreachable, and the wait is over--> CopiesApart
-    a peer is apart --it has answered for a while, and the wait is over--> CopiesTogether
-
-The wait (`_is_due`) is for the maps to rest. Each of these changes needs a map of its own, and each
-map costs every member work.
+A node serves once it has copies of all keys that it will own. A peer that does not confirm our
+writes is dropped as our replica until it has been responsive for a while.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Hashable
 
 from tiercluster.node.membership.patience import MANY
@@ -33,8 +28,6 @@ SPARED_S = 3.0  # a silent replica, while it may have entries that this node lac
 TOGETHER_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
 LONGEST_AFTER_S = 60.0
 CALM_S = 300.0  # contact after which a peer's relapses are forgotten
-LONGEST_RESTS = 8  # then a change is proposed even if the maps keep changing
-FRESH_S = 0.1  # how long a report that a replica lags is believed: one heartbeat
 
 
 class ReplicaHealth:
@@ -43,33 +36,20 @@ class ReplicaHealth:
     def __init__(self, node: str) -> None:
         self._node = node
         self._unreachable: frozenset[str] = frozenset()
-        self._lagging: frozenset[str] = frozenset()
         self._silent_since: dict[str, float] = {}
         self._seen_at: dict[str, float] = {}  # when a peer was last unreachable
         self._together_after_s: dict[str, float] = {}  # of peers that were apart
         self._apart: frozenset[str] = frozenset()  # from this node, in the last map seen
-        self._maps: dict[str, tuple[int, float]] = {}  # by node: its version, and since when
-        self._wanted_at: dict[tuple[str, Hashable], float] = {}  # by peer and key of its proposal
+        self._damper = ReplicaDamper()
         self._is_whole = self._is_full = False
         self._shard_version = 0  # of the map in the shard's last report
-        self._reported_at = 0.0
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is filling
         self._phase_version, self._phase_at = 0, 0.0
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether no change of replicas is wanted."""
-        return not self._wanted_at
-
-    def note_map(self, node: str, version: int, now: float) -> None:
-        """That node, this one or a peer, has the map of this version."""
-        if node not in self._maps or self._maps[node][0] != version:
-            self._maps[node] = version, now
-
     def shard_turned(self, turn: ShardTurn) -> None:
-        self._shard_version, self._reported_at = turn.version, turn.at
+        self._shard_version = turn.version
         self._unreachable, self._is_whole = turn.unreachable, turn.whole
-        self._lagging, self._is_full = turn.lagging, turn.is_full
+        self._is_full = turn.is_full
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
         self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
@@ -82,14 +62,12 @@ class ReplicaHealth:
         tier_map: TierMap,
         incarnation: str,
         now: float,
-        timeout_s: float,
+        patience: float = 1.0,
         others_have_all: bool = True,
     ) -> list[Proposal]:
-        """The commands that the map lacks; ``incarnation`` is this node's, ``timeout_s`` that of
-        the failure detector. A node that cannot be filled serves only if ``others_have_all``: two
-        such nodes might push the only complete holder out of a slot."""
-        self.note_map(self._node, tier_map.version, now)
-        wanted_at, self._wanted_at = self._wanted_at, {}
+        """The commands that the map lacks; ``incarnation`` is this node's. A node that cannot be
+        filled serves only if ``others_have_all``: two such nodes might push the only complete
+        holder out of a slot."""
         me = tier_map.member(self._node)
         if me is None or me.incarnation != incarnation or tier_map.copies == 1:
             return []
@@ -119,40 +97,12 @@ class ReplicaHealth:
                 evidence=facts,
             )
             found.append(Proposal("filled", (incarnation, me.apart_version), filled))
-        for node, change in self._changes(tier_map, me, now).items():
-            since = self._wanted_at[node, change.key] = wanted_at.get((node, change.key), now)
-            if self._is_due(node, since, tier_map, timeout_s, now):
-                found.append(change)
-        return found
+        changes = self._changes(tier_map, me, now)
+        return found + self._damper.due(changes, tier_map, patience, now)
 
-    def _is_due(
-        self, node: str, since: float, tier_map: TierMap, rest_s: float, now: float
-    ) -> bool:
-        """Whether a change of this replica, wanted ``since`` then, has waited long enough."""
-        # A lagging replica waits until its map and ours have rested. Otherwise:
-        # 1. A replica is late with a map. It confirms nothing while its map differs from ours.
-        # 2. We replace it. That makes another map, and work for every member.
-        # 3. More replicas are late with that one, and so on without end.
-        # Among many members every change waits, and for one rest at least. In that time a dead
-        # member is voted out, and its owners need not replace it with a map each.
-        are_many = len(tier_map.present) - 1 > MANY
-        if not are_many and node not in self._lagging:
-            return True
-        version, changed_at = self._maps.get(node, (0, -math.inf))
-        if version > self._shard_version:
-            changed_at = now  # it is this node that is late
-        changed_at = max(changed_at, self._maps[self._node][1], since if are_many else -math.inf)
-        # It must still lag in a report from the end of the wait. Otherwise:
-        # 1. The shard reports a replica that is late with a map. Then this node freezes.
-        # 2. The replica catches up, and its confirmations wait unread.
-        # 3. We wake up, find the wait over, and put it apart. It discards its copies.
-        # 4. We are voted out for the freeze, and our keys are lost.
-        seen_at = min(now, self._reported_at + FRESH_S) if node in self._lagging else now
-        return seen_at >= min(changed_at + rest_s, since + LONGEST_RESTS * rest_s)
-
-    def _changes(self, tier_map: TierMap, me: Member, now: float) -> dict[str, Proposal]:
-        """The replicas to replace, and those to take back."""
-        found, incarnation, is_cut_off = {}, me.incarnation, self._is_cut_off(tier_map, me)
+    def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
+        """The replicas to replace, and those to reinstate."""
+        found, incarnation, is_cut_off = [], me.incarnation, self._is_cut_off(tier_map, me)
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
                 continue
@@ -177,9 +127,7 @@ class ReplicaHealth:
                 )
             else:
                 continue
-            found[member.id] = Proposal(
-                f"copies:{member.id}", (member.incarnation, wanted), command
-            )
+            found.append(Proposal(f"copies:{member.id}", (member.incarnation, wanted), command))
         return found
 
     def _has_all(self, me: Member, tier_map: TierMap) -> bool:
@@ -225,3 +173,41 @@ class ReplicaHealth:
         for node in set(calm) - apart:
             del self._together_after_s[node]
         self._apart = apart
+
+
+# --- Replica damper -------------------------------------------------------------------------------
+# In a large cluster, replicas are replaced or reinstated only while the map is stable. Pure.
+#
+# Each change to an owner-replica pair needs its own map version, and each version costs every
+# member work. A replica that falls behind on that work confirms nothing, and replacing it would add
+# another version. Waiting breaks this loop. It also lets the vote on a dead member finish, after
+# which no owner has to replace it.
+
+REST_S = 0.5  # without a new map, times the patience
+LONGEST_RESTS = 8  # then a change is proposed even if the map keeps changing
+
+
+class ReplicaDamper:
+    """Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._version, self._version_at = 0, 0.0
+        self._wanted_at: dict[tuple[str, Hashable], float] = {}
+
+    def due(
+        self, proposals: list[Proposal], tier_map: TierMap, patience: float, now: float
+    ) -> list[Proposal]:
+        """The wanted replica changes that may be proposed now."""
+        if tier_map.version != self._version:
+            self._version, self._version_at = tier_map.version, now
+        wishes = [(proposal.subject, proposal.key) for proposal in proposals]
+        self._wanted_at = {wish: self._wanted_at.get(wish, now) for wish in wishes}
+        if len(tier_map.present) - 1 <= MANY:
+            return proposals
+        return [
+            proposal for proposal in proposals if now >= self._due_at(proposal, REST_S * patience)
+        ]
+
+    def _due_at(self, proposal: Proposal, rest_s: float) -> float:
+        wanted_at = self._wanted_at[proposal.subject, proposal.key]
+        return min(max(wanted_at, self._version_at) + rest_s, wanted_at + LONGEST_RESTS * rest_s)

@@ -1,31 +1,35 @@
-"""What the shard knows of each member from pings and pongs. Pure; times are monotonic seconds.
-
-A pong shows that *our* messages reach the member, which is what replication needs to know. Whether
-its pings reach us is another question, for `control.failure_detector` (decision 0034).
-"""
+"""Each member's last answer to a ping: its time, map and clock. Times are monotonic seconds."""
 
 from __future__ import annotations
 
 import math
+
+CATCHING_UP = 8.0  # times the usual patience with a replica
+_NO_MAP = 0, -math.inf
 
 
 class Contact:
     """For each other member that is UP: its last pong, its clock, and whether it is whole."""
 
     def __init__(self) -> None:
-        self._pong_at: dict[str, float] = {}  # by member
+        self._heard: dict[str, float] = {}  # by member
         self._incarnations: dict[str, str] = {}
+        self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
         self._offsets: dict[str, float] = {}  # by member: its clock minus ours
+        self._version, self._version_at = _NO_MAP  # of this node
         self.whole_in: dict[str, int] = {}  # by member: the map under which it lacks nothing, or 0
         self.handing_over: set[str] = set()  # members that wait for that, to stop
 
-    def use_members(self, incarnations: dict[str, str], now: float) -> None:
+    def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
         """Take the members that are UP in this map. A new incarnation has not been pinged yet."""
+        if version != self._version:
+            self._version, self._version_at = version, now
         known, self._incarnations = self._incarnations, incarnations
-        self._pong_at = {
-            node: self._pong_at.get(node, now) if known.get(node) == incarnation else now
+        self._heard = {
+            node: self._heard.get(node, now) if known.get(node) == incarnation else now
             for node, incarnation in incarnations.items()
         }
+        self._maps = {node: seen for node, seen in self._maps.items() if node in incarnations}
         self._offsets = {n: s for n, s in self._offsets.items() if known[n] == incarnations.get(n)}
         self.whole_in = {n: v for n, v in self.whole_in.items() if n in incarnations}
         self.handing_over = {n for n in self.handing_over if known.get(n) == incarnations.get(n)}
@@ -38,11 +42,14 @@ class Contact:
 
     def clear(self) -> None:
         """Reset for a new incarnation of this node, which has pinged nobody yet."""
-        self._pong_at.clear()
+        self._heard.clear()
 
-    def pong_received(self, node: str, now: float) -> None:
-        if node in self._pong_at:
-            self._pong_at[node] = now
+    def pong_received(self, node: str, now: float, map_version: int = 0) -> None:
+        """The member has answered."""
+        if node in self._heard:
+            self._heard[node] = now
+            if map_version > self._maps.get(node, _NO_MAP)[0]:
+                self._maps[node] = map_version, now
 
     def note_clock(
         self, node: str, incarnation: str, clock: float, asked_at: float, now: float
@@ -58,10 +65,20 @@ class Contact:
         offset = self._offsets.get(node)
         return 0 if offset is None else max(math.ceil((now + offset) * 1000), 0)
 
+    def is_overdue(self, node: str, sent_at: float, now: float, after_s: float) -> bool:
+        """Whether the member should have confirmed a message sent at ``sent_at``. It cannot while
+        its map differs from ours, and replacing it would create another map that more members lag
+        behind. So it gets more time while either map is changing, or ours is older."""
+        version, version_at = self._maps.get(node, _NO_MAP)
+        is_catching_up = (
+            now - max(version_at, self._version_at) < after_s or version > self._version
+        )
+        return now - sent_at > after_s * (CATCHING_UP if is_catching_up else 1.0)
+
     def stalled(self, now: float) -> None:
         """This process was paused: the silence of the others says nothing yet."""
-        self._pong_at = dict.fromkeys(self._pong_at, now)
+        self._heard = dict.fromkeys(self._heard, now)
 
     def silent(self, now: float, after_s: float) -> set[str]:
         """The members that have not answered for ``after_s``."""
-        return {node for node, at in self._pong_at.items() if now - at > after_s}
+        return {node for node, at in self._heard.items() if now - at > after_s}

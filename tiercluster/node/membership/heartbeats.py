@@ -223,7 +223,7 @@ class Heartbeats:
         self._renewals.granted(node, lease_s)
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
         self._ownership.confirm(node, pong.incarnation, pong.map_version, now)
-        self._sender.contact.pong_received(node, now)
+        self._sender.contact.pong_received(node, now, pong.map_version)
         if self._sender.is_suspended and pong.digest == self._view.map.digest:
             self._sender.resume_to(node, pong.incarnation, now)
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)

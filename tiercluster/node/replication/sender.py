@@ -114,7 +114,7 @@ class ReplicationSender:
         #    that the owner lacks.
         self._give_up_moved(is_same_ring)
         up = {m.id: m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node}
-        self.contact.use_members({node: up[node].incarnation for node in up}, now)
+        self.contact.use_members({node: up[node].incarnation for node in up}, tier_map.version, now)
         peers = {node: stream.to for node, stream in self._streams.items()} | self._suspended
         for node, to in peers.items():
             if node not in up or up[node].incarnation != to:
@@ -450,13 +450,13 @@ class ReplicationSender:
 
     def unreachable(self, now: float, after_s: float) -> frozenset[str]:
         """The members that have answered no ping, or confirmed nothing new, for ``after_s``."""
-        return frozenset(self.contact.silent(now, after_s)) | self.lagging(now, after_s)
-
-    def lagging(self, now: float, after_s: float) -> frozenset[str]:
-        """The replicas that answer pings, but have confirmed nothing new for ``after_s``."""
-        streams = self._streams.values()
-        late = {s.node for s in streams if s.is_sending and now - s.waiting_since > after_s}
-        return frozenset(late and late - self.contact.silent(now, after_s))
+        behind = {
+            stream.node
+            for stream in self._streams.values()
+            if stream.is_sending
+            and self.contact.is_overdue(stream.node, stream.waiting_since, now, after_s)
+        }
+        return frozenset(self.contact.silent(now, after_s) | behind)
 
     def suspend(self, nodes: Iterable[str]) -> None:
         """In a minority: answer without these replicas, whose copies are invalid from now on. The

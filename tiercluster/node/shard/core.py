@@ -227,7 +227,7 @@ class ShardCore:
         if state is LeaseState.HELD and self._sender.is_suspended:
             self._requests.resume_replication(now)
         elif state is LeaseState.MINORITY and self._settings.on_quorum_loss == "serve":
-            self.engine.suspend(self._sender.unreachable(now, self._timeout_s))
+            self.engine.suspend(self._unreachable(now))
         self._report_turn(now)
 
     # --- requests ---------------------------------------------------------------------------------
@@ -435,18 +435,22 @@ class ShardCore:
             self._reported_serving = serving
             self._outbox.append(ToControl(self._serving_report(now)))
 
-    @property
-    def _timeout_s(self) -> float:
-        """How long this node waits for a peer."""
-        return self._settings.detector.down_after_s * self._lease.patience
+    def _unreachable(self, now: float) -> frozenset[str]:
+        """The members that this node has waited for long enough."""
+        after_s = self._settings.detector.down_after_s * self._lease.patience
+        return self._sender.unreachable(now, after_s)
 
     def _report_turn(self, now: float) -> None:
         """Tell the control worker that the shard runs, and the state of its replication."""
-        unreachable = self._sender.unreachable(now, self._timeout_s)
-        facts = self._heartbeats.withheld, self.view.version, self.engine.is_whole, unreachable
-        more = self.engine.receiver.waits_for_room, self._sender.lagging(now, self._timeout_s)
-        is_news, self._reported_turn = (facts, more) != self._reported_turn, (facts, more)
-        self._outbox.append(ToControl(ShardTurn(now, *facts, is_news, *more)))
+        facts = (
+            self._heartbeats.withheld,
+            self.view.version,
+            self.engine.is_whole,
+            self._unreachable(now),
+        )
+        is_full = self.engine.receiver.waits_for_room
+        is_news, self._reported_turn = (facts, is_full) != self._reported_turn, (facts, is_full)
+        self._outbox.append(ToControl(ShardTurn(now, *facts, is_news, is_full)))
 
 
 class PendingAdmin:

@@ -42,7 +42,7 @@ def turn(at: float, *unreachable: str, whole: bool | None = None) -> ShardTurn:
 def wanted(
     health: ReplicaHealth, tier_map: TierMap, now: float, incarnation: str = "i1"
 ) -> list[Command]:
-    return [proposal.command for proposal in health.proposals(tier_map, incarnation, now, 0.5)]
+    return [proposal.command for proposal in health.proposals(tier_map, incarnation, now)]
 
 
 def test_a_filling_node_serves_once_it_is_whole() -> None:
@@ -167,5 +167,5 @@ def test_a_node_without_room_serves_only_if_those_that_serve_lack_nothing() -> N
     health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
     health.shard_turned(replace(turn(10.0), is_full=True))
     for now in (10.0, 11.0 + FILL_PATIENCE_S):
-        assert health.proposals(tier_map, "i1", now, 0.5, others_have_all=False) == []
+        assert health.proposals(tier_map, "i1", now, others_have_all=False) == []
         assert len(wanted(health, tier_map, now)) == 1

@@ -177,8 +177,6 @@ def test_a_peer_that_confirms_nothing_for_long_is_unreachable_until_it_does() ->
     for node in ("n2", "n3"):
         world.streams.contact.pong_received(node, world.now)
     assert world.streams.unreachable(world.now, 0.5) == {"n2"}
-    assert world.streams.lagging(world.now, 0.5) == {"n2"}
-    assert world.streams.lagging(world.now + 0.6, 0.5) == set()  # silent by then
     world.confirm(message)
     assert world.streams.unreachable(world.now, 0.5) == set()
 

@@ -39,7 +39,7 @@ def test_a_node_is_whole_only_by_a_report_under_the_map_in_which_it_fills(versio
     health = ReplicaHealth("n2")
     tier_map = with_3_replicas(6, ALL[0], replace(ALL[1], filling=True), ALL[2])
     health.shard_turned(ShardTurn(1.0, frozenset(), version, whole=True))
-    wanted = [proposal.command for proposal in health.proposals(tier_map, "n2#1", 1.0, 0.5)]
+    wanted = [proposal.command for proposal in health.proposals(tier_map, "n2#1", 1.0)]
     assert [type(command) for command in wanted] == [NodeFilled] * (version == 6)
 
 
@@ -47,11 +47,10 @@ def test_a_peers_silence_counts_only_under_a_map_of_this_incarnation() -> None:
     health = ReplicaHealth("n2")
     silent = frozenset({"n1"})
     health.shard_turned(ShardTurn(1.0, frozenset(), 5, True, silent))
-    assert not health.proposals(with_3_replicas(6, *ALL), "n2#1", 1.0, 0.5)
+    assert not health.proposals(with_3_replicas(6, *ALL), "n2#1", 1.0)
     health.shard_turned(ShardTurn(1.1, frozenset(), 6, True, silent))
     wanted = [
-        proposal.command
-        for proposal in health.proposals(with_3_replicas(6, *ALL), "n2#1", 1.1, 0.5)
+        proposal.command for proposal in health.proposals(with_3_replicas(6, *ALL), "n2#1", 1.1)
     ]
     assert [type(command) for command in wanted] == [CopiesApart]
 
@@ -79,18 +78,18 @@ def test_a_new_incarnation_does_not_inherit_the_silence_of_the_last() -> None:
     streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)
     assert not streams.unreachable(9.1, 0.5)
     health = ReplicaHealth("n2")
-    health.proposals(with_3_replicas(5, *ALL), "n2#1", 8.0, 0.5)
+    health.proposals(with_3_replicas(5, *ALL), "n2#1", 8.0)
     health.shard_turned(ShardTurn(9.0, frozenset(), 5, True, frozenset({"n3"})))
-    assert not health.proposals(tier_map, "n2#1", 9.0, 0.5)
+    assert not health.proposals(tier_map, "n2#1", 9.0)
 
 
 def test_a_node_that_is_apart_from_a_serving_owner_is_not_filled() -> None:
     health = ReplicaHealth("n2")
     filling = replace(ALL[1], filling=True, apart=("n1",))
     health.shard_turned(ShardTurn(1.0, frozenset(), 6, True))
-    assert not health.proposals(with_3_replicas(6, ALL[0], filling, ALL[2]), "n2#1", 1.0, 0.5)
-    assert health.proposals(with_3_replicas(6, down(ALL[0], 6), filling, ALL[2]), "n2#1", 1.0, 0.5)
+    assert not health.proposals(with_3_replicas(6, ALL[0], filling, ALL[2]), "n2#1", 1.0)
+    assert health.proposals(with_3_replicas(6, down(ALL[0], 6), filling, ALL[2]), "n2#1", 1.0)
     together = replace(filling, apart=())
-    assert not health.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.0, 0.5)
+    assert not health.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.0)
     health.shard_turned(ShardTurn(1.1, frozenset(), 7, True))
-    assert health.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.1, 0.5)
+    assert health.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.1)
