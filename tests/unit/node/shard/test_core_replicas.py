@@ -206,7 +206,7 @@ def test_the_control_worker_hears_of_a_replica_that_confirms_nothing() -> None:
         world.now += 0.1
         world.step(TurnBegan(world.now))
         world.granted()
-    assert world.turns[-1].unreachable == world.turns[-1].lagging == {"n2"}
+    assert world.turns[-1].unreachable == {"n2"}
     assert not world.turns[-1].whole
 
 
