@@ -116,9 +116,15 @@ class World:
         return Etcd(*parts) if self.plan.is_on_etcd else Consensus(*parts)
 
     def _node(self, name: str) -> SimNode:
-        node = SimNode(self.loop, self.network, self.consensus, self.checkers,
-                       settings_of(self.plan, name), self.plan.uses_wire,
-                       self.plan.slow_close_s)  # fmt: skip
+        node = SimNode(
+            self.loop,
+            self.network,
+            self.consensus,
+            self.checkers,
+            settings_of(self.plan, name),
+            self.plan.uses_wire,
+            self.plan.slow_close_s,
+        )
         node.direct_port = int(self.plan.is_direct)
         node.has_redis = self.plan.has_users
         node.disk.bytes_per_s = self.plan.disk_bytes_per_s
@@ -126,14 +132,28 @@ class World:
         return node
 
     def _client(self, index: int) -> SimClient:
-        return SimClient(self.loop, self.network, self.checkers, f"c{index + 1}", self.plan.seeds,
-                         self.plan.is_direct)  # fmt: skip
+        return SimClient(
+            self.loop,
+            self.network,
+            self.checkers,
+            f"c{index + 1}",
+            self.plan.seeds,
+            self.plan.is_direct,
+        )
 
     def run(self) -> None:
         with small_ring(self.plan.seed), self._caps():
             operators = Operators(self.loop, self.plan, self.clients)
-            nemesis = Nemesis(self.loop, self.plan, self.network, self.consensus, self.nodes,
-                              self.clients, operators, self.checkers)  # fmt: skip
+            nemesis = Nemesis(
+                self.loop,
+                self.plan,
+                self.network,
+                self.consensus,
+                self.nodes,
+                self.clients,
+                operators,
+                self.checkers,
+            )
             if self.plan.is_starved:
                 nemesis.starve()
             self._join()
