@@ -111,17 +111,12 @@ def _user() -> str:
 
 
 def propose(admin: AdminLike, command: Command, what: str) -> Decided:
-    """Propose a command and return the decision; Stop unless it is done, or was already."""
+    """Propose a command and return the decision, if it is done or was already. Otherwise Stop, or
+    an error of `Admin.propose`."""
     decided = admin.propose(command)
-    match decided.code:
-        case OutcomeCode.DONE | OutcomeCode.NOOP:
-            return decided
-        case OutcomeCode.REFUSED:
-            raise Stop(Code.REFUSED, f"{what}: {decided.reason}")
-        case OutcomeCode.UNKNOWN:
-            raise Stop(Code.NOT_FOUND, f"{what}: {decided.reason}")
-        case _:
-            raise Stop(Code.FAILED, f"{what}: {decided.reason}")
+    if decided.code not in (OutcomeCode.DONE, OutcomeCode.NOOP):
+        raise Stop(Code.FAILED, f"{what}: {decided.reason}")
+    return decided
 
 
 def achieve(
