@@ -20,6 +20,7 @@ from tiercluster.cluster.client.session.operations import (
 )
 from tiercluster.cluster.protocol.messages import (
     UNSTORED,
+    WRITES,
     Fault,
     Get,
     Kind,
@@ -33,7 +34,7 @@ from tiercluster.node.cold_messages import ColdCommand, ColdRead, ColdWrite
 from tiercluster.node.membership.serving_lease import RELINK_S, LeaseState
 from tiercluster.node.membership.slots import SlotState
 from tiercluster.node.messages import TierTripped
-from tiercluster.node.shard.requests import DATA, WRITES
+from tiercluster.node.shard.requests import DATA
 from tiercluster.node.tiers.entry import REMOTE
 from tiercluster.tiermap import (
     TIERS,

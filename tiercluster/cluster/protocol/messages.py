@@ -461,6 +461,10 @@ class Incr(Fields):
     ttl: Ttl | None
     most: int | None = None
 
+    @property
+    def keys(self) -> tuple[bytes]:
+        return (self.key,)
+
 
 @message
 class Touch(Fields):
@@ -811,6 +815,12 @@ KINDS = {kind: kind.spec for kind in Kind if kind.spec}  # those that have reque
 def kinds_for(*routes: Route) -> frozenset[Kind]:
     """The kinds of requests that take one of these routes."""
     return frozenset(kind for kind, spec in KINDS.items() if spec.route in routes)
+
+
+WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
+# Applied twice, these do no more than applied once. Clients and nodes take any other write for one
+# that must not be repeated, except a plain SET, which has rules of its own (`node.shard.retries`).
+REPEATABLE_WRITES = frozenset((Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX))
 
 
 # --- Whole messages -------------------------------------------------------------------------------

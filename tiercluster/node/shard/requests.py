@@ -20,8 +20,9 @@ from dataclasses import dataclass, replace
 
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
+    REPEATABLE_WRITES,
+    WRITES,
     Get,
-    Incr,
     Kind,
     MapUpdate,
     NearGrant,
@@ -55,10 +56,9 @@ from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.node.near_cache import NEAR_LEASE_S, watched
 
 from .engine import ShardEngine
-from .retries import Retries, SavedAnswer, answer_for_all, is_repeatable, is_set, rest_of
+from .retries import Retries, SavedAnswer, answer_for_all, is_set, rest_of
 from .status import LONGEST_CALL_S, StatusReports
 
-WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
 DATA = WRITES | kinds_for(Route.READ, Route.READ_ALL)
 WHOLE_NODE = kinds_for(Route.READ_ALL, Route.WRITE_ALL)
 
@@ -172,7 +172,7 @@ class Requests:
         """Handle any other write that an earlier owner may have applied."""
         earlier = self.retries.earlier_answer(request, slots, now)
         if earlier is None:
-            origin.is_in_doubt = not is_repeatable(request)
+            origin.is_in_doubt = request.kind not in REPEATABLE_WRITES
             self._apply(origin, request, slots, deadline, now)
         elif isinstance(earlier.fields, Refusal):
             self._turn_down(origin, request, earlier.status, earlier.fields.text, now)
@@ -322,10 +322,7 @@ class Requests:
 
 def keys_of(request: Request) -> Sequence[bytes]:
     """The keys of a data request; none if it concerns the whole node."""
-    if request.kind in WHOLE_NODE:
-        return ()
-    fields = request.fields
-    return (fields.key,) if type(fields) is Incr else fields.keys  # type: ignore[attr-defined]
+    return () if request.kind in WHOLE_NODE else request.fields.keys  # type: ignore[attr-defined]
 
 
 # --- the gate -------------------------------------------------------------------------------------

@@ -33,8 +33,8 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
+    REPEATABLE_WRITES,
     Flags,
-    Incr,
     Mode,
     Refusal,
     Request,
@@ -49,6 +49,7 @@ from .engine import ShardEngine
 
 LIMIT = 65_536  # of each kind
 KEYS_LIMIT = 1_000_000  # in the answers of each kind; 8 MB
+KEY_BYTES = 8  # so many bytes of an answer's body count as a key
 LONG_S = 10.0  # writes with a later deadline are kept separately
 MAX_SET_KEYS = 1_000_000  # 16 MB
 RUN_KEYS = 40  # the memory overhead of a run, in keys
@@ -97,6 +98,7 @@ class _Writes:
             elif type(fields) is Stored and (keys := len(fields.versions)) > 1:
                 fields = Stored(_compact(fields.versions))
                 answer = SavedAnswer(answer.status, fields, answer.body, answer.slot, answer.era)
+            keys += len(answer.body) // KEY_BYTES
         self._keys += keys - by_name[name][3] if name in by_name else keys
         by_name[name] = deadline, answer, at, keys
         while len(by_name) > self._limit or self._keys > self._keys_limit:
@@ -263,9 +265,10 @@ class Retries:
         is_kept = known is not None and (
             known.slot < 0 or self._state.since[known.slot] <= known.era
         )
-        if known is not None and known.status is Status.OK and is_kept:
+        # A replica rebuilds an answer from the change that it got, which does not name the verb.
+        if known is not None and is_kept and type(known.fields) is request.kind.reply:
             return known
-        if is_repeatable(request):
+        if request.kind in REPEATABLE_WRITES:
             return None
         # A refusal by this process says nothing about other nodes. Any other saved answer means
         # that the write was here, and that its key has moved since.
@@ -333,11 +336,6 @@ def _eras_by_version(runs: list[_Run]) -> defaultdict[int, dict[int, int]]:
 
 def is_set(request: Request) -> bool:
     return isinstance(request.fields, Store) and request.fields.mode == Mode.SET
-
-
-def is_repeatable(request: Request) -> bool:
-    """For a write that is no SET: whether applying it twice does the same as applying it once."""
-    return not isinstance(request.fields, Incr | Store)
 
 
 def rest_of(request: Request, done: Sequence[int]) -> Request:

@@ -194,6 +194,13 @@ def test_the_next_owner_repeats_the_answer_of_a_replicated_write() -> None:
     assert again.fields == counted.fields
 
 
+def test_a_retry_does_not_get_the_answer_of_another_verb() -> None:
+    world, counter = World(), key_of("n3", "n1")
+    replicated(world, counter, b"5", named(70))
+    taken_over(world)
+    assert status(world.begin(1, Incr(counter, 1, 1, None), prior=70)) is Status.UNKNOWN_OUTCOME
+
+
 def test_a_repeated_answer_waits_until_the_other_replica_has_the_write() -> None:
     world, counter = World(map_of(1, N1, N2, N3, replicas=3)), key_of("n3", "n1")
     replicated(world, counter, b"5", named(70, counts=True), position=100)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.cluster.protocol.messages import UNSTORED, Ack, Flags, Status, Stored
-from tiercluster.node.shard.retries import LONG_S, RequestDedup, SavedAnswer
+from tiercluster.node.shard.retries import KEY_BYTES, LONG_S, RequestDedup, SavedAnswer
 
 ANSWER = SavedAnswer(Status.OK, Ack(), b"")
 CLIENT = b"client--"
@@ -63,6 +63,13 @@ def test_long_answers_are_forgotten_before_they_fill_the_memory() -> None:
     log.begin(CLIENT, 99, 200.0, 100.0)
     log.finish(CLIENT, 99, SavedAnswer(Status.OK, Flags((True,) * 90), b""))
     assert log.knows(CLIENT, 99)
+
+
+def test_the_bodies_of_saved_answers_count_toward_the_limit() -> None:
+    log = RequestDedup(limit=1000, keys_limit=100)
+    for rid in range(5):
+        log.begin(CLIENT, rid, 5.0, 0.0, SavedAnswer(Status.OK, Ack(), bytes(40 * KEY_BYTES)))
+    assert [rid for rid in range(5) if log.knows(CLIENT, rid)] == [3, 4]
 
 
 @pytest.mark.parametrize("versions", [(7,), (7, 8, 9), (7, 0, 9), (0, 0), (UNSTORED, 2**62)])

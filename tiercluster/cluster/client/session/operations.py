@@ -18,6 +18,8 @@ from tiercluster.cluster.protocol.messages import (
     MAX_REQUEST_KEYS,
     MAX_VALUE_BYTES,
     MISS,
+    REPEATABLE_WRITES,
+    WRITES,
     Count,
     Counter,
     Delete,
@@ -53,7 +55,8 @@ class Operation:
     """One call. ``node``: the member to ask, None: the owner of each key. ``until`` (monotonic
     seconds): an upper bound on the deadline; once sent, the deadline itself. ``is_write``: may have
     been applied even if no answer came. ``is_repeatable``: applying it again has the same effect.
-    ``bad_request``: the error raised for a node's BAD_REQUEST."""
+    Both follow from ``kind``, unless the class says otherwise. ``bad_request``: the error raised
+    for a node's BAD_REQUEST."""
 
     kind: ClassVar[Kind]
     is_write: ClassVar[bool] = False
@@ -66,6 +69,13 @@ class Operation:
     answered_by: str = ""  # the node whose answer is being read
     router: Router | None = None  # in use when the last answer came
     calls: int = 1  # the number of user calls that it serves
+
+    def __init_subclass__(cls) -> None:
+        declared = vars(cls)
+        if "kind" in declared:
+            cls.is_write = declared.get("is_write", cls.kind in WRITES)
+            is_repeatable = not cls.is_write or cls.kind in REPEATABLE_WRITES
+            cls.is_repeatable = declared.get("is_repeatable", is_repeatable)
 
     @property
     def is_set(self) -> bool:
@@ -245,7 +255,7 @@ class StoreOp(Operation):
     one for each key, in place of ``ttl``."""
 
     kind = Kind.STORE
-    is_write = True
+    is_repeatable = True
     keeps_ttl = False
     ttls: Sequence[float | None] = ()
 
@@ -307,6 +317,7 @@ class LockOp(Operation):
     It is no write: its holder is named, so it may be sent to one owner after the other."""
 
     kind = Kind.STORE
+    is_write = False
 
     def __init__(
         self,
@@ -341,8 +352,6 @@ class LockOp(Operation):
 
 
 class _FlagsOp(Operation):
-    is_write = True
-
     def __init__(self, keys: Sequence[bytes]) -> None:
         self.keys = keys
         self.found = [False] * len(keys)
@@ -385,8 +394,6 @@ class IncrOp(Operation):
     """``counter``: the owner's answer. Past 64 bits the owner answers BAD_REQUEST instead."""
 
     kind = Kind.INCR
-    is_write = True
-    is_repeatable = False
     bad_request = SerializationError
 
     def __init__(self, fields: Incr) -> None:
@@ -467,10 +474,10 @@ class ScanOp(NodeOp):
 class DeletePrefixOp(NodeOp):
     """One step of deleting the keys with a prefix from one member."""
 
-    is_write = True
+    kind = Kind.DELETE_PREFIX
 
     def __init__(self, node: str, prefix: bytes, cursor: int) -> None:
-        super().__init__(Kind.DELETE_PREFIX, node, DeletePrefix(prefix, cursor))
+        super().__init__(self.kind, node, DeletePrefix(prefix, cursor))
 
     @property
     def count(self) -> Count:
