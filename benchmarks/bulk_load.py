@@ -11,15 +11,15 @@ from __future__ import annotations
 
 import argparse
 import multiprocessing
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import NamedTuple
 
-from servers import free_port, server
+from servers import cluster_of, server
 from tiers import noise
 
 from tiercluster import Client
@@ -47,36 +47,15 @@ LOADS = (
 @contextmanager
 def cluster(nodes: int, memory_mib: int, cold_mib: int = 16 * 1024) -> Iterator[str]:
     """The address of a member."""
-    ports = {f"n{n + 1}": (free_port(), f"127.0.0.1:{free_port()}") for n in range(nodes)}
     size = f"{memory_mib}MiB"
+    sizes = ("--hot", size, "--warm", size, "--cold", f"{cold_mib}MiB")
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
-        for node, (port, raft) in ports.items():
-            command = [
-                sys.executable,
-                "-m",
-                "tiercluster",
-                "start",
-                "--id",
-                node,
-                "--raft",
-                raft,
-                "--listen",
-                f"127.0.0.1:{port}",
-                "--data",
-                f"{directory}/{node}",
-                "--hot",
-                size,
-                "--warm",
-                size,
-                "--cold",
-                f"{cold_mib}MiB",
-                *[f"--peer={other}={at}" for other, (_, at) in ports.items() if other != node],
-            ]
-            stack.enter_context(server(command, port))
-        with Admin(f"127.0.0.1:{port}", timeout=30) as admin:
+        for node in cluster_of(nodes, Path(directory), *sizes):
+            stack.enter_context(server(node.command, node.port))
+        with Admin(node.address, timeout=30) as admin:
             while sum(member.serves for member in admin.hello().members) < nodes:
                 time.sleep(0.1)
-        yield f"127.0.0.1:{port}"
+        yield node.address
 
 
 def write(address: str, load: Load, count: int) -> tuple[list[int], float]:

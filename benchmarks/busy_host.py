@@ -23,9 +23,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
-from servers import free_port, stop
+from servers import cluster_of, stop
 
 from tiercluster import Client
 from tiercluster.cluster.client.admin import Admin
@@ -78,30 +79,11 @@ class Commands:
 
 
 def tiercluster(stack: ExitStack) -> Subject:
-    commands = Commands(stack, stack.enter_context(tempfile.TemporaryDirectory()))
-    ids = ("n1", "n2", "n3")
-    ports, rafts = {n: free_port() for n in ids}, {n: free_port() for n in ids}
-    for node in ids:
-        peers = [f"--peer={other}=127.0.0.1:{rafts[other]}" for other in ids if other != node]
-        commands.start(
-            node,
-            [
-                sys.executable,
-                "-m",
-                "tiercluster",
-                "start",
-                "--id",
-                node,
-                "--data",
-                node,
-                "--listen",
-                f"127.0.0.1:{ports[node]}",
-                "--raft",
-                f"127.0.0.1:{rafts[node]}",
-                *peers,
-            ],
-        )
-    addresses = tuple(f"127.0.0.1:{port}" for port in ports.values())
+    folder = stack.enter_context(tempfile.TemporaryDirectory())
+    commands, nodes = Commands(stack, folder), cluster_of(3, Path(folder))
+    for node in nodes:
+        commands.start(node.id, node.command)
+    addresses = tuple(node.address for node in nodes)
 
     def call() -> Callable[[str], None]:
         cache = Client(addresses)

@@ -15,14 +15,13 @@ import gzip
 import os
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from servers import free_port, server
+from servers import PROGRAM, cluster_of, server
 
 from tiercluster import Client
 from tiercluster.errors import TierclusterError
@@ -30,27 +29,17 @@ from tiercluster.errors import TierclusterError
 VALUE_BYTES = 1024
 WINDOW = 2000
 SERVE_S = 30.0
-PROGRAM = (sys.executable, "-m", "tiercluster")
 
 
 def start_nodes(
     stack: ExitStack, replicas: int, size: str, program: Sequence[str] = PROGRAM
 ) -> tuple[list[str], list[int]]:
     """Addresses and pids of three nodes."""
-    ids = ("n1", "n2", "n3")
-    ports, rafts = {n: free_port() for n in ids}, {n: free_port() for n in ids}
-    folder = stack.enter_context(tempfile.TemporaryDirectory())
-    pids = []
-    for node in ids:
-        command = [*program, "start", "--id", node]
-        command += ["--listen", f"127.0.0.1:{ports[node]}", "--raft", f"127.0.0.1:{rafts[node]}"]
-        command += ["--data", f"{folder}/{node}", "--replicas", str(replicas)]
-        command += ["--hot", size, "--warm", size, "--cold", size]
-        for other in ids:
-            if other != node:
-                command += ["--peer", f"{other}=127.0.0.1:{rafts[other]}"]
-        pids.append(stack.enter_context(server(command, ports[node])))
-    return [f"127.0.0.1:{ports[n]}" for n in ids], pids
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    flags = ("--replicas", str(replicas), "--hot", size, "--warm", size, "--cold", size)
+    nodes = cluster_of(3, folder, *flags, program=program)
+    pids = [stack.enter_context(server(node.command, node.port)) for node in nodes]
+    return [node.address for node in nodes], pids
 
 
 def wait_until_all_serve(client: Client) -> None:

@@ -35,7 +35,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from servers import READY_S, free_port, server, start_command
+from servers import READY_S, cluster_of, free_port, server, start_command
 
 KEYS = 2000
 BULK = 100
@@ -137,23 +137,16 @@ def memcached_subject(stack: ExitStack, directory: Path, cpu: int | None, count:
 def our_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
     from tiercluster import Client
 
-    nodes = {f"n{i + 1}": (free_port(), free_port()) for i in range(count)}
-    for node, (port, raft) in nodes.items():
-        command = [sys.executable, "-m", "tiercluster", "start", "--id", node]
-        command += ["--data", str(directory / node)]
-        command += ["--listen", f"127.0.0.1:{port}", "--raft", f"127.0.0.1:{raft}"]
-        for other, (_, other_raft) in nodes.items():
-            command += ["--peer", f"{other}=127.0.0.1:{other_raft}"] if other != node else []
-        stack.enter_context(server(command, port, cpu))
-    ports = [port for port, _ in nodes.values()]
-    seeds = [f"127.0.0.1:{port}" for port in ports]
-    client = Client(seeds, serializer="bytes", timeout=READY_S)
+    nodes = cluster_of(count, directory)
+    for node in nodes:
+        stack.enter_context(server(node.command, node.port, cpu))
+    client = Client([node.address for node in nodes], serializer="bytes", timeout=READY_S)
     stack.callback(client.close)
     _wait_for_members(client, count)
     value = os.urandom(VALUE_BYTES)
     return Subject(
         OURS,
-        ports[0],
+        nodes[0].port,
         {
             "get": lambda keys: client.get(keys[0]),
             "set": lambda keys: client.set(keys[0], value),

@@ -9,14 +9,15 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 READY_S = 30.0
 STOP_S = 5.0
 LOWEST_PORT, HIGHEST_PORT = 15_000, 32_000  # below the ephemeral range
+PROGRAM = (sys.executable, "-m", "tiercluster")
 
 
 def free_port() -> int:
@@ -32,8 +33,36 @@ def free_port() -> int:
 
 def start_command(directory: Path, port: int, *flags: str) -> list[str]:
     """The command line of a single node."""
-    ports = ["--listen", f"127.0.0.1:{port}", "--raft", f"127.0.0.1:{free_port()}"]
-    return [sys.executable, "-m", "tiercluster", "start", "--data", str(directory), *ports, *flags]
+    return [*PROGRAM, *_start(directory, port, free_port()), *flags]
+
+
+class Node(NamedTuple):
+    id: str
+    port: int
+    command: list[str]
+
+    @property
+    def address(self) -> str:
+        return f"127.0.0.1:{self.port}"
+
+
+def cluster_of(
+    count: int, directory: Path, *flags: str, program: Sequence[str] = PROGRAM
+) -> list[Node]:
+    """The voters n1, n2, ... of one cluster. None is started yet."""
+    rafts = {f"n{number + 1}": free_port() for number in range(count)}
+
+    def node(name: str, port: int) -> Node:
+        peers = [f"--peer={other}=127.0.0.1:{at}" for other, at in rafts.items() if other != name]
+        start = _start(directory / name, port, rafts[name])
+        return Node(name, port, [*program, *start, "--id", name, *peers, *flags])
+
+    return [node(name, free_port()) for name in rafts]
+
+
+def _start(directory: Path, port: int, raft_port: int) -> list[str]:
+    ports = ["--listen", f"127.0.0.1:{port}", "--raft", f"127.0.0.1:{raft_port}"]
+    return ["start", "--data", str(directory), *ports]
 
 
 def resident(pid: int) -> int:
