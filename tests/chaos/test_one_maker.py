@@ -18,6 +18,7 @@ from tests.harness.traffic import owned_by
 from tiercluster import Client
 from tiercluster.cluster.client.calls.cluster import fetch_map
 from tiercluster.cluster.client.calls.locks import LockState
+from tiercluster.cluster.client.setup import api_of, runner_of
 from tiercluster.errors import TierclusterError
 
 LEASE_S = 3.0  # of makers and locks here
@@ -98,8 +99,8 @@ def lock_keys(client: Client, node: str, count: int) -> list[str]:
     """Names whose locks this node owns."""
     names, number = list[str](), 0
     while len(names) < count:
-        lease = LockState(client._api, f"l{number}", 1.0)
-        router = client._run(fetch_map())
+        lease = LockState(api_of(client), f"l{number}", 1.0)
+        router = runner_of(client)(fetch_map())
         if router.owner_of(lease.wire) == node:
             names.append(f"l{number}")
         number += 1

@@ -82,7 +82,8 @@ def test_all_keys_are_rotated_and_no_call_fails(
     opened: Callable[[Client], Client],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Members._reload_keys, "__defaults__", (LOOK_S,))
+    # KEYS_S is bound as a default, so a patch of that name would come too late.
+    monkeypatch.setattr(Members._reload_keys, "__defaults__", (LOOK_S,))  # noqa: SLF001
     web = {"keys": str(keys / "clients" / "web"), "timeout": PATIENCE_S}
     pids = [p.pid for p in cluster.processes.values()]
     idle = opened(cluster.client(**web))

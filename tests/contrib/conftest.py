@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import ModuleType
 from typing import Any
 
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest
-from tiercluster import AsyncClient, Client
+from tiercluster.cluster.client import async_client, client, setup
 
 
 @pytest.fixture(scope="session")
@@ -21,19 +22,21 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Most frameworks never close a cache. Its sockets would be collected in some later test, with
     a warning, and its threads would go on."""
-    made, clients = [], []
-    for kind in (Client, AsyncClient):
 
-        def connect(*arguments: Any, real: Any = kind._connect) -> Any:
-            clients.append(arguments[0])
-            made.append(real(*arguments))
-            return made[-1]
+    def all_made(module: ModuleType, name: str) -> list[Any]:
+        made, kind = list[Any](), getattr(module, name)
 
-        monkeypatch.setattr(kind, "_connect", connect)
+        def make(*arguments: Any) -> Any:
+            made.append(one := kind(*arguments))
+            return one
+
+        monkeypatch.setattr(module, name, make)
+        return made
+
+    pools, loops = all_made(client, "Pool"), all_made(async_client, "Loops")
+    retriers, near_caches = all_made(setup, "DeleteRetrier"), all_made(setup, "NearCache")
     yield
-    for connection in made:
-        connection.close()
-    for client in clients:
-        client._debts.clear()
-        if client._near is not None:
-            client._near.close()
+    for one in (*pools, *loops, *near_caches):
+        one.close()
+    for retrier in retriers:
+        retrier.debts.clear()

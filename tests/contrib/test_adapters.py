@@ -18,6 +18,7 @@ import pytest
 
 from tests.harness.process import PATIENCE_S
 from tiercluster import Client
+from tiercluster.cluster.client.setup import api_of, connection_of
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.errors import SerializationError, Unavailable, ValueTooLarge
 
@@ -510,6 +511,10 @@ def test_expired_responses_leave_the_cluster(nodes: str, namespace: str) -> None
     assert cache.get_response("a") is None, "too large to cache, and the older one is outdated"
 
 
+def client_of(adapter: Any) -> Any:
+    return adapter._client  # noqa: SLF001 - no framework has a call that shows its connections
+
+
 def test_a_session_that_closes_its_backend_breaks_no_call_of_another(
     nodes: str, namespace: str
 ) -> None:
@@ -517,8 +522,8 @@ def test_a_session_that_closes_its_backend_breaks_no_call_of_another(
     from tiercluster.contrib.requests_cache import TierclusterCache
 
     cache = TierclusterCache(namespace, nodes, timeout=PATIENCE_S)
-    in_use = cache.redirects._client
-    connection = in_use._connection
+    in_use = client_of(cache.redirects)
+    connection = connection_of(in_use)
     cache.close()
     assert in_use.set("a", "b")
     del in_use
@@ -581,7 +586,7 @@ def _closable(kind: str, url: str) -> tuple[Any, Any, Callable[[], Awaitable[Any
     is_cashews = kind == "cashews"
     cache = module.TierclusterBackend(url) if is_cashews else module.TierclusterCache(url)
     cache.timeout = None
-    return cache, cache._client, cache.close
+    return cache, client_of(cache), cache.close
 
 
 @pytest.mark.parametrize("kind", ["aiocache", "cashews", "fastapi"])
@@ -591,14 +596,14 @@ def test_connections_are_closed_after_the_calls_of_other_tasks(
     async def use() -> None:
         cache, client, close = _closable(kind, f"tier://{nodes}/{namespace}?timeout={PATIENCE_S}")
         await cache.set("k", 1)
-        (session,) = client._connection.sessions()
+        (session,) = connection_of(client).sessions()
         calls = [asyncio.create_task(cache.get("k")) for _ in range(3)]
         await asyncio.sleep(0)
         calls.pop().cancel()
         await close()
         assert await asyncio.gather(*calls) == [1, 1]
         assert session.is_closed
-        assert client._connection.router is not None, "the seeds may be gone by the next call"
+        assert connection_of(client).router is not None, "the seeds may be gone by the next call"
 
     _run(use)
 
@@ -609,7 +614,7 @@ def test_a_closed_cache_remembers_its_unconfirmed_deletes(kind: str) -> None:
         cache, _, close = _closable(kind, f"tier://{NOBODY}?timeout=0.01&on_error=miss")
         await cache.delete("k")
         await close()
-        assert (await cache._client.stats()).unconfirmed == 1
+        assert (await client_of(cache).stats()).unconfirmed == 1
 
     _run(use)
 
@@ -618,12 +623,14 @@ def test_a_closed_backend_remembers_its_unconfirmed_deletes_and_ends_its_near_ca
     pytest.importorskip("requests_cache")
     from tiercluster.contrib.requests_cache import TierclusterCache
 
+    before = set(threading.enumerate())
     cache: Any = TierclusterCache(nodes=NOBODY, timeout=0.01, on_error="miss", near_cache=1)
     assert cache.responses.get("k") is None
     cache.responses.bulk_delete(["k"])
-    feed = weakref.ref(cache.responses._client._near._own.feed)
-    thread = cache.responses._client._near._own.feed._thread
+    near = api_of(client_of(cache.responses)).near
+    feed = weakref.ref(near._own.feed)  # noqa: SLF001 - only memory shows it
+    (thread,) = (t for t in set(threading.enumerate()) - before if t.name == "tiercluster-near")
     cache.close()
-    assert cache.responses._client.stats().unconfirmed == 1
+    assert client_of(cache.responses).stats().unconfirmed == 1
     thread.join(PATIENCE_S)
     assert feed() is None

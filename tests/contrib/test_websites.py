@@ -22,6 +22,7 @@ from tests import ROOT
 from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S, environment
+from tiercluster.cluster.client.setup import api_of
 from tiercluster.errors import SerializationError
 
 BIN = Path(sys.executable).parent
@@ -200,7 +201,7 @@ def test_endpoints_with_and_without_async_know_of_each_others_invalidations() ->
 
     cache = TierclusterCache("127.0.0.1:1", timeout=0.01, on_error="miss")
     client, report = cache.client, cache.cached(key="report")(lambda: 1)
-    unconfirmed = client._api.unconfirmed
+    unconfirmed = api_of(client).unconfirmed
     report.invalidate()
     assert asyncio.run(client.stats()).unconfirmed == 1
     unconfirmed.debts.clear()

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 from tiercluster import Client
+from tiercluster.cluster.client.setup import api_of
 
 from .crew import Crew
 from .promise import Oracle, number_in, value_of
@@ -136,13 +137,13 @@ class Traffic(Crew):
 def write(client: Client, oracle: Oracle, key: str, size: int = 200) -> bool:
     """Write the key's next number; True if it was acknowledged."""
     number = oracle.begin(key)
-    errors = client._swallowed.counts()
+    errors = api_of(client).swallowed.counts()
     oracle.writing.add(key)
     try:
         if client.set(key, value_of(key, number, "x" * size)):
             oracle.acknowledge(key, number)
             return True
-        if client._swallowed.counts() != errors:
+        if api_of(client).swallowed.counts() != errors:
             oracle.give_up(key, number)
         return False
     finally:

@@ -85,7 +85,7 @@ class Model(pydantic.BaseModel, extra="allow"):
 
 def noted(note: Any) -> Model:
     model = Model()
-    model._note = note
+    model._note = note  # noqa: SLF001 - a private attribute is the case
     return model
 
 
@@ -99,7 +99,7 @@ def seen(value: Any) -> Any:
         case set() | frozenset():
             inner = sorted(repr(seen(member)) for member in value)
         case Model():
-            inner = seen([dict(value), value._note, value.model_fields_set])
+            inner = seen([dict(value), value._note, value.model_fields_set])  # noqa: SLF001
         case Box() | Order():
             inner = seen(
                 [value.item, getattr(value, "label", 0)] if isinstance(value, Box) else vars(value)

@@ -25,6 +25,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Touch,
 )
+from tiercluster.node.entries import tiering
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import DrainDone
 from tiercluster.tiermap import TIERS, AdminState, Health, Tier
@@ -191,10 +192,15 @@ def promote(world: World, tier: Tier) -> str:
     return "miss" if values[-1] is None else at(world, values[-1].decode())
 
 
+@pytest.fixture(autouse=True)
+def _demotes_all_in_one_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next turn would end a drain."""
+    monkeypatch.setattr(tiering, "MOST_DEMOTED", 10_000)
+
+
 def demote(world: World, tier: Tier) -> str:
     """More new values than the tier and those above it hold."""
     noise = random.Random(1)
-    world.shard.tiering._may_demote = 10_000  # in one turn: the next would end a drain
     for number in range({Tier.HOT: 40, Tier.WARM: 75, Tier.COLD: 260}[tier]):
         world.store(f"other-{number}", noise.randbytes(30_000))
         world.run()

@@ -5,14 +5,15 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
-from tests.harness.memory_cluster import Answer, failed
+from tests.harness.memory_cluster import Answer, MemoryNode, failed
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import errors
 from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.protocol.messages import Ack, Decided, Kind, Refusal, Status
+from tiercluster.cluster.protocol.messages import Ack, Decided, Kind, Refusal, Request, Status
 from tiercluster.tiermap import Health, Tier, decode_command
 
 COMMAND = failed("n1/cold")
@@ -78,8 +79,14 @@ def test_a_decision_against_the_command_is_an_error(
 
 
 def test_a_member_that_sheds_is_passed_over(triple: ServedCluster, admin: Admin) -> None:
-    first = admin._fetch_map()[1]
-    triple[first].script(Kind.PROPOSE, lambda _: (Status.SHED, Refusal("full"), b""))
+    asked: list[MemoryNode] = []
+
+    def shed_if_first(node: MemoryNode, request: Request) -> Answer:
+        asked.append(node)
+        return (Status.SHED, Refusal("full"), b"") if node is asked[0] else node.answer(request)
+
+    for node in triple.nodes.values():
+        node.script(Kind.PROPOSE, partial(shed_if_first, node))
     assert admin.propose(COMMAND).code == "done"
 
 

@@ -14,6 +14,7 @@ from tests.harness.memory_cluster import Answer, failed
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, errors
 from tiercluster.cluster.client.session import members
+from tiercluster.cluster.client.setup import connection_of
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Get, Kind, Request, Status, Values
 from tiercluster.tiermap import Event
 
@@ -95,18 +96,19 @@ def test_a_call_that_is_cancelled_in_any_turn_raises_that_and_leaves_nothing(
 ) -> None:
     async def test(client: AsyncClient) -> None:
         await client.set("k", 1)
-        connection = client._connection.own()
+        connection = connection_of(client).own()
         for is_answered in (False, True):
             task = asyncio.create_task(client.get("k"))
-            while not connection._waiting:
+            with single.lock:  # the node does not answer yet
+                while connection.session.is_idle:
+                    await asyncio.sleep(0)
+            # This looks in every turn, so it sees the answer before the task is woken by it.
+            while is_answered and not connection.session.is_idle:
                 await asyncio.sleep(0)
-            while is_answered and connection._waiting:
-                connection._pump_all_soon()
-                connection._pump()  # its task cannot run meanwhile
-            task.cancel()
+            assert task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            assert not connection._waiting
+            assert not connection._waiting  # noqa: SLF001 - only memory shows it
             assert connection.session.is_idle
 
     run(single, test)
@@ -117,9 +119,9 @@ def test_a_value_that_cannot_be_read_does_not_swallow_a_cancellation(triple: Ser
         triple["n1"].script(Kind.GET, lambda _: (Status.OK, Values((2,), b"\2"), b"\xff\xff"))
         triple["n2"].script(Kind.GET, lambda _: None)
         task = asyncio.create_task(client.get_many([triple.key_of("n1"), triple.key_of("n2")]))
-        waiting = client._connection.own()._waiting
-        while not any(any(attempt.operation.datas) for attempt in waiting):
+        while not triple["n1"].asked(Kind.GET):
             await asyncio.sleep(0.001)
+        assert await client.set(triple.key_of("n1"), 1)  # its answer is read after the bad value
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

@@ -14,6 +14,7 @@ import pytest
 
 from tests.harness.process import PATIENCE_S, environment
 from tiercluster import AsyncClient, Client, errors
+from tiercluster.cluster.client.setup import api_of
 
 KEYS = [None, "price:{item}", "{item}", lambda item: f"price:{item}"]
 OTHERS = {"price:tea:old": 1, "prices": 2}
@@ -109,7 +110,7 @@ def test_a_cached_method_is_pickled_by_name_with_its_object() -> None:
 def test_a_failed_clear_raises_even_with_on_error_miss() -> None:
     with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
         Shop.price.clear()
-    NOWHERE._debts.clear()  # else it is retried for as long as the tests run
+    api_of(NOWHERE).unconfirmed.debts.clear()  # else it is retried for as long as the tests run
 
 
 SCRIPT = """

@@ -86,7 +86,7 @@ def test_every_valid_key_is_a_valid_lock_name(client: Any) -> None:
 def test_a_lock_that_a_failed_call_left_is_released_in_the_background(client: Any) -> None:
     lock = client.lock("l", ttl=600)
     assert lock.acquire() is True
-    lock._state._hold.give_up()
+    lock._state._hold.give_up()  # noqa: SLF001 - no call to these nodes can be made to fail
     wait_until(lambda: not lock.locked(), "the lock is released")
 
 

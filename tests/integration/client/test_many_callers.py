@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,8 +15,8 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.cluster.client.session import event_loop, members
 from tiercluster.cluster.client.session import session as session_module
-from tiercluster.cluster.client.session.members import _is_silent
 from tiercluster.cluster.client.session.session import MAX_SESSIONS
+from tiercluster.cluster.client.setup import connection_of
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
 from .interrupting import descriptors
@@ -57,7 +56,7 @@ def test_many_loops_need_few_connections(triple: ServedCluster) -> None:
     client = AsyncClient(triple.address, timeout=60)
     with stuck(triple, 2 * MAX_SESSIONS, lambda key: asyncio.run(client.get(key))):
         assert asyncio.run(client.set(triple.key_of("n1"), 1))
-        assert len(client._connection.sessions()) <= MAX_SESSIONS + 1
+        assert len(connection_of(client).sessions()) <= MAX_SESSIONS + 1
     assert asyncio.run(client.stats()).calls == 2 * MAX_SESSIONS + 1
     asyncio.run(client.aclose())
 
@@ -67,7 +66,7 @@ def test_a_loop_that_pauses_keeps_its_connections(single: ServedCluster) -> None
     client = AsyncClient(single.address, timeout=60)
     with closing(asyncio.new_event_loop()) as loop:
         loop.run_until_complete(client.get("k"))
-        (session,) = client._connection.sessions()
+        (session,) = connection_of(client).sessions()
         asyncio.run(client.get("k"))
         assert not session.is_closed
     asyncio.run(client.get("k"))
@@ -94,8 +93,8 @@ def test_a_node_that_refused_a_call_is_still_asked_for_the_map(
         for _ in range(10):  # so that some take the fast path
             with pytest.raises(errors.NoQuorum):
                 client.delete("k")
-            (session,) = client._connection.sessions()
-            assert not any(_is_silent(link, math.inf) for link in session.members)
+            (session,) = connection_of(client).sessions()
+            assert not any(link.silent_since for link in session.members)
 
 
 def test_the_shared_session_keeps_deadlines_and_ends_when_idle(
@@ -109,7 +108,7 @@ def test_the_shared_session_keeps_deadlines_and_ends_when_idle(
             with pytest.raises((errors.DeadlineExceeded, errors.Unavailable)) as raised:
                 client.get("k")
             assert "own thread" not in str(raised.value)
-            wait_until(lambda: not client._connection.sessions(), "it is closed")
+            wait_until(lambda: not connection_of(client).sessions(), "it is closed")
 
 
 def test_a_cancelled_call_leaves_the_shared_session(
@@ -126,7 +125,7 @@ def test_a_cancelled_call_leaves_the_shared_session(
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            (session,) = client._connection.sessions()
+            (session,) = connection_of(client).sessions()
             wait_until(lambda: session.is_idle, "it is given up")
 
     asyncio.run(main())

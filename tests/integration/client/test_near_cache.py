@@ -13,6 +13,7 @@ import pytest
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.process import PATIENCE_S
 from tiercluster import AsyncClient, Client
+from tiercluster.cluster.client.setup import api_of
 
 
 @pytest.fixture(scope="module")
@@ -232,8 +233,9 @@ def test_the_copies_can_be_compared_with_their_owners(near: Client, writer: Clie
     keep(near, "k")
     item = near.gets("k")
     assert item is not None
-    assert near._near is not None
-    assert near._near.sample(10) == [(near._api.space.wire("k"), item.version, item.node)]
+    api = api_of(near)
+    assert api.near is not None
+    assert api.near.sample(10) == [(api.space.wire("k"), item.version, item.node)]
 
 
 def test_a_closed_client_ends_its_thread(addresses: str) -> None:

@@ -17,6 +17,7 @@ from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
 from tiercluster import Client
 from tiercluster.cluster.client.near_cache.feed import RENEW_S
+from tiercluster.cluster.client.setup import api_of, connection_of
 from tiercluster.cluster.protocol.messages import Delete, Kind, NearLease, Refusal, Status, wire_key
 from tiercluster.node.near_cache import NEAR_LEASE_S
 
@@ -167,7 +168,8 @@ def test_a_pattern_ends_the_copy_of_a_key_that_no_scan_finds(
     elif how == "cashews":
         cashews = pytest.importorskip("tiercluster.contrib.cashews")
         backend = cashews.TierclusterBackend(f"tier://{single.address}", **options)
-        client, key, delete = backend._client, "key", backend.delete_match
+        client = backend._client  # noqa: SLF001 - cashews has no call that shows near hits
+        key, delete = "key", backend.delete_match
     else:
         client = Client(single.address, **options)
         key, delete = "key", client.delete_pattern
@@ -179,5 +181,5 @@ def test_a_pattern_ends_the_copy_of_a_key_that_no_scan_finds(
         delete_unnoticed(single, key, client.namespace.encode())  # as if it had been evicted
         calls.delete("k?y")
         assert used.get(key) is None
-        client._near.close()
-        client._connection.close()
+        api_of(client).near.close()
+        connection_of(client).close()

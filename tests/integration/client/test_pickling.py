@@ -14,6 +14,7 @@ import pytest
 
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
+from tiercluster.cluster.client.setup import api_of, connection_of
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.contrib.settings import client_arguments
 
@@ -41,9 +42,10 @@ def test_a_pickle_has_all_settings_and_no_key(kind: Any, tmp_path: Path) -> None
     client = kind("a:1,b:2", namespace="shop", serializer="json", keys=tmp_path, **settings)
     copy = copied(client)
     assert type(copy) is kind
-    assert replace(copy._options, values=None) == replace(client._options, values=None)
-    assert copy._connection.keys == client._connection.keys
-    assert client._connection.keys.secret not in pickle.dumps(client)
+    of_copy, of_client = (replace(api_of(one).options, values=None) for one in (copy, client))
+    assert of_copy == of_client
+    assert connection_of(copy).keys == connection_of(client).keys
+    assert connection_of(client).keys.secret not in pickle.dumps(client)
 
 
 def test_a_client_that_signs_is_not_pickled() -> None:

@@ -72,7 +72,8 @@ def pressed(
             await pilot.pause()
             while top.pending:
                 await pilot.pause()
-            lines = [strip.text.rstrip() for strip in top.screen._compositor.render_strips()]
+            strips = top.screen._compositor.render_strips()  # noqa: SLF001 - Textual's
+            lines = [strip.text.rstrip() for strip in strips]
             return Seen(top.table.row and top.table.row.ref, orders, lines)
 
     return asyncio.run(drive())

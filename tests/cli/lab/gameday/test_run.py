@@ -152,10 +152,11 @@ def test_an_interrupted_game_day_ends_its_fault_and_removes_its_keys(
     world: Rehearsal,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def interrupt(*_: object) -> bool:
-        raise KeyboardInterrupt
+    def interrupt(_: Narrator, text: str) -> None:
+        if text.startswith("FAULT"):
+            raise KeyboardInterrupt
 
-    monkeypatch.setattr(GameDay, "_report_failover", interrupt)
+    monkeypatch.setattr(Narrator, "say", interrupt)
     with pytest.raises(KeyboardInterrupt):
         play(world, "hang")
     assert world.faults[-1] == ("n2", "hot", "", 0.0, 0.0, 0.0)

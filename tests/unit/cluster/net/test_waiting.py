@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,9 +18,8 @@ def test_a_wait_that_began_before_a_fork_never_ends_in_the_child(
 
     monkeypatch.setattr(time, "sleep", sleep)
     link_module.wait_for((), 0.0)
-    monkeypatch.setattr(
-        link_module, "_wait", lambda *_: monkeypatch.setattr("os.getpid", lambda: 0)
-    )
+    forking = Mock(poll=lambda _: monkeypatch.setattr("os.getpid", lambda: 0))
+    monkeypatch.setattr(link_module, "select", Mock(poll=lambda: forking))
     with pytest.raises(TimeoutError):
         link_module.wait_for((), 0.0)
     monkeypatch.undo()

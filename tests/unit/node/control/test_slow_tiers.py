@@ -179,7 +179,7 @@ def test_a_member_that_left_is_forgotten() -> None:
     judge.second(SICK, FAST, FAST)
     judge.map = cluster("n1", "n2").map
     judge.second(SICK, FAST)
-    assert "n3" not in repr(judge.core._measurements.keys())
+    assert "n3" not in repr(judge.core._measurements.keys())  # noqa: SLF001 - only memory shows it
 
 
 def test_latencies_survive_the_trip_to_a_peer() -> None:

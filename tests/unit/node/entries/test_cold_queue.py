@@ -30,10 +30,10 @@ def on_disk(count: int) -> World:
     return world
 
 
-def tally(world: World) -> list[int]:
-    """Failures and calls of reads."""
-    counted: list[int] = world.shard.tier_health.tiers[COLD].breaker._tally()[0]
-    return counted
+def failed_reads(world: World) -> int:
+    breaker = world.shard.tier_health.tiers[COLD].breaker
+    (reads, _), _ = breaker._tally()  # noqa: SLF001 - a closed breaker shows no counts
+    return reads
 
 
 def test_a_cold_read_past_its_deadline_is_a_miss_and_counts_against_the_tier() -> None:
@@ -44,7 +44,7 @@ def test_a_cold_read_past_its_deadline_is_a_miss_and_counts_against_the_tier() -
     assert rid not in world.answers
     world.tick(0.02)
     assert world.answers[rid][1].sizes == (-1,)
-    assert tally(world)[0] == 1
+    assert failed_reads(world) == 1
     world.hold_cold = False
     world.run()
     assert world.get(0) == b"v"
@@ -92,7 +92,8 @@ def test_a_request_for_thousands_of_entries_on_disk_gets_them_all(
         world.release_cold(WINDOW)
     assert world.answers[rid][2] == b"v" * portions * PORTION
     assert world.now - began == pytest.approx(max(portions, 1) * portion_s)
-    assert world.shard._reads._waiting == world.shard._reads._held_bytes == 0
+    # A leak would show only after thousands of such requests.
+    assert world.shard._reads._waiting == world.shard._reads._held_bytes == 0  # noqa: SLF001
 
 
 def test_no_more_than_a_window_is_in_flight_and_the_rest_waits() -> None:
@@ -138,7 +139,7 @@ def test_a_full_inbox_of_the_cold_process_does_not_count_against_the_tier() -> N
         world.shard.cold_queue.not_sent(world.cold_waiting.popleft(), world.now)
         world.run()
     assert all(world.answers[rid][0] is Status.RETRY for rid in rids)
-    assert tally(world)[0] == 0
+    assert failed_reads(world) == 0
     world.hold_cold = False
     assert world.get(0) == b"v"
 

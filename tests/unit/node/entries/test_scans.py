@@ -103,7 +103,7 @@ def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: li
     world.tick(hot.KEPT_S, times=3)
     assert not world.shard.store.clears.count
     assert rows.keys() == {key(name) for name in crowd if name[5] != "1"}
-    assert not rows._parts
+    assert not rows._parts  # noqa: SLF001 - only memory shows it
 
 
 def test_a_key_that_moves_between_tiers_during_a_scan_is_listed_once() -> None:

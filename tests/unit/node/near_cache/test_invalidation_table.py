@@ -185,7 +185,7 @@ def test_dropped_watches_go_a_few_at_a_time_and_cause_no_recall(
     left = []
     for _ in range(6):
         node.watches.expire(node.now)
-        left.append(sum(map(len, node.watches._buckets)))
+        left.append(sum(map(len, node.watches._buckets)))  # noqa: SLF001 - only memory shows it
     assert left == [8, 6, 4, 2, 1, 1]
     node.fire(K, *keys)
     assert node.told() == [(b"a", 2, (K,))]

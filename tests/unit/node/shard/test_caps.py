@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
 
 from tests.unit.node.core_world import ALONE, CLIENT, CoreWorld
+from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import (
     Fields,
+    Incr,
     Kind,
     NearLease,
     Request,
@@ -21,6 +24,7 @@ from tiercluster.node.effects import ToClient
 from tiercluster.node.membership.heartbeats import Grants
 from tiercluster.node.messages import ShardStats
 from tiercluster.node.settings import DetectorSettings
+from tiercluster.node.shard import retries, subscribers
 from tiercluster.node.shard.events import NotSent, Requested
 from tiercluster.node.shard.retries import RequestDedup
 
@@ -53,15 +57,16 @@ def test_near_caches_beyond_their_limits_are_counted(
 
 
 def test_a_subscriber_beyond_the_limit_is_counted(world: CoreWorld) -> None:
-    world.core._subscribers._limit = 0
-    send(world, Kind.SUBSCRIBE, Subscribe(0))
+    for number in range(subscribers.LIMIT + 1):
+        send(world, Kind.SUBSCRIBE, Subscribe(0), b"%08d" % number)
     assert counted(world, "subscribers_refused") == 1
 
 
-def test_a_write_that_is_forgotten_early_is_counted(world: CoreWorld) -> None:
-    world.core._requests.retries.answers = writes = RequestDedup(limit=1)
+def test_a_write_that_is_forgotten_early_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retries, "RequestDedup", partial(RequestDedup, limit=1))
+    world = CoreWorld(ALONE, peers=())
     for rid in range(3):
-        writes.begin(CLIENT, rid, world.now + 5, world.now)
+        world.ask(rid, Incr(key("k"), 1, 0, None), deadline=world.now + 5)
     assert counted(world, "writes_forgotten") == 2
 
 

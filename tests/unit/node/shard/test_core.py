@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.messages import (
     Subscribe,
 )
 from tiercluster.node.messages import ServingChanged
-from tiercluster.node.shard import core
+from tiercluster.node.shard import core, retries
 from tiercluster.node.shard.events import PeerReplied, Requested, TurnBegan, TurnEnded
 from tiercluster.node.shard.retries import RequestDedup, SavedAnswer
 from tiercluster.tiermap import Member, TierMap, decode_delta, decode_map, patch
@@ -125,14 +125,18 @@ def test_a_request_that_was_refused_once_may_still_come_again_under_another_id()
     assert len(CLIENT) == CLIENT_ID_BYTES
 
 
+def world_with(answers: RequestDedup) -> CoreWorld:
+    with mock.patch.object(retries, "RequestDedup", return_value=answers):
+        return CoreWorld()
+
+
 @pytest.mark.parametrize("has_lease", [True, False])
 def test_of_a_write_that_may_be_forgotten_no_retry_is_told_that_it_was_refused(
     has_lease: bool,
 ) -> None:
     """It was counted and its answer was lost. Told that it was refused, the client would count once
     more, under a new id."""
-    world = CoreWorld()
-    world.core._requests.retries.answers = RequestDedup(limit=1)
+    world = world_with(RequestDedup(limit=1))
     counting = Incr(key("k"), 1, 0, None)
     assert world.ask(7, counting).status is Status.OK
     assert world.ask(1, store(b"2"), b"2", client=b"another-").status is Status.OK
@@ -177,11 +181,10 @@ def test_that_this_process_refused_a_write_does_not_answer_a_retry_that_names_it
 
 def test_that_the_keys_had_moved_is_said_once() -> None:
     """A clear that was answered so asks the same node on, for the keys that it has now."""
-    world = CoreWorld()
-    world.core._requests.retries.answers.begin(CLIENT, 7, 200.0, world.now)
-    world.core._requests.retries.answers.finish(
-        CLIENT, 7, SavedAnswer(Status.MOVED, Refusal("moved"), b"")
-    )
+    answers = RequestDedup()
+    world = world_with(answers)
+    answers.begin(CLIENT, 7, 200.0, world.now)
+    answers.finish(CLIENT, 7, SavedAnswer(Status.MOVED, Refusal("moved"), b""))
     clear = DeletePrefix(b"\0", 0)
     again = Request(Kind.DELETE_PREFIX, 8, world.map.version, 200_000, CLIENT, False, clear, b"")
     world.step(Requested(b"new", replace(again, prior=7)))
@@ -193,8 +196,8 @@ def test_in_a_minority_the_audit_of_a_peer_is_refused() -> None:
     n3 = Member("n3", "a:3", incarnation="y")
     three = replace(WITH_N2, version=3, ring_version=3, members=(*WITH_N2.members, n3), replicas=2)
     world = CoreWorld(three, "serve")
-    for node in ("n2", "n3"):
-        world.core._ownership.confirm(node, {"n2": "x", "n3": "y"}[node], 3, world.now)
+    pong = Pong("n3", "y", int(world.now * 1000), 3, "", 0)  # n2 has confirmed the map already
+    world.step(PeerReplied("n3", Reply(Kind.PEER_PING, 0, 3, 0, Status.OK, pong)))
     for _ in range(12):
         world.pass_by(0.1)
     assert world.core.engine.sender.is_suspended

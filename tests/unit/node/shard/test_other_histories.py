@@ -46,7 +46,8 @@ def test_an_answer_of_another_cluster_counts_for_nothing(founded: str, counts: b
     world = World(OURS)
     world.pass_by(1.0)
     world.pong(OURS.version, founded)
-    assert (world.core._lease.held_until > world.now) is counts
+    _, reason = world.core.serving_state(world.now)
+    assert reason.startswith("lease held") is counts
 
 
 @pytest.mark.parametrize("ahead", [-1, 0, 1])

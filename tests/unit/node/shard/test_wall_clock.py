@@ -96,7 +96,7 @@ def test_a_lease_is_held_and_served_through_a_jump(wall: float) -> None:
     world.now += 0.1
     world.step(TurnBegan(wall))
     world.step(UseMap(world.core.view.state))
-    assert world.core._lease.state(world.now) == "held"
+    assert world.core.serving_state(world.now) == (True, "lease held")
 
 
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM, Tier.COLD])

@@ -60,7 +60,8 @@ def test_the_policy_holds_the_entries_that_were_added_and_not_removed(
         assert sorted(policy.hottest_first()) == sorted(rows)
         assert [policy.keys[row] for row in rows.values()] == list(rows)
     assert sorted(evict(policy) for _ in rows) == sorted(rows)
-    assert policy.victim() == policy._small_bytes == 0
+    # An error in this sum would show only as a worse hit ratio.
+    assert policy.victim() == policy._small_bytes == 0  # noqa: SLF001
 
 
 def test_entries_that_are_read_often_outlive_those_that_are_not() -> None:
@@ -106,5 +107,5 @@ def test_ghosts_and_rows_are_no_more_than_the_entries() -> None:
         policy.add(b"%d" % number, 1)
         if policy.count > 100:
             evict(policy)
-    assert policy._ghosts[0].count <= 100 * GHOST_SHARE
+    assert policy._ghosts[0].count <= 100 * GHOST_SHARE  # noqa: SLF001 - only memory shows it
     assert len(policy.keys) <= 100 + MORE_ROWS

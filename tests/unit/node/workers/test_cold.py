@@ -254,19 +254,16 @@ def test_signals_from_a_terminal_do_not_end_the_process(shard: Shard) -> None:
     assert isinstance(shard.ask(write(2, 1)), ColdWritten)
 
 
-def test_the_process_ends_with_its_node_and_skips_waiting_commands(
-    shard: Shard, tmp_path: Path
-) -> None:
+def test_the_process_ends_with_its_node_and_skips_waiting_commands(tmp_path: Path) -> None:
     """A marker that it wrote after the next process has opened the store would be a lie."""
-    link = shard.cold._child
+    shard = Shard(tmp_path / "cold")
+    assert shard.ask(ColdOpen(1, wipe=False)) == ColdOpened(1, None, b"", 0, 0)
+    link = shard.cold._child  # noqa: SLF001 - to close its sockets as the node's death would
     assert link is not None
     shard.tell(ColdFault("hang", 10_000, 1.0), write(2, 1), ColdClose(3, ("n1#1", 4)))
     link.close()
     assert link.process.wait(PATIENCE_S) == 0
     assert not (tmp_path / "cold" / "clean").exists()
-    shard.cold._child = None
-    shard.cold._watched = (-1, 0)
-    shard.poller = shard.cold._poller = zmq.Poller()
 
 
 def test_a_process_that_cannot_be_started_is_a_refusal(

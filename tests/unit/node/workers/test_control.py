@@ -43,10 +43,10 @@ class _AtOnce:
         pass
 
     def propose(self, frame: bytes) -> bool:
-        return self._bench._propose(frame)
+        return self._bench.propose(frame)
 
     def barrier(self, token: str) -> None:
-        self._bench._tell(BarrierDone(token, True))
+        self._bench.tell(BarrierDone(token, True))
 
     def cut_off(self, until: float) -> None:
         self._bench.cuts.append(until)
@@ -79,7 +79,7 @@ class Bench:
             on_end=self.ended.set,
         )
 
-    def _tell(self, event: object) -> None:
+    def tell(self, event: object) -> None:
         assert self.worker.inbox.tell(event)  # type: ignore[arg-type]
 
     def _order(self, order: ShardOrder) -> bool:
@@ -88,19 +88,19 @@ class Bench:
             return False
         self.orders.append(order)
         if isinstance(order, StopServing):
-            self._tell(ShardStopped("stopped"))
+            self.tell(ShardStopped("stopped"))
         return True
 
-    def _propose(self, frame: bytes) -> bool:
+    def propose(self, frame: bytes) -> bool:
         self.state = apply(self.state, decode_command(frame))
-        self._tell(Applied(self.state))
+        self.tell(Applied(self.state))
         return True
 
     def start(self) -> None:
         self.worker.start()
-        self._tell(LeaderStatus("n1", True, True, 1))
-        self._tell(ColdReady(False, "", 0, None))
-        self._tell(ServingChanged(True, "lease held", 1))
+        self.tell(LeaderStatus("n1", True, True, 1))
+        self.tell(ColdReady(False, "", 0, None))
+        self.tell(ServingChanged(True, "lease held", 1))
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -99,11 +100,10 @@ def test_a_node_stays_sick_while_etcd_takes_no_writes(
     etcd: FakeEtcd, seats: tuple[Seat, Seat]
 ) -> None:
     """As with a full disk: reads go on."""
-    seat, put = seats[0], etcd._request_put
+    seat = seats[0]
     seat.wait_for(WITH_ETCD)
-    etcd._request_put = lambda _: lost()  # type: ignore[assignment,return-value]
-    seat.map.propose(JOIN)
-    seat.wait_for(Sick("lost"))
-    assert Healed() not in seat.events
-    etcd._request_put = put  # type: ignore[method-assign]
+    with patch.object(etcd, "_request_put", lambda _: lost()):
+        seat.map.propose(JOIN)
+        seat.wait_for(Sick("lost"))
+        assert Healed() not in seat.events
     seat.wait_for(Healed())

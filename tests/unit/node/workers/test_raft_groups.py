@@ -15,6 +15,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.raft_groups import RaftWorkers, with_voters_on_disk
 from tiercluster.tiermap import ChangeVoters, MapState, RecoverVoters, Voters, apply
 from tiercluster.tiermap.raft import Applied, groups
+from tiercluster.tiermap.raft.data_directory import DataDirectory
 
 
 def the_voters_are_three(is_late: bool) -> MapState:
@@ -102,15 +103,15 @@ def test_the_next_log_gets_the_room_that_the_last_one_has_reserved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else voters whose disks are full would agree to a change, and could not take part in it."""
-    kept, fill = tmp_path / "raft" / "reserve", groups._fill
+    kept = tmp_path / "raft" / "reserve"
     kept.parent.mkdir()
     kept.touch()
 
-    def fill_if_room(*arguments: Any) -> None:
+    def open_if_room(*arguments: Any) -> DataDirectory:
         assert not kept.exists()
-        fill(*arguments)
+        return DataDirectory(*arguments)
 
-    monkeypatch.setattr(groups, "_fill", fill_if_room)
+    monkeypatch.setattr(groups, "DataDirectory", open_if_room)
     workers = RaftWorkers(NodeSettings("n3", data=tmp_path), "t", None, print)
     worker = workers.next(the_voters_are_three(is_late=False), had_vote=True)
     assert worker is not None

@@ -48,8 +48,11 @@ class Ear:
             self._news.notify_all()
 
     def wait(self, condition: Callable[[], Any], timeout_s: float = PATIENCE_S) -> None:
+        assert self.comes_true(condition, timeout_s), f"only {self.events[-20:]}"
+
+    def comes_true(self, condition: Callable[[], Any], timeout_s: float) -> bool:
         with self._news:
-            assert self._news.wait_for(condition, timeout_s), f"only {self.events[-20:]}"
+            return bool(self._news.wait_for(condition, timeout_s))
 
     def has(self, kind: type[Any], **fields: Any) -> bool:
         return any(
@@ -144,5 +147,4 @@ class Loopback:
         while command not in ear.state:
             assert monotonic() < end, f"{command} was not applied at {name}"
             self.workers[name].propose(command.encode())
-            with ear._news:
-                ear._news.wait_for(lambda: command in ear.state, 0.5)
+            ear.comes_true(lambda: command in ear.state, 0.5)

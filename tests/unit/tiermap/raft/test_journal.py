@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.tiermap.raft import journal as journal_module
 from tiercluster.tiermap.raft.data_directory import DataDirectory, Marker
 from tiercluster.tiermap.raft.files import DamagedError, JournalError
 from tiercluster.tiermap.raft.journal import Journal, Vote, read_vote
@@ -23,6 +22,10 @@ def filled(directory: Path, count: int = 5) -> Journal:
         journal.add(b"command %d" % index, index, 1)
         journal.sync()
     return journal
+
+
+def length_of(directory: Path) -> int:
+    return (directory / "journal").stat().st_size
 
 
 def closed(journal: Journal) -> None:
@@ -74,7 +77,7 @@ def test_a_torn_tail_is_cut(tmp_path: Path, missing: int) -> None:
 
 def test_several_unsynced_entries_may_be_torn_in_any_order(tmp_path: Path) -> None:
     journal = filled(tmp_path, 2)
-    hole = journal._end
+    hole = length_of(tmp_path)
     journal.extend([(b"x" * 50, 3, 1), (b"y" * 50, 4, 1)])  # one write, no sync
     journal.abandon()
     data = bytearray((tmp_path / "journal").read_bytes())
@@ -217,7 +220,7 @@ def test_truncation_at_any_byte_leaves_only_whole_entries(
     ends = [0]
     for index, size in enumerate(sizes, start=1):
         journal.add(bytes(size), index, 1)
-        ends.append(journal._end)
+        ends.append(length_of(directory))
     journal.abandon()
     length = data.draw(st.integers(0, ends[-1]))
     os.truncate(directory / "journal", length)
@@ -226,9 +229,22 @@ def test_truncation_at_any_byte_leaves_only_whole_entries(
     assert len(kept) == sum(end <= length for end in ends[1:])
 
 
-def test_bytes_that_look_like_a_record_inside_a_command_do_no_harm(tmp_path: Path) -> None:
+def late_record(directory: Path) -> bytes:
+    """One that says that a megabyte before it was durable."""
+    journal = Journal(directory, fsync=False)
+    journal.add(bytes(10**6), 8, 9)
+    journal.sync()
+    start = length_of(directory)
+    journal.add(b"inner", 9, 9)
+    closed(journal)
+    return (directory / "journal").read_bytes()[start:]
+
+
+def test_bytes_that_look_like_a_record_inside_a_command_do_no_harm(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     journal = filled(tmp_path, 2)
-    journal.add(journal_module._record((b"inner", 9, 9), 10**6), 3, 1)
+    journal.add(late_record(tmp_path_factory.mktemp("other")), 3, 1)
     journal.sync()
     closed(journal)
 

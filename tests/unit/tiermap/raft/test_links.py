@@ -25,6 +25,7 @@ class End:
     session: int = 100
     cluster: str = "c"
     group: int = 0
+    more_peers: tuple[str, ...] = ()
     now: float = 0.0
     sent: list[bytes] = field(default_factory=list)
     log: list[Any] = field(default_factory=list)
@@ -33,7 +34,7 @@ class End:
     def __post_init__(self) -> None:
         self.links = Links(
             self.name,
-            frozenset({self.peer}),
+            frozenset({self.peer, *self.more_peers}),
             self.cluster,
             self.group,
             self,
@@ -251,8 +252,8 @@ def test_a_member_of_another_cluster_of_this_name_loses_its_link(a: End, b: End)
     assert a.log == ["down"]
 
 
-def test_a_member_that_counts_other_voters_gets_no_link(a: End, b: End) -> None:
-    a.links._voters = End("a", "x").links._voters
+def test_a_member_that_counts_other_voters_gets_no_link(b: End) -> None:
+    a = End("a", "b", more_peers=("x",))
     a.links.tick()
     b.links.tick()
     talk(a, b)

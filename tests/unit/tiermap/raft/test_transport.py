@@ -62,7 +62,8 @@ def test_a_cut_off_wire_silently_drops_messages_in_both_directions(pair: Pair) -
     pair.wires["n1"].cut_until = float("inf")
     assert pair.wires["n1"].send("n2", b"lost")
     pair.send("n2", "n1", b"lost")
-    pair.until(lambda: not pair.wires["n1"]._poller.poll(100))  # it has been read
+    poller = pair.wires["n1"]._poller  # noqa: SLF001 - what is dropped leaves no trace
+    pair.until(lambda: not poller.poll(100))  # it has been read
     pair.wires["n1"].cut_until = time.monotonic()
     pair.send("n1", "n2", b"after")
     pair.send("n2", "n1", b"after")
@@ -124,7 +125,8 @@ def test_several_connections_of_one_peer_are_all_read_and_closed(port: Port) -> 
             dealer.close()
         assert port.until(lambda: port.heard == [("n2", b"last")] * 2)
         port.heard.clear()
-    assert port.until(lambda: len(port.wire._connections) == 0)
+    # Only memory shows it.
+    assert port.until(lambda: len(port.wire._connections) == 0)  # noqa: SLF001
 
 
 @pytest.mark.parametrize("name", [b"", b"n3", b"\xff"])

@@ -30,10 +30,11 @@ TTL_S = 60.0
 
 
 class Report:
-    """A function that takes a second and counts its calls."""
+    """A function that takes a second and counts its calls; with a ``failure`` it raises that."""
 
     def __init__(self, memory: Memory, fresh: Freshness, **options: Any) -> None:
         self.memory, self.made = memory, 0
+        self.failure: type[BaseException] | None = None
         caching = {
             "ttl": TTL_S,
             "key": "r",
@@ -47,6 +48,8 @@ class Report:
         )
 
     def make(self) -> int:
+        if self.failure is not None:
+            raise self.failure
         self.memory.now += 1.0
         self.made += 1
         return self.made
@@ -88,15 +91,11 @@ def test_after_a_failure_the_others_keep_the_old_result_for_a_while(memory: Memo
     report = Report(memory, Freshness(stale_s=30.0))
     report()
     memory.now += TTL_S
-
-    def fail() -> int:
-        raise RuntimeError("the database is away")
-
-    report.calls._function = fail
+    report.failure = RuntimeError
     with pytest.raises(RuntimeError):
         report()
     assert [report(), report()] == [1, 1]
-    report.calls._function = report.make
+    report.failure = None
     memory.now += MAKER_LOCK_S
     assert report() == 2
 
@@ -105,10 +104,10 @@ def test_nobody_waits_for_the_lock_of_a_renewal_that_has_failed(memory: Memory) 
     report = Report(memory, Freshness(stale_s=30.0), lock=600.0)
     report()
     memory.now += TTL_S
-    report.calls._function = lambda: 1 // 0
+    report.failure = ZeroDivisionError
     with pytest.raises(ZeroDivisionError):
         report()
-    report.calls._function = report.make
+    report.failure = None
     memory.now += 30.0
     began = memory.now
     assert report() == 2
@@ -119,15 +118,11 @@ def test_a_cancelled_renewal_leaves_no_lock(memory: Memory) -> None:
     report = Report(memory, Freshness(stale_s=30.0))
     report()
     memory.now += TTL_S
-
-    def cancelled() -> int:
-        raise asyncio.CancelledError
-
-    report.calls._function = cancelled
+    report.failure = asyncio.CancelledError
     with pytest.raises(asyncio.CancelledError):
         report()
     memory.run(memory.api.holds.tend())
-    report.calls._function = report.make
+    report.failure = None
     assert report() == 2
 
 

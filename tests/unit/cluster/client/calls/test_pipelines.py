@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from tests.harness.seeds import seeds
-from tiercluster.cluster.client.calls.pipelines import MAX_CALLS, PipelineCalls
+from tiercluster.cluster.client.calls.pipelines import MAX_CALLS
+from tiercluster.cluster.client.client import Pipeline
 from tiercluster.cluster.client.session.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.cluster.errors import CannotWrite, InvalidKey, Unavailable
 from tiercluster.cluster.protocol.messages import Mode
@@ -17,16 +18,16 @@ from tiercluster.cluster.protocol.serialization import Encoding
 from .memory import Memory
 
 
-def run(memory: Memory, calls: PipelineCalls, raises: bool = False) -> Any:
-    return memory.run(calls._execution(raises))
+def pipeline(memory: Memory) -> Pipeline:
+    return Pipeline(memory.run, memory.api)
 
 
 def test_calls_of_a_kind_travel_together_and_each_key_keeps_its_order(memory: Memory) -> None:
-    calls = PipelineCalls(memory.api)
+    calls = pipeline(memory)
     for i in range(50):
         calls.set(f"k{i}", i).get(f"k{i}").get("none", "nothing")
     calls.set("k0", "last").get("k0").delete("k1").get("k1").incr("n", initial=0).decr("n")
-    results = run(memory, calls)
+    results = calls.execute(raise_on_error=False)
     assert results[:150] == [x for i in range(50) for x in (True, i, "nothing")]
     assert results[150:] == [True, "last", True, None, 1, 0]
     assert len(memory.steps) == 8
@@ -37,36 +38,29 @@ def test_calls_of_a_kind_travel_together_and_each_key_keeps_its_order(memory: Me
 def test_a_pipeline_gives_the_same_results_as_single_calls(seed: int) -> None:
     chance = random.Random(seed)
     together, alone = Memory(), Memory()
-    calls, expected = PipelineCalls(together.api), []
+    calls, expected = pipeline(together), []
     for i in range(40):
         verb = chance.choice(("get", "set", "add", "delete", "touch", "incr"))
         key = chance.choice("abc")
         arguments: tuple[Any, ...] = {"set": (i,), "add": (i,), "touch": (60,)}.get(verb, ())
         named = {"initial": 0} if verb == "incr" else {}
         getattr(calls, verb)(key, *arguments, **named)
-        one = PipelineCalls(alone.api)
+        one = pipeline(alone)
         getattr(one, verb)(key, *arguments, **named)
-        expected += run(alone, one)
-    assert run(together, calls) == expected
+        expected += one.execute(raise_on_error=False)
+    assert calls.execute(raise_on_error=False) == expected
 
 
 def test_each_call_that_failed_has_its_error(memory: Memory) -> None:
     away = Unavailable("away")
     memory.run(memory.api.set("there", 1, None))
     memory.fails[OnceStoreOp] = away
-    calls = (
-        PipelineCalls(memory.api)
-        .get("there")
-        .add("a", 1)
-        .incr("missing")
-        .set("b", 2)
-        .delete("there")
-    )
-    one, add, incr, stored, deleted = run(memory, calls)
+    calls = pipeline(memory).get("there").add("a", 1).incr("missing").set("b", 2).delete("there")
+    one, add, incr, stored, deleted = calls.execute(raise_on_error=False)
     assert (one, add, stored, deleted) == (1, away, True, True)
     assert isinstance(incr, KeyError)
     with pytest.raises(Unavailable):
-        run(memory, PipelineCalls(memory.api).add("a", 1).set("c", 3), raises=True)
+        pipeline(memory).add("a", 1).set("c", 3).execute()
     assert memory.run(memory.api.get("c", None)) == 3
 
 
@@ -74,7 +68,7 @@ def test_with_on_error_miss_failures_are_misses() -> None:
     memory = Memory("miss")
     memory.fails = {GetOp: Unavailable("away"), StoreOp: Unavailable("away")}
     memory.fails[OnceStoreOp] = Unavailable("away")
-    results = run(memory, PipelineCalls(memory.api).get("a", 5).set("a", 1).add("b", 1))
+    results = pipeline(memory).get("a", 5).set("a", 1).add("b", 1).execute(raise_on_error=False)
     assert results[:2] == [5, False]
     assert isinstance(results[2], Unavailable)
     assert memory.api.swallowed.counts() == {"Unavailable": 2}
@@ -83,12 +77,12 @@ def test_with_on_error_miss_failures_are_misses() -> None:
 def test_with_on_error_miss_an_unreadable_value_is_a_miss() -> None:
     memory = Memory("miss")
     memory.carry_out(StoreOp(Mode.SET, [b"\0k"], [b"\xff\xff"], bytes([Encoding.CBOR]), None))
-    assert run(memory, PipelineCalls(memory.api).get("k", 5), raises=True) == [5]
+    assert pipeline(memory).get("k", 5).execute() == [5]
     assert memory.api.swallowed.counts() == {"SerializationError": 1}
 
 
 def test_wrong_arguments_are_named_when_the_call_is_collected(memory: Memory) -> None:
-    calls = PipelineCalls(memory.api)
+    calls = pipeline(memory)
     with pytest.raises(InvalidKey):
         calls.get("")
     with pytest.raises(CannotWrite):
@@ -96,6 +90,7 @@ def test_wrong_arguments_are_named_when_the_call_is_collected(memory: Memory) ->
     with pytest.raises(TypeError, match="delta"):
         calls.incr("k", 1.5)  # type: ignore[arg-type]
     assert len(calls) == 0
-    calls._calls = [None] * MAX_CALLS  # type: ignore[list-item]
+    for _ in range(MAX_CALLS):
+        calls.get("k")
     with pytest.raises(ValueError, match="execute"):
         calls.get("k")

@@ -8,9 +8,9 @@ import pytest
 
 from tiercluster.cluster.client.calls.api import Api, Swallowed
 from tiercluster.cluster.client.calls.making import get_or_set
-from tiercluster.cluster.client.calls.pipelines import PipelineCalls
 from tiercluster.cluster.client.calls.steps import Pause
 from tiercluster.cluster.client.calls.unconfirmed import MAX_KEYS, MAX_SWEEPS, Sweep, Unconfirmed
+from tiercluster.cluster.client.client import Pipeline
 from tiercluster.cluster.client.session.operations import DeleteOp, GetOp, StoreOp, TouchOp
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.cluster.protocol.messages import Mode
@@ -45,7 +45,7 @@ def test_too_many_unconfirmed_keys_raise_and_none_is_forgotten() -> None:
     api = memory.api
     memory.failing(api.delete_many(map(str, range(MAX_KEYS))))
     memory.failing(api.delete("7", None))  # takes no more room
-    pipeline = PipelineCalls(api).delete("k")._execution(True)
+    pipeline = Pipeline(lambda script: script, api).delete("k").execute()
     for script in (api.delete("k", None), api.set("k", 2, None), pipeline):
         with pytest.raises(Unavailable, match=f"at most {MAX_KEYS} keys"):
             memory.failing(script)

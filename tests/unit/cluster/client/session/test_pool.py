@@ -15,7 +15,6 @@ from tiercluster import Client
 from tiercluster.cluster.client.near_cache import feed
 from tiercluster.cluster.client.near_cache.near_cache import NearCache
 from tiercluster.cluster.client.session.session import Pool
-from tiercluster.cluster.client.threads import _renew, fork_lock
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.serialization import ValueCodec
 from tiercluster.errors import Unavailable
@@ -23,30 +22,47 @@ from tiercluster.errors import Unavailable
 ADDRESS = "127.0.0.1:1"
 
 
+def copies_of(near: NearCache) -> object:
+    near.sample(1)  # a call notices the fork
+    return near.copies
+
+
 @pytest.mark.parametrize(
-    "make",
-    [lambda: Pool((ADDRESS,), None), lambda: NearCache(10, (ADDRESS,), None, ValueCodec("cbor"))],
+    ("make", "state_of"),
+    [
+        (lambda: Pool((ADDRESS,), None), Pool.shared),
+        (lambda: NearCache(10, (ADDRESS,), None, ValueCodec("cbor")), copies_of),
+    ],
     ids=["pool", "near"],
 )
 def test_the_child_of_a_fork_leaves_its_parents_state_alone(
-    monkeypatch: pytest.MonkeyPatch, make: Any
+    monkeypatch: pytest.MonkeyPatch, make: Any, state_of: Any
 ) -> None:
     one = make()
-    parents = one._ours()
-    assert one._ours() is parents
+    parents = state_of(one)
+    assert state_of(one) is parents
     child = os.getpid() + 1
     monkeypatch.setattr(os, "getpid", lambda: child)
-    assert one._ours() is not parents
-    assert one._ours() is one._ours()
+    assert state_of(one) is not parents
+    assert state_of(one) is state_of(one)
+
+
+FORKS_WITH_THE_LOCK = """
+import os
+from tiercluster.cluster.client.threads import fork_lock
+
+held = fork_lock()
+with held:
+    if os.fork():
+        assert os.wait()[1] == 0
+    else:
+        assert fork_lock() is not held
+        assert fork_lock().acquire(blocking=False)
+"""
 
 
 def test_a_lock_that_was_held_at_a_fork_is_open_in_the_child() -> None:
-    held = fork_lock()
-    with held:
-        _renew()
-        assert fork_lock() is not held
-        with fork_lock():
-            pass
+    subprocess.run([sys.executable, "-c", FORKS_WITH_THE_LOCK], check=True, timeout=60)
 
 
 def test_a_context_takes_more_sockets_than_many_threads_and_members_need() -> None:
