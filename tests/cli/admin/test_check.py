@@ -6,13 +6,16 @@ import re
 import socket
 import subprocess
 import sys
+from itertools import islice, product
 
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
+from tests.cli.staged import NODES, UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed
+from tiercluster.cli.admin.check import MAX_LISTED
 from tiercluster.errors import Unauthorized
+from tiercluster.node.health.findings import findings
 
 TRIPPED = {"tier": "cold", "breaker": "open"}
 FIGURES = re.compile(r"(\w+=\d+(B|c)?(;\d+){0,4})( \w+=\d+(B|c)?(;\d+){0,4})*")
@@ -96,3 +99,18 @@ def test_check_ends_within_its_timeout_if_a_call_hangs() -> None:
 def test_the_figures_count_the_slots_that_lack_copies(run: Run, cluster: StagedCluster) -> None:
     cluster.said = {node: {"counters": {"slots_to_fill": 7}} for node in ("n1", "n3")}
     assert " slots_to_fill=14 " in run("check").out
+
+
+@pytest.mark.parametrize(("count", "rest"), [(MAX_LISTED, ""), (MAX_LISTED + 2, "; 2 more")])
+def test_findings_beyond_the_limit_are_only_counted(
+    run: Run, cluster: StagedCluster, count: int, rest: str
+) -> None:
+    troubles = product(("failed_frames", "digest_mismatches", "voting"), NODES)
+    for what, node in islice(troubles, count):
+        cluster.said.setdefault(node, {})[what] = False if what == "voting" else 1
+    texts = [one.text for one in findings(cluster.view())]
+    line = run("check").out.partition(" | ")[0]
+    assert len(texts) == count
+    listed = [text for text in texts if text in line]
+    assert len(listed) == MAX_LISTED
+    assert line == f"TIERCLUSTER CRITICAL - {'; '.join(listed)}{rest}"

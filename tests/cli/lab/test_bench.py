@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import itertools
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,8 @@ from tests.cli.staged import UNREACHABLE, raising, store_nothing
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.lab.bench import (
+    MAX_BATCH,
+    MAX_THREADS,
     Work,
     batches,
     play,
@@ -135,6 +138,22 @@ def test_bench_reports_and_clears_its_keys(run: Run, client: Client) -> None:
     assert document["wrong"] == document["errors"] == 0
     assert set(document["read_ms"]) == {"requests", "mean", "p50", "p90", "p99", "p99.9", "max"}
     assert list(client.scan()) == []
+
+
+@pytest.mark.parametrize(
+    ("flag", "most", "requests"),
+    [("--threads", MAX_THREADS, MAX_THREADS), ("--batch", MAX_BATCH, 1)],
+)
+def test_bench_runs_at_its_limits_and_refuses_more(
+    run: Run, flag: str, most: int, requests: int
+) -> None:
+    small = ("--threads", "1", "--keys-count", "5", "--value-size", "16B", "--json")
+    bench = partial(run, "bench", *small, "--requests", str(requests), flag)
+    document = bench(str(most)).json
+    assert (document["hits"] + document["misses"], document["errors"]) == (most, 0)
+    refused = bench(str(most + 1))
+    assert (refused.code, refused.out) == (2, "")
+    assert flag in refused.err
 
 
 def test_bench_keeps_a_namespace_that_was_named(run: Run, client: Client) -> None:

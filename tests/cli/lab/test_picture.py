@@ -15,6 +15,7 @@ from tests.cli.staged import StagedCluster, session
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import failed
 from tests.harness.process import environment
+from tiercluster.cli.lab import measuring
 from tiercluster.cli.lab.measuring import MAX_SLOTS, SLOT_S, Observer, Timeline
 from tiercluster.cli.lab.picture.drawing import IN_THE_DARK, INK, MAX_BANDS, PAPER, draw, flag_rows
 from tiercluster.cli.lab.picture.saving import save
@@ -122,6 +123,18 @@ def test_the_states_of_tiers_are_those_of_the_maps_seen() -> None:
         observer.join()
     assert [state for _, state in observer.states["n2/cold"]] == ["UP", "DOWN"]
     assert [state for _, state in observer.states["n1/hot"]] == ["UP"]
+
+
+def test_of_too_many_maps_the_first_and_the_newest_are_kept(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(measuring, "MAX_SEEN_MAPS", 2)
+    cluster = StagedCluster()
+    observer, first = Observer(session(cluster), cluster.map), cluster.map.version
+    cluster.later = [failed(ref) for ref in ("n1/cold", "n2/cold", "n1/warm", "n2/warm")]
+    cluster.on_watch = lambda: None if cluster.later else observer.stop()
+    observer.run()
+    assert [seen.map.version - first for seen in observer.seen_maps] == [0, 3, 4]
 
 
 def test_bench_draws_what_it_measured(run: Run, tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -12,8 +13,15 @@ from click.testing import CliRunner
 from tiercluster.cli.connections import fetch_view
 from tiercluster.cli.lab.checks import INF, HistoryOp
 from tiercluster.cli.lab.gameday.plan import Plan, make_plan
-from tiercluster.cli.lab.gameday.report import DayReport, longest_refusal
+from tiercluster.cli.lab.gameday.report import (
+    MAX_LISTED,
+    DayReport,
+    Moments,
+    Round,
+    longest_refusal,
+)
 from tiercluster.cli.lab.gameday.run import GameDay
+from tiercluster.cli.lab.gameday.traffic import CONTENDED, CallLog
 from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.main import cli
 
@@ -178,6 +186,27 @@ def test_the_command_ends_with_the_verdict(world: Rehearsal, recovers: bool, cod
 
 def write(key: str, call: float, ret: float) -> HistoryOp:
     return HistoryOp(0, key, "w", 1, True, call, ret)
+
+
+def round_of(ops: list[HistoryOp]) -> Round:
+    """One that failed over and recovered in time."""
+    step = Mock(targets=())
+    return Round(step, 1.0, 1.0, Moments(0.0, 1.0, 2.0), (), (CallLog(ops),), (0.5, (0.5,)))
+
+
+@pytest.mark.parametrize(
+    ("count", "rest"), [(MAX_LISTED, []), (MAX_LISTED + 2, ["2 more reads like these"])]
+)
+def test_wrong_reads_beyond_the_limit_are_only_counted(count: int, rest: list[str]) -> None:
+    played = round_of([HistoryOp(0, "a", "r", None, 7, at, at + 0.5) for at in range(count)])
+    assert len(played.breaches) == count
+    assert played.problems == [*map(str, played.breaches[:MAX_LISTED]), *rest]
+
+
+def test_of_many_calls_that_clash_only_some_are_listed() -> None:
+    writes = [HistoryOp(n, CONTENDED, "w", n, True, 0, 5) for n in range(1, MAX_LISTED + 2)]
+    reads = [HistoryOp(0, CONTENDED, "r", None, 99, 1, 2)]
+    assert round_of([*writes, *reads]).clash.count("client ") == MAX_LISTED
 
 
 def test_the_longest_refusal_of_writes_is_measured_per_key() -> None:
