@@ -5,6 +5,8 @@ that only the application knows, a value is checked before any serializer sees i
 
     signature of (key, flags, value) | flags of the value | value
 
+Zeros after the flags keep the arrays of a value in sections aligned.
+
 Why this is a codec and no serializer: docs/decisions/0032-adapters.md.
 """
 
@@ -15,7 +17,14 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NoReturn, TypeVar
 
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
-from tiercluster.cluster.protocol.serialization import INT, Encoding, Serializer, ValueCodec
+from tiercluster.cluster.protocol.sections import ALIGNMENT, Buffer
+from tiercluster.cluster.protocol.serialization import (
+    IN_SECTIONS,
+    INT,
+    Encoding,
+    Serializer,
+    ValueCodec,
+)
 from tiercluster.errors import SerializationError, ValueTooLarge
 
 K = TypeVar("K")
@@ -49,13 +58,17 @@ class SignedCodec(ValueCodec):
         )
 
     def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes, int]:
-        data, flags = self._plain.encode(value)
-        if flags == INT:  # its owner must be able to increment it
-            return data, flags
-        body = bytes((flags,)) + data
-        if (size := SIGNATURE_BYTES + len(body)) > MAX_VALUE_BYTES:
+        buffers, flags = self.encode_buffers(value, wire)
+        if (size := sum(map(len, buffers))) > MAX_VALUE_BYTES:
             raise ValueTooLarge(f"{size} bytes with its signature; the limit is {MAX_VALUE_BYTES}")
-        return _signature(self._secrets[0], wire, body) + body, int(Encoding.CUSTOM)
+        return b"".join(buffers), flags
+
+    def encode_buffers(self, value: Any, wire: bytes = b"") -> tuple[Sequence[Buffer], int]:
+        buffers, flags = self._plain.encode_buffers(value)
+        if flags == INT:  # its owner must be able to increment it
+            return buffers, flags
+        body = (bytes((flags,)).ljust(_start_of_value(flags), b"\0"), *buffers)
+        return (_signature(self._secrets[0], wire, body), *body), int(Encoding.CUSTOM)
 
     def encode_many(
         self, values: Collection[Any], wires: Sequence[bytes]
@@ -63,13 +76,13 @@ class SignedCodec(ValueCodec):
         encoded = list(map(self.encode, values, wires))
         return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
 
-    def decode(self, data: bytes, flags: int, wire: bytes = b"") -> Any:
+    def decode(self, data: Buffer, flags: int, wire: bytes = b"") -> Any:
         if flags == INT:
             return self._plain.decode(data, flags)
-        signature, body = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
+        signature, body = data[:SIGNATURE_BYTES], memoryview(data)[SIGNATURE_BYTES:]
         for secret in self._secrets:
-            if hmac.compare_digest(signature, _signature(secret, wire, body)):
-                return self._plain.decode(body[1:], body[0])
+            if hmac.compare_digest(signature, _signature(secret, wire, (body,))):
+                return self._plain.decode(body[_start_of_value(body[0]) :], body[0])
         raise SerializationError("the value was not signed for this key with any hmac_key")
 
     def decode_many(
@@ -86,6 +99,13 @@ def _is_secret(secret: object) -> bool:
     return isinstance(secret, bytes) and len(secret) >= MIN_KEY_BYTES
 
 
-def _signature(secret: bytes, wire: bytes, body: bytes) -> bytes:
+def _start_of_value(flags: int) -> int:
+    return ALIGNMENT - SIGNATURE_BYTES if flags in IN_SECTIONS else 1
+
+
+def _signature(secret: bytes, wire: bytes, body: Iterable[Buffer]) -> bytes:
     assert wire, "a signature must cover the key"
-    return hmac.digest(secret, b"%d:%b%b" % (len(wire), wire, body), ALGORITHM)
+    signed = hmac.new(secret, b"%d:%b" % (len(wire), wire), ALGORITHM)
+    for buffer in body:
+        signed.update(buffer)
+    return signed.digest()

@@ -4,6 +4,8 @@ Integers of up to 64 bits are stored as ASCII decimals under INT, whatever the s
 the owner can increment them. The stored flag, not the reader's own serializer, decides how a value
 is read. Pickle is read only by clients that were created with it.
 
+A value with arrays is stored in `sections`, and has an encoding of its own.
+
 A value that has tags, or took time to compute, is stored in an envelope:
 
     flags of the value | number of tags | seconds to make it | tag, token | ... | value
@@ -23,6 +25,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import timedelta
 from enum import Enum, IntEnum
 from fractions import Fraction
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import cbor2
@@ -30,9 +33,10 @@ from xxhash import xxh3_128_digest
 
 from tiercluster.cluster.errors import CannotWrite, SerializationError, ValueTooLarge
 
-from . import shapes
+from . import sections, shapes
 from .keys import Key, encode_key
 from .messages import MAX_TTL_S, MAX_VALUE_BYTES
+from .sections import Buffer, Section
 
 K = TypeVar("K")
 TTL = float | int | timedelta | None  # seconds; None: never expires; <= 0: expires at once
@@ -78,12 +82,15 @@ class Encoding(IntEnum):
     PICKLE = 4
     CUSTOM = 5
     ENVELOPE = 6  # another encoding, wrapped with metadata
+    CBOR_SECTIONS = 9
+    PICKLE_SECTIONS = 10
 
 
 # As plain integers, for the fast path.
 INT: Final = int(Encoding.INT)
 RAW: Final = int(Encoding.RAW)
 ENVELOPE: Final = int(Encoding.ENVELOPE)
+IN_SECTIONS: Final = frozenset(map(int, (Encoding.CBOR_SECTIONS, Encoding.PICKLE_SECTIONS)))
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
 
 
@@ -95,6 +102,13 @@ class Serializer(Protocol):
 
     def dumps(self, value: Any, /) -> bytes: ...
     def loads(self, data: bytes, /) -> Any: ...
+
+
+class _InSections(NamedTuple):
+    """What a built-in serializer returns in place of bytes for a value with arrays."""
+
+    buffers: list[Buffer]
+    flags: int
 
 
 class _Bytes:
@@ -153,38 +167,71 @@ _DECODERS: dict[int, Callable[[Any, bool], Any]] = {
 }
 
 
+_WITHOUT_NAMED = {**_DECODERS, shapes.NAMED: lambda item, immutable: None}
+MIN_PICKLE_SECTION_BYTES: Final = 64 * 1024  # a smaller buffer is cheaper to copy
+
+
+def _load_cbor(data: Buffer, decoders: dict[int, Callable[[Any, bool], Any]] = _DECODERS) -> Any:
+    return cbor2.loads(data, semantic_decoders=decoders, max_depth=shapes.MAX_CONTAINERS)
+
+
 class _Cbor:
-    def dumps(self, value: Any) -> bytes:
-        data = shapes.dumps(value)
+    def dumps(self, value: Any) -> bytes | _InSections:
+        arrays: list[Section] = []
+        data = shapes.dumps(value, arrays)
         if len(data) > MAX_BIG_INT_BYTES and any(map(data.__contains__, _LONG_INT_HEADS)):
             try:  # rare, and cheaper than a look at each integer of each value
-                self.loads(data)
+                _load_cbor(data, _WITHOUT_NAMED)
             except cbor2.CBORDecodeError as error:
                 raise ValueError(f"{error.__cause__ or error}; store it as bytes") from None
-        return data
+        if not arrays:
+            return data
+        buffers = sections.join([[data], *(array.buffers() for array in arrays)])
+        return _InSections(buffers, int(Encoding.CBOR_SECTIONS))
 
-    def loads(self, data: bytes) -> Any:
-        return cbor2.loads(data, semantic_decoders=_DECODERS, max_depth=shapes.MAX_CONTAINERS)
+    loads = staticmethod(_load_cbor)
+
+
+def _load_cbor_sections(data: Buffer) -> Any:
+    found = sections.split(data)
+    named = partial(shapes.read_named_with, found)
+    return _load_cbor(bytes(next(found)), {**_DECODERS, shapes.NAMED: named})
 
 
 class _Pickle:
-    def dumps(self, value: Any) -> bytes:
-        return pickle.dumps(value, protocol=5)
+    def dumps(self, value: Any) -> bytes | _InSections:
+        arrays: list[list[Buffer]] = []
+        data = pickle.dumps(value, protocol=5, buffer_callback=partial(_stays_in_band, arrays))
+        if not arrays:
+            return data
+        return _InSections(sections.join([[data], *arrays]), int(Encoding.PICKLE_SECTIONS))
 
     def loads(self, data: bytes) -> Any:
         return pickle.loads(data)  # noqa: S301 - only for clients that asked for pickle
 
 
-_BUILT_IN: dict[str, tuple[Encoding, Serializer]] = {
+def _stays_in_band(arrays: list[list[Buffer]], buffer: pickle.PickleBuffer) -> bool:
+    raw = buffer.raw()
+    if len(raw) < MIN_PICKLE_SECTION_BYTES:
+        return True
+    arrays.append([raw])
+    return False
+
+
+def _load_pickle_sections(data: Buffer) -> Any:
+    found = sections.split(data)
+    return pickle.loads(next(found), buffers=found)  # noqa: S301 - as above
+
+
+_BUILT_IN: dict[str, tuple[Encoding, Serializer | _Cbor | _Pickle]] = {
     "bytes": (Encoding.RAW, _Bytes()),
     "cbor": (Encoding.CBOR, _Cbor()),
     "json": (Encoding.JSON, _Json()),
     "pickle": (Encoding.PICKLE, _Pickle()),
 }
-_READ_BY_ALL: dict[int, Serializer] = {
-    int(encoding): serializer
-    for encoding, serializer in _BUILT_IN.values()
-    if encoding is not Encoding.PICKLE
+_READ_BY_ALL: dict[int, Callable[[Any], Any]] = {
+    **{int(flags): one.loads for flags, one in _BUILT_IN.values() if flags is not Encoding.PICKLE},
+    int(Encoding.CBOR_SECTIONS): _load_cbor_sections,
 }
 
 
@@ -211,22 +258,25 @@ class ValueCodec:
                 raise TypeError("a serializer must be a name or an object with dumps and loads")
             self.name = type(serializer).__name__
             self._encoding, chosen = Encoding.CUSTOM, serializer
-        self._dumps: Callable[[Any], bytes] = chosen.dumps
-        self._readers = {**_READ_BY_ALL, int(self._encoding): chosen}
+        self._dumps: Callable[[Any], bytes | _InSections] = chosen.dumps
+        self._readers = {**_READ_BY_ALL, int(self._encoding): chosen.loads}
+        if self._encoding is Encoding.PICKLE:
+            self._readers[int(Encoding.PICKLE_SECTIONS)] = _load_pickle_sections
         self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
 
     def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes, int]:
         """Return (bytes, flags). SerializationError if that fails, ValueTooLarge above 8 MiB."""
-        kind = type(value)
-        if kind is int and MIN_INT <= value <= MAX_INT:
-            return b"%d" % value, INT
-        if kind is bytes and self._takes_bytes:
-            data, flags = value, RAW
-        else:
-            data, flags = self._serialize(value), int(self._encoding)
-        if len(data) > MAX_VALUE_BYTES:
-            raise ValueTooLarge(f"a value of {len(data)} bytes; the limit is {MAX_VALUE_BYTES}")
-        return data, flags
+        data, flags = self._encode(value)
+        size = len(data) if isinstance(data, bytes) else sum(map(len, data))
+        if size > MAX_VALUE_BYTES:
+            raise ValueTooLarge(f"a value of {size} bytes; the limit is {MAX_VALUE_BYTES}")
+        return data if isinstance(data, bytes) else b"".join(data), flags
+
+    def encode_buffers(self, value: Any, wire: bytes = b"") -> tuple[Sequence[Buffer], int]:
+        """Like `encode`, but of any size, and as buffers that are to be stored one after the other.
+        Those of arrays are the arrays' own memory, and change if they do."""
+        data, flags = self._encode(value)
+        return (data,) if isinstance(data, bytes) else data, flags
 
     def encode_many(
         self, values: Collection[Any], wires: Sequence[bytes]
@@ -239,20 +289,32 @@ class ValueCodec:
         encoded = list(map(self.encode, values))
         return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
 
-    def _serialize(self, value: Any) -> bytes:
+    def _encode(self, value: Any) -> tuple[bytes | list[Buffer], int]:
+        kind = type(value)
+        if kind is int and MIN_INT <= value <= MAX_INT:
+            return b"%d" % value, INT
+        if kind is bytes and self._takes_bytes:
+            return value, RAW
         try:
             data = self._dumps(value)
         except Exception as error:
             raise CannotWrite(
                 f"{self.name} cannot write {type(value).__name__}: {error}"
             ) from error
-        if not isinstance(data, bytes):
+        if isinstance(data, bytes):
+            return data, int(self._encoding)
+        if type(data) is not _InSections:
             raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
         return data
 
-    def decode(self, data: bytes, flags: int, wire: bytes = b"") -> Any:
+    def decode(self, data: Buffer, flags: int, wire: bytes = b"") -> Any:
         """The value; SerializationError if the bytes do not match the flags, or need a serializer
-        that this client does not have."""
+        that this client does not have.
+
+        Writable ``data`` is given away: the value's arrays are built on it, without a copy if it
+        starts at a multiple of 16, as a `bytearray` does. Of other data they are copies."""
+        if type(data) is not bytes and flags not in IN_SECTIONS:
+            data = bytes(data)
         if flags == RAW:
             return data
         if flags == INT:
@@ -266,7 +328,7 @@ class ValueCodec:
                 f"the value was written with {name}; this client reads {self.name}"
             )
         try:
-            return reader.loads(data)
+            return reader(data)
         except Exception as error:
             why = error.__cause__ or error  # cbor2 wraps the errors of our own readers
             raise SerializationError(f"stored bytes cannot be read: {why}") from error

@@ -4,18 +4,22 @@ So types are matched exactly, never by a base class. Those that CBOR lacks are s
 as a name and its parts; a class of the application is named ``module:class``. Anyone who may write
 a key controls the names that others read. So the reader finds only classes that are already loaded,
 and makes their objects without running their code, except to check a flag or a URL.
+
+The shapes of arrays and tables are in `arrays`, and named ``library.class``. Their data is not in
+the CBOR, but in `sections` that follow it.
 """
 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
 from fractions import Fraction
-from functools import lru_cache
+from functools import cache, lru_cache
+from importlib import import_module
 from ipaddress import (
     IPv4Address,
     IPv4Interface,
@@ -37,14 +41,18 @@ from .classes import (
     attributes,
     class_named,
     derives_from,
+    module_of,
     name_of,
     native_base,
     with_attributes,
 )
+from .sections import Section
 
 MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack of cbor2 (SIGSEGV)
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
 NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
+LIBRARIES: Final = frozenset(("numpy",))
+_SECTION = "section"  # the name of what stands in the CBOR for the next section
 _JSON_LEAVES: frozenset[type] = frozenset((str, int, float, bool, type(None)))
 _LEAVES = _JSON_LEAVES | {bytes}
 _IN_CBOR: frozenset[type] = frozenset((date, Fraction, complex, UUID))
@@ -59,35 +67,39 @@ class Shape(NamedTuple):
     make: Callable[..., Any]
 
 
-def dumps(value: Any) -> bytes:
-    """Encode a value. TypeError if it would be read back as something else, ValueError if it is
-    nested too deeply."""
-    return cbor2.dumps(_for_cbor(value, MAX_DEPTH))
+def dumps(value: Any, sections: list[Section]) -> bytes:
+    """Encode a value, and add its arrays to ``sections``. TypeError if it would be read back as
+    something else, ValueError if it is nested too deeply."""
+    return cbor2.dumps(_for_cbor(value, MAX_DEPTH, sections))
 
 
-def _for_cbor(value: Any, levels: int) -> Any:
+def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
     kind: type = type(value)
     if kind in _LEAVES:
         return value
     if not levels:
         raise ValueError(_TOO_DEEP)
     if kind is list:
-        return _each(value, levels - 1)
+        return _each(value, levels - 1, sections)
     # Other keys and members go by name: within those of CBOR, cbor2 reads a list as a tuple.
     if kind is dict and _are_leaves(value):
         if _are_leaves(value.values()):
             return value
-        return dict(zip(value, _each(value.values(), levels - 1), strict=True))
+        return dict(zip(value, _each(value.values(), levels - 1, sections), strict=True))
     if kind in _IN_CBOR or (kind is set and _are_leaves(value)):
         return value
     if kind is datetime and value.tzinfo is UTC and not value.fold:
         return value
-    parts = _each(_shape(kind).parts(value), levels - 1)
-    return cbor2.CBORTag(NAMED, [kind.__name__ if kind in _SHAPES else name_of(kind), *parts])
+    if kind not in _SHAPES and issubclass(kind, Section):
+        sections.append(value)
+        return cbor2.CBORTag(NAMED, [_SECTION])
+    parts = _each(_shape(kind).parts(value), levels - 1, sections)
+    name = kind.__name__ if kind in _SHAPES else library_name(kind) or name_of(kind)
+    return cbor2.CBORTag(NAMED, [name, *parts])
 
 
-def _each(items: Collection[Any], levels: int) -> Collection[Any]:
-    return items if _are_leaves(items) else [_for_cbor(item, levels) for item in items]
+def _each(items: Collection[Any], levels: int, sections: list[Section]) -> Collection[Any]:
+    return items if _are_leaves(items) else [_for_cbor(item, levels, sections) for item in items]
 
 
 def _are_leaves(items: Collection[Any]) -> bool:
@@ -98,10 +110,24 @@ def read_named(item: Any, immutable: bool) -> Any:
     """Decode the content of tag 27. Raises for anything that we do not write."""
     if not isinstance(item, list | tuple) or not item or type(item[0]) is not str:
         raise ValueError("a named value without a name")
-    kind = _BY_NAME.get(item[0]) or class_named(item[0])
+    kind = _BY_NAME.get(item[0]) or class_named(item[0]) or _library_class(item[0])
     if kind is None:
         raise ValueError(f"{item[0]} is not loaded here; import its module first")
     return _shape(kind).make(kind, *item[1:])
+
+
+def read_named_with(sections: Iterator[memoryview], item: Any, immutable: bool) -> Any:
+    """`read_named` for a value that has sections."""
+    is_section = isinstance(item, list | tuple) and len(item) == 1 and type(item[0]) is str
+    return next(sections) if is_section and item[0] == _SECTION else read_named(item, immutable)
+
+
+def exactly(kind: type, part: Any) -> Any:
+    """The part that was read; ValueError if it is of another type. Whoever wrote it may have put a
+    range of 2**60 numbers where a list is expected."""
+    if type(part) is not kind:
+        raise ValueError(f"expected {kind.__name__}, found {type(part).__name__}")
+    return part
 
 
 def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
@@ -197,6 +223,45 @@ _SHAPES: dict[type, Shape] = {
 }
 _BY_NAME = {kind.__name__: kind for kind in _SHAPES}
 
+# --- Arrays and tables ----------------------------------------------------------------------------
+
+
+@lru_cache(MAX_CLASSES)
+def library_name(kind: type) -> str | None:
+    """``numpy.ndarray``, if this is one of the classes of `LIBRARIES` that have a shape."""
+    library = _library_of(kind)
+    is_known = library in LIBRARIES and kind in _shapes_in(library)
+    return f"{library}.{kind.__name__}" if is_known else None
+
+
+def library_shape(kind: type) -> Shape:
+    """The shape of a class that has a `library_name`."""
+    return _shapes_in(_library_of(kind))[kind]
+
+
+def _library_of(kind: type) -> str:
+    return module_of(kind).partition(".")[0]
+
+
+def _library_class(name: str) -> type | None:
+    library = name.partition(".")[0]
+    return _classes_in(library).get(name) if library in LIBRARIES and ":" not in name else None
+
+
+@cache
+def _classes_in(library: str) -> Mapping[str | None, type]:
+    return {library_name(kind): kind for kind in _shapes_in(library)}
+
+
+def _shapes_in(library: str) -> Mapping[type, Shape]:
+    try:
+        shapes: Mapping[type, Shape] = import_module(f"{__package__}.arrays.of_{library}").SHAPES
+    except ImportError as error:
+        needs = f"values of {library} need: pip install 'tiercluster[{library}]' ({error})"
+        raise TypeError(needs) from None
+    return shapes
+
+
 # --- The application's classes --------------------------------------------------------------------
 
 
@@ -205,6 +270,8 @@ def _shape(kind: type) -> Shape:
     """TypeError if the objects of this class cannot be stored."""
     if kind in _SHAPES:
         return _SHAPES[kind]
+    if library_name(kind):
+        return library_shape(kind)
     if issubclass(kind, Flag):
         return Shape(lambda item: [item.value], _of_flags)
     if issubclass(kind, Enum):
@@ -248,7 +315,7 @@ def _of_member(kind: type[Enum], *parts: Any) -> Enum:
 
 
 def _of_named_tuple(kind: Any, names: Any, *parts: Any) -> Any:
-    if names != " ".join(kind._fields) or len(parts) != len(kind._fields):
+    if exactly(str, names) != " ".join(kind._fields) or len(parts) != len(kind._fields):
         raise _changed(kind)
     return tuple.__new__(kind, parts)
 

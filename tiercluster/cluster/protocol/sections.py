@@ -1,0 +1,67 @@
+"""A value in sections, so that its arrays are neither copied to be sent nor to be read.
+
+    length | padding | the value without its arrays | length | padding | an array | ...
+
+A length has 8 bytes, and each section starts at a multiple of `ALIGNMENT`. The first section uses
+the others once each, in their order: so no two arrays share memory, and none is made twice.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+Buffer = bytes | bytearray | memoryview  # flat, so that `len` counts its bytes
+
+ALIGNMENT: Final = 64  # as in .npy and Arrow
+MIN_ALIGNMENT: Final = 16  # of an address: what any element needs, and what `bytearray` gives
+_LENGTH = struct.Struct(">Q")
+
+
+class Section:
+    """A part of a value that is stored outside of its CBOR, and read back as a `memoryview`."""
+
+    def buffers(self) -> Sequence[Buffer]:
+        """Its bytes, without copying them where possible. TypeError or ValueError if it cannot be
+        stored."""
+        raise NotImplementedError
+
+    def content(self) -> object:
+        """What stands for it in a fingerprint: the same however it lies in memory."""
+        raise NotImplementedError
+
+
+def join(sections: Iterable[Sequence[Buffer]]) -> list[Buffer]:
+    """The buffers of the whole value."""
+    joined: list[Buffer] = []
+    end = 0
+    for buffers in sections:
+        size, start = sum(map(len, buffers)), _start_after(end)
+        joined += (_LENGTH.pack(size).ljust(start - end, b"\0"), *filter(len, buffers))
+        end = start + size
+    return joined
+
+
+def split(data: Buffer) -> Iterator[memoryview]:
+    """The sections, each writable and aligned: within ``data`` if that allows it, else a copy.
+    ValueError if more are taken than there are."""
+    whole, end = memoryview(data), 0
+    while (start := _start_after(end)) <= len(whole):
+        end = start + _LENGTH.unpack_from(whole, end)[0]
+        if end > len(whole):
+            break
+        section = whole[start:end]
+        yield section if _is_usable(section) else memoryview(bytearray(section))
+    raise ValueError("the value is cut off")
+
+
+def _start_after(end: int) -> int:
+    return end + _LENGTH.size + -(end + _LENGTH.size) % ALIGNMENT
+
+
+def _is_usable(section: memoryview) -> bool:
+    if section.readonly or not section:
+        return False
+    return ctypes.addressof(ctypes.c_char.from_buffer(section)) % MIN_ALIGNMENT == 0
